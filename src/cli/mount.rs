@@ -13,8 +13,9 @@ use tracing_subscriber::EnvFilter;
 
 /// Runtime worker threads. One is enough: with more, every response wakes another thread.
 const THREADS: usize = 1;
-/// The filter for the log on stderr: warnings and changes of the connection's state.
-const LOG_FILTER: &str = "warn,polyfuse=error,blixard=info";
+/// The filter for the log on stderr: warnings and changes of the connection's state. fuser warns of every
+/// unsupported request, such as the ioctl of isatty(3).
+const LOG_FILTER: &str = "warn,fuser=error,blixard=info";
 
 /// The reason that mounting failed or the mount ended.
 #[derive(Debug, thiserror::Error)]

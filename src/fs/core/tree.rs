@@ -174,6 +174,27 @@ pub struct OpenedFile {
     pub commands: bool,
 }
 
+/// How a stream behaves whose reads wait for an event. A frontend needs this to read ahead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockingKind {
+    /// Each open has its own cursor. A write, if the file accepts one, sets the cursor and can safely be repeated.
+    Cursor,
+    /// A read may consume the data for all opens. Writes do not affect reads.
+    Pipe,
+}
+
+impl BlockingKind {
+    /// The kind of the stream with this name, or `None` if it never waits for an event. The name decides, because it is
+    /// all that a 9P client knows.
+    pub fn of_stream(name: &str) -> Option<BlockingKind> {
+        match name {
+            "events" | "wait" | "ready" | "get" | "work" => Some(BlockingKind::Cursor),
+            "console" | "out" | "err" => Some(BlockingKind::Pipe),
+            _ => None,
+        }
+    }
+}
+
 /// A file tree, as the frontends see it.
 pub trait Tree: Send + Sync + 'static {
     /// Maps a credential to a caller. An unknown or revoked credential maps to the anonymous user.

@@ -2,7 +2,7 @@
 
 use crate::fs::access::fair_slots::FairSlots;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of blocked requests. Each is a blocked process.
@@ -34,7 +34,7 @@ impl Default for BlockedRequests {
 }
 
 impl BlockedRequests {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BlockedTable> {
+    fn lock(&self) -> MutexGuard<'_, BlockedTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -42,33 +42,29 @@ impl BlockedRequests {
     ///
     /// # Errors
     /// The number of slots that the user already holds, if the rest are reserved for other users.
-    pub(super) fn register(&self, unique: u64, uid: u32, interruptible: bool) -> Result<CancellationToken, usize> {
+    pub(super) fn register(&self, id: u64, uid: u32, interruptible: bool) -> Result<CancellationToken, usize> {
         let mut table = self.lock();
         table.slots.acquire(uid)?;
         let cancel = CancellationToken::new();
-        table.requests.insert(unique, BlockedRequest { uid, cancel: cancel.clone(), interruptible });
+        table.requests.insert(id, BlockedRequest { uid, cancel: cancel.clone(), interruptible });
         Ok(cancel)
     }
 
-    pub(super) fn unregister(&self, unique: u64) {
+    pub(super) fn unregister(&self, id: u64) {
         let mut table = self.lock();
-        if let Some(waiter) = table.requests.remove(&unique) {
-            table.slots.release(&waiter.uid);
+        if let Some(request) = table.requests.remove(&id) {
+            table.slots.release(&request.uid);
         }
     }
 
-    /// Cancels a request if it is interruptible. Returns false if it is not registered: it has completed, or another
-    /// thread is about to register it.
-    pub(super) fn interrupt(&self, unique: u64) -> bool {
-        let table = self.lock();
-        let waiter = table.requests.get(&unique);
-        if let Some(BlockedRequest { cancel, interruptible: true, .. }) = waiter {
+    /// Cancels a request if it is still blocked and is interruptible.
+    pub(super) fn interrupt(&self, id: u64) {
+        if let Some(BlockedRequest { cancel, interruptible: true, .. }) = self.lock().requests.get(&id) {
             cancel.cancel();
         }
-        waiter.is_some()
     }
 
-    pub(super) fn interrupt_all(&self) {
-        self.lock().requests.values().for_each(|waiter| waiter.cancel.cancel());
+    pub(super) fn cancel_all(&self) {
+        self.lock().requests.values().for_each(|request| request.cancel.cancel());
     }
 }

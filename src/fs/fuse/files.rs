@@ -1,55 +1,100 @@
-//! The open file table, keyed by the FUSE file handle that the kernel passes with each read and write.
+//! Open files, and their table, keyed by the FUSE file handle that the kernel passes with each read and write.
 
+use super::mountable::BLOCK_BYTES;
+use super::poll::PollableFile;
 use crate::fs::access::fair_slots::FairSlots;
-use crate::fs::core::tree::{Handle, OpenedFile};
+use crate::fs::core::tree::{Completion, Handle};
+use bytes::Bytes;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// Maximum number of open files.
 const OPEN_MAX: usize = 65_536;
 
-/// An open file, and whether it is a stream.
-type OpenEntry = (Arc<dyn Handle>, bool);
+#[derive(Clone)]
+pub(super) enum OpenFile {
+    Seekable(Arc<dyn Handle>),
+    /// A stream whose reads never wait for an event.
+    Stream(Arc<dyn Handle>),
+    BlockingStream(Arc<PollableFile>),
+}
 
-/// The open files with their owners' uids, and the fair-share limiter for their slots.
-type FileTableState = (HashMap<u64, (OpenEntry, u32)>, FairSlots<u32>);
+impl OpenFile {
+    pub(super) fn read(&self, offset: u64, size: u32, nonblock: bool) -> Completion<Bytes> {
+        match self {
+            OpenFile::Seekable(handle) => handle.read(offset, size as usize),
+            OpenFile::Stream(handle) => handle.read(offset, stream_read_count(size)),
+            OpenFile::BlockingStream(file) => file.read(offset, stream_read_count(size), nonblock),
+        }
+    }
+
+    pub(super) fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        match self {
+            OpenFile::Seekable(handle) | OpenFile::Stream(handle) => handle.write(offset, data),
+            OpenFile::BlockingStream(file) => file.write(offset, data),
+        }
+    }
+}
+
+/// The number of bytes to read from a stream. The kernel splits a long read(2) into several requests, and sends the
+/// next whenever one is filled. A stream with no more data would then block a reader that already has some. So a stream
+/// never fills a request that may be part of a longer read.
+fn stream_read_count(size: u32) -> usize {
+    size.min(BLOCK_BYTES) as usize
+}
 
 /// The open files of a mount.
-pub(super) struct FileTable {
-    open: RwLock<FileTableState>,
-    last_fh: AtomicU64,
+pub(super) struct FileTable(RwLock<TableState>);
+
+struct TableState {
+    /// Each file with the uid that opened it.
+    open: HashMap<u64, (OpenFile, u32)>,
+    slots: FairSlots<u32>,
+    last_fh: u64,
 }
 
 impl Default for FileTable {
     fn default() -> FileTable {
-        FileTable { open: RwLock::new((HashMap::new(), FairSlots::new(OPEN_MAX))), last_fh: AtomicU64::new(0) }
+        FileTable(RwLock::new(TableState { open: HashMap::new(), slots: FairSlots::new(OPEN_MAX), last_fh: 0 }))
     }
 }
 
 impl FileTable {
     /// Registers an open file of this user and returns its file handle, or `None` if no slot is available.
-    pub(super) fn insert(&self, uid: u32, opened: OpenedFile) -> Option<u64> {
-        let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
-        slots.acquire(uid).ok()?;
-        let fh = self.last_fh.fetch_add(1, Ordering::Relaxed) + 1;
-        open.insert(fh, ((opened.handle, opened.stream), uid));
-        Some(fh)
+    pub(super) fn insert(&self, uid: u32, file: OpenFile) -> Option<u64> {
+        let table = &mut *self.0.write().unwrap_or_else(PoisonError::into_inner);
+        table.slots.acquire(uid).ok()?;
+        table.last_fh += 1;
+        table.open.insert(table.last_fh, (file, uid));
+        Some(table.last_fh)
     }
 
-    pub(super) fn get(&self, fh: u64) -> Option<OpenEntry> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        open.0.get(&fh).map(|(open, _)| open.clone())
+    pub(super) fn get(&self, fh: u64) -> Option<OpenFile> {
+        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        table.open.get(&fh).map(|(file, _)| file.clone())
     }
 
     /// Removes the file. Dropping its handle closes it, which happens outside the lock.
     pub(super) fn close(&self, fh: u64) {
-        let closed = {
-            let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
-            let closed = open.remove(&fh);
-            closed.iter().for_each(|(_, uid)| slots.release(uid));
-            closed
-        };
-        drop(closed);
+        let mut table = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let Some((file, uid)) = table.open.remove(&fh) else { return };
+        table.slots.release(&uid);
+        drop(table);
+        drop(file);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::fuse::WRITE_BYTES_MAX;
+
+    #[test]
+    fn a_stream_never_fills_a_part_of_a_longer_read() {
+        // Request sizes of a split read at various buffer alignments: as many bytes as fit in the pages of one request.
+        for part in [WRITE_BYTES_MAX, WRITE_BYTES_MAX - 1, WRITE_BYTES_MAX - 4095] {
+            assert!(stream_read_count(part) < part as usize, "{part}");
+        }
+        assert_eq!(stream_read_count(100), 100);
     }
 }

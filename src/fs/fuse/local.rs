@@ -1,7 +1,6 @@
 //! Implements [`Mountable`] for the tree of this process. Inode numbers are the tree's qid paths.
 
-use super::mountable::{Attributes, LookupEntry, Mountable, ReaddirBuffer, StatFs};
-use super::operations::BLOCK_BYTES;
+use super::mountable::{Attributes, BLOCK_BYTES, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use crate::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Stat, Tree,
 };
@@ -96,6 +95,10 @@ impl Mountable for LocalTree {
 
     fn open(&self, uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile> {
         Completion::Now(self.0.open(&self.caller(uid), QidPath(inode), mode))
+    }
+
+    fn name(&self, uid: u32, inode: u64) -> Option<String> {
+        self.0.name(&self.caller(uid), QidPath(inode)).ok()
     }
 
     fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()> {

@@ -3,13 +3,17 @@
 
 use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
 use crate::text::Refusal;
-use polyfuse::reply::ReaddirOut;
+use fuser::{FileAttr, FileType, INodeNo, ReplyDirectory};
 use std::convert::Infallible;
-use std::ffi::OsStr;
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The inode of the root, which the kernel knows without a lookup.
 pub const ROOT_INODE: u64 = 1;
+/// The I/O size that `stat` recommends, which is also the limit of one write.
+pub(super) const BLOCK_BYTES: u32 = 64 * 1024;
+/// The size of `struct fuse_dirent` without its name. Entries are padded to a multiple of 8 bytes.
+const DIRENT_HEADER_BYTES: usize = 24;
 
 /// The fields of stat(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +28,38 @@ pub struct Attributes {
     pub size: u64,
     /// Modification time since the epoch.
     pub modified: Duration,
+}
+
+impl Attributes {
+    pub(super) fn to_fuse(self) -> FileAttr {
+        let modified = UNIX_EPOCH.checked_add(self.modified).unwrap_or(UNIX_EPOCH);
+        FileAttr {
+            ino: INodeNo(self.inode),
+            size: self.size,
+            blocks: self.size.div_ceil(512),
+            atime: modified,
+            mtime: modified,
+            ctime: modified,
+            crtime: modified,
+            kind: file_type(self.mode),
+            perm: (self.mode & 0o7777) as u16,
+            nlink: self.links,
+            uid: self.uid,
+            gid: self.gid,
+            rdev: 0,
+            blksize: BLOCK_BYTES,
+            flags: 0,
+        }
+    }
+}
+
+/// A tree has no devices, sockets or FIFOs.
+fn file_type(mode: u32) -> FileType {
+    match rustix::fs::FileType::from_raw_mode(mode) {
+        rustix::fs::FileType::Directory => FileType::Directory,
+        rustix::fs::FileType::Symlink => FileType::Symlink,
+        _ => FileType::RegularFile,
+    }
 }
 
 /// The result of a lookup.
@@ -48,28 +84,53 @@ pub struct StatFs {
     pub name_bytes_max: u32,
 }
 
-/// A readdir reply buffer of the size that the kernel requested.
-pub struct ReaddirBuffer(ReaddirOut);
+/// As many directory entries as fit in one readdir reply. It is separate from the reply, which must outlive a failed or
+/// cancelled listing.
+pub struct ReaddirBuffer {
+    entries: Vec<BufferedEntry>,
+    /// All names, concatenated to save an allocation per entry.
+    names: String,
+    free_bytes: usize,
+}
+
+struct BufferedEntry {
+    name: Range<usize>,
+    inode: u64,
+    kind: FileType,
+    offset: u64,
+}
 
 impl ReaddirBuffer {
-    pub(super) fn new(capacity_bytes: u32) -> ReaddirBuffer {
-        ReaddirBuffer(ReaddirOut::new(usize::try_from(capacity_bytes).unwrap_or(0)))
-    }
-
-    pub(super) fn into_reply(self) -> ReaddirOut {
-        self.0
+    pub(super) fn new(capacity_bytes: usize) -> ReaddirBuffer {
+        ReaddirBuffer { entries: Vec::new(), names: String::new(), free_bytes: capacity_bytes }
     }
 
     /// Adds an entry with the type bits of `mode`. `offset` is where reading resumes after it. Returns false if the
     /// buffer is full.
     pub fn push(&mut self, name: &str, inode: u64, mode: u32, offset: u64) -> bool {
-        !self.0.entry(OsStr::new(name), inode, mode >> 12, offset)
+        let entry_bytes = (DIRENT_HEADER_BYTES + name.len()).next_multiple_of(8);
+        let Some(free_bytes) = self.free_bytes.checked_sub(entry_bytes) else { return false };
+        self.free_bytes = free_bytes;
+        let start = self.names.len();
+        self.names.push_str(name);
+        self.entries.push(BufferedEntry { name: start..self.names.len(), inode, kind: file_type(mode), offset });
+        true
+    }
+
+    pub(super) fn send(self, mut reply: ReplyDirectory) {
+        for BufferedEntry { name, inode, kind, offset } in self.entries {
+            let full = reply.add(INodeNo(inode), offset, kind, self.names.get(name).unwrap_or_default());
+            if full {
+                break;
+            }
+        }
+        reply.ok();
     }
 }
 
 /// A tree that can be mounted. `uid` is that of the calling process. Dropping a returned future cancels the operation.
 pub trait Mountable: Send + Sync + 'static {
-    /// Looks up `name` in a directory. Each reply that reaches the kernel increments the inode's lookup count.
+    /// Looks up `name` in a directory. Each success increments the inode's lookup count.
     fn lookup(&self, uid: u32, directory: u64, name: &str) -> Completion<LookupEntry>;
 
     /// Decrements an inode's lookup count.
@@ -89,6 +150,9 @@ pub trait Mountable: Send + Sync + 'static {
     fn readlink(&self, uid: u32, inode: u64) -> Completion<String>;
 
     fn open(&self, uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile>;
+
+    /// A file's name in its directory, unless the file is gone.
+    fn name(&self, uid: u32, inode: u64) -> Option<String>;
 
     /// rmdir(2) or unlink(2).
     fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()>;

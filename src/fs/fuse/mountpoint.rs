@@ -66,7 +66,7 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
 }
 
 /// The mount helper.
-pub(super) const FUSERMOUNT: &str = "/usr/bin/fusermount3";
+const FUSERMOUNT: &str = "/usr/bin/fusermount3";
 
 pub(super) fn check_fusermount() -> Result<(), FuseError> {
     if Path::new(FUSERMOUNT).exists() {

@@ -186,16 +186,16 @@ impl RemoteFile {
         let file = match self.file_on(&session) {
             Some(file) => file,
             None if self.mark_loss_reported() => return Err(gap_error()),
-            None => self.reopen(&session, 0).await.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly))?,
+            None => self.reopen(&session, 0).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))?,
         };
         self.was_read.store(true, Ordering::SeqCst);
         file.read_stream(0, count, None).await.map_err(|error| {
-            let trouble = RemoteError::Client(error);
-            if trouble.is_connection_loss() {
+            let error = RemoteError::Client(error);
+            if error.is_connection_loss() {
                 self.mark_loss_reported();
                 return gap_error();
             }
-            trouble.into_refusal(RequestEffect::ReadOnly)
+            error.into_refusal(RequestEffect::ReadOnly)
         })
     }
 

@@ -1,6 +1,7 @@
 //! The inode table of a remote mount: each inode's parent and name, and a cached fid for some. The kernel bounds its
 //! size, as an entry is removed when the kernel forgets it.
 
+use crate::fs::fuse::ROOT_INODE;
 use crate::ninep::client::Fid;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -100,11 +101,15 @@ impl Inodes {
         self.table().inodes.get(&ino).is_some_and(|inode| inode.stream)
     }
 
+    pub(super) fn name(&self, ino: u64) -> Option<String> {
+        self.table().inodes.get(&ino).map(|inode| inode.name.to_string())
+    }
+
     /// The path components from the root.
     pub(super) fn path(&self, ino: u64) -> Option<Vec<Box<str>>> {
         let table = self.table();
         let (mut names, mut at) = (Vec::new(), ino);
-        while at != crate::fs::fuse::ROOT_INODE {
+        while at != ROOT_INODE {
             let inode = table.inodes.get(&at)?;
             names.push(inode.name.clone());
             at = inode.parent;

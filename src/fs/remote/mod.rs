@@ -148,13 +148,13 @@ impl RemoteShared {
         F: Future<Output = Result<T, RemoteError>>,
     {
         let session = self.link.session().await?;
-        let trouble = match act(session.clone()).await {
-            Err(trouble) if trouble.is_connection_loss() => trouble,
-            other => return other.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly)),
+        let error = match act(session.clone()).await {
+            Err(error) if error.is_connection_loss() => error,
+            other => return other.map_err(|error| error.into_refusal(RequestEffect::ReadOnly)),
         };
-        tracing::debug!(%trouble, "retrying on the next connection");
+        tracing::debug!(%error, "retrying on the next connection");
         let session = self.link.next_session(&session).await?;
-        act(session).await.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly))
+        act(session).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))
     }
 
     /// Runs a request with side effects, without retrying.
@@ -163,7 +163,7 @@ impl RemoteShared {
         F: Future<Output = Result<T, RemoteError>>,
     {
         *self.open_attributes() = None;
-        act(self.link.session().await?).await.map_err(|trouble| trouble.into_refusal(RequestEffect::Mutating))
+        act(self.link.session().await?).await.map_err(|error| error.into_refusal(RequestEffect::Mutating))
     }
 
     async fn lookup(
@@ -284,6 +284,10 @@ impl Mountable for RemoteTree {
 
     fn open(&self, _uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile> {
         self.deferred(move |shared| async move { files::open(shared, inode, mode).await })
+    }
+
+    fn name(&self, _uid: u32, inode: u64) -> Option<String> {
+        self.0.inodes.name(inode)
     }
 
     fn remove(&self, _uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()> {

@@ -9,6 +9,7 @@ mod dialects;
 mod fixture;
 mod frontends;
 mod fuse;
+mod fuse_poll;
 mod guest;
 mod image_import;
 mod jobs;

@@ -1,0 +1,222 @@
+//! poll(2), select(2) and epoll(7) for files that block, by reading ahead.
+//!
+//! Neither a [`Handle`] nor 9P can tell whether a read would block. So a poll starts a read, the file is readable once
+//! that read has completed, and the program's next read gets its result. A file that is never polled is read directly.
+//!
+//! ```text
+//! Idle --poll or read--> Fetching --data, end of file or error--> Ready --read in full--> Idle
+//! ```
+
+use super::mountable::BLOCK_BYTES;
+use super::spawn::spawn_eagerly;
+use crate::fs::core::tree::{BlockingKind, Completion, Handle};
+use crate::text::Refusal;
+use bytes::Bytes;
+use fuser::PollNotifier;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// An open file whose reads may block. It has at most one read-ahead, which dropping it cancels.
+pub(super) struct PollableFile(Arc<ReadAhead>);
+
+struct ReadAhead {
+    handle: Arc<dyn Handle>,
+    kind: BlockingKind,
+    runtime: Runtime,
+    state: Mutex<State>,
+    /// Wakes the reads that wait for a fetch.
+    changed: Notify,
+    closed: CancellationToken,
+}
+
+struct State {
+    phase: Phase,
+    /// Set by the first poll. It stays valid until the close.
+    poller: Option<PollNotifier>,
+    /// Reads in progress that started before the first poll. A fetch must not compete with them.
+    direct_reads: usize,
+    /// The size of the program's last read; 1 before the first.
+    read_bytes: usize,
+    /// A write that moved the cursor while data was being fetched or buffered. That data may be from the old position
+    /// or the new one, so the fetch discards it and repeats the write.
+    seek: Option<Bytes>,
+}
+
+enum Phase {
+    Idle,
+    Fetching,
+    Ready(Result<Bytes, Refusal>),
+}
+
+impl PollableFile {
+    pub(super) fn new(handle: Arc<dyn Handle>, kind: BlockingKind, runtime: Runtime) -> PollableFile {
+        let state = Mutex::new(State { phase: Phase::Idle, poller: None, direct_reads: 0, read_bytes: 1, seek: None });
+        let (changed, closed) = (Notify::new(), CancellationToken::new());
+        PollableFile(Arc::new(ReadAhead { handle, kind, runtime, state, changed, closed }))
+    }
+
+    /// Whether a read would return at once. `poller` is notified whenever that may have changed.
+    pub(super) fn poll_readable(&self, poller: PollNotifier) -> bool {
+        self.0.state().poller = Some(poller);
+        self.0.fetch_if_idle();
+        matches!(self.0.state().phase, Phase::Ready(_))
+    }
+
+    /// With `nonblock`, a file that has been polled fails with EAGAIN instead of blocking, as event loops expect.
+    pub(super) fn read(&self, offset: u64, count: usize, nonblock: bool) -> Completion<Bytes> {
+        let mut state = self.0.state();
+        state.read_bytes = count.max(1);
+        if state.poller.is_none() {
+            state.direct_reads += 1;
+            drop(state);
+            return DirectRead(self.0.clone()).run(offset, count);
+        }
+        drop(state);
+        if let Some(result) = self.0.try_read(count) {
+            return Completion::Now(result);
+        }
+        if nonblock {
+            return Completion::Now(Err(Refusal::again("no data is available yet")));
+        }
+        let file = self.0.clone();
+        Completion::Later(Box::pin(async move {
+            loop {
+                let changed = file.changed.notified();
+                if let Some(result) = file.try_read(count) {
+                    return result;
+                }
+                changed.await;
+            }
+        }))
+    }
+
+    pub(super) fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        let written = self.0.handle.write(offset, data.clone());
+        match (self.0.kind, written) {
+            (BlockingKind::Pipe, written) => written,
+            (BlockingKind::Cursor, Completion::Now(written)) => {
+                Completion::Now(written.inspect(|_| self.0.cursor_moved(data)))
+            }
+            (BlockingKind::Cursor, Completion::Later(writing)) => {
+                let file = self.0.clone();
+                Completion::Later(Box::pin(async move { writing.await.inspect(|_| file.cursor_moved(data)) }))
+            }
+        }
+    }
+}
+
+impl Drop for PollableFile {
+    fn drop(&mut self) {
+        self.0.closed.cancel();
+    }
+}
+
+impl ReadAhead {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes up to `count` fetched bytes. Returns `None` if the read must wait.
+    fn try_read(self: &Arc<Self>, count: usize) -> Option<Result<Bytes, Refusal>> {
+        self.fetch_if_idle();
+        let mut state = self.state();
+        let result = match &mut state.phase {
+            Phase::Idle | Phase::Fetching => return None,
+            Phase::Ready(Ok(data)) if data.len() > count => return Some(Ok(data.split_to(count))),
+            Phase::Ready(result) => result.clone(),
+        };
+        state.phase = Phase::Idle;
+        // Edge-triggered epoll polls again only when notified, and that poll starts the next fetch.
+        self.wake(state);
+        Some(result)
+    }
+
+    fn fetch_if_idle(self: &Arc<Self>) {
+        let state = self.state();
+        if matches!(state.phase, Phase::Idle) && state.direct_reads == 0 {
+            self.start_fetch(state);
+        }
+    }
+
+    fn cursor_moved(self: &Arc<Self>, write: Bytes) {
+        let mut state = self.state();
+        match state.phase {
+            Phase::Idle => {}
+            Phase::Fetching => state.seek = Some(write),
+            Phase::Ready(_) => {
+                state.seek = Some(write);
+                self.start_fetch(state);
+            }
+        }
+    }
+
+    fn start_fetch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        state.phase = Phase::Fetching;
+        let count = match self.kind {
+            BlockingKind::Cursor => BLOCK_BYTES as usize,
+            // A close discards the fetched data, so take no more than the program is likely to read. The shell's `read`
+            // then leaves the next line to the next open.
+            BlockingKind::Pipe => state.read_bytes,
+        };
+        drop(state);
+        let file = self.clone();
+        spawn_eagerly(&self.runtime, async move {
+            file.closed.run_until_cancelled(file.fetch(count)).await;
+        });
+    }
+
+    async fn fetch(&self, count: usize) {
+        loop {
+            let result = self.seek_and_read(count).await;
+            let mut state = self.state();
+            if state.seek.is_none() {
+                state.phase = Phase::Ready(result);
+                return self.wake(state);
+            }
+        }
+    }
+
+    async fn seek_and_read(&self, count: usize) -> Result<Bytes, Refusal> {
+        let seek = self.state().seek.take();
+        if let Some(write) = seek {
+            self.handle.write(0, write).resolve().await?;
+        }
+        self.handle.read(0, count).resolve().await
+    }
+
+    /// Releases the lock, and makes blocked reads and polls look at the state again.
+    fn wake(&self, state: MutexGuard<'_, State>) {
+        let poller = state.poller.clone();
+        drop(state);
+        let Some(poller) = poller else { return };
+        self.changed.notify_waiters();
+        if let Err(error) = poller.notify() {
+            tracing::debug!(%error, "cannot notify the kernel of a readable file");
+        }
+    }
+}
+
+/// Counts in [`State::direct_reads`] until the read completes or is cancelled.
+struct DirectRead(Arc<ReadAhead>);
+
+impl DirectRead {
+    fn run(self, offset: u64, count: usize) -> Completion<Bytes> {
+        match self.0.handle.read(offset, count) {
+            Completion::Now(result) => Completion::Now(result),
+            Completion::Later(reading) => Completion::Later(Box::pin(async move {
+                let _counted = self;
+                reading.await
+            })),
+        }
+    }
+}
+
+impl Drop for DirectRead {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.direct_reads -= 1;
+        self.0.wake(state);
+    }
+}
