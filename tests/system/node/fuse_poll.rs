@@ -65,6 +65,11 @@ fn create_vms(node: &Node, count: usize) -> String {
     text
 }
 
+fn shell_output(shell: &str, directory: &Path, script: &str) -> String {
+    let output = Command::new(shell).args(["-c", script]).current_dir(directory).output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
 struct Epoll(OwnedFd);
 
 impl Epoll {
@@ -81,20 +86,35 @@ impl Epoll {
 }
 
 #[test]
-fn shell_read_times_out_and_loses_no_event() {
+fn zsh_read_times_out_and_loses_no_event() {
     on_both_mounts(simulated, |node, mount| {
         let expected = open_nonblocking(&node.mount().join("vms/events"));
         let script = format!(
-            "read -t 0.2 line < events; echo $?
+            "read -t 0.2 line < events || echo timeout
              exec 3< vms/events
-             read -t 0.2 line <&3; echo $?
+             read -t 0.2 line <&3 || echo timeout
              echo image=tiny > vms/new; echo image=tiny > vms/new
-             for n in 1 2; do read -r -t {TEST_TIMEOUT_S} line <&3; echo \"$line\"; done"
+             for n in 1 2; do read -r -t {TEST_TIMEOUT_S} line <&3; print -r -- $line; done"
         );
-        let output = Command::new("bash").args(["-c", &script]).current_dir(mount).output().unwrap();
+        let printed = shell_output("zsh", mount, &script);
         let events: String = BufReader::new(expected).lines().take(2).map(|line| line.unwrap() + "\n").collect();
-        // 142 is 128 + SIGALRM, bash's status for a timeout.
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("142\n142\n{events}"));
+        assert_eq!(printed, format!("timeout\ntimeout\n{events}"));
+    });
+}
+
+/// bash ignores every other timeout on a regular file.
+#[test]
+fn bash_read_with_a_timeout_of_zero_tests_for_an_event() {
+    on_both_mounts(simulated, |_, mount| {
+        let script = format!(
+            "exec 3< vms/events
+             read -t 0 <&3 || echo none
+             echo image=tiny > vms/new
+             until read -t 0 <&3; do ((SECONDS < {TEST_TIMEOUT_S})) || exit; sleep 0.01; done
+             read -r line <&3; echo \"$line\""
+        );
+        let printed = shell_output("bash", mount, &script);
+        assert!(printed.starts_with("none\n") && printed.contains("vms/1 "), "{printed}");
     });
 }
 
