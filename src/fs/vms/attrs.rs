@@ -20,7 +20,7 @@ pub(crate) fn usage(state: &State) -> String {
     let images = if images.is_empty() { "none yet".to_owned() } else { images.join(" ") };
     format!(
         "# Write attr=value here, one VM per line; read its number back from the same open file.\n\
-         {}# Images available: {images}\n",
+         # Available images: {images}\n{}",
         VmSpec::ATTRIBUTES.usage()
     )
 }
