@@ -1,255 +1,351 @@
-//! The rooms: who may import what. Reads the sources and fails on an import that the architecture forbids.
+//! Enforces the layout of docs/architecture.md by reading the sources: which module may import which, no import cycles,
+//! where unsafe code may be, and the width of comments.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use syn::visit::Visit;
 
-/// A room, and the rooms of this crate that it may name (itself aside).
-struct Room {
-    /// Its modules: this one and all below it. The most specific room that fits a file counts.
-    path: &'static str,
-    /// What it may name of this crate, by prefix.
-    may: &'static [&'static str],
-}
-
-const ROOMS: &[Room] = &[
-    Room { path: "text", may: &[] },
-    Room { path: "clock", may: &["text"] },
-    Room { path: "added", may: &[] },
-    Room { path: "durable", may: &[] },
-    Room { path: "mutants", may: &[] },
-    Room { path: "ipam", may: &["added", "text", "clock"] },
-    Room { path: "ninep", may: &["text", "clock"] },
-    Room { path: "engine::state", may: &["added", "text", "clock", "ipam"] },
-    Room { path: "engine::log", may: &["durable", "text", "clock"] },
-    Room { path: "guest", may: &["ninep", "text"] },
-    Room { path: "guest::main", may: &["guest::agent"] },
-    Room { path: "guest::agent", may: &["fs::ninep", "fs::tree", "guest", "text"] },
-    Room { path: "engine::adapters", may: &["engine::host", "engine::blocking", "durable", "text"] },
-    Room {
-        path: "engine::adapters::vm",
-        may: &["engine::adapters", "engine::blocking", "engine::host", "engine::hypervisor", "guest", "ninep", "text"],
-    },
-    Room { path: "engine::hypervisor", may: &["engine::blocking", "engine::host", "guest", "text"] },
-    Room { path: "engine::host", may: &["text"] },
-    Room {
-        path: "engine::agent",
-        may: &["durable", "engine", "guest::client", "guest::cloud_init", "text", "clock", "ipam"],
-    },
-    Room {
-        path: "engine",
-        may: &[
-            "durable",
-            "engine::state",
-            "engine::log",
-            "engine::hypervisor",
-            "guest::client",
-            "text",
-            "clock",
-            "ipam",
-        ],
-    },
-    Room { path: "fs::shares", may: &[] },
-    Room { path: "fs::refused", may: &["text"] },
-    Room { path: "fs::fuse", may: &["fs::shares", "fs::tree", "text"] },
-    Room { path: "fs::remote", may: &["fs::fuse", "fs::refused", "fs::tree", "ninep", "text"] },
-    Room { path: "fs::ninep", may: &["fs::tree", "fs::sessions", "ninep", "text", "clock"] },
-    Room { path: "fs::sessions", may: &["fs::shares", "fs::tree", "text", "clock"] },
-    Room {
-        path: "fs",
-        may: &[
-            "fs::refused",
-            "fs::sessions",
-            "engine",
-            "guest::ask",
-            "guest::client",
-            "guest::session",
-            "ipam",
-            "ninep",
-            "text",
-            "clock",
-        ],
-    },
-    Room { path: "config", may: &["text", "clock"] },
-    Room { path: "signals", may: &[] },
-    Room { path: "cli", may: &["ninep", "signals", "text"] },
-    Room { path: "ca", may: &["durable", "ninep", "text", "clock"] },
-    // The top: puts the rooms together.
-    Room { path: "peers", may: &["ninep", "text", "clock"] },
-    Room { path: "member", may: &["durable", "peers", "text"] },
-    Room { path: "cluster", may: &["ca", "engine::log::raft", "member", "peers", "ninep", "text"] },
-    Room {
-        path: "serve",
-        may: &[
-            "config", "ca", "cluster", "member", "peers", "fs", "engine", "ninep", "ipam", "signals", "text", "clock",
-        ],
-    },
-    Room { path: "mount", may: &["fs::fuse", "fs::remote", "ninep", "signals", "text"] },
-    Room { path: "restore", may: &["ca", "clock", "cluster", "member", "peers", "engine", "text"] },
-    Room {
-        path: "main",
-        may: &[
-            "config",
-            "ca",
-            "cli",
-            "cluster",
-            "engine::adapters::process::shim",
-            "engine::adapters::vm::machine",
-            "engine::host::fence",
-            "mount",
-            "restore",
-            "serve",
-            "text",
-        ],
-    },
-    Room { path: "lib", may: &[""] },
+/// Each layer, with the modules of this crate that it may import. A file belongs to the longest matching layer. Every
+/// layer but `text` may also import `text` and `util`.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("text", &[]),
+    ("util", &[]),
+    ("ipam", &[]),
+    ("ninep", &[]),
+    ("config", &[]),
+    ("guest", &["ninep"]),
+    ("guest::agent", &["fs::ninep", "fs::core::tree", "guest"]),
+    ("guest::main", &["guest::agent"]),
+    ("engine::state", &["ipam"]),
+    ("engine::log", &[]),
+    ("engine::host", &[]),
+    ("engine::hypervisor", &["engine::host", "guest"]),
+    ("engine::adapters", &["engine::host"]),
+    ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
+    ("engine::agent", &["engine", "guest::client", "guest::cloud_init", "ipam"]),
+    ("engine::local", &["engine", "guest::client"]),
+    ("engine", &["engine::local", "engine::log", "engine::state", "ipam"]),
+    // The frontends see the `Tree` trait, and nothing of what the files are about.
+    ("fs::core::tree", &[]),
+    ("fs::fuse", &["fs::access::fair_slots", "fs::core::tree"]),
+    ("fs::remote", &["fs::core::error_replay", "fs::core::tree", "fs::fuse", "ninep"]),
+    ("fs::ninep", &["fs::access::sessions", "fs::core::tree", "ninep"]),
+    ("fs", &["engine", "fs::core::tree", "guest::client", "guest::exec_protocol", "guest::session", "ipam", "ninep"]),
+    ("peers", &["ninep"]),
+    ("cluster", &["engine", "ninep", "peers"]),
+    ("serve", &["cluster", "config", "engine", "fs", "ipam", "ninep", "peers"]),
+    // Client commands use nothing but the tree.
+    ("cli", &["ninep"]),
+    ("cli::mount", &["fs::fuse", "fs::remote", "ninep"]),
+    ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
+    ("cli::dispatch", &["cli", "cluster", "config", "engine::adapters", "engine::host::fence", "serve"]),
+    ("main", &["cli"]),
+    ("lib", &[]),
 ];
 
-/// Outside crates that only these rooms may name.
-const KEPT: &[(&str, &[&str])] = &[
-    ("openraft", &["engine::log::raft"]),
-    ("polyfuse", &["fs::fuse"]),
-    ("croner", &["engine::state::cron"]),
-    ("clap", &["ca", "cli", "cluster", "main", "restore", "serve"]),
-    ("nix", &["engine::adapters::process", "guest::agent"]),
+/// Libraries that are confined to some modules, so that they can be replaced.
+const CONFINED_CRATES: &[(&str, &[&str])] = &[
+    ("clap", &["cli", "cluster"]),
+    ("croner", &["engine::state::job::cron"]),
+    ("fuser", &["fs::fuse"]),
     ("indicatif", &["cli"]),
+    ("nix", &["engine::adapters::process", "guest::agent"]),
+    ("openraft", &["engine::log::raft"]),
+    ("rcgen", &["cluster::ca"]),
     ("rtnetlink", &["engine::host::net::links"]),
-    ("tar", &["cli", "engine::agent::jobs"]),
-    ("seccompiler", &["engine::adapters::process"]),
     ("rustls", &["ninep"]),
-    ("rcgen", &["ca"]),
-    ("toml", &["config", "member", "engine::agent", "engine::host"]),
+    ("seccompiler", &["engine::adapters::process"]),
+    ("tar", &["cli", "engine::agent::jobs"]),
+    ("toml", &["config", "cluster::member_file", "engine::agent", "engine::host"]),
 ];
 
-/// Rooms that never wait and never touch the world, and what they may therefore not name.
-const PURE: &[&str] = &["engine::state", "ipam", "text", "clock"];
-const WAITS: &[&str] = &[
-    "tokio",
-    "tokio_util",
-    "futures",
+/// Modules that neither wait nor perform I/O.
+const PURE: &[&str] =
+    &["engine::state", "ipam", "text", "util::added", "util::backoff", "util::clock", "util::mutants"];
+const IMPURE: &[&str] = &[
     "async_trait",
-    "openraft",
-    "polyfuse",
-    "qapi",
+    "futures",
     "rustix::fs",
-    "rustix::process",
     "rustix::net",
+    "rustix::process",
     "std::fs",
+    "std::net::TcpStream",
+    "std::net::UdpSocket",
     "std::os",
     "std::process",
     "std::thread",
-    "std::net::TcpStream",
-    "std::net::UdpSocket",
+    "tokio",
+    "tokio_util",
 ];
-/// What would make two nodes differ: forbidden to the state machine and its pools.
-const DIFFERS: &[&str] = &[
-    "std::collections::HashMap",
-    "std::collections::HashSet",
-    "std::time",
-    "std::env",
+
+/// Modules that must compute the same result on every node.
+const REPLICATED: &[&str] = &["engine::state", "ipam"];
+const NONDETERMINISTIC: &[&str] = &[
     "imbl::HashMap",
     "imbl::HashSet",
+    "std::collections::HashMap",
+    "std::collections::HashSet",
+    "std::env",
+    "std::time",
 ];
 
-fn below(path: &str, room: &str) -> bool {
-    room.is_empty() || path == room || path.strip_prefix(room).is_some_and(|rest| rest.starts_with("::"))
+/// The one import cycle that is allowed: the server hands itself to the files of its tables.
+const SERVER_CYCLE: &[&str] = &[];
+
+/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap.
+const UNSAFE: &[&str] = &["engine::adapters::process::sandbox::fork", "engine::host::net::tap"];
+
+const COMMENT_WIDTH_MAX: usize = 120;
+
+#[test]
+fn imports_follow_the_layers() {
+    report(sources("src").iter().flat_map(|source| import_violations(&source.module(), &source.text)));
 }
 
-fn room_of(path: &str) -> Option<&'static Room> {
-    ROOMS.iter().filter(|r| below(path, r.path)).max_by_key(|r| r.path.len())
+#[test]
+fn forbidden_imports_are_detected() {
+    let is_rejected = |module: &str, text: &str| !import_violations(module, text).is_empty();
+    assert!(is_rejected("engine::state::vm", "use tokio::sync::Notify;"));
+    assert!(is_rejected("engine::state::vm", "use crate::util::atomic_file;"));
+    assert!(is_rejected("engine::state::vm", "fn f() { let _ = std::time::Instant::now(); }"));
+    assert!(is_rejected("engine::state::vm", "use super::super::agent::Agent;"));
+    assert!(is_rejected("engine::state", "use crate::{text::Refusal, engine::log::Log};"));
+    assert!(is_rejected("ipam", "use std::collections::HashMap;"));
+    assert!(is_rejected("fs::vms", "use openraft::Raft;"));
+    assert!(is_rejected("fs::fuse", "use crate::engine::Engine;"));
+    assert!(is_rejected("text::size", "use crate::util::clock::HybridTime;"));
+    assert!(is_rejected("ninep::client", "use crate::fs::core::tree::Tree;"));
+    assert!(is_rejected("engine::commit::applier", "use crate::engine::agent::Agent;"));
+    assert!(is_rejected("cli::jobs", "use crate::engine::state::JobId;"));
+    assert!(is_rejected("somewhere", ""));
+    assert!(!is_rejected("engine::state::vm", "use super::VmId; use crate::{text::Refusal, ipam::Ipam};"));
+    assert!(!is_rejected("engine::state::vm", "#[cfg(test)] mod tests { use std::collections::HashMap; }"));
+    assert!(!is_rejected("fs::vms", "use crate::engine::{Engine, state::Vm}; use super::core::tree::Tree;"));
 }
 
-fn sources() -> Vec<PathBuf> {
-    fn gather(folder: &Path, into: &mut Vec<PathBuf>) {
-        for entry in std::fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                gather(&path, into);
-            } else if path.extension().is_some_and(|e| e == "rs") {
-                into.push(path);
+#[test]
+fn files_do_not_import_each_other() {
+    let files = sources("src").into_iter().map(|source| (source.module(), source.text)).collect();
+    assert_eq!(modules_in_cycles(&files), SERVER_CYCLE, "move the shared item into a module that both can import");
+}
+
+#[test]
+fn import_cycles_are_detected() {
+    let files = [
+        ("a", "use crate::a::b::B;"),
+        ("a::b", "use super::{A, c::C};"),
+        ("a::c", "fn f() { crate::d::g() }"),
+        ("d", "use crate::a::b::B;"),
+        ("e", "use crate::d::g;"),
+    ];
+    let files = files.map(|(module, text)| (module.to_owned(), text.to_owned())).into();
+    assert_eq!(modules_in_cycles(&files), ["a::b", "a::c", "d"]);
+}
+
+#[test]
+fn each_subject_is_a_directory() {
+    let sources = sources("src");
+    let loose = sources.iter().filter(|source| source.path.parent() == Some(Path::new("src")));
+    assert_eq!(loose.map(Source::module).collect::<Vec<_>>(), ["lib", "main"]);
+    let beside_directory = sources.iter().filter(|source| root().join(&source.path).with_extension("").is_dir());
+    report(beside_directory.map(|source| format!("{:?} should be the mod.rs of its directory", source.path)));
+    for path in ["src/fs/vms/attrs.rs", "src/fs/vms/render.rs", "src/fs/jobs/attrs.rs", "src/fs/jobs/render.rs"] {
+        assert!(root().join(path).exists(), "{path} is missing");
+    }
+}
+
+#[test]
+fn every_file_starts_with_its_purpose() {
+    let undocumented = all_sources().filter(|source| !source.text.starts_with("//! "));
+    report(undocumented.map(|source| format!("{:?} has no module comment", source.path)));
+}
+
+#[test]
+fn comments_fit_the_line_width() {
+    let mut violations = Vec::new();
+    for source in all_sources() {
+        for (index, line) in source.text.lines().enumerate() {
+            if line.trim_start().starts_with("//") && line.chars().count() > COMMENT_WIDTH_MAX {
+                violations.push(format!("{}:{}: wider than {COMMENT_WIDTH_MAX}", source.path.display(), index + 1));
             }
         }
     }
-    let mut files = Vec::new();
-    gather(&root(), &mut files);
-    files
+    report(violations);
 }
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
-}
-
-/// `src/engine/log/mod.rs` is `engine::log`.
-fn module(file: &Path) -> String {
-    let path = file.strip_prefix(root()).unwrap().with_extension("");
-    let mut parts: Vec<_> = path.iter().map(|p| p.to_str().unwrap().to_owned()).collect();
-    if parts.last().is_some_and(|p| p == "mod") {
-        parts.pop();
+#[test]
+fn unsafe_code_is_confined_and_justified() {
+    for source in sources("src").iter().filter(|source| source.text.contains("allow(unsafe_code)")) {
+        assert!(UNSAFE.contains(&source.module().as_str()), "unsafe code in {:?}", source.path);
+        assert!(source.text.contains("SAFETY:"), "{:?} has no SAFETY comment", source.path);
     }
-    parts.join("::")
 }
 
-/// Gathers every path that a file names outside its tests, made absolute.
-struct Names {
+fn report(violations: impl IntoIterator<Item = String>) {
+    let violations: Vec<String> = violations.into_iter().collect();
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+}
+
+fn import_violations(module: &str, text: &str) -> Vec<String> {
+    if layer_of(module).is_none() {
+        return vec![format!("{module} is in no layer: add it to LAYERS")];
+    }
+    let violation = |path: &String| Some(format!("{module} imports {path}: {}", broken_rule(module, path)?));
+    imports(module, text).iter().filter_map(violation).collect()
+}
+
+fn broken_rule(module: &str, path: &str) -> Option<String> {
+    let is_pure = is_within_any(module, PURE);
+    if let Some(target) = path.strip_prefix("crate::") {
+        let ((layer, allowed), (target_layer, _)) = (layer_of(module)?, layer_of(target)?);
+        if is_pure && !is_within_any(target, PURE) {
+            return Some("a pure module may import only pure modules".into());
+        }
+        let is_common = layer != "text" && is_within_any(target, &["text", "util"]);
+        let is_allowed = is_common || target_layer == layer || is_within_any(target, allowed);
+        return (!is_allowed).then(|| format!("{layer} may not depend on {target_layer}"));
+    }
+    if let Some((name, users)) = CONFINED_CRATES.iter().find(|(name, _)| is_within(path, name))
+        && !is_within_any(module, users)
+    {
+        return Some(format!("only {users:?} may use {name}"));
+    }
+    if is_pure && is_within_any(path, IMPURE) {
+        return Some("a pure module may neither wait nor perform I/O".into());
+    }
+    (is_within_any(module, REPLICATED) && is_within_any(path, NONDETERMINISTIC))
+        .then(|| "it can differ between nodes".into())
+}
+
+/// The modules that import themselves through other files. A directory's `mod.rs` and the files below it count as one
+/// unit, so imports between them are not edges.
+fn modules_in_cycles(files: &BTreeMap<String, String>) -> Vec<String> {
+    let file_of = |path: &str| files.keys().filter(|file| is_within(path, file)).max_by_key(|file| file.len());
+    let edges: BTreeMap<&String, BTreeSet<&String>> = files
+        .iter()
+        .map(|(module, text)| {
+            let targets = imports(module, text).into_iter().filter_map(|path| file_of(path.strip_prefix("crate::")?));
+            (module, targets.filter(|target| !is_within(module, target) && !is_within(target, module)).collect())
+        })
+        .collect();
+    let reaches_itself = |start: &&String| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![*start]);
+        while let Some(module) = pending.pop() {
+            pending.extend(edges[module].iter().filter(|target| seen.insert(**target)));
+        }
+        seen.contains(start)
+    };
+    files.keys().filter(reaches_itself).cloned().collect()
+}
+
+fn layer_of(module: &str) -> Option<(&'static str, &'static [&'static str])> {
+    LAYERS.iter().copied().filter(|(layer, _)| is_within(module, layer)).max_by_key(|(layer, _)| layer.len())
+}
+
+fn is_within(path: &str, module: &str) -> bool {
+    path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+}
+
+fn is_within_any(path: &str, modules: &[&str]) -> bool {
+    modules.iter().any(|module| is_within(path, module))
+}
+
+struct Source {
+    /// Relative to the repository.
+    path: PathBuf,
+    text: String,
+}
+
+impl Source {
+    /// `src/engine/log/mod.rs` is `engine::log`.
+    fn module(&self) -> String {
+        let path = self.path.with_extension("");
+        let parts = path.iter().skip(1).map(|part| part.to_str().unwrap());
+        parts.filter(|part| *part != "mod").collect::<Vec<_>>().join("::")
+    }
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn all_sources() -> impl Iterator<Item = Source> {
+    ["src", "tests", "benches"].into_iter().flat_map(sources)
+}
+
+/// The Rust files below a directory of the repository, sorted by path.
+fn sources(directory: &str) -> Vec<Source> {
+    let (mut found, mut pending) = (Vec::new(), vec![root().join(directory)]);
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            found.push(Source { path: path.strip_prefix(root()).unwrap().to_owned(), text });
+        }
+    }
+    assert!(!found.is_empty(), "no sources in {directory}");
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    found
+}
+
+/// Every path that a file names outside its tests. Paths into this crate start with `crate::`.
+fn imports(module: &str, text: &str) -> BTreeSet<String> {
+    let file = syn::parse_file(text).unwrap_or_else(|error| panic!("{module}: {error}"));
+    let module = module.split("::").filter(|part| !["lib", "main"].contains(part)).map(str::to_owned).collect();
+    let mut collector = PathCollector { module, paths: BTreeSet::new() };
+    collector.visit_file(&file);
+    collector.paths
+}
+
+struct PathCollector {
     module: Vec<String>,
-    found: BTreeSet<String>,
+    paths: BTreeSet<String>,
 }
 
-fn is_test(attributes: &[syn::Attribute]) -> bool {
-    attributes.iter().any(|a| match &a.meta {
-        syn::Meta::Path(p) => p.is_ident("test"),
-        syn::Meta::List(l) => {
-            l.path.is_ident("cfg")
-                && l.tokens.to_string().split(|c: char| !c.is_alphanumeric()).any(|word| word == "test")
-        }
-        syn::Meta::NameValue(_) => false,
-    })
-}
-
-impl Names {
+impl PathCollector {
     fn add(&mut self, parts: &[String]) {
-        let supers = parts.iter().take_while(|p| *p == "super").count();
-        let absolute: Vec<String> = match parts.first().map(String::as_str) {
-            Some("crate" | "blixard") => ["crate".into()].into_iter().chain(parts[1..].iter().cloned()).collect(),
-            Some("self") => {
-                ["crate".into()].into_iter().chain(self.module.clone()).chain(parts[1..].iter().cloned()).collect()
-            }
-            Some("super") => {
-                let up = self.module.len().saturating_sub(supers);
-                let base = self.module[..up].iter().cloned();
-                ["crate".into()].into_iter().chain(base).chain(parts[supers..].iter().cloned()).collect()
-            }
-            _ => parts.to_vec(),
+        let supers = parts.iter().take_while(|part| *part == "super").count();
+        let (base, rest) = match parts.first().map(String::as_str) {
+            Some("crate" | "blixard") => (&[][..], &parts[1..]),
+            Some("self") => (&self.module[..], &parts[1..]),
+            Some("super") => (&self.module[..self.module.len().saturating_sub(supers)], &parts[supers..]),
+            _ => return drop(self.paths.insert(parts.join("::"))),
         };
-        self.found.insert(absolute.join("::"));
+        self.paths.insert(format!("crate::{}", [base, rest].concat().join("::")));
     }
 
-    fn tree(&mut self, before: &[String], tree: &syn::UseTree) {
-        let with = |name: &syn::Ident| [before, &[name.to_string()]].concat();
+    fn add_use_tree(&mut self, prefix: &[String], tree: &syn::UseTree) {
+        let with = |name: &syn::Ident| [prefix, &[name.to_string()]].concat();
         match tree {
-            syn::UseTree::Path(p) => self.tree(&with(&p.ident), &p.tree),
-            syn::UseTree::Name(n) => self.add(&with(&n.ident)),
-            syn::UseTree::Rename(r) => self.add(&with(&r.ident)),
-            syn::UseTree::Glob(_) => self.add(before),
-            syn::UseTree::Group(g) => g.items.iter().for_each(|t| self.tree(before, t)),
+            syn::UseTree::Path(path) => self.add_use_tree(&with(&path.ident), &path.tree),
+            syn::UseTree::Name(name) => self.add(&with(&name.ident)),
+            syn::UseTree::Rename(rename) => self.add(&with(&rename.ident)),
+            syn::UseTree::Glob(_) => self.add(prefix),
+            syn::UseTree::Group(group) => group.items.iter().for_each(|tree| self.add_use_tree(prefix, tree)),
         }
     }
 }
 
-impl<'ast> Visit<'ast> for Names {
+impl<'ast> Visit<'ast> for PathCollector {
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
         if !is_test(&item.attrs) {
-            self.tree(&[], &item.tree);
+            self.add_use_tree(&[], &item.tree);
         }
     }
+
     fn visit_path(&mut self, path: &'ast syn::Path) {
         if path.segments.len() > 1 {
-            self.add(&path.segments.iter().map(|s| s.ident.to_string()).collect::<Vec<_>>());
+            self.add(&path.segments.iter().map(|segment| segment.ident.to_string()).collect::<Vec<_>>());
         }
         syn::visit::visit_path(self, path);
     }
+
+    /// `pub(in path)` is not an import.
+    fn visit_visibility(&mut self, _: &'ast syn::Visibility) {}
+
     fn visit_item_mod(&mut self, item: &'ast syn::ItemMod) {
         if !is_test(&item.attrs) {
             self.module.push(item.ident.to_string());
@@ -257,6 +353,7 @@ impl<'ast> Visit<'ast> for Names {
             self.module.pop();
         }
     }
+
     fn visit_item_fn(&mut self, item: &'ast syn::ItemFn) {
         if !is_test(&item.attrs) {
             syn::visit::visit_item_fn(self, item);
@@ -264,76 +361,13 @@ impl<'ast> Visit<'ast> for Names {
     }
 }
 
-/// What is wrong with a file of this module and text: one sentence each.
-fn faults(module: &str, text: &str) -> Vec<String> {
-    let Some(room) = room_of(module) else {
-        return vec![format!("{module} is in no room: which one does it belong to?")];
-    };
-    let file = syn::parse_file(text).unwrap_or_else(|e| panic!("{module}: {e}"));
-    let path = if ["lib", "main"].contains(&module) { vec![] } else { module.split("::").map(str::to_owned).collect() };
-    let mut names = Names { module: path, found: BTreeSet::new() };
-    names.visit_file(&file);
-    names.found.iter().filter_map(|name| fault(module, room, name)).collect()
-}
-
-fn fault(module: &str, room: &Room, name: &str) -> Option<String> {
-    if let Some(own) = name.strip_prefix("crate::") {
-        let target = room_of(own)?;
-        // Faults can be planted anywhere.
-        let planted = target.path == "mutants";
-        let allowed =
-            planted || target.path == room.path || room.may.iter().any(|m| below(target.path, m) || below(own, m));
-        return (!allowed).then(|| format!("{module} names {own}: {} may not know {}", room.path, target.path));
-    }
-    let outside = name.split("::").next().unwrap_or_default();
-    let kept = KEPT.iter().find(|(crate_, by)| *crate_ == outside && !by.iter().any(|b| below(module, b)));
-    if let Some((kept, by)) = kept {
-        return Some(format!("{module} names {name}: only {by:?} may know {kept}"));
-    }
-    if PURE.iter().any(|p| below(module, p)) && WAITS.iter().any(|w| below(name, w)) {
-        return Some(format!("{module} names {name}, but it is to be pure"));
-    }
-    let replicated = below(module, "engine::state") || below(module, "ipam");
-    (replicated && DIFFERS.iter().any(|d| below(name, d)))
-        .then(|| format!("{module} names {name}, which is not the same on every node"))
-}
-
-#[test]
-fn the_sources_keep_to_their_rooms() {
-    let files = sources();
-    assert!(files.len() > 15, "the sources were not found");
-    let all: Vec<_> =
-        files.iter().flat_map(|file| faults(&module(file), &std::fs::read_to_string(file).unwrap())).collect();
-    assert!(all.is_empty(), "\n{}", all.join("\n"));
-}
-
-#[test]
-fn a_forbidden_import_is_seen() {
-    let seen = |module: &str, text: &str| !faults(module, text).is_empty();
-    assert!(seen("engine::state::vm", "use tokio::sync::Notify;"));
-    assert!(seen("engine::state::vm", "fn f() { let _ = std::time::Instant::now(); }"));
-    assert!(seen("engine::state::vm", "use super::super::agent::Agent;"));
-    assert!(seen("engine::state", "use crate::{text::Refusal, engine::log::Log};"));
-    assert!(seen("ipam", "use std::collections::HashMap;"));
-    assert!(seen("fs::vms", "use openraft::Raft;"));
-    assert!(seen("fs::fuse", "use crate::engine::Engine;"));
-    assert!(seen("text::size", "use crate::clock::HybridTime;"));
-    assert!(seen("ninep::client", "use crate::fs::tree::Tree;"));
-    assert!(seen("engine", "use crate::engine::agent::Agent;"));
-    assert!(seen("somewhere", ""));
-    assert!(!seen("engine::state::vm", "use super::VmId; use crate::text::{Refusal, Code}; use crate::ipam::Ipam;"));
-    assert!(!seen("engine::state::vm", "#[cfg(test)] mod tests { use std::collections::HashMap; }"));
-    assert!(!seen("fs::vms", "use crate::engine::{Engine, state::Vm}; use super::tree::Tree;"));
-}
-
-/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap.
-const UNSAFE: &[&str] = &["engine::adapters::process::fork", "engine::host::net::tap"];
-
-#[test]
-fn unsafe_code_is_in_one_file_and_proved() {
-    let text = |file: &PathBuf| std::fs::read_to_string(file).unwrap();
-    for file in sources().into_iter().filter(|f| text(f).contains("allow(unsafe_code)")) {
-        assert!(UNSAFE.contains(&module(&file).as_str()), "unsafe code in {file:?}");
-        assert!(text(&file).contains("SAFETY:"), "{file:?} has no proof");
-    }
+fn is_test(attributes: &[syn::Attribute]) -> bool {
+    attributes.iter().any(|attribute| match &attribute.meta {
+        syn::Meta::Path(path) => path.is_ident("test"),
+        syn::Meta::List(list) => {
+            let condition = list.tokens.to_string();
+            list.path.is_ident("cfg") && condition.split(|c: char| !c.is_alphanumeric()).any(|word| word == "test")
+        }
+        syn::Meta::NameValue(_) => false,
+    })
 }
