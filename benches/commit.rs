@@ -104,10 +104,8 @@ async fn engine(dir: &Path) -> Engine {
 }
 
 /// A command that changes the state each time.
-fn command(engine: &Engine, writer: usize) -> Vec<Command> {
-    let name = format!("writer{writer}");
-    let is_viewer = engine.state().user_named(&name).is_some_and(|user| user.role == Role::Viewer);
-    vec![Command::UserSet { name, role: if is_viewer { Role::Operator } else { Role::Viewer }, uid: None }]
+fn command(writer: usize, role: Role) -> Vec<Command> {
+    vec![Command::UserSet { name: format!("writer{writer}"), role, uid: None }]
 }
 
 fn argument(name: &str) -> Option<String> {
@@ -141,7 +139,8 @@ async fn main() {
         let ours = measure(writers, seconds, move |writer| {
             let engine = submitter.clone();
             async move {
-                engine.submit(Principal::User("root".into()), command(&engine, writer)).await.unwrap();
+                let role = if engine.state().seq() % 2 == 0 { Role::Viewer } else { Role::Operator };
+                engine.submit(Principal::User("root".into()), command(writer, role)).await.unwrap();
             }
         })
         .await;
