@@ -21,6 +21,7 @@ mod images;
 mod instances;
 mod jobs;
 pub mod lease;
+mod local;
 mod network;
 mod options;
 mod report;
@@ -37,19 +38,14 @@ pub use options::{AgentOptions, CreateJoinToken, SetLogFilter};
 pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};
 
-use super::ChunkReader;
 use super::Engine;
-use super::LocalHost;
-use super::adapters::{JobOutput, OutputStream};
 use super::host::{HostError, HostParts};
-use super::hypervisor::{Capabilities, Console, Hypervisor, HypervisorError};
+use super::hypervisor::{Capabilities, Hypervisor};
 use super::state::node::NO_HYPERVISOR;
-use super::state::{Command, JobId, Principal, State, VmId};
+use super::state::{Command, Principal, State, VmId};
 use super::storage::blobs::hex;
 use crate::text::Refusal;
 use crate::util::supervisor::WeakSupervisor;
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use images::{KernelImages, scan_images};
 use instances::Instances;
 use jobs::JobRunner;
@@ -215,113 +211,5 @@ impl Agent {
     /// Resources that could not be released, each with the reason.
     pub fn leftovers(&self) -> Vec<(Resource, String)> {
         self.0.leftovers.list()
-    }
-}
-
-impl LocalHost for Agent {
-    fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
-        let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
-        let mut text = Vec::new();
-        for run_dir in self.0.records.run_dirs(vm.0) {
-            text.extend(self.0.hypervisor.console_log(&run_dir).map_err(unreadable)?);
-        }
-        Ok(text.into())
-    }
-
-    fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
-        let instance = self.0.instances.get(vm);
-        Box::pin(async move {
-            let not_running = || Refusal::busy(format!("console busy: vm {vm} is not running; start it"));
-            instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
-                HypervisorError::Gone => not_running(),
-                other => Refusal::fault(other.to_string()),
-            })
-        })
-    }
-
-    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
-        vm::disk::read_for_move(&self.0, vm)
-    }
-
-    fn disks(&self) -> Option<&dyn super::local::vm_disks::VmDisks> {
-        Some(self)
-    }
-
-    fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>> {
-        let shared = self.0.clone();
-        Box::pin(async move { stats::of_vm(&shared, vm).await })
-    }
-
-    fn job_output(
-        &self,
-        job: JobId,
-        attempt: u64,
-        stream: OutputStream,
-    ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>> {
-        let jobs = self.0.jobs.clone();
-        Box::pin(async move { jobs.output(job, attempt, stream).await })
-    }
-
-    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
-        self.0.jobs.files(job, attempt)
-    }
-
-    fn job_started(&self, job: JobId, attempt: u64) -> BoxFuture<'static, ()> {
-        let jobs = self.0.jobs.clone();
-        Box::pin(async move { jobs.wait_until_running(job, attempt).await })
-    }
-
-    fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal> {
-        stats::of_host(&self.0)
-    }
-
-    fn status(&self) -> Vec<(String, String)> {
-        let shared = &self.0;
-        let mut lines: Vec<(String, String)> = Vec::new();
-        let mut line = |key: &str, value: String| lines.push((key.to_owned(), value));
-        line("hypervisor", shared.capabilities.version.clone());
-        line("accelerator", shared.capabilities.accelerator.clone());
-        line("cgroups", shared.host.cgroups.describe());
-        line("network", shared.host.net.describe());
-        match shared.host.guest_uid_base {
-            Some(base) => line("guest-uid", format!("{base} + number")),
-            None => line("guest-uid", rustix::process::geteuid().as_raw().to_string()),
-        }
-        if let Some(offset) = *shared.clock_offset.borrow() {
-            line("clock-offset", offset.to_string());
-            offset.warning().into_iter().for_each(|warning| line("warning", warning));
-        }
-        shared.network.warnings().into_iter().for_each(|warning| line("warning", warning));
-        line("machines", shared.instances.count().to_string());
-        shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
-        let image_faults = shared.image_faults().clone();
-        for missing in shared.capabilities.warnings.iter().chain(&shared.host.missing) {
-            line("missing", format!("{missing} (detected at startup: restart this node after fixing it)"));
-        }
-        image_faults.into_iter().for_each(|fault| line("missing", fault));
-        shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));
-        shared.guest_agent.warning().into_iter().for_each(|warning| line("missing", warning));
-        for (resource, reason) in shared.leftovers.list() {
-            line("leftover", format!("{resource}: {reason}"));
-        }
-        for (task, is_running) in shared.engine.tasks() {
-            line("task", format!("engine/{task} {}", if is_running { "running" } else { "ended" }));
-        }
-        for task in shared.supervisor.upgrade().map(|s| s.status_lines()).unwrap_or_default() {
-            line("task", task);
-        }
-        lines
-    }
-
-    fn ports(&self) -> Option<&dyn super::PortCheck> {
-        Some(&self.0.network)
-    }
-
-    fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {
-        (self.0.options.create_join_token)()
-    }
-
-    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal> {
-        (self.0.options.set_log_filter)(directive)
     }
 }

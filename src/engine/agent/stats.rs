@@ -4,14 +4,13 @@ use super::AgentShared;
 use crate::engine::host::stats;
 use crate::engine::host::stats::DeviceStats;
 use crate::engine::hypervisor::{DiskStats, HypervisorError, VmStats};
+use crate::engine::local::StatLines;
 use crate::engine::state::VmId;
 use crate::text::{Code, Refusal, duration, size};
 use std::time::Duration;
 
 /// The timeout for the hypervisor's stats. Only the reader waits.
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
-
-type StatLines = Vec<(&'static str, String)>;
 
 fn seconds(time: Duration) -> String {
     format!("{}.{:03}s", time.as_secs(), time.subsec_millis())

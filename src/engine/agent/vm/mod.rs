@@ -5,7 +5,6 @@ mod boot;
 mod decide;
 mod directory;
 pub(super) mod disk;
-mod guest_access;
 pub(super) mod reconciler;
 pub(super) mod record;
 pub(super) mod resources;

@@ -1,0 +1,6 @@
+//! The agent's implementations of the traits in [`crate::engine::local`].
+
+mod guest_access;
+mod jobs;
+mod node;
+mod vms;

@@ -1,0 +1,57 @@
+//! [`LocalNode`] for this agent's node.
+
+use crate::engine::agent::{Agent, stats};
+use crate::engine::local::{LocalNode, StatLines};
+use crate::text::Refusal;
+
+impl LocalNode for Agent {
+    fn node_stats(&self) -> Result<StatLines, Refusal> {
+        stats::of_host(&self.0)
+    }
+
+    fn status(&self) -> Vec<(String, String)> {
+        let shared = &self.0;
+        let mut lines: Vec<(String, String)> = Vec::new();
+        let mut line = |key: &str, value: String| lines.push((key.to_owned(), value));
+        line("hypervisor", shared.capabilities.version.clone());
+        line("accelerator", shared.capabilities.accelerator.clone());
+        line("cgroups", shared.host.cgroups.describe());
+        line("network", shared.host.net.describe());
+        match shared.host.guest_uid_base {
+            Some(base) => line("guest-uid", format!("{base} + number")),
+            None => line("guest-uid", rustix::process::geteuid().as_raw().to_string()),
+        }
+        if let Some(offset) = *shared.clock_offset.borrow() {
+            line("clock-offset", offset.to_string());
+            offset.warning().into_iter().for_each(|warning| line("warning", warning));
+        }
+        shared.network.warnings().into_iter().for_each(|warning| line("warning", warning));
+        line("machines", shared.instances.count().to_string());
+        shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
+        let image_faults = shared.image_faults().clone();
+        for missing in shared.capabilities.warnings.iter().chain(&shared.host.missing) {
+            line("missing", format!("{missing} (detected at startup: restart this node after fixing it)"));
+        }
+        image_faults.into_iter().for_each(|fault| line("missing", fault));
+        shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));
+        shared.guest_agent.warning().into_iter().for_each(|warning| line("missing", warning));
+        for (resource, reason) in shared.leftovers.list() {
+            line("leftover", format!("{resource}: {reason}"));
+        }
+        for (task, is_running) in shared.engine.tasks() {
+            line("task", format!("engine/{task} {}", if is_running { "running" } else { "ended" }));
+        }
+        for task in shared.supervisor.upgrade().map(|s| s.status_lines()).unwrap_or_default() {
+            line("task", task);
+        }
+        lines
+    }
+
+    fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {
+        (self.0.options.create_join_token)()
+    }
+
+    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal> {
+        (self.0.options.set_log_filter)(directive)
+    }
+}

@@ -1,0 +1,51 @@
+//! [`LocalVms`] for the VMs that this agent runs.
+
+use crate::engine::ChunkReader;
+use crate::engine::agent::vm::disk;
+use crate::engine::agent::{Agent, stats};
+use crate::engine::hypervisor::{Console, HypervisorError};
+use crate::engine::local::vm_disks::VmDisks;
+use crate::engine::local::{LocalVms, PortCheck, StatLines};
+use crate::engine::state::VmId;
+use crate::text::Refusal;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+impl LocalVms for Agent {
+    fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
+        let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
+        let mut text = Vec::new();
+        for run_dir in self.0.records.run_dirs(vm.0) {
+            text.extend(self.0.hypervisor.console_log(&run_dir).map_err(unreadable)?);
+        }
+        Ok(text.into())
+    }
+
+    fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
+        let instance = self.0.instances.get(vm);
+        Box::pin(async move {
+            let not_running = || Refusal::busy(format!("console busy: vm {vm} is not running; start it"));
+            instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
+                HypervisorError::Gone => not_running(),
+                other => Refusal::fault(other.to_string()),
+            })
+        })
+    }
+
+    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
+        disk::read_for_move(&self.0, vm)
+    }
+
+    fn disks(&self) -> Option<&dyn VmDisks> {
+        Some(self)
+    }
+
+    fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<StatLines, Refusal>> {
+        let shared = self.0.clone();
+        Box::pin(async move { stats::of_vm(&shared, vm).await })
+    }
+
+    fn ports(&self) -> Option<&dyn PortCheck> {
+        Some(&self.0.network)
+    }
+}

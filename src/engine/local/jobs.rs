@@ -1,0 +1,26 @@
+//! The output and files of this host's job attempts.
+
+use crate::engine::ChunkReader;
+use crate::engine::adapters::{JobOutput, OutputStream};
+use crate::engine::state::JobId;
+use crate::text::Refusal;
+use futures::future::BoxFuture;
+
+/// The host side of the files in `/jobs/ID`.
+pub trait LocalJobs {
+    /// The output of a job attempt, from its start; `None` if the attempt is not on this host.
+    fn job_output(
+        &self,
+        job: JobId,
+        attempt: u64,
+        stream: OutputStream,
+    ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>>;
+    /// The files that a job attempt left in its working directory, as a tar archive; `None` if the attempt is not on
+    /// this host.
+    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal>;
+    /// Resolves when the attempt starts on this host, shortly before the log records it. Never resolves for another
+    /// host's attempt.
+    fn job_started(&self, _job: JobId, _attempt: u64) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+}

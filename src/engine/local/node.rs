@@ -1,0 +1,17 @@
+//! The status and controls of this node.
+
+use super::StatLines;
+use crate::text::Refusal;
+
+/// The host side of the files in `/nodes`.
+pub trait LocalNode {
+    /// Lines for `/nodes/NAME/stats`: this host's load.
+    fn node_stats(&self) -> Result<StatLines, Refusal>;
+    /// Lines for `/nodes/NAME/status`: hypervisor, accelerator, missing prerequisites, failed cleanups and the
+    /// supervision tree.
+    fn status(&self) -> Vec<(String, String)>;
+    /// Creates a single-use join token. Also returns the SHA-256 of its secret.
+    fn invite(&self) -> Result<(String, [u8; 32]), Refusal>;
+    /// Sets the log filter, such as `info` or `blixard::fs=debug`.
+    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal>;
+}

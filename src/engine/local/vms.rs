@@ -1,0 +1,31 @@
+//! The consoles, disks, stats and ports of this host's VMs.
+
+use super::StatLines;
+use super::port_check::PortCheck;
+use super::vm_disks::VmDisks;
+use crate::engine::ChunkReader;
+use crate::engine::hypervisor::Console;
+use crate::engine::state::VmId;
+use crate::text::Refusal;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+/// The host side of the files in `/vms/ID`.
+pub trait LocalVms {
+    /// A VM's past console output, oldest first, bounded; empty if it never ran here.
+    fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
+    /// Opens a VM's serial console.
+    fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>>;
+    /// A VM's disk, encoded for transfer to another node; `None` if it is not on this host.
+    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
+    /// Export and write-back of disks; None if this host stores none.
+    fn disks(&self) -> Option<&dyn VmDisks> {
+        None
+    }
+    /// Lines for `/vms/ID/stats`: the VM's resource usage since it started on this host.
+    fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<StatLines, Refusal>>;
+    /// The check of published ports against this host.
+    fn ports(&self) -> Option<&dyn PortCheck> {
+        None
+    }
+}
