@@ -26,7 +26,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
     ("engine::agent", &["engine", "guest::client", "guest::cloud_init", "ipam"]),
     ("engine::local", &["engine", "guest::client"]),
-    ("engine", &["engine::local", "engine::log", "engine::state", "ipam"]),
+    (
+        "engine::storage",
+        &["engine::failure", "engine::log", "engine::state", "engine::host::files", "engine::host::sparse"],
+    ),
+    ("engine", &["engine::local", "engine::log", "engine::state", "engine::storage", "ipam"]),
     // The frontends see the `Tree` trait, and nothing of what the files are about.
     ("fs::core::tree", &[]),
     ("fs::fuse", &["fs::access::fair_slots", "fs::core::tree"]),
@@ -92,7 +96,7 @@ const NONDETERMINISTIC: &[&str] = &[
 ];
 
 /// The one import cycle that is allowed: the server hands itself to the files of its tables.
-const SERVER_CYCLE: &[&str] = &[];
+const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core::verbs"];
 
 /// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap.
 const UNSAFE: &[&str] = &["engine::adapters::process::sandbox::fork", "engine::host::net::tap"];

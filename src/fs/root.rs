@@ -139,8 +139,7 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
          tail -n 1 err                                                    why the last write failed\n\n\
          Read a ctl file for its verbs, and a `new` file for its attributes. Attributes are attr=value;\n\
          quote spaces: 'it''s'. All lines of one write take effect, or none. Names are links to numbers.\n\
-         Verbs of VMs, jobs and nodes take version=N (only if status shows that version) and id=KEY (apply only \
-         once).\n\n",
+         Verbs of VMs, jobs and nodes take version=N (only at that version) and id=KEY (apply only once).\n\n",
     );
     for directory in LAYOUT.directories() {
         for file in directory.files {

@@ -8,4 +8,8 @@ pub(crate) mod chunk_stream;
 pub mod clock;
 pub mod mutants;
 pub mod signals;
+#[cfg(test)]
+#[path = "../../tests/support/skip.rs"]
+#[allow(dead_code, reason = "the test executables use the rest")]
+pub(crate) mod skip;
 pub mod supervisor;

@@ -128,7 +128,7 @@ impl Hypervisor for SimHypervisor {
             self.world.yield_randomly().await;
             if let Err(error) = spawned(&process.record) {
                 self.kill(process.record.pid);
-                return Err(HypervisorError::Transient(format!("it can't be written down: {error}")));
+                return Err(HypervisorError::Transient(format!("it cannot be written down: {error}")));
             }
             self.world.yield_randomly().await;
             Ok(self.instance(process))

@@ -28,7 +28,7 @@ mod report;
 mod stats;
 mod vm;
 
-pub use crate::util::supervisor::{RestartPolicy, Supervisor};
+use crate::util::supervisor::Supervisor;
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;

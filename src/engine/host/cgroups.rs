@@ -390,8 +390,7 @@ mod tests {
 
     #[test]
     fn cpu_weight_is_proportional_to_vcpus() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can create cgroups");
+        if crate::util::skip::unless_root() {
             return;
         }
         let groups = HostCgroups::detect(&format!("test{}", std::process::id())).unwrap();

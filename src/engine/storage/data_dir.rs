@@ -231,8 +231,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         std::fs::create_dir(&path).unwrap();
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can chown a directory to another user");
+        if crate::util::skip::unless_root() {
             return;
         }
         std::os::unix::fs::chown(&path, Some(4711), None).unwrap();

@@ -78,17 +78,6 @@ impl<'l> Attributes<'l> {
         self.text(key).map(|text| parse(text).map_err(prefix_with_key(key))).transpose()
     }
 
-    /// The values of a repeatable attribute, parsed. None if it is not given; empty values are skipped.
-    pub(crate) fn repeated<T>(
-        &self,
-        key: &str,
-        parse: impl Fn(&str) -> Result<T, Refusal>,
-    ) -> Result<Option<Vec<T>>, Refusal> {
-        let values = self.0.iter().filter(|attr| attr.key == key).filter_map(|attr| attr.value.as_deref());
-        let parsed = values.filter(|text| !text.is_empty()).map(|text| parse(text).map_err(prefix_with_key(key)));
-        self.text(key).map(|_| parsed.collect()).transpose()
-    }
-
     /// An attribute's value as an unsigned integer.
     pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> Result<Option<T>, Refusal> {
         let number = |text: &str| {

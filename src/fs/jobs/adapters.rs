@@ -17,7 +17,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "the nodes that offer it, where it is disabled or broken, and its number of running jobs",
+        help: "its nodes, where it is disabled or broken, and its job counts",
     },
 ];
 

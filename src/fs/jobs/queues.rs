@@ -14,7 +14,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
-        help: "write name= and any attributes of `set`; naming a queue in a job also creates it",
+        help: "write name= and the attributes of `set`; a job also creates its queue",
     },
 ];
 

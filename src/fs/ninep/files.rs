@@ -52,7 +52,7 @@ impl NinepSession {
         }
         let open = match fid.kind {
             FileKind::Directory if mode.write || mode.truncate => {
-                return Err(frontend_error(Code::IsDirectory, "invalid open: a directory can't be written"));
+                return Err(frontend_error(Code::IsDirectory, "invalid open: a directory cannot be written"));
             }
             FileKind::Directory => OpenFid::Directory(DirCursor::default()),
             FileKind::Link => {
@@ -209,7 +209,7 @@ impl NinepSession {
     pub(super) fn remove(&mut self, number: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         let fid = self.remove_fid(number)?;
         if fid.qid_path == fid.root {
-            return Err(frontend_error(Code::Busy, "busy: the root can't be removed"));
+            return Err(frontend_error(Code::Busy, "busy: the root cannot be removed"));
         }
         self.check_can_defer(RequestKind::Remove)?;
         let (dir, name) = (self.parent_of(&fid)?, self.name_of(&fid)?);

@@ -41,13 +41,13 @@ pub enum ListenError {
     #[error("invalid insecure listener {0}: it must be a tcp! dial string; the other kinds always authenticate")]
     NotInsecure(Dial),
     /// The TLS identity could not be loaded.
-    #[error("can't listen on {dial}: {source}")]
+    #[error("cannot listen on {dial}: {source}")]
     Identity { dial: Dial, source: IdentityError },
     /// The host name resolves to no address.
     #[error("not found: {0} has no address")]
     NoAddress(Dial),
     /// A system call failed.
-    #[error("can't listen on {dial}: {source}")]
+    #[error("cannot listen on {dial}: {source}")]
     Io { dial: Dial, source: io::Error },
 }
 

@@ -51,7 +51,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 5,
         name: "work",
         content: FileContent::AdminOnly(log_feed::open, true),
-        help: "internal: the log feed that a worker node follows, one line per record",
+        help: "internal: the log feed for a worker node, one line per record",
     },
     FileDef {
         number: 6,

@@ -305,7 +305,7 @@ impl Mountable for RemoteTree {
             }
             let stat = shared.with_retry(|session| shared.attributes(session, inode)).await?;
             let denied = size.is_none() && stat.mode & 0o222 == 0;
-            if denied { Err(Refusal::denied("permission denied: it can't be written")) } else { Ok(stat) }
+            if denied { Err(Refusal::denied("permission denied: it cannot be written")) } else { Ok(stat) }
         })
     }
 

@@ -8,15 +8,16 @@ use blixard::engine::adapters::{
     Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream, SimulatedAdapter,
 };
 use blixard::engine::agent::lease::expiry;
-use blixard::engine::agent::{Agent, AgentError, AgentOptions, Supervisor};
+use blixard::engine::agent::{Agent, AgentError, AgentOptions};
 use blixard::engine::host::BootClock;
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{
     ActualState, Command, Conditions, NodeId, Principal, Reply, RestartPolicy, Vm, VmId, VmSpec, VmVerb,
 };
-use blixard::engine::{Engine, LocalHost};
+use blixard::engine::{Engine, LocalNode};
 use blixard::text::Refusal;
 use blixard::util::clock::HybridClock;
+use blixard::util::supervisor::Supervisor;
 use futures::StreamExt;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -215,7 +216,7 @@ impl Fixture {
     }
 
     pub fn status(&self) -> Vec<(String, String)> {
-        self.agent.as_ref().map(LocalHost::status).unwrap_or_default()
+        self.agent.as_ref().map(LocalNode::status).unwrap_or_default()
     }
 
     /// The leftovers in the node's status, without their reasons and pids.

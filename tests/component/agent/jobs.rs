@@ -7,7 +7,7 @@ use blixard::engine::state::{
     Command, Conditions, Event, EventKind, InputMode, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost,
     Principal, Reply, Subject,
 };
-use blixard::engine::{Events, LocalHost};
+use blixard::engine::{Events, LocalJobs};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

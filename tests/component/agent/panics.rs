@@ -3,9 +3,9 @@
 
 use super::fake_host::Fault;
 use super::fixture::{CLEANUP_RETRY_WAIT, Fixture, advance, spec};
-use blixard::engine::agent::RestartPolicy;
 use blixard::engine::hypervisor::VmExit;
 use blixard::engine::state::{ActualState, VmVerb};
+use blixard::util::supervisor::RestartPolicy;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

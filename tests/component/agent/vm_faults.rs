@@ -498,7 +498,7 @@ async fn vm_is_not_released_before_its_process_exits() {
     fixture.host.set_rule(|_, name| matches!(name, "adopt" | "end process" | "kill").then_some(Fault::FailBefore));
     fixture.start_agent().await;
     let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
-    assert!(observed.error.as_deref().unwrap().contains("asked again"), "{observed:?}");
+    assert!(observed.error.as_deref().unwrap().contains("cannot be adopted"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!(
         (fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()),

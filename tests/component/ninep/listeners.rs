@@ -54,7 +54,7 @@ async fn non_socket_file_is_not_replaced() {
     assert!(message.contains("exists and is not a socket"), "{message}");
     assert_eq!(std::fs::read(&path).unwrap(), b"data");
     let message = bind_error(bind("unix!/proc/nowhere/sock").await);
-    assert!(message.starts_with("can't listen on unix!/proc/nowhere/sock"), "{message}");
+    assert!(message.starts_with("cannot listen on unix!/proc/nowhere/sock"), "{message}");
 }
 
 #[tokio::test]

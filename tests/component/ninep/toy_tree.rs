@@ -227,7 +227,7 @@ impl Tree for ToyTree {
     fn truncate(&self, _: &Caller, place: QidPath, _: u64) -> Result<(), Refusal> {
         match ToyTree::find(place) {
             Some((FileKind::Stream, mode, _)) if mode & 0o222 != 0 => Ok(()),
-            _ => Err(Refusal::denied("permission denied: it can't be written")),
+            _ => Err(Refusal::denied("permission denied: it cannot be written")),
         }
     }
 

@@ -72,7 +72,7 @@ struct Fixture {
     handshakes: Arc<AtomicUsize>,
     address: SocketAddr,
     stop: CancellationToken,
-    _peers: watch::Sender<Vec<Peer>>,
+    peers: watch::Sender<Vec<Peer>>,
     _silent: TcpListener,
     _dir: TempDir,
 }
@@ -92,8 +92,7 @@ impl Fixture {
         let peers = watch::Sender::new(vec![peer(RESPONSIVE, address), peer(SILENT, silent.local_addr().unwrap())]);
         let transport = RaftTransport::new(identity.clone(), peers.subscribe());
         let (handshakes, stop) = (Arc::default(), CancellationToken::new());
-        let mut fixture =
-            Fixture { transport, identity, handshakes, address, stop, _peers: peers, _silent: silent, _dir: dir };
+        let mut fixture = Fixture { transport, identity, handshakes, address, stop, peers, _silent: silent, _dir: dir };
         fixture.serve(port);
         fixture
     }
@@ -191,4 +190,15 @@ async fn request_to_an_unknown_member_fails_at_once() {
     let error = fixture.request(3, b"?", TEST_TIMEOUT).await.unwrap_err();
     assert!(error.contains("not yet known"), "{error}");
     assert_eq!(started.elapsed(), Duration::ZERO, "in simulated time");
+}
+
+#[tokio::test]
+async fn a_call_follows_an_address_change() {
+    let fixture = Fixture::new().await;
+    let moved = Peer { raft: RESPONSIVE, address: format!("localhost!{}", fixture.address.port()) };
+    // The address changes while the first connection is being made.
+    let change_address = async { fixture.peers.send_replace(vec![moved]) };
+    let (response, _) = tokio::join!(fixture.request(RESPONSIVE, b"one", TEST_TIMEOUT), change_address);
+    assert_eq!(response.unwrap(), b"one");
+    assert!(fixture.handshakes() <= 2, "{} handshakes", fixture.handshakes());
 }

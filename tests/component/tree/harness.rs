@@ -6,7 +6,7 @@ use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::Console;
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
-use blixard::engine::{ChunkReader, Engine, GuestAccess, LocalHost};
+use blixard::engine::{ChunkReader, Engine, GuestAccess, LocalJobs, LocalNode, LocalVms};
 use blixard::fs::Server;
 use blixard::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
@@ -66,7 +66,7 @@ impl GuestAccess for FakeHost {
     }
 }
 
-impl LocalHost for FakeHost {
+impl LocalVms for FakeHost {
     fn console_log(&self, _vm: VmId) -> Result<Bytes, Refusal> {
         Ok(self.log.lock().unwrap().clone())
     }
@@ -83,7 +83,9 @@ impl LocalHost for FakeHost {
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>> {
         Box::pin(std::future::ready(Ok(vec![("running", "yes".to_owned()), ("pid", vm.to_string())])))
     }
+}
 
+impl LocalJobs for FakeHost {
     fn job_output(
         &self,
         job: JobId,
@@ -98,7 +100,9 @@ impl LocalHost for FakeHost {
     fn job_files(&self, _job: JobId, _attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
         Ok(None)
     }
+}
 
+impl LocalNode for FakeHost {
     fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal> {
         Ok(vec![("load", "0.10 0.20 0.30".to_owned())])
     }

@@ -1,3 +1,5 @@
+//! Tests that derive from the table of job attributes.
+
 use super::*;
 use crate::engine::state::job::schedule::{MissedPolicy, OverlapPolicy};
 use crate::text::attrs::parse_line;

@@ -1,3 +1,5 @@
+//! Tests that derive from the table of VM attributes.
+
 use super::*;
 use crate::text::attr_table::testing::SSH_KEY;
 use crate::text::attrs::parse_line;
