@@ -31,6 +31,6 @@ fn log_filter_for(level: &str) -> Result<EnvFilter, Refusal> {
     let ours =
         level.split(',').map(|word| if word.contains('=') { word.to_owned() } else { format!("blixard={word}") });
     let directives: Vec<String> =
-        ["warn", "polyfuse=error", "openraft=off"].into_iter().map(str::to_owned).chain(ours).collect();
+        ["warn", "fuser=error", "openraft=off"].into_iter().map(str::to_owned).chain(ours).collect();
     EnvFilter::try_new(directives.join(",")).map_err(|e| Refusal::invalid(format!("invalid level: {e}")))
 }
