@@ -37,7 +37,7 @@ fn check_additions(file: &str, additions: &Lines) {
         (golden.difference(additions).collect(), additions.difference(&golden).collect());
     assert!(
         lost.is_empty() && new.is_empty(),
-        "the stored layout changed; see 'Adding an attribute' in docs/upgrading.md\nmissing: {lost:#?}\nnew: {new:#?}"
+        "the stored layout changed; see 'Changing stored data' in CONTRIBUTING.md\nmissing: {lost:#?}\nnew: {new:#?}"
     );
 }
 
