@@ -3,7 +3,8 @@
 use super::core::qid::kind;
 use super::core::table::{Directory, FileContent, FileDef};
 use super::{jobs, nodes, root, vms};
-use crate::engine::state::{Operation, State};
+use crate::engine::state::{JobSpec, Operation, State, VmSpec};
+use crate::text::attr_table::AttributeDoc;
 
 /// The usage texts of the files that parse their own writes, and so have none in their table rows.
 const OTHER_USAGE: &[(&str, &str)] = &[
@@ -26,7 +27,9 @@ pub struct FileDoc {
     pub writers: Option<&'static str>,
     /// The verbs of a ctl file.
     pub verbs: Vec<VerbDoc>,
-    /// The text that explains what to write, for a file that has no table of verbs.
+    /// The attributes of a `new` file whose kind has an attribute table.
+    pub attributes: Vec<AttributeDoc>,
+    /// The usage text of a `new` file, or of a ctl file that has no table of verbs.
     pub usage: Option<String>,
 }
 
@@ -51,6 +54,11 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
         FileContent::New(clone_file) => Some((clone_file.usage)(&State::new())),
         _ => OTHER_USAGE.iter().find(|(other, _)| *other == path).map(|(_, usage)| (*usage).to_owned()),
     };
+    let attributes = match path.as_str() {
+        "/vms/new" => VmSpec::ATTRIBUTES.docs(),
+        "/jobs/new" => JobSpec::ATTRIBUTES.docs(),
+        _ => Vec::new(),
+    };
     FileDoc {
         directory: directory.path.clone(),
         name: file.name,
@@ -61,6 +69,7 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
             .iter()
             .map(|verb| VerbDoc { name: verb.name, attributes: verb.attributes, help: verb.help })
             .collect(),
+        attributes,
         usage,
     }
 }

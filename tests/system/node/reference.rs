@@ -3,6 +3,7 @@
 
 use blixard::config::{Config, ConfigFlags};
 use blixard::fs::reference::{self, FileDoc};
+use blixard::text::attr_table::AttributeDoc;
 use clap::{Arg, Command};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -73,10 +74,20 @@ fn directory(page: &mut Page, files: &[FileDoc]) {
             [code(verb.name), attributes.join(", "), prose(verb.help)]
         });
         page.table(["Verb", "Attributes", "Description"], verbs);
-        if let Some(text) = &file.usage {
+        let Some(text) = &file.usage else { continue };
+        if file.attributes.is_empty() {
             usage(page, if file.name == "ctl" { "Verb" } else { "Attribute" }, text);
+        } else {
+            page.paragraph(&prose(text.lines().next().unwrap().trim_start_matches('#')));
+            page.table(["Attribute", "Default", "Range", "Description"], file.attributes.iter().map(attribute));
         }
     }
+}
+
+fn attribute(doc: &AttributeDoc) -> [String; 4] {
+    let optional = |text: &Option<String>| prose(text.as_deref().unwrap_or_default());
+    let description = prose(doc.help) + if doc.is_repeatable { "; repeatable" } else { "" };
+    [code(&format!("{}={}", doc.name, doc.form)), optional(&doc.default), optional(&doc.bounds), description]
 }
 
 /// Renders a usage text: an introduction, then terms with their descriptions. Indented lines continue the previous one.
@@ -101,8 +112,8 @@ fn split_term(line: &str) -> Option<(&str, &str)> {
     if line.starts_with(' ') {
         return None;
     }
-    let attribute = || line.split_once(' ').filter(|(word, _)| word.contains('='));
-    line.split_once("  # ").or_else(attribute).or_else(|| line.split_once("  "))
+    let assignment = || line.split_once(' ').filter(|(word, _)| word.contains('='));
+    line.split_once("  # ").or_else(assignment).or_else(|| line.split_once("  "))
 }
 
 /// Takes the keys and their defaults from the program, and their descriptions from docs/blixard.toml.
