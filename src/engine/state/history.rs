@@ -2,6 +2,7 @@
 
 use super::EventKind;
 use super::encoding::append;
+use super::event::EVENT_MESSAGE_BYTES_MAX;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +64,26 @@ impl History {
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
+
+    /// Whether it decodes completely, is ordered, and is within its limits.
+    pub(super) fn is_well_formed(&self, seq: u64) -> bool {
+        let bounded = |kind: &EventKind| match kind {
+            EventKind::Failed(message)
+            | EventKind::Trouble(message)
+            | EventKind::Waiting(message)
+            | EventKind::Dead(message) => message.len() <= EVENT_MESSAGE_BYTES_MAX,
+            _ => true,
+        };
+        // Decode only once: this runs for every object.
+        let (mut count, mut last) = (0, 0);
+        for (at, _, kind) in self.iter() {
+            if !(last..=seq).contains(&at) || !bounded(&kind) {
+                return false;
+            }
+            (count, last) = (count + 1, at);
+        }
+        count == self.len() && count <= HISTORY_MAX
+    }
 }
 
 #[cfg(test)]
@@ -72,7 +93,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_most_recent_events_are_kept(steps in proptest::collection::vec((0_u64..300, 0_u64..100_000, 0_u64..5), 0..200)) {
+        fn the_most_recent_events_are_kept(
+            steps in proptest::collection::vec((0_u64..300, 0_u64..100_000, 0_u64..5), 0..200),
+        ) {
             let (mut history, mut model, mut seq, mut ms) = (History::default(), Vec::new(), 0, 1_700_000_000_000);
             for (delta_seq, delta_ms, generation) in steps {
                 (seq, ms) = (seq + delta_seq, ms + delta_ms);

@@ -4,31 +4,55 @@
 //! each node computes the same [`State`] from the same log. A state is an immutable value that readers may keep as long
 //! as they like.
 //!
-//! - Entries: `apply` rejects duplicates, checks permissions and dispatches each [`Command`] to its entity.
-//!   `idempotency` implements `id=KEY`.
-//! - VMs: [`Vm`] and its state diagram, [`VmSpec`], and the effects of commands on names, address leases and
-//!   allocations.
-//! - Jobs: [`Job`] and its state diagram, [`JobSpec`], input, dependencies, arrays, adapters, per-user quotas, and
-//!   schedules with cron expressions.
-//! - Queues decide which job starts next. [`Routes`] are the routing rules for jobs.
-//! - Scheduling: [`Constraints`], placement of VMs and jobs, reservations, and rescheduling of VMs that are waiting or
-//!   on lost or drained nodes.
-//! - Nodes: [`Node`], cluster membership, leases, and the voters that Raft should have.
-//! - Other entities: [`Image`], [`User`] with [`UserAccess`] restrictions, pool services and published ports, and
-//!   [`ClusterSettings`]. Address pools are in [`Ipam`].
-//! - Changes: [`Event`], each object's [`History`], and the modification times of each [`DirectoryTimes`].
-//! - Formats: `encoding` serializes entries and states, `rules` gates features on upgrades, and `restore` turns a
-//!   backup into the initial state of a new cluster.
-//! - [`State::check`] verifies every invariant.
+//! # Sub-states
+//!
+//! Each kind of object has a sub-state whose fields are private to its directory.
+//!
+//! | Directory | Sub-state | Contents |
+//! |---|---|---|
+//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], disks, affinity groups |
+//! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
+//! | `queue` | [`Queues`] | which ready job starts next |
+//! | `route` | [`Routes`] | the routing rules for jobs |
+//! | `node` | [`Nodes`] | [`Node`], membership, leases, the voters that Raft should have |
+//! | `image` | [`Images`] | kernel images, imports, and the copies on nodes |
+//! | `user` | [`Users`] | roles, confinement, revoked certificates |
+//! | `network` | [`Ipam`] | the commands and services of address pools, published ports |
+//! | `scheduler` | [`Scheduler`] | allocations, placement of VMs and jobs, drains, reservations |
+//!
+//! The directories use the same file names: `mod.rs` defines the object, `table.rs` the sub-state with its queries and
+//! indexes, `apply.rs` the command handlers and `invariants.rs` the checks. `lifecycle.rs` carries out the transitions
+//! that other entities cause too.
+//!
+//! # The path of an entry
+//!
+//! 1. `apply` rejects duplicates and advances the cluster's time.
+//! 2. `dispatch` checks each [`Command`] against the `rules`, its `idempotency` key and the user's permissions, and
+//!    calls its handler.
+//! 3. A handler that touches one entity takes that sub-state and a `context`, which has the time and collects the
+//!    [`Event`]s. One that spans entities is a function over a `transaction`, which has the whole state.
+//! 4. The scheduler processes the consequences, in bounded batches.
+//!
+//! # Compatibility
+//!
+//! `stored` fixes the layout of the state and `encoding` its bytes. `rules` gates features during an upgrade, and
+//! `frozen_messages` has the texts that decisions depend on. `restore` turns a backup into the state of a new cluster.
 
 mod apply;
+mod bootstrap;
+mod check;
 pub mod command;
+mod compat;
+mod context;
+mod dispatch;
 mod encoding;
 pub mod entry;
 pub mod event;
+mod frozen_messages;
 pub mod history;
 mod idempotency;
 pub mod image;
+mod index;
 mod invariants;
 pub mod job;
 mod keyword_enum;
@@ -36,53 +60,59 @@ pub mod mtime;
 mod nested_option;
 pub mod network;
 pub mod node;
+pub mod queue;
 pub mod restore;
 pub mod route;
 pub mod rules;
 mod scheduler;
 mod settings;
+mod stored;
+mod transaction;
 pub mod user;
 pub mod vm;
-
-pub mod queue;
 
 pub use command::{Command, Conditions, JobReport, JobVerb, VmReport, VmVerb};
 pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use entry::{Entry, EntryId, Outcome, Principal, Reply};
 pub use event::{Event, EventKind, Subject};
 pub use history::{HISTORY_MAX, History};
+pub use image::table::Images;
 pub use image::{DiskFormat, DiskImage, Firmware, Image};
-pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, BrokenAdapter};
-pub use job::apply::JobDiff;
+pub use index::Change;
+pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
 pub use job::arrays::ArrayCounts;
 pub use job::input::JobInput;
 pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
+pub use job::table::Jobs;
 pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
 pub use mtime::{DirectoryTimes, LastChange, ObjectKind};
 pub use network::{PortForward, Protocol};
-pub use node::membership::{ConsistencyChecksum, Invite, Lease, NodeRole, NodeVerb, RaftId};
+pub use node::lease::{ConsistencyChecksum, Lease};
+pub use node::membership::{Invite, NodeRole, NodeVerb, RaftId};
+pub use node::table::Nodes;
 pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
-pub use queue::apply::QueueRecord;
 pub use queue::settings::{QueueChanges, QueueVerb};
+pub use queue::table::{QueueRecord, Queues};
 pub use route::rule::Isolation;
 pub use route::{MatchedRule, Route, RouteQuery, Routes, RoutingDecision};
-pub use scheduler::job_placement::JOBS_PER_VM_MAX;
-pub use scheduler::vm_placement::Allocation;
+pub use scheduler::Scheduler;
+pub use scheduler::capacity::Allocation;
+pub use scheduler::filter_reason::JOBS_PER_VM_MAX;
 pub use settings::{ClusterSettings, SettingsChanges};
 pub use user::access::{AccessTarget, UserAccess};
+pub use user::table::Users;
 pub use user::{ANONYMOUS_USER, Operation, Role, User};
 pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
+pub use vm::table::Vms;
 pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
 
 use crate::ipam::Ipam;
-use crate::util::added;
 use crate::util::clock::HybridTime;
 use idempotency::IdempotencyKeys;
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -123,63 +153,28 @@ pub const DEFAULT_POOL: &str = "default";
 /// The network of the default pool.
 pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
 
-/// The whole replicated state. Cloning is cheap.
+/// The whole replicated state. Cloning is cheap. Outside this module the sub-states offer only queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "stored::StoredState", into = "stored::StoredState")]
 pub struct State {
+    pub vms: Vms,
+    pub jobs: Jobs,
+    pub queues: Queues,
+    pub routes: Routes,
+    pub adapters: Adapters,
+    pub nodes: Nodes,
+    pub images: Images,
+    pub users: Users,
+    pub ipam: Ipam,
+    pub scheduler: Scheduler,
     seq: u64,
     cluster: Option<String>,
     now: HybridTime,
-    vms: OrdMap<VmId, Arc<Vm>>,
-    vm_names: OrdMap<Arc<str>, VmId>,
-    nodes: OrdMap<NodeId, Node>,
-    images: OrdMap<String, Image>,
-    users: OrdMap<String, User>,
-    user_ids: OrdMap<UserId, String>,
-    user_uids: OrdMap<u32, String>,
-    ipam: Ipam,
-    /// The (boot, n) of each node's last applied entry.
-    submitters: OrdMap<NodeId, (u64, u64)>,
-    /// The newest timestamp of each node's entries. It is kept outside [`Node`], so that applying an entry does not
-    /// copy a node.
-    #[serde(rename = "stamps")]
-    timestamps: OrdMap<NodeId, HybridTime>,
-    #[serde(rename = "keys")]
-    idempotency_keys: IdempotencyKeys,
-    /// The resources allocated on each node.
-    #[serde(rename = "promised")]
-    allocated: OrdMap<NodeId, Allocation>,
-    last_vm: u64,
-    last_image: u64,
-    last_user: u64,
-    directories: OrdMap<ObjectKind, DirectoryTimes>,
-    access: OrdMap<String, UserAccess>,
-    invites: OrdMap<u64, Invite>,
-    last_invite: u64,
-    last_node: u64,
-    last_raft: u64,
-    /// The VMs of each node.
-    placed: OrdSet<(NodeId, VmId)>,
-    /// The VMs whose disks are being moved, by source node.
-    disks_leaving: OrdSet<(NodeId, VmId)>,
-    /// The waiting VMs, in scheduling order.
-    waiting: OrdSet<(u8, VmId)>,
-    /// For each placement group, the number of its VMs on each node.
-    groups: OrdMap<scheduler::vm_placement::AffinityGroup, OrdMap<NodeId, u64>>,
-    /// The nodes that are being drained.
-    draining: OrdSet<NodeId>,
-    #[serde(rename = "look")]
-    reschedule_scan: scheduler::reschedule::WaitingScan,
-    jobs: job::apply::Jobs,
-    routes: Routes,
-    votes: node::votes::VoterRecord,
     /// None until the rules are first raised.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     rules: Option<u8>,
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     settings: ClusterSettings,
-    /// Host ports, with the VMs that publish them.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    published_ports: OrdSet<(u16, VmId)>,
+    idempotency_keys: IdempotencyKeys,
+    directories: OrdMap<ObjectKind, DirectoryTimes>,
 }
 
 impl State {
@@ -203,151 +198,8 @@ impl State {
         self.cluster.as_deref()
     }
 
-    pub fn vm(&self, id: VmId) -> Option<&Arc<Vm>> {
-        self.vms.get(&id)
-    }
-
-    /// Whether a VM with this id exists or once existed.
-    pub fn vm_ever_existed(&self, id: VmId) -> bool {
-        (1..=self.last_vm).contains(&id.0)
-    }
-
-    pub fn vm_named(&self, name: &str) -> Option<&Arc<Vm>> {
-        self.vms.get(self.vm_names.get(name)?)
-    }
-
-    /// All VMs, in id order.
-    pub fn vms(&self) -> impl ExactSizeIterator<Item = &Arc<Vm>> + DoubleEndedIterator {
-        self.vms.values()
-    }
-
-    /// The VMs with an id greater than `after`, in id order.
-    pub fn vms_after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
-        self.vms.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded)).map(|(_, vm)| vm)
-    }
-
-    /// Like [`State::vms_after`], for named VMs only. Stops early once all named VMs have been returned.
-    pub fn named_vms_after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
-        self.vms_after(after).filter(|vm| vm.name.is_some()).take(self.vm_names.len())
-    }
-
-    /// The VMs that differ from `older`, as (old, new) pairs in no particular order. The cost is proportional to the
-    /// changes.
-    pub fn vms_changed_since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = VmChange<'a>> {
-        older.vms.diff(&self.vms).map(|item| match item {
-            imbl::ordmap::DiffItem::Add(_, vm) => (None, Some(vm)),
-            imbl::ordmap::DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
-            imbl::ordmap::DiffItem::Remove(_, vm) => (Some(vm), None),
-        })
-    }
-
-    /// The owner of a VM, for permission checks.
-    fn owner_of_vm(&self, id: VmId) -> Option<&str> {
-        self.vms.get(&id).map(|vm| &*vm.owner)
-    }
-
     /// When the objects of a kind last changed.
     pub fn directory(&self, kind: ObjectKind) -> DirectoryTimes {
         self.directories.get(&kind).copied().unwrap_or_default()
     }
-
-    pub fn node(&self, id: NodeId) -> Option<&Node> {
-        self.nodes.get(&id)
-    }
-
-    pub fn node_named(&self, name: &str) -> Option<&Node> {
-        self.nodes.values().find(|n| n.name == name)
-    }
-
-    /// The node that a certificate identifies. Both name and id must match, because a name can be reused.
-    pub fn node_for_certificate(&self, name: &str, number: Option<u64>) -> Option<&Node> {
-        self.nodes.get(&NodeId(number?)).filter(|node| node.name == name)
-    }
-
-    /// Whether a node with this id has been removed. False for an id that this replica has not seen yet, such as a node
-    /// that has just joined.
-    pub fn is_node_removed(&self, id: NodeId) -> bool {
-        id.0 <= self.last_node && !self.nodes.contains_key(&id)
-    }
-
-    /// The ids of all removed nodes.
-    pub fn removed_node_ids(&self) -> impl Iterator<Item = u64> {
-        (1..=self.last_node).filter(|number| self.is_node_removed(NodeId(*number)))
-    }
-
-    /// All nodes, in id order.
-    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
-        self.nodes.values()
-    }
-
-    /// The VMs placed on a node, in id order.
-    pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
-        let placed = self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX)));
-        placed.filter_map(|(_, vm)| self.vms.get(vm))
-    }
-
-    /// The number of VMs placed on a node.
-    pub fn vm_count_on(&self, node: NodeId) -> usize {
-        self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX))).count()
-    }
-
-    /// The resources allocated to VMs and jobs on a node.
-    pub fn allocated(&self, node: NodeId) -> Allocation {
-        self.allocated.get(&node).copied().unwrap_or_default()
-    }
-
-    pub fn image_named(&self, name: &str) -> Option<&Image> {
-        self.images.get(name)
-    }
-
-    /// The routing rules for jobs.
-    pub fn routes(&self) -> &Routes {
-        &self.routes
-    }
-
-    /// All images, in name order.
-    pub fn images(&self) -> impl ExactSizeIterator<Item = &Image> {
-        self.images.values()
-    }
-
-    pub fn user_named(&self, name: &str) -> Option<&User> {
-        self.users.get(name)
-    }
-
-    pub fn user(&self, id: UserId) -> Option<&User> {
-        self.users.get(self.user_ids.get(&id)?)
-    }
-
-    /// The user with this Unix uid on the nodes.
-    pub fn user_with_uid(&self, uid: u32) -> Option<&User> {
-        self.users.get(self.user_uids.get(&uid)?)
-    }
-
-    /// The user ids greater than `after`, in order.
-    pub fn users_after(&self, after: UserId) -> impl Iterator<Item = UserId> {
-        self.user_ids.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded)).map(|(id, _)| *id)
-    }
-
-    /// All users, in name order.
-    pub fn users(&self) -> impl ExactSizeIterator<Item = &User> {
-        self.users.values()
-    }
-
-    /// The address pools.
-    pub fn ipam(&self) -> &Ipam {
-        &self.ipam
-    }
-
-    /// The newest timestamp of this node's entries, or the time it joined if it has submitted none.
-    pub fn newest_timestamp(&self, node: NodeId) -> Option<HybridTime> {
-        self.timestamps.get(&node).copied()
-    }
-
-    /// The (boot, n) of a node's last applied entry.
-    pub fn last_entry_of(&self, node: NodeId) -> Option<(u64, u64)> {
-        self.submitters.get(&node).copied()
-    }
 }
-
-/// A VM before and after a change. None on the side where it does not exist.
-pub type VmChange<'a> = (Option<&'a Arc<Vm>>, Option<&'a Arc<Vm>>);

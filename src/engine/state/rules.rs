@@ -5,7 +5,7 @@
 //! ([`Command::since`]). A decision that changes between releases tests [`State::rules`], so that an old log replays
 //! to the decisions that were made when it was written.
 
-use super::apply::Transaction;
+use super::transaction::Transaction;
 use super::{Command, Event, EventKind, State, Subject};
 use crate::text::Refusal;
 
@@ -26,24 +26,22 @@ impl State {
     }
 }
 
-impl Transaction<'_> {
-    /// Raises the rules to the highest number that every node supports.
-    pub(super) fn raise_rules(&mut self) {
-        let supported = self.state.nodes.values().map(|node| node.entry_format).min();
-        if let Some(rules) = supported.filter(|rules| *rules > self.state.rules()) {
-            self.state.rules = Some(rules);
-            self.event(Subject::Cluster, EventKind::RulesRaised(rules));
-        }
+/// Raises the rules to the highest number that every node supports.
+pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
+    let supported = tx.state.nodes.iter().map(|node| node.entry_format).min();
+    if let Some(rules) = supported.filter(|rules| *rules > tx.state.rules()) {
+        tx.state.rules = Some(rules);
+        tx.cx.event(Subject::Cluster, EventKind::RulesRaised(rules));
     }
+}
 
-    /// Refuses a command that needs newer rules. The first entry of a cluster sets them.
-    pub(super) fn check_rules(&self, command: &Command) -> Result<(), Refusal> {
-        let (needed, rules) = (command.since(), self.state.rules());
-        if needed <= rules || matches!(command, Command::Init { .. }) {
-            return Ok(());
-        }
-        Err(Refusal::again(format!(
-            "busy: this command needs rules {needed} and the cluster has rules {rules}: upgrade every node first"
-        )))
+/// Refuses a command that needs newer rules. The first entry of a cluster sets them.
+pub(super) fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
+    let (needed, rules) = (command.since(), tx.state.rules());
+    if needed <= rules || matches!(command, Command::Init { .. }) {
+        return Ok(());
     }
+    Err(Refusal::again(format!(
+        "busy: this command needs rules {needed} and the cluster has rules {rules}: upgrade every node first"
+    )))
 }

@@ -1,6 +1,6 @@
 //! Cluster settings. Every default is the behaviour of the first release, so an upgrade changes nothing by itself.
 
-use super::apply::Transaction;
+use super::transaction::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
 use serde::{Deserialize, Serialize};
 
@@ -30,18 +30,16 @@ impl State {
     }
 }
 
-impl Transaction<'_> {
-    pub(super) fn settings_set(&mut self, changes: SettingsChanges) -> Reply {
-        let old = self.state.settings;
-        let new = ClusterSettings { network_services: changes.network_services.unwrap_or(old.network_services) };
-        if new == old {
-            return Reply::Unchanged;
-        }
-        self.state.settings = new;
-        // A pool's status shows the services that result from the default.
-        self.state.ipam.touch_pools(self.state.now, self.seq);
-        self.touch(ObjectKind::Pool);
-        self.event(Subject::Cluster, EventKind::Set);
-        Reply::Done
+pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -> Reply {
+    let old = tx.state.settings;
+    let new = ClusterSettings { network_services: changes.network_services.unwrap_or(old.network_services) };
+    if new == old {
+        return Reply::Unchanged;
     }
+    tx.state.settings = new;
+    // A pool's status shows the services that result from the default.
+    tx.state.ipam.touch_pools(tx.cx.now, tx.cx.seq);
+    tx.cx.touch(ObjectKind::Pool);
+    tx.cx.event(Subject::Cluster, EventKind::Set);
+    Reply::Done
 }

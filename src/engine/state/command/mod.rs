@@ -1,11 +1,17 @@
 //! Commands: the inputs of the state machine, submitted by users and agents.
 
+mod job;
 mod text;
+mod vm;
 
+pub use job::{JobReport, JobVerb};
+pub use vm::{VmReport, VmVerb};
+
+use super::image::ImportReport;
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{
-    AdapterVerb, CloudInit, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobExit, JobId, JobRequest, NodeChanges, NodeId,
-    NodeRole, NodeVerb, QueueVerb, RaftId, SettingsChanges, VmId, VmSpec,
+    AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
+    QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
 use crate::ipam::PoolSettings;
 use crate::text::Refusal;
@@ -95,21 +101,21 @@ pub enum Command {
     /// Sets a user's role and uid, creating the user if necessary.
     UserSet {
         name: String,
-        role: super::Role,
+        role: Role,
         /// The uid on the nodes, for unix sockets and FUSE.
         uid: Option<u32>,
     },
     /// Creates a user; rejected if the name is taken.
     UserNew {
         name: String,
-        role: super::Role,
+        role: Role,
         /// The uid on the nodes, for unix sockets and FUSE.
         uid: Option<u32>,
     },
     /// Like [`Command::UserNew`], for a confined user.
     UserNewWithin {
         name: String,
-        role: super::Role,
+        role: Role,
         uid: Option<u32>,
         /// The VMs that the user is confined to; empty means unconfined.
         within: Vec<VmId>,
@@ -117,7 +123,7 @@ pub enum Command {
     /// Like [`Command::UserSet`], but also sets the confinement.
     UserSetWithin {
         name: String,
-        role: super::Role,
+        role: Role,
         uid: Option<u32>,
         /// The VMs that the user is confined to; empty means unconfined.
         within: Vec<VmId>,
@@ -258,7 +264,7 @@ pub enum Command {
     /// Changes only the given attributes of a user, so that concurrent changes to the others survive. Since format 16.
     UserChange {
         name: String,
-        role: Option<super::Role>,
+        role: Option<Role>,
         uid: Option<u32>,
         /// The VMs that the user is confined to; an empty list removes the confinement.
         within: Option<Vec<VmId>>,
@@ -276,7 +282,7 @@ pub enum Command {
         name: String,
         /// The import that it is about.
         attempt: u64,
-        report: super::image::ImportReport,
+        report: ImportReport,
     },
     /// The submitting node has gained or lost its copy of an imported image.
     ImageCopy {
@@ -288,6 +294,53 @@ pub enum Command {
 }
 
 impl Command {
+    /// The command's idempotency key (`id=KEY`).
+    pub(super) fn idempotency_key(&self) -> Option<&str> {
+        match self {
+            Command::VmNew { key, .. } | Command::JobNew { key, .. } => key.as_deref(),
+            Command::Vm { conditions, .. }
+            | Command::Job { conditions, .. }
+            | Command::Node { conditions, .. }
+            | Command::NodeSet { conditions, .. } => conditions.key.as_deref(),
+            Command::Init { .. }
+            | Command::NodeUp { .. }
+            | Command::NodeDown
+            | Command::VmReport { .. }
+            | Command::ImageRegister { .. }
+            | Command::ImageForget { .. }
+            | Command::PoolNew { .. }
+            | Command::PoolDelete { .. }
+            | Command::UserSet { .. }
+            | Command::UserNew { .. }
+            | Command::UserNewWithin { .. }
+            | Command::UserSetWithin { .. }
+            | Command::UserDelete { .. }
+            | Command::CertificateRevoke { .. }
+            | Command::InviteNew { .. }
+            | Command::NodeJoin { .. }
+            | Command::NodeRaftNew { .. }
+            | Command::NodeReach { .. }
+            | Command::LeaseRenew { .. }
+            | Command::LeaseExpire { .. }
+            | Command::JobInput { .. }
+            | Command::JobReport { .. }
+            | Command::JobsDue
+            | Command::Routes { .. }
+            | Command::JobRuns { .. }
+            | Command::Queue { .. }
+            | Command::NodeAdapters { .. }
+            | Command::Adapter { .. }
+            | Command::Votes { .. }
+            | Command::UserChange { .. }
+            | Command::SettingsSet { .. }
+            | Command::PoolSet { .. }
+            | Command::ImageImport { .. }
+            | Command::ImageSetSize { .. }
+            | Command::ImageReport { .. }
+            | Command::ImageCopy { .. } => None,
+        }
+    }
+
     /// The rules that this command needs, which is also the oldest entry format that can hold it. There is no wildcard
     /// arm, so that a new command cannot be sent to an older node by mistake.
     pub fn since(&self) -> u8 {
@@ -337,45 +390,6 @@ impl Command {
     }
 }
 
-impl VmVerb {
-    fn since(&self) -> u8 {
-        match self {
-            VmVerb::Start
-            | VmVerb::Stop { .. }
-            | VmVerb::Kill
-            | VmVerb::Restart
-            | VmVerb::Pause
-            | VmVerb::Resume
-            | VmVerb::Delete => ENTRY_FORMAT_MIN,
-            VmVerb::Set { changes, .. } => changes.since(),
-            VmVerb::Address { .. } => RULES_POSITIONAL,
-            VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
-        }
-    }
-}
-
-impl VmReport {
-    fn since(&self) -> u8 {
-        match self {
-            VmReport::Started { .. }
-            | VmReport::GuestReady
-            | VmReport::Paused
-            | VmReport::Resumed
-            | VmReport::Failed { .. }
-            | VmReport::PoweredOff
-            | VmReport::Ended
-            | VmReport::RetryDue
-            | VmReport::Removed
-            | VmReport::Trouble { .. }
-            | VmReport::Fenced
-            | VmReport::GuestReset
-            | VmReport::DiskLate { .. }
-            | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
-            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
-        }
-    }
-}
-
 /// The preconditions of a command: `version=` and `id=`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conditions {
@@ -396,154 +410,4 @@ impl Conditions {
             }
         }
     }
-}
-
-/// The ctl verbs of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "a verb lives in a Command, which VmNew makes as large anyway")]
-pub enum VmVerb {
-    /// Sets the desired state to running.
-    Start,
-    /// Sets the desired state to stopped: a power-down request, then a kill after `grace_ms` (default: the VM's own
-    /// grace period).
-    Stop { grace_ms: Option<u64> },
-    /// Sets the desired state to stopped, with no grace period.
-    Kill,
-    /// Starts a new generation of a running VM.
-    Restart,
-    /// Sets the desired state to paused.
-    Pause,
-    /// Sets the desired state of a paused VM to running.
-    Resume,
-    /// Deletes the VM; rejected while it runs.
-    Delete,
-    /// Changes attributes. Those that need a restart take effect at the next start.
-    Set {
-        /// `name=`; an empty string removes the name.
-        name: Option<String>,
-        changes: super::SpecChanges,
-    },
-    /// Changes the VM's address; rejected while it runs. Since format 16.
-    Address {
-        /// Defaults to the VM's current pool.
-        pool: Option<String>,
-        /// Defaults to the lowest free address.
-        ip: Option<std::net::IpAddr>,
-    },
-    /// Replaces the cloud-init user data.
-    Userdata {
-        /// The validated text; empty removes it.
-        text: String,
-    },
-    /// Chooses a node for a disk that has none, before the disk is written.
-    PlaceDisk,
-}
-
-/// An agent's report about one generation of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VmReport {
-    /// The process is running and its control socket responds.
-    Started {
-        /// For display only.
-        pid: u32,
-    },
-    /// The guest has responded.
-    GuestReady,
-    /// The vCPUs are paused.
-    Paused,
-    /// The vCPUs are running again.
-    Resumed,
-    /// The VM failed to start or crashed. Its resources have been released, or are listed in the node's status.
-    Failed {
-        /// The cause and the remedy.
-        #[serde(rename = "sentence")]
-        message: String,
-        /// False if retrying cannot help until the user changes something.
-        may_retry: bool,
-    },
-    /// The guest powered itself off.
-    PoweredOff,
-    /// The agent stopped the VM.
-    Ended,
-    /// The agent's retry timer has expired.
-    RetryDue,
-    /// All resources of a VM in `deleting` have been removed from the node.
-    Removed,
-    /// A problem that is shown in `error` and `events` but does not change the VM's state.
-    Trouble {
-        /// Empty if the problem has cleared.
-        #[serde(rename = "sentence")]
-        message: String,
-    },
-    /// The VM was killed by its fence because the node could not renew its lease.
-    Fenced,
-    /// The guest, which had been ready, has reset itself and is rebooting.
-    GuestReset,
-    /// The disk cannot yet be copied from the node that has it.
-    DiskLate {
-        /// The number of the disk copy being created.
-        copy: u64,
-        #[serde(rename = "why")]
-        reason: String,
-    },
-    /// The disk has been copied completely from another node.
-    DiskHere {
-        /// The number of the disk copy.
-        copy: u64,
-    },
-    /// The guest reported how far cloud-init got.
-    CloudInit(CloudInit),
-    /// The root disk of the running VM has grown.
-    DiskGrown {
-        /// The new size.
-        bytes: u64,
-    },
-    /// A write to the disk has started or ended. It comes from the node that has the disk, for any generation.
-    DiskWrite(super::DiskWrite),
-}
-
-/// The ctl verbs of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobVerb {
-    /// Closes the job's input.
-    Go,
-    Cancel,
-    /// Runs an unsuccessful job again.
-    Retry,
-    /// Deletes the job; rejected until it has finished.
-    Delete,
-}
-
-/// An agent's report about one attempt of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobReport {
-    /// The process is running.
-    Started {
-        /// For display only.
-        pid: u32,
-        adapter: String,
-    },
-    /// The process has exited.
-    Ended { exit: JobExit },
-    /// The attempt could not be started and left nothing behind.
-    Refused {
-        /// The cause and the remedy.
-        #[serde(rename = "sentence")]
-        message: String,
-        /// False if retrying cannot help until the user changes something.
-        may_retry: bool,
-    },
-    /// A problem with the node, not the job, prevented the start, so another node may run it. The attempt left nothing
-    /// behind.
-    Returned {
-        /// The node's problem.
-        #[serde(rename = "sentence")]
-        message: String,
-    },
-    /// The attempt was started, but its outcome cannot be determined. None of its processes is running.
-    Lost {
-        /// How the loss was detected.
-        #[serde(rename = "sentence")]
-        message: String,
-    },
 }

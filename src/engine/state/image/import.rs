@@ -10,13 +10,11 @@
 //! One node does the work and reports each step. A download is done by the node that took the request, an upload by
 //! the node on which `data` is opened.
 
-use super::{DiskImage, Firmware, IMAGES_MAX, Image, SHA256_DIGITS};
-use crate::engine::state::apply::Transaction;
+use super::SHA256_DIGITS;
 use crate::engine::state::event::truncate_message;
-use crate::engine::state::{AccessTarget, EventKind, ImageId, NodeId, Operation, Reply, State, Subject};
+use crate::engine::state::{DiskImage, Firmware, Image, NodeId};
 use crate::text::attrs::{quote, shown};
 use crate::text::{Refusal, name, size};
-use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -128,7 +126,7 @@ impl Image {
     }
 
     /// Refuses an image that is being imported or has failed.
-    pub(in crate::engine::state) fn check_ready(&self) -> Result<(), Refusal> {
+    pub(super) fn check_ready(&self) -> Result<(), Refusal> {
         let name = &self.name;
         if self.import.as_ref().is_some_and(Import::is_active) {
             return Err(Refusal::busy(format!("image '{name}' is busy importing: wait for images/{name}/wait")));
@@ -163,7 +161,7 @@ impl Image {
 }
 
 impl ImportRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    pub(super) fn check(&self) -> Result<(), Refusal> {
         self.sha256.as_deref().map(check_sha256).transpose()?;
         self.size_bytes.map(check_size).transpose()?;
         match &self.source {
@@ -177,14 +175,14 @@ impl ImportRequest {
     }
 }
 
-fn check_sha256(sha256: &str) -> Result<(), Refusal> {
+pub(super) fn check_sha256(sha256: &str) -> Result<(), Refusal> {
     if sha256.len() == SHA256_DIGITS && sha256.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return Ok(());
     }
     Err(Refusal::invalid(format!("invalid sha256={}: it must have {SHA256_DIGITS} hexadecimal digits", shown(sha256))))
 }
 
-fn check_size(bytes: u64) -> Result<(), Refusal> {
+pub(super) fn check_size(bytes: u64) -> Result<(), Refusal> {
     if (1..=IMAGE_BYTES_MAX).contains(&bytes) {
         return Ok(());
     }
@@ -197,175 +195,6 @@ fn check_url_length(url: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::invalid(format!("invalid URL: it exceeds the limit of {URL_BYTES_MAX} bytes")))
-}
-
-impl State {
-    pub fn image(&self, id: ImageId) -> Option<&Image> {
-        self.images.values().find(|image| image.id == id)
-    }
-
-    pub(in crate::engine::state) fn owner_of_image(&self, id: ImageId) -> Option<&str> {
-        Some(&self.image(id)?.import.as_ref()?.owner)
-    }
-}
-
-impl Transaction<'_> {
-    pub(in crate::engine::state) fn image_import(
-        &mut self,
-        image_name: &str,
-        request: &ImportRequest,
-    ) -> Result<Reply, Refusal> {
-        self.check_permission(AccessTarget::Cluster, Operation::Create, "images/new")?;
-        if matches!(request.source, ImageSource::Url { .. } | ImageSource::Catalogue { mirror: Some(_), .. }) {
-            // The node would send requests from inside its own network on the user's behalf.
-            self.check_permission(
-                AccessTarget::Cluster,
-                Operation::Administer,
-                "url= and mirror= (upload the file instead)",
-            )?;
-        }
-        name::check(image_name)?;
-        request.check()?;
-        let previous = self.state.images.get(image_name).cloned();
-        previous.as_ref().map(|image| self.check_replaceable(image)).transpose()?;
-        let event = if previous.is_some() { EventKind::Set } else { EventKind::Created };
-        let mut image = previous.map_or_else(|| self.empty_image(image_name), Ok)?;
-        // An image that was ready before keeps its owner.
-        let owner = image.import.take().filter(|_| image.disk.is_some()).map(|import| import.owner);
-        image.import = Some(Import {
-            owner: owner.unwrap_or_else(|| self.user().to_owned()),
-            request: request.clone(),
-            attempt: self.seq,
-            node: self.node,
-            status: ImportStatus::Pending,
-        });
-        let id = image.id;
-        self.put_image(image, event);
-        Ok(Reply::Created(id.0))
-    }
-
-    fn empty_image(&mut self, image_name: &str) -> Result<Image, Refusal> {
-        if self.state.images.len() >= IMAGES_MAX {
-            return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
-        }
-        self.state.last_image += 1;
-        Ok(Image {
-            id: ImageId(self.state.last_image),
-            name: image_name.to_owned(),
-            size_bytes: 0,
-            sha256: String::new(),
-            nodes: OrdSet::new(),
-            mismatched: OrdMap::new(),
-            created: self.state.now,
-            changed: self.state.now,
-            changed_seq: self.seq,
-            disk: None,
-            import: None,
-        })
-    }
-
-    /// A name can be imported again after a failure, or if the node that was importing it is down.
-    fn check_replaceable(&self, image: &Image) -> Result<(), Refusal> {
-        let name = &image.name;
-        let exists = |advice: &str| Err(Refusal::exists(format!("image '{name}' exists already{advice}")));
-        let is_up = |node| self.state.node(node).is_some_and(|node| node.is_live());
-        match &image.import {
-            Some(_) if image.failure().is_some() && image.disk.is_none() => Ok(()),
-            Some(import) if import.is_active() && is_up(import.node) => {
-                exists(" and is being imported; wait for that import, or delete the image to cancel it")
-            }
-            Some(import) if import.status != ImportStatus::Ready => self.check_image_owner(name),
-            _ => exists("; delete it first or choose another name"),
-        }
-    }
-
-    /// Allows admins, and the owner of an imported image.
-    pub(in crate::engine::state) fn check_image_owner(&self, image_name: &str) -> Result<(), Refusal> {
-        match self.state.images.get(image_name).filter(|image| image.import.is_some()) {
-            Some(image) => self.check_permission(
-                AccessTarget::Image(image.id),
-                Operation::Control,
-                format_args!("image '{image_name}'"),
-            ),
-            None => self.check_permission(AccessTarget::Cluster, Operation::Administer, "images"),
-        }
-    }
-
-    pub(in crate::engine::state) fn image_set_size(&mut self, image_name: &str, bytes: u64) -> Result<Reply, Refusal> {
-        self.check_image_owner(image_name)?;
-        check_size(bytes)?;
-        let mut image = self.existing_image(image_name)?;
-        match &mut image.import {
-            Some(import) if import.request.size_bytes == Some(bytes) => return Ok(Reply::Unchanged),
-            Some(import) if import.is_active() && import.request.size_follows => {
-                (import.request.size_bytes, import.request.size_follows) = (Some(bytes), false);
-            }
-            _ => return Err(Refusal::invalid("invalid size=: it can be set only during an upload with size=later")),
-        }
-        self.put_image(image, EventKind::Set);
-        Ok(Reply::Done)
-    }
-
-    pub(in crate::engine::state) fn import_report(
-        &mut self,
-        image_name: &str,
-        attempt: u64,
-        report: &ImportReport,
-    ) -> Result<Reply, Refusal> {
-        let mut image = self.existing_image(image_name)?;
-        let stale = || Refusal::stale(format!("image '{image_name}' is busy with another import"));
-        let import = image.import.as_mut().filter(|import| import.attempt == attempt).ok_or_else(stale)?;
-        if (report, &import.status) == (&ImportReport::Started, &ImportStatus::Pending) {
-            (import.node, import.status) = (self.node, ImportStatus::Running);
-            self.put_image(image, EventKind::Set);
-            return Ok(Reply::Done);
-        }
-        if import.node != self.node {
-            return Err(stale());
-        }
-        match report {
-            ImportReport::Ready { disk, size_bytes } if import.is_active() => {
-                self.finish_import(image, disk, *size_bytes)
-            }
-            ImportReport::Failed { reason } if import.is_active() => Ok(self.fail_image(image, reason)),
-            _ => Ok(Reply::Unchanged),
-        }
-    }
-
-    fn finish_import(&mut self, mut image: Image, disk: &DiskImage, size_bytes: u64) -> Result<Reply, Refusal> {
-        check_sha256(&disk.sha256)?;
-        let user = self.state.vms.values().find(|vm| vm.uses_image(&image.name));
-        if let Some(vm) = user.filter(|_| image.sha256 != disk.sha256) {
-            let reason = format!(
-                "vm {} is pinned to sha256 {}, and this file has {}; import the original file, or delete the VM",
-                vm.id, image.sha256, disk.sha256
-            );
-            return Ok(self.fail_image(image, &reason));
-        }
-        (image.sha256, image.size_bytes, image.disk) = (disk.sha256.clone(), size_bytes, Some(disk.clone()));
-        image.nodes = OrdSet::unit(self.node);
-        image.set_status(ImportStatus::Ready);
-        self.put_image(image, EventKind::Ready);
-        self.capacity_freed();
-        Ok(Reply::Done)
-    }
-
-    fn fail_image(&mut self, mut image: Image, reason: &str) -> Reply {
-        image.fail(reason);
-        self.put_image(image, EventKind::failed(reason));
-        Reply::Done
-    }
-
-    pub(super) fn existing_image(&self, image_name: &str) -> Result<Image, Refusal> {
-        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
-        self.state.images.get(image_name).cloned().ok_or_else(missing)
-    }
-
-    pub(super) fn put_image(&mut self, mut image: Image, event: EventKind) {
-        (image.changed, image.changed_seq) = (self.state.now, self.seq);
-        self.event(Subject::Image(image.name.as_str().into()), event);
-        self.state.images.insert(image.name.clone(), image);
-    }
 }
 
 /// Strips the query and fragment from a URL for display, because they may hold a signature.

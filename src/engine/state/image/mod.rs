@@ -1,15 +1,15 @@
 //! Images that VMs boot from.
 
+pub(super) mod apply;
 mod copies;
 mod import;
+pub(super) mod invariants;
+pub(super) mod table;
 
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
 
-use super::apply::Transaction;
 use super::keyword_enum::words;
-use super::{EventKind, ImageId, NodeId, Reply, Subject};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, name};
+use super::{ImageId, NodeId};
 use crate::util::added;
 use crate::util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// The most images in a cluster.
 pub const IMAGES_MAX: usize = 4_096;
 /// The length of a SHA-256 in hexadecimal.
-const SHA256_DIGITS: usize = 64;
+pub(super) const SHA256_DIGITS: usize = 64;
 
 /// A boot image: a kernel image in the images directory of some nodes, or an imported disk image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,97 +115,5 @@ impl Image {
         let copy_on =
             |id: &NodeId| self.mismatched.get(id).cloned().unwrap_or_else(|| (self.sha256.clone(), self.size_bytes));
         self.nodes.iter().map(|id| (*id, copy_on(id))).filter(|(_, (hash, _))| hash != sha256).collect()
-    }
-}
-
-impl Transaction<'_> {
-    pub(super) fn image_register(&mut self, image_name: &str, size_bytes: u64, sha256: &str) -> Result<Reply, Refusal> {
-        name::check(image_name)?;
-        if sha256.len() != SHA256_DIGITS || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(Refusal::invalid(format!("invalid sha256: it must have {SHA256_DIGITS} hexadecimal digits")));
-        }
-        let existing = self.state.images.get(image_name).cloned();
-        if existing.as_ref().is_some_and(|image| image.import.is_some()) {
-            return Err(Refusal::exists(format!("an imported image '{image_name}' exists; rename the directory")));
-        }
-        let node = self.node;
-        if existing.as_ref().is_some_and(|image| image.sha256_on(node) == Some(sha256)) {
-            return Ok(Reply::Unchanged);
-        }
-        if existing.is_none() && self.state.images.len() >= IMAGES_MAX {
-            return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
-        }
-        let id = existing.as_ref().map_or(ImageId(self.state.last_image + 1), |i| i.id);
-        self.state.last_image = self.state.last_image.max(id.0);
-        let now = self.state.now;
-        // The latest registration defines the image.
-        let mismatched =
-            existing.as_ref().map(|image| image.without_node(node).copies_differing_from(sha256)).unwrap_or_default();
-        let image = Image {
-            id,
-            name: image_name.to_owned(),
-            size_bytes,
-            sha256: sha256.to_owned(),
-            nodes: existing.as_ref().map(|i| i.nodes.clone()).unwrap_or_default().update(node),
-            mismatched,
-            created: existing.as_ref().map_or(now, |i| i.created),
-            changed: now,
-            changed_seq: self.seq,
-            disk: None,
-            import: None,
-        };
-        self.state.images.insert(image_name.to_owned(), image);
-        let (event, reply) =
-            if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
-        self.event(Subject::Image(image_name.into()), event);
-        // A waiting VM or job may need a node with this image.
-        self.capacity_freed();
-        Ok(reply)
-    }
-
-    /// The submitting node no longer has the image. The image is deleted once no node has it and no VM uses it.
-    pub(super) fn image_removed_from_node(&mut self, image_name: &str) -> Result<Reply, Refusal> {
-        let (node, now, seq) = (self.node, self.state.now, self.seq);
-        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
-        let image = self.state.images.get_mut(image_name).ok_or_else(missing)?;
-        if !image.nodes.contains(&node) || image.import.is_some() {
-            return Ok(Reply::Unchanged);
-        }
-        *image = image.without_node(node);
-        (image.changed, image.changed_seq) = (now, seq);
-        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.uses_image(image_name)) {
-            return self.image_forget(image_name);
-        }
-        self.event(Subject::Image(image_name.into()), EventKind::Set);
-        Ok(Reply::Done)
-    }
-
-    /// Removes a node that leaves the cluster from all images.
-    pub(super) fn remove_node_from_images(&mut self, node: NodeId) {
-        self.lose_image_copies(node);
-        let names: Vec<String> =
-            self.state.images.values().filter(|i| i.nodes.contains(&node)).map(|i| i.name.clone()).collect();
-        for image_name in names {
-            if let Some(image) = self.state.images.get_mut(&image_name) {
-                *image = image.without_node(node);
-                (image.changed, image.changed_seq) = (self.state.now, self.seq);
-                self.event(Subject::Image(image_name.as_str().into()), EventKind::Set);
-            }
-        }
-    }
-
-    pub(super) fn image_forget(&mut self, image_name: &str) -> Result<Reply, Refusal> {
-        if self.state.images.get(image_name).is_none() {
-            return Err(Refusal::not_found(format!("image '{}' was not found", shown(image_name))));
-        }
-        if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(image_name)) {
-            return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
-        }
-        if self.state.images.remove(image_name).is_some_and(|image| image.disk.is_some()) {
-            // A drain may have been waiting for a copy of it.
-            self.capacity_freed();
-        }
-        self.event(Subject::Image(image_name.into()), EventKind::Removed);
-        Ok(Reply::Done)
     }
 }

@@ -4,9 +4,13 @@
 //! The parent never runs on a node. It is pending until all members have finished and succeeds if they all did, so
 //! waiting for the parent waits for the whole array. A verb written to the parent applies to every member.
 
-use super::{Job, JobChange, JobState};
-use crate::engine::state::apply::Transaction;
-use crate::engine::state::{EventKind, InputMode, JobId, JobSpec, Reply, State};
+use super::JobChange;
+use super::admission::{insert_job, new_job_id};
+use super::lifecycle::{change_each_job, charge_job_changes, store_job};
+use super::retry::retry_without_parent;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::vm::spec::check_range;
+use crate::engine::state::{EventKind, InputMode, Job, JobId, JobSpec, JobState, Jobs, Reply};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -35,7 +39,7 @@ impl ArrayCounts {
         }
     }
 
-    fn remove_outcome(&mut self, state: JobState) {
+    pub(super) fn remove_outcome(&mut self, state: JobState) {
         match state {
             JobState::Succeeded => {}
             JobState::Cancelled => self.cancelled = self.cancelled.saturating_sub(1),
@@ -57,12 +61,12 @@ impl Job {
     }
 
     /// Counts a member that was cancelled together with this parent.
-    pub(crate) fn count_cancelled(&mut self) {
+    pub(super) fn count_cancelled(&mut self) {
         self.array.iter_mut().for_each(|members| members.add_outcome(JobState::Cancelled));
     }
 
     /// Makes the parent pending again until `unmet` members have finished.
-    fn wait_again(&mut self, members: ArrayCounts, unmet: u32) {
+    pub(super) fn wait_again(&mut self, members: ArrayCounts, unmet: u32) {
         (self.state, self.unmet_deps, self.array) = (JobState::Pending, unmet, Some(members));
         (self.error, self.stop_reason) = (None, None);
     }
@@ -94,7 +98,7 @@ impl JobSpec {
     /// Validates `count=`.
     pub(crate) fn check_count(&self) -> Result<(), Refusal> {
         let Some(count) = self.count else { return Ok(()) };
-        crate::engine::state::vm::spec::check_range("count", count, &ARRAY_SIZE_RANGE, |count| count.to_string())?;
+        check_range("count", count, &ARRAY_SIZE_RANGE, |count| count.to_string())?;
         if self.input != InputMode::None || self.schedule.is_some() {
             return Err(Refusal::invalid("invalid count=: it cannot be combined with in= or every="));
         }
@@ -111,81 +115,69 @@ impl JobSpec {
     }
 }
 
-impl State {
+impl Jobs {
     /// The members that have not been deleted, in ID order.
     fn existing_members(&self, array: &Job) -> Vec<Arc<Job>> {
         let parent = |job: &&Arc<Job>| job.array_parent() == Some(array.id);
-        array.members().filter_map(|id| self.job(id)).filter(parent).cloned().collect()
+        array.members().filter_map(|id| self.get(id)).filter(parent).cloned().collect()
     }
 }
 
-impl Transaction<'_> {
-    /// Creates an array. `job` becomes the parent.
-    pub(super) fn array_new(&mut self, job: Job, count: u32) -> Result<Reply, Refusal> {
-        self.state.jobs.queue.check_admission(&job.spec.queue, &job.owner, count.into())?;
-        // Each dependency costs as much as one job change.
-        let dependencies = job.spec.after.len().max(1);
-        self.charge_job_changes(usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(dependencies))?;
-        // Check dependencies before the parent exists, or the members could depend on it and form a cycle.
-        job.spec.after.iter().try_for_each(|awaited| self.dependency_job(*awaited, job.spec.when).map(drop))?;
-        let spec = Arc::new(JobSpec { count: None, ..JobSpec::clone(&job.spec) });
-        let array = Some(ArrayCounts { count, failed: 0, cancelled: 0 });
-        let (parent, rule, owner) = (job.id, job.rule.clone(), job.owner.clone());
-        self.put_job(
-            Job { array, unmet_deps: count, not_before_ms: None, state: JobState::Pending, ..job },
-            EventKind::Created,
-        );
-        for index in 0..count {
-            let id = self.new_job_id(&spec.queue, &owner)?;
-            self.state.jobs.dependents.insert((id, parent));
-            let (unmet, failed) = self.register_dependencies(id, &spec)?;
-            let job = Job::new(id, spec.clone(), rule.clone(), &owner, unmet, self.state.now);
-            self.insert_job(Job { index: Some(index), ..job }, failed);
-        }
-        Ok(Reply::Created(parent.0))
+/// Creates an array. `job` becomes the parent.
+pub(super) fn create_array(tx: &mut Transaction<'_>, job: Job, count: u32) -> Result<Reply, Refusal> {
+    tx.state.queues.ready().check_admission(&job.spec.queue, &job.owner, count.into())?;
+    // Each dependency costs as much as one job change.
+    let dependencies = job.spec.after.len().max(1);
+    charge_job_changes(tx, usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(dependencies))?;
+    // Check dependencies before the parent exists, or the members could depend on it and form a cycle.
+    job.spec.after.iter().try_for_each(|awaited| tx.state.jobs.dependency(*awaited, job.spec.when).map(drop))?;
+    let spec = Arc::new(JobSpec { count: None, ..JobSpec::clone(&job.spec) });
+    let array = Some(ArrayCounts { count, failed: 0, cancelled: 0 });
+    let (parent, rule, owner) = (job.id, job.rule.clone(), job.owner.clone());
+    store_job(
+        tx,
+        Job { array, unmet_deps: count, not_before_ms: None, state: JobState::Pending, ..job },
+        EventKind::Created,
+    );
+    for index in 0..count {
+        let id = new_job_id(tx, &spec.queue, &owner)?;
+        tx.state.jobs.dependents.insert((id, parent));
+        let (unmet, failed) = tx.state.jobs.register_dependencies(id, &spec)?;
+        let job = Job::new(id, spec.clone(), rule.clone(), &owner, unmet, tx.cx.now);
+        insert_job(tx, Job { index: Some(index), ..job }, failed);
     }
+    Ok(Reply::Created(parent.0))
+}
 
-    /// Applies a change to every member, skipping those that reject it.
-    pub(super) fn change_each_member(
-        &mut self,
-        array: &Job,
-        change: impl Fn(&mut Self, &mut Job) -> Result<JobChange, Refusal>,
-    ) -> Result<Reply, Refusal> {
-        let ids = self.state.existing_members(array).iter().map(|job| job.id).collect();
-        self.change_each_job(ids, change)
-    }
+/// Applies a change to every member, skipping those that reject it.
+pub(super) fn change_each_member(
+    tx: &mut Transaction<'_>,
+    array: &Job,
+    change: impl Fn(&mut Transaction<'_>, &mut Job) -> Result<JobChange, Refusal>,
+) -> Result<Reply, Refusal> {
+    let ids = tx.state.jobs.existing_members(array).iter().map(|job| job.id).collect();
+    change_each_job(tx, ids, change)
+}
 
-    /// Retries every unsuccessful member and makes the parent pending again. Deleted members keep their counted
-    /// outcome.
-    pub(super) fn retry_array(&mut self, array: &mut Job) -> Result<JobChange, Refusal> {
-        if !array.state.is_final() || array.state == JobState::Succeeded {
-            // Fails with the same error as for an ordinary job.
-            return array.retry(0, self.state.now);
-        }
-        self.check_dependents_notified(array.id)?;
-        let mut members = array.array.unwrap_or_default();
-        let ended = |job: &&Arc<Job>| job.state.is_final();
-        self.state.existing_members(array).iter().filter(ended).for_each(|job| members.remove_outcome(job.state));
-        self.change_each_member(array, Transaction::retry_without_parent)?;
-        let existing = self.state.existing_members(array);
-        existing.iter().filter(ended).for_each(|job| members.add_outcome(job.state));
-        let unfinished: Vec<JobId> = existing.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
-        if unfinished.is_empty() {
-            return Err(Refusal::busy(format!("no job of array {} can be retried (busy)", array.id)));
-        }
-        self.state.jobs.dependents.extend(unfinished.iter().map(|job| (*job, array.id)));
-        array.wait_again(members, u32::try_from(unfinished.len()).unwrap_or(u32::MAX));
-        Ok(JobChange::Changed(EventKind::Set))
+/// Retries every unsuccessful member and makes the parent pending again. Deleted members keep their counted
+/// outcome.
+pub(super) fn retry_array(tx: &mut Transaction<'_>, array: &mut Job) -> Result<JobChange, Refusal> {
+    if !array.state.is_final() || array.state == JobState::Succeeded {
+        // Fails with the same error as for an ordinary job.
+        return array.retry(0, tx.cx.now);
     }
-
-    /// Makes the parent wait again for a retried member that had finished in `previous_state`, even if the parent has
-    /// finished.
-    pub(super) fn reopen_array_parent(&mut self, job: &Job, previous_state: JobState) {
-        let Some(array) = job.array_parent().and_then(|parent| self.state.job(parent)).cloned() else { return };
-        let (mut array, mut members) = (Job::clone(&array), array.array.unwrap_or_default());
-        members.remove_outcome(previous_state);
-        array.wait_again(members, array.unmet_deps + 1);
-        self.state.jobs.dependents.insert((job.id, array.id));
-        self.put_job(array, EventKind::Set);
+    tx.state.jobs.check_dependents_notified(array.id)?;
+    let mut members = array.array.unwrap_or_default();
+    let ended = |job: &&Arc<Job>| job.state.is_final();
+    tx.state.jobs.existing_members(array).iter().filter(ended).for_each(|job| members.remove_outcome(job.state));
+    change_each_member(tx, array, retry_without_parent)?;
+    let existing = tx.state.jobs.existing_members(array);
+    existing.iter().filter(ended).for_each(|job| members.add_outcome(job.state));
+    let unfinished: Vec<JobId> = existing.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
+    if unfinished.is_empty() {
+        return Err(Refusal::busy(format!("no job of array {} can be retried (busy)", array.id)));
     }
+    tx.state.jobs.dependents.extend(unfinished.iter().map(|job| (*job, array.id)));
+    array.wait_again(members, u32::try_from(unfinished.len()).unwrap_or(u32::MAX));
+    Ok(JobChange::Changed(EventKind::Set))
 }

@@ -4,11 +4,7 @@
 //! shared-memory packet switches", 1998, with alpha = 1): no user may hold more than remains free. One user gets at
 //! most half, two get a third each, and a newcomer always finds some capacity.
 
-use super::Job;
-use super::apply::Jobs;
-use super::input::JobInput;
-use crate::engine::state::apply::Transaction;
-use crate::engine::state::{JobId, JobSpec};
+use crate::engine::state::{Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
 use crate::text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -25,34 +21,34 @@ pub const INPUTS_BYTES_MAX: u64 = 256 << 20;
 
 /// The quota used by one user's jobs, or by all jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JobQuotaUsage {
-    pub(crate) jobs: u64,
+pub(in crate::engine::state) struct JobQuotaUsage {
+    jobs: u64,
     /// See [`JobSpec::quota_bytes`].
     #[serde(rename = "said_bytes")]
-    pub(super) spec_bytes: u64,
+    spec_bytes: u64,
     /// The input of unfinished jobs.
-    pub(super) input_bytes: u64,
+    input_bytes: u64,
 }
 
 /// The input of finished jobs, retained in case they are retried. It counts against no user's quota and is evicted when
 /// the space is needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RetainedInputs {
+pub(in crate::engine::state) struct RetainedInputs {
     jobs: OrdSet<JobId>,
     bytes: u64,
 }
 
 impl JobQuotaUsage {
     /// The usage of `count` jobs with this spec, excluding input.
-    pub(crate) fn of(spec: &JobSpec, count: u64) -> JobQuotaUsage {
+    pub(super) fn of(spec: &JobSpec, count: u64) -> JobQuotaUsage {
         JobQuotaUsage { jobs: count, spec_bytes: spec.quota_bytes().saturating_mul(count), input_bytes: 0 }
     }
 
-    pub(crate) fn input(bytes: u64) -> JobQuotaUsage {
+    pub(super) fn input(bytes: u64) -> JobQuotaUsage {
         JobQuotaUsage { input_bytes: bytes, ..JobQuotaUsage::default() }
     }
 
-    pub(crate) fn plus(self, added: JobQuotaUsage) -> JobQuotaUsage {
+    fn plus(self, added: JobQuotaUsage) -> JobQuotaUsage {
         JobQuotaUsage {
             jobs: self.jobs.saturating_add(added.jobs),
             spec_bytes: self.spec_bytes.saturating_add(added.spec_bytes),
@@ -74,14 +70,9 @@ fn exceeds_quota(own: u64, all: u64, limit: u64) -> bool {
     own.saturating_add(all) > limit
 }
 
-/// The error for an exceeded quota. `resource` follows the amount in the message.
-fn quota_error(resource: &str, (own, all, limit): (u64, u64, u64), print: fn(u64) -> String, advice: &str) -> Refusal {
-    let allowed = limit.saturating_sub(all.saturating_sub(own)) / 2;
-    let (own, allowed) = (print(own), print(allowed));
-    Refusal::no_space(format!(
-        "no capacity: the jobs of one user may have {allowed} {resource} beside those of others, and would have \
-         {own}: {advice}"
-    ))
+/// The most that a user with the usage `own`, which is included in `all`, may hold.
+fn allowance(own: u64, all: u64, limit: u64) -> u64 {
+    limit.saturating_sub(all.saturating_sub(own)) / 2
 }
 
 impl Jobs {
@@ -90,7 +81,7 @@ impl Jobs {
     }
 
     /// Interns owner names after decoding, which gives each job its own copy.
-    pub(crate) fn intern_owner_names(&mut self) {
+    pub(in crate::engine::state) fn intern_owner_names(&mut self) {
         let ids: Vec<JobId> = self.all.keys().copied().collect();
         for id in ids {
             if let Some(job) = self.all.get_mut(&id)
@@ -146,7 +137,7 @@ impl Jobs {
     }
 
     /// Recomputes the per-user usage, the total usage and the retained inputs from the jobs.
-    pub(crate) fn recompute_usage(&self) -> (OrdMap<Arc<str>, JobQuotaUsage>, JobQuotaUsage, RetainedInputs) {
+    pub(super) fn recompute_usage(&self) -> (OrdMap<Arc<str>, JobQuotaUsage>, JobQuotaUsage, RetainedInputs) {
         let (mut per_user, mut all, mut retained) =
             (BTreeMap::<&Arc<str>, JobQuotaUsage>::new(), JobQuotaUsage::default(), RetainedInputs::default());
         for job in self.all.values() {
@@ -163,21 +154,17 @@ impl Jobs {
         }
         (per_user.into_iter().map(|(owner, usage)| (owner.clone(), usage)).collect(), all, retained)
     }
-}
 
-impl Transaction<'_> {
     /// Checks that the user's quota allows this job, including all members if it is an array.
     pub(super) fn check_quota(&self, owner: &str, spec: &JobSpec) -> Result<(), Refusal> {
         let added = JobQuotaUsage::of(spec, u64::from(spec.count.unwrap_or_default()) + 1);
-        let (own, all) = (self.state.jobs.usage_of(owner).plus(added), self.state.jobs.total_usage.plus(added));
+        let (own, all) = (self.usage_of(owner).plus(added), self.total_usage.plus(added));
         if exceeds_quota(own.jobs, all.jobs, JOBS_MAX) {
-            let (numbers, advice) = ((own.jobs, all.jobs, JOBS_MAX), "delete some, or keep= less");
-            return Err(quota_error("places", numbers, |jobs| jobs.to_string(), advice));
+            return Err(frozen_messages::job_quota(allowance(own.jobs, all.jobs, JOBS_MAX), own.jobs));
         }
         if exceeds_quota(own.spec_bytes, all.spec_bytes, SPEC_BYTES_MAX) {
-            let numbers = (own.spec_bytes, all.spec_bytes, SPEC_BYTES_MAX);
-            let advice = "delete some, keep= less, or give what is long as input";
-            return Err(quota_error("of commands and variables", numbers, format_mib, advice));
+            let allowed = allowance(own.spec_bytes, all.spec_bytes, SPEC_BYTES_MAX);
+            return Err(frozen_messages::spec_quota(allowed, own.spec_bytes));
         }
         Ok(())
     }
@@ -185,31 +172,27 @@ impl Transaction<'_> {
     /// Checks the user's quota for `bytes` more input, and evicts retained inputs, oldest first, until it fits.
     pub(super) fn reserve_input_space(&mut self, owner: &str, bytes: u64) -> Result<(), Refusal> {
         let all = self.check_input_quota(owner, bytes)?;
-        while all.saturating_add(self.state.jobs.retained_inputs.bytes) > INPUTS_BYTES_MAX
-            && let Some(oldest) = self.state.jobs.retained_inputs.jobs.get_min().copied()
+        while all.saturating_add(self.retained_inputs.bytes) > INPUTS_BYTES_MAX
+            && let Some(oldest) = self.retained_inputs.jobs.get_min().copied()
         {
-            self.state.jobs.remove_input(oldest);
+            self.remove_input(oldest);
         }
         Ok(())
     }
 
     /// Checks that the owner's quota allows a finished job's input to be used again.
     pub(super) fn check_input_quota_for_retry(&self, job: &Job) -> Result<(), Refusal> {
-        let Some(input) = self.state.jobs.inputs.get(&job.id).filter(|_| job.state.is_final()) else { return Ok(()) };
+        let Some(input) = self.inputs.get(&job.id).filter(|_| job.state.is_final()) else { return Ok(()) };
         self.check_input_quota(&job.owner, input.len()).map(drop)
     }
 
     /// Checks the user's quota for `bytes` more input, and returns the new total of all users.
     fn check_input_quota(&self, owner: &str, bytes: u64) -> Result<u64, Refusal> {
-        let (jobs, added) = (&self.state.jobs, JobQuotaUsage::input(bytes));
-        let (own, all) = (jobs.usage_of(owner).plus(added).input_bytes, jobs.total_usage.plus(added).input_bytes);
+        let added = JobQuotaUsage::input(bytes);
+        let (own, all) = (self.usage_of(owner).plus(added).input_bytes, self.total_usage.plus(added).input_bytes);
         if exceeds_quota(own, all, INPUTS_BYTES_MAX) {
-            return Err(quota_error("to read", (own, all, INPUTS_BYTES_MAX), format_mib, "wait until some have ended"));
+            return Err(frozen_messages::input_quota(allowance(own, all, INPUTS_BYTES_MAX), own));
         }
         Ok(all)
     }
-}
-
-fn format_mib(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -1,11 +1,15 @@
 //! Recurring jobs. Each scheduled run is created exactly once, however many nodes report that it is due.
 
+use super::admission::{check_job_environment, new_job_id};
+use super::lifecycle::store_job;
 use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
-use super::{Job, JobChange, RunProgress};
-use crate::engine::state::apply::Transaction;
 use crate::engine::state::event::truncate_message;
+use crate::engine::state::transaction::Transaction;
 use crate::engine::state::vm::ERROR_BYTES_MAX;
-use crate::engine::state::{AccessTarget, EventKind, JobId, JobRequest, JobSpec, JobState, Operation, Reply, State};
+use crate::engine::state::{
+    AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Operation, Reply, RunProgress, State,
+    frozen_messages,
+};
 use crate::text::{Code, Refusal};
 use crate::util::mutants::{Mutant, injected};
 use std::sync::Arc;
@@ -14,156 +18,131 @@ use thin_vec::ThinVec;
 /// How soon to retry a schedule whose queue or owner's quota was full.
 const FULL_RETRY_DELAY_MS: u64 = 30_000;
 
-impl State {
-    /// The (cluster time, job) of every schedule's next check, earliest first.
-    pub fn scheduled(&self) -> impl Iterator<Item = (u64, JobId)> {
-        self.jobs.scheduled.iter().copied()
+impl Job {
+    /// When the job's schedule must next be checked.
+    pub(super) fn scheduled_ms(&self) -> Option<u64> {
+        self.runs.as_ref().filter(|_| !self.state.is_final()).and_then(|runs| runs.next_ms)
     }
+}
 
+impl State {
     /// The job's version, and the runs of its schedule that are due at `now_ms`.
     pub fn runs_due(&self, id: JobId, now_ms: u64) -> Option<(u64, DueRuns)> {
-        let job = self.job(id)?;
+        let job = self.jobs.get(id)?;
         let (schedule, runs) = (job.spec.schedule.as_ref()?, job.runs.as_ref()?);
         // Create only as many as the queue has capacity for; the rest follow later.
-        let fits = |count: &usize| self.jobs.queue.check_admission(&job.spec.queue, &job.owner, *count as u64).is_ok();
+        let fits =
+            |count: &usize| self.queues.ready().check_admission(&job.spec.queue, &job.owner, *count as u64).is_ok();
         let capacity = (1..=CATCH_UP_RUNS_MAX).take_while(fits).count();
-        Some((job.version, schedule.due(runs.done_ms, now_ms, self.is_last_run_unfinished(runs), capacity.max(1))))
-    }
-
-    /// True if the most recent run has not finished.
-    fn is_last_run_unfinished(&self, runs: &RunProgress) -> bool {
-        let last = runs.last.and_then(|last| self.job(last)).filter(|_| !injected(Mutant::RunOverlap));
-        last.is_some_and(|last| !last.state.is_final())
+        Some((job.version, schedule.due(runs.done_ms, now_ms, self.jobs.is_last_run_unfinished(runs), capacity.max(1))))
     }
 
     /// The unfinished run that is delaying a due run of this recurring job.
     pub fn blocking_run(&self, job: &Job) -> Option<JobId> {
         let schedule = job.spec.schedule.as_ref().filter(|schedule| schedule.forbids_overlap())?;
-        let runs = job.runs.as_ref().filter(|runs| self.is_last_run_unfinished(runs))?;
+        let runs = job.runs.as_ref().filter(|runs| self.jobs.is_last_run_unfinished(runs))?;
         schedule.next_after(runs.done_ms).filter(|due| *due <= self.now.millis())?;
         runs.last
     }
 }
 
-impl Job {
-    /// When the job's schedule must next be checked.
-    pub(crate) fn scheduled_ms(&self) -> Option<u64> {
-        self.runs.as_ref().filter(|_| !self.state.is_final()).and_then(|runs| runs.next_ms)
+impl Jobs {
+    /// True if the most recent run has not finished.
+    fn is_last_run_unfinished(&self, runs: &RunProgress) -> bool {
+        let last = runs.last.and_then(|last| self.get(last)).filter(|_| !injected(Mutant::RunOverlap));
+        last.is_some_and(|last| !last.state.is_final())
     }
 }
 
-impl Transaction<'_> {
-    pub(crate) fn job_runs(
-        &mut self,
-        id: JobId,
-        version: u64,
-        runs_ms: &[u64],
-        (done_ms, next_ms): (u64, Option<u64>),
-    ) -> Result<Reply, Refusal> {
-        let is_same_version = |job: &Job| job.version == version || injected(Mutant::RunTwice);
-        let is_current = |job: &&Arc<Job>| !job.state.is_final() && is_same_version(job);
-        let Some(job) = self.state.job(id).filter(is_current).cloned() else { return Ok(Reply::Unchanged) };
-        let Some(runs) = &job.runs else { return Ok(Reply::Unchanged) };
-        let from_ms = runs.done_ms;
-        if runs_ms.len() > CATCH_UP_RUNS_MAX || next_ms.is_some_and(|next| next < done_ms) {
-            return Err(Refusal::invalid(format!(
-                "invalid runs for job {id}: there are too many, or the times are out of order"
-            )));
-        }
-        // Another node has already reported these runs, or the submitter's clock is ahead of cluster time.
-        if done_ms < from_ms || done_ms > self.state.now.millis() {
-            return Ok(Reply::Unchanged);
-        }
-        let mut runs = RunProgress { done_ms, next_ms, ..RunProgress::clone(runs) };
-        if (runs_ms.len(), done_ms, next_ms) == (0, from_ms, job.scheduled_ms()) {
-            return Ok(Reply::Unchanged);
-        }
-        // The queue has filled up since the submitter checked. The next check will request fewer runs.
-        let count = runs_ms.len() as u64;
-        if count > 1 && self.state.jobs.queue.check_admission(&job.spec.queue, &job.owner, count).is_err() {
-            return Ok(Reply::Unchanged);
-        }
-        let (mut event, mut error) = (EventKind::Set, job.error.clone());
-        let created_before = runs.created;
-        for for_ms in runs_ms {
-            match self.create_run(&job, &runs.request, *for_ms) {
-                // A temporary failure: the runs stay due until the retry, or are missed according to `missed=`.
-                Err(refusal) if refusal.code == Code::NoSpace && runs.created == created_before => {
-                    let retry_ms = self.state.now.millis().saturating_add(FULL_RETRY_DELAY_MS);
-                    let sooner = next_ms.filter(|next| *next > self.state.now.millis() && *next < retry_ms);
-                    (runs.done_ms, runs.next_ms) = (from_ms, Some(sooner.unwrap_or(retry_ms)));
-                    let new_error = Some(truncate_message(
-                        &format!("it can't make a job yet: {}", refusal.message),
-                        ERROR_BYTES_MAX,
-                    ));
-                    // Report the problem once, not on every retry.
-                    event = if error == new_error { EventKind::Set } else { EventKind::trouble(&refusal.message) };
-                    error = new_error;
-                    break;
-                }
-                Ok(run) => {
-                    (runs.last, runs.created) = (Some(run), runs.created.saturating_add(1));
-                    error = None;
-                }
-                Err(refusal) => {
-                    event = EventKind::trouble(&refusal.message);
-                    error = Some(truncate_message(
-                        &format!("it failed to create a run: {}", refusal.message),
-                        ERROR_BYTES_MAX,
-                    ));
-                }
+/// Stores a new recurring job. It is due for a check at once, which computes the time of the first run.
+pub(super) fn create_recurring_job(tx: &mut Transaction<'_>, mut job: Job, request: &JobRequest) {
+    let done_ms = tx.cx.now.millis();
+    let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };
+    let request = Arc::new(JobRequest { spec, ..request.clone() });
+    job.runs = Some(Arc::new(RunProgress { done_ms, next_ms: Some(done_ms), request, ..RunProgress::default() }));
+    debug_assert_eq!(job.state, JobState::Pending);
+    store_job(tx, job, EventKind::Created);
+}
+
+pub(in crate::engine::state) fn create_due_runs(
+    tx: &mut Transaction<'_>,
+    id: JobId,
+    version: u64,
+    runs_ms: &[u64],
+    (done_ms, next_ms): (u64, Option<u64>),
+) -> Result<Reply, Refusal> {
+    let is_same_version = |job: &Job| job.version == version || injected(Mutant::RunTwice);
+    let is_current = |job: &&Arc<Job>| !job.state.is_final() && is_same_version(job);
+    let Some(job) = tx.state.jobs.get(id).filter(is_current).cloned() else { return Ok(Reply::Unchanged) };
+    let Some(runs) = &job.runs else { return Ok(Reply::Unchanged) };
+    let from_ms = runs.done_ms;
+    if runs_ms.len() > CATCH_UP_RUNS_MAX || next_ms.is_some_and(|next| next < done_ms) {
+        return Err(Refusal::invalid(format!(
+            "invalid runs for job {id}: there are too many, or the times are out of order"
+        )));
+    }
+    // Another node has already reported these runs, or the submitter's clock is ahead of cluster time.
+    if done_ms < from_ms || done_ms > tx.cx.now.millis() {
+        return Ok(Reply::Unchanged);
+    }
+    let mut runs = RunProgress { done_ms, next_ms, ..RunProgress::clone(runs) };
+    if (runs_ms.len(), done_ms, next_ms) == (0, from_ms, job.scheduled_ms()) {
+        return Ok(Reply::Unchanged);
+    }
+    // The queue has filled up since the submitter checked. The next check will request fewer runs.
+    let count = runs_ms.len() as u64;
+    if count > 1 && tx.state.queues.ready().check_admission(&job.spec.queue, &job.owner, count).is_err() {
+        return Ok(Reply::Unchanged);
+    }
+    let (mut event, mut error) = (EventKind::Set, job.error.clone());
+    let created_before = runs.created;
+    for for_ms in runs_ms {
+        match create_run(tx, &job, &runs.request, *for_ms) {
+            // A temporary failure: the runs stay due until the retry, or are missed according to `missed=`.
+            Err(refusal) if refusal.code == Code::NoSpace && runs.created == created_before => {
+                let retry_ms = tx.cx.now.millis().saturating_add(FULL_RETRY_DELAY_MS);
+                let sooner = next_ms.filter(|next| *next > tx.cx.now.millis() && *next < retry_ms);
+                (runs.done_ms, runs.next_ms) = (from_ms, Some(sooner.unwrap_or(retry_ms)));
+                let new_error = Some(truncate_message(&frozen_messages::run_delayed(&refusal), ERROR_BYTES_MAX));
+                // Report the problem once, not on every retry.
+                event = if error == new_error { EventKind::Set } else { EventKind::trouble(&refusal.message) };
+                error = new_error;
+                break;
+            }
+            Ok(run) => {
+                (runs.last, runs.created) = (Some(run), runs.created.saturating_add(1));
+                error = None;
+            }
+            Err(refusal) => {
+                event = EventKind::trouble(&refusal.message);
+                error =
+                    Some(truncate_message(&format!("it failed to create a run: {}", refusal.message), ERROR_BYTES_MAX));
             }
         }
-        self.put_job(Job { runs: Some(Arc::new(runs)), error, ..Job::clone(&job) }, event);
-        Ok(Reply::Done)
     }
+    store_job(tx, Job { runs: Some(Arc::new(runs)), error, ..Job::clone(&job) }, event);
+    Ok(Reply::Done)
+}
 
-    /// Creates one run, routed by the current rules.
-    fn create_run(&mut self, parent: &Job, request: &JobRequest, for_ms: u64) -> Result<JobId, Refusal> {
-        let route = self.state.routes.route(&request.route_query(&parent.owner)).into_result()?;
-        let (argv, env) = (parent.spec.argv.clone(), parent.spec.env.clone());
-        let spec = JobSpec { argv, env, schedule: None, at_ms: None, ..request.routed(&route) };
-        spec.check()?;
-        self.check_job_environment(&spec)?;
-        self.check_quota(&parent.owner, &spec)?;
-        let may = |about, operation| self.state.may(&parent.owner, about, operation);
-        let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Operation::Control));
-        if !(may(AccessTarget::Cluster, Operation::Create) && may_use_vm) {
-            let message = format!(
-                "no permission: the schedule's owner '{}' is no longer allowed to create this job",
-                parent.owner
-            );
-            return Err(Refusal::denied(message));
-        }
-        let id = self.new_job_id(&spec.queue, &parent.owner)?;
-        let rule = route.rule.map(Arc::new);
-        let run = Job::new(id, spec, rule, &parent.owner, 0, self.state.now);
-        let run = Job { run_of: Some(parent.id), run_for_ms: Some(for_ms), ..run };
-        self.put_job(run, EventKind::Created);
-        Ok(id)
+/// Creates one run, routed by the current rules.
+fn create_run(tx: &mut Transaction<'_>, parent: &Job, request: &JobRequest, for_ms: u64) -> Result<JobId, Refusal> {
+    let route = tx.state.routes.route(&request.route_query(&parent.owner)).into_result()?;
+    let (argv, env) = (parent.spec.argv.clone(), parent.spec.env.clone());
+    let spec = JobSpec { argv, env, schedule: None, at_ms: None, ..request.routed(&route) };
+    spec.check()?;
+    check_job_environment(tx, &spec)?;
+    tx.state.jobs.check_quota(&parent.owner, &spec)?;
+    let may = |about, operation| tx.state.may(&parent.owner, about, operation);
+    let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Operation::Control));
+    if !(may(AccessTarget::Cluster, Operation::Create) && may_use_vm) {
+        let message =
+            format!("no permission: the schedule's owner '{}' is no longer allowed to create this job", parent.owner);
+        return Err(Refusal::denied(message));
     }
-
-    /// Handles the end of a run, which may release runs that it was delaying.
-    pub(super) fn on_run_finished(&mut self, ended: &Job) {
-        let now_ms = self.state.now.millis();
-        let Some(parent) = ended.run_of.and_then(|parent| self.state.job(parent)).cloned() else { return };
-        let Some(runs) = parent.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
-        // Make the schedule due now; the next check determines whether a run was delayed.
-        let next_ms = Some(runs.next_ms.map_or(now_ms, |next| next.min(now_ms)));
-        let runs = RunProgress { next_ms, ..RunProgress::clone(runs) };
-        self.apply_job_change(
-            Job { runs: Some(Arc::new(runs)), ..Job::clone(&parent) },
-            JobChange::Changed(EventKind::Set),
-        );
-    }
-
-    /// Stores a new recurring job. It is due for a check at once, which computes the time of the first run.
-    pub(crate) fn create_recurring_job(&mut self, mut job: Job, request: &JobRequest) {
-        let done_ms = self.state.now.millis();
-        let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };
-        let request = Arc::new(JobRequest { spec, ..request.clone() });
-        job.runs = Some(Arc::new(RunProgress { done_ms, next_ms: Some(done_ms), request, ..RunProgress::default() }));
-        debug_assert_eq!(job.state, JobState::Pending);
-        self.put_job(job, EventKind::Created);
-    }
+    let id = new_job_id(tx, &spec.queue, &parent.owner)?;
+    let rule = route.rule.map(Arc::new);
+    let run = Job::new(id, spec, rule, &parent.owner, 0, tx.cx.now);
+    let run = Job { run_of: Some(parent.id), run_for_ms: Some(for_ms), ..run };
+    store_job(tx, run, EventKind::Created);
+    Ok(id)
 }

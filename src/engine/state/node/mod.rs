@@ -1,14 +1,15 @@
 //! Nodes: the state machine's record of each host in the cluster.
 
+pub(super) mod apply;
+pub(super) mod invariants;
+pub(super) mod lease;
 pub mod membership;
+pub(super) mod table;
 pub mod votes;
 
-use super::apply::Transaction;
-use super::event::{Event, EventKind, Subject};
 use super::keyword_enum::words;
 use super::rules::RULES_POSITIONAL;
-use super::{AdapterOffers, History, Lease, NodeId, NodeRole, RaftId, Reply, Vm, VmId};
-use crate::text::{Refusal, name};
+use super::{AdapterOffers, Event, History, Lease, NodeId, NodeRole, RaftId, State, Subject, VmId};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -40,9 +41,16 @@ words!(
     }
 );
 
+impl NodeScheduleState {
+    /// True while its VMs are being moved away.
+    fn is_draining(self) -> bool {
+        matches!(self, NodeScheduleState::Draining | NodeScheduleState::Leaving)
+    }
+}
+
 /// Why a node accepts no new VMs or jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unschedulable {
+pub(super) enum Unschedulable {
     Down,
     Lost,
     Schedule(NodeScheduleState),
@@ -222,50 +230,11 @@ fn scale_percent(value: u64, ratio_percent: u32) -> u64 {
     u64::try_from(u128::from(value) * u128::from(ratio_percent) / 100).unwrap_or(u64::MAX)
 }
 
-/// The fields of [`super::Command::NodeUp`].
-pub(super) struct NodeUpArgs<'c> {
-    pub(super) host_boot: &'c str,
-    pub(super) hypervisor: &'c str,
-    pub(super) memory_bytes: u64,
-    pub(super) cpus: u32,
-    pub(super) vcpus_max: Option<u32>,
-    pub(super) arch: &'c str,
-    pub(super) disk_bytes: u64,
-}
-
-impl Transaction<'_> {
-    pub(super) fn node_up(&mut self, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
-        if report.host_boot.is_empty() || report.host_boot.len() > HOST_BOOT_BYTES_MAX {
-            return Err(Refusal::invalid(format!("invalid boot_id: it must be 1 to {HOST_BOOT_BYTES_MAX} bytes long")));
-        }
-        name::check(report.hypervisor)?;
-        if report.arch.len() > ARCH_BYTES_MAX {
-            return Err(Refusal::invalid(format!(
-                "invalid architecture: it exceeds the limit of {ARCH_BYTES_MAX} bytes"
-            )));
-        }
-        let (mut earlier_boot, run) = (String::new(), self.boot);
-        let reply = self.change_node(EventKind::Up, |node| {
-            (node.up, node.up_run, node.joined_with) = (true, run, None);
-            earlier_boot = std::mem::replace(&mut node.host_boot, report.host_boot.to_owned());
-            report.hypervisor.clone_into(&mut node.hypervisor);
-            (node.memory_bytes, node.cpus) = (report.memory_bytes, report.cpus);
-            (node.vcpus_max, node.disk_bytes) = (report.vcpus_max, report.disk_bytes);
-            report.arch.clone_into(&mut node.arch);
-        })?;
-        if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
-            self.change_vms_on(self.node, Vm::host_gone)?;
-            self.mark_jobs_lost(self.node, "its host rebooted while it was running");
-        }
-        Ok(reply)
-    }
-
-    pub(super) fn node_down(&mut self) -> Result<Reply, Refusal> {
-        // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
-        self.change_node(EventKind::Down, |node| (node.up, node.up_run) = (false, 0))
-    }
-
-    pub(super) fn change_node(&mut self, kind: EventKind, change: impl FnOnce(&mut Node)) -> Result<Reply, Refusal> {
-        self.change_node_by_id(self.node, kind, change)
+impl State {
+    /// True if the node has no VMs, no jobs and no outgoing disk copies.
+    pub(super) fn is_node_empty(&self, id: NodeId) -> bool {
+        self.vms.on_node(id).next().is_none()
+            && self.vms.outgoing_disks(id).next().is_none()
+            && self.jobs.on_node(id).next().is_none()
     }
 }

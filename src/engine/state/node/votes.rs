@@ -10,8 +10,9 @@
 //! change. The recorded set therefore always includes every node that may vote.
 
 use super::membership::NODES_MAX;
-use crate::engine::state::apply::Transaction;
-use crate::engine::state::{Command, Node, NodeRole, NodeScheduleState, ObjectKind, RaftId, Reply, State};
+use crate::engine::state::scheduler::capacity::capacity_freed;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::{Command, Node, NodeRole, NodeScheduleState, Nodes, ObjectKind, RaftId, Reply, State};
 use crate::text::Refusal;
 use crate::util::mutants::{Mutant, injected};
 use imbl::OrdSet;
@@ -20,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// The Raft voters, as last recorded by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VoterRecord {
+pub(in crate::engine::state) struct VoterRecord {
     /// Empty if never recorded: the cluster had a single node, or a node too old to read the command.
     voters: OrdSet<RaftId>,
     /// The node that is being promoted.
@@ -69,13 +70,13 @@ impl State {
             Some(RaftChange::Promote(raft_id)) => Some(raft_id),
             _ => None,
         };
-        let VoterRecord { voters, next: recorded_next, recorded_seq } = &self.votes;
+        let VoterRecord { voters, next: recorded_next, recorded_seq } = &self.nodes.votes;
         let is_recorded = voters.iter().eq(&members.voters) && *recorded_next == next;
-        let others = self.nodes.values().filter(|node| node.role != NodeRole::Worker).count() > 1;
+        let others = self.nodes.iter().filter(|node| node.role != NodeRole::Worker).count() > 1;
         let is_alone = voters.is_empty() && next.is_none() && members.voters.len() <= 1 && !others;
         let record =
             Command::Votes { previous_seq: *recorded_seq, voters: members.voters.iter().copied().collect(), next };
-        if !(is_recorded || is_alone || self.entry_format() < record.since()) {
+        if !(is_recorded || is_alone || self.nodes.entry_format() < record.since()) {
             return Some(RaftStep::Record(Box::new(record)));
         }
         let is_pending = || {
@@ -84,18 +85,19 @@ impl State {
                 .iter()
                 .map(|raft_id| (raft_id, true))
                 .chain(members.learners.iter().map(|raft_id| (raft_id, false)));
-            members
-                .into_iter()
-                .any(|(raft_id, votes)| self.raft_member(*raft_id).is_none_or(|node| self.should_vote(node) != votes))
+            members.into_iter().any(|(raft_id, votes)| {
+                self.nodes.raft_member(*raft_id).is_none_or(|node| self.should_vote(node) != votes)
+            })
         };
         change.map(RaftStep::Change).or_else(|| is_pending().then_some(RaftStep::Retry))
     }
 
     /// A membership change that is safe to make now.
     fn raft_change(&self, members: &RaftMembers) -> Option<RaftChange> {
-        let should_vote = |raft_id: &&RaftId| self.raft_member(**raft_id).is_some_and(|node| self.should_vote(node));
-        let is_reachable = |raft_id: &&RaftId| self.raft_member(**raft_id).is_some_and(Node::is_live);
-        let is_gone = |raft_id: &&RaftId| self.raft_member(**raft_id).is_none();
+        let should_vote =
+            |raft_id: &&RaftId| self.nodes.raft_member(**raft_id).is_some_and(|node| self.should_vote(node));
+        let is_reachable = |raft_id: &&RaftId| self.nodes.raft_member(**raft_id).is_some_and(Node::is_live);
+        let is_gone = |raft_id: &&RaftId| self.nodes.raft_member(**raft_id).is_none();
         // A change that needs an unreachable node for its quorum would block all commits until that node returns.
         let can_lose = |raft_id: &&RaftId| {
             let reachable = members.voters.iter().filter(|other| other != raft_id).filter(is_reachable).count();
@@ -113,28 +115,30 @@ impl State {
             .or_else(|| members.learners.iter().find(is_gone).copied().map(RaftChange::Remove))
     }
 
-    /// The node with this Raft id, unless it is a worker.
-    fn raft_member(&self, raft_id: RaftId) -> Option<&Node> {
-        self.node_by_raft_id(raft_id).filter(|node| node.role != NodeRole::Worker)
-    }
-
     /// Whether the node should be a voter. A leaving node should not, once it is empty.
     pub(super) fn should_vote(&self, node: &Node) -> bool {
         node.role == NodeRole::Voter && !(node.schedule == NodeScheduleState::Leaving && self.is_node_empty(node.id))
     }
+}
+
+impl Nodes {
+    /// The node with this Raft id, unless it is a worker.
+    fn raft_member(&self, raft_id: RaftId) -> Option<&Node> {
+        self.by_raft_id(raft_id).filter(|node| node.role != NodeRole::Worker)
+    }
 
     /// Whether Raft may be counting the node as a voter.
-    pub(crate) fn votes(&self, node: &Node) -> bool {
+    pub(super) fn may_vote(&self, node: &Node) -> bool {
         let VoterRecord { voters, next, recorded_seq } = &self.votes;
         // A promotion is recorded before it is made, so until the first record the only voter is the bootstrap node.
-        let is_first = self.nodes.get_min().is_some_and(|(first, _)| *first == node.id);
+        let is_first = self.all.get_min().is_some_and(|(first, _)| *first == node.id);
         let is_bootstrap_voter = *recorded_seq == 0 && is_first;
         (voters.contains(&node.raft) || *next == Some(node.raft) || is_bootstrap_voter)
             && !injected(Mutant::VoteForgotten)
     }
 
     /// Whether the node is known to be a Raft voter.
-    pub(crate) fn is_known_voter(&self, node: &Node) -> bool {
+    pub(super) fn is_known_voter(&self, node: &Node) -> bool {
         let voters = &self.votes.voters;
         match node.role {
             NodeRole::Worker => false,
@@ -144,26 +148,24 @@ impl State {
     }
 }
 
-impl Transaction<'_> {
-    /// Records the voter set. `previous_seq` is the last such entry that the leader knows of; if a newer one exists,
-    /// this command is stale and is ignored.
-    pub(crate) fn record_voters(
-        &mut self,
-        previous_seq: u64,
-        voters: &[RaftId],
-        next: Option<RaftId>,
-    ) -> Result<Reply, Refusal> {
-        if self.state.votes.recorded_seq != previous_seq {
-            return Ok(Reply::Unchanged);
-        }
-        let is_known = |raft_id: &RaftId| (1..=self.state.last_raft).contains(&raft_id.0);
-        if voters.is_empty() || voters.len() > NODES_MAX || !voters.iter().chain(&next).all(is_known) {
-            return Err(Refusal::invalid("invalid votes: expected 1 to 1024 raft ids that this cluster has issued"));
-        }
-        self.state.votes = VoterRecord { voters: voters.iter().copied().collect(), next, recorded_seq: self.seq };
-        self.touch(ObjectKind::Node);
-        // A leaving node may have been waiting for this.
-        self.capacity_freed();
-        Ok(Reply::Done)
+/// Records the voter set. `previous_seq` is the last such entry that the leader knows of; if a newer one exists,
+/// this command is stale and is ignored.
+pub(in crate::engine::state) fn record_voters(
+    tx: &mut Transaction<'_>,
+    previous_seq: u64,
+    voters: &[RaftId],
+    next: Option<RaftId>,
+) -> Result<Reply, Refusal> {
+    if tx.state.nodes.votes.recorded_seq != previous_seq {
+        return Ok(Reply::Unchanged);
     }
+    let is_known = |raft_id: &RaftId| (1..=tx.state.nodes.last_raft).contains(&raft_id.0);
+    if voters.is_empty() || voters.len() > NODES_MAX || !voters.iter().chain(&next).all(is_known) {
+        return Err(Refusal::invalid("invalid votes: expected 1 to 1024 raft ids that this cluster has issued"));
+    }
+    tx.state.nodes.votes = VoterRecord { voters: voters.iter().copied().collect(), next, recorded_seq: tx.cx.seq };
+    tx.cx.touch(ObjectKind::Node);
+    // A leaving node may have been waiting for this.
+    capacity_freed(tx);
+    Ok(Reply::Done)
 }

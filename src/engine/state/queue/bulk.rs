@@ -1,8 +1,10 @@
 //! Bulk `purge` and `retry` of a queue. If it has more jobs than one entry may change, later entries process the rest
 //! in batches.
 
-use super::apply::BULK_JOBS_MAX;
-use crate::engine::state::apply::Transaction;
+use crate::engine::state::job::lifecycle::{BULK_JOBS_MAX, change_each_job};
+use crate::engine::state::job::retry::retry_job;
+use crate::engine::state::scheduler::capacity::job_capacity_freed;
+use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{JobId, Reply, State};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,7 @@ const BULK_BATCH_JOBS: usize = 2_048;
 
 /// An operation on all jobs of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum QueueBulkOp {
+pub(in crate::engine::state) enum QueueBulkOp {
     /// Cancel the waiting jobs.
     Purge,
     /// Retry the dead-letter jobs.
@@ -22,62 +24,56 @@ pub(crate) enum QueueBulkOp {
 
 /// The progress of a bulk retry: (last job ID processed, entry that requested it). Jobs changed after that entry are
 /// skipped.
-pub(crate) type BulkCursor = (JobId, u64);
+pub(in crate::engine::state) type BulkCursor = (JobId, u64);
 
-impl State {
-    fn next_bulk_batch(&self, queue: &str, op: QueueBulkOp, (after, seq): BulkCursor, limit: usize) -> Vec<JobId> {
-        match op {
-            QueueBulkOp::Purge => self.jobs.queue.purged(queue).take(limit).map(JobId).collect(),
-            QueueBulkOp::Retry => {
-                let index_key = |id| (Arc::from(queue), JobId(id));
-                let dead =
-                    self.jobs.dead.range(index_key(after.0.saturating_add(1))..=index_key(u64::MAX)).map(|(_, id)| *id);
-                let is_unchanged = |id: &JobId| self.job(*id).is_some_and(|job| job.changed_seq <= seq);
-                dead.filter(is_unchanged).take(limit).collect()
-            }
-        }
+/// Starts a bulk operation on the queue's current jobs, and processes as many as one entry may change.
+pub(super) fn start_bulk_op(tx: &mut Transaction<'_>, queue: &str, op: QueueBulkOp) -> Result<Reply, Refusal> {
+    if op == QueueBulkOp::Purge {
+        tx.state.queues.bulk_ops.remove(&(Arc::from(queue), QueueBulkOp::Retry));
+        tx.state.queues.ready_mut().purge(queue, tx.cx.now.millis());
+    }
+    run_bulk_batch(tx, queue, op, (JobId(0), tx.cx.seq), BULK_JOBS_MAX)
+}
+
+/// Continues the bulk operations of earlier entries. A batch that exceeds this entry's limit is left for the next
+/// one.
+pub(in crate::engine::state) fn continue_bulk_ops(tx: &mut Transaction<'_>) {
+    let in_progress: Vec<_> = tx.state.queues.bulk_ops.iter().map(|(key, cursor)| (key.clone(), *cursor)).collect();
+    for ((queue, op), cursor) in in_progress {
+        let _later = run_bulk_batch(tx, &queue, op, cursor, BULK_BATCH_JOBS);
     }
 }
 
-impl Transaction<'_> {
-    /// Starts a bulk operation on the queue's current jobs, and processes as many as one entry may change.
-    pub(super) fn start_bulk_op(&mut self, queue: &str, op: QueueBulkOp) -> Result<Reply, Refusal> {
-        if op == QueueBulkOp::Purge {
-            self.state.jobs.bulk_ops.remove(&(Arc::from(queue), QueueBulkOp::Retry));
-            self.state.jobs.queue.purge(queue, self.state.now.millis());
-        }
-        self.run_bulk_batch(queue, op, (JobId(0), self.seq), BULK_JOBS_MAX)
+fn run_bulk_batch(
+    tx: &mut Transaction<'_>,
+    queue: &str,
+    op: QueueBulkOp,
+    cursor: BulkCursor,
+    limit: usize,
+) -> Result<Reply, Refusal> {
+    let jobs = next_bulk_batch(tx.state, queue, op, cursor, limit);
+    let (last, key) = (jobs.last().copied().unwrap_or(cursor.0), (Arc::from(queue), op));
+    let is_last_batch = jobs.len() < limit;
+    let reply = match op {
+        QueueBulkOp::Purge => change_each_job(tx, jobs, |_, job| Ok(job.cancel())),
+        QueueBulkOp::Retry => change_each_job(tx, jobs, retry_job),
+    }?;
+    if !is_last_batch {
+        tx.state.queues.bulk_ops.insert(key, (last, cursor.1));
+    } else if tx.state.queues.bulk_ops.remove(&key).is_some() {
+        // Newer jobs may have been skipped together with purged ones of their class.
+        job_capacity_freed(tx);
     }
+    Ok(reply)
+}
 
-    /// Continues the bulk operations of earlier entries. A batch that exceeds this entry's limit is left for the next
-    /// one.
-    pub(crate) fn continue_bulk_ops(&mut self) {
-        let in_progress: Vec<_> = self.state.jobs.bulk_ops.iter().map(|(key, cursor)| (key.clone(), *cursor)).collect();
-        for ((queue, op), cursor) in in_progress {
-            let _later = self.run_bulk_batch(&queue, op, cursor, BULK_BATCH_JOBS);
+fn next_bulk_batch(state: &State, queue: &str, op: QueueBulkOp, (after, seq): BulkCursor, limit: usize) -> Vec<JobId> {
+    match op {
+        QueueBulkOp::Purge => state.queues.ready().purged(queue).take(limit).map(JobId).collect(),
+        QueueBulkOp::Retry => {
+            let dead = state.jobs.dead_letters_after(queue, after);
+            let is_unchanged = |id: &JobId| state.jobs.get(*id).is_some_and(|job| job.changed_seq <= seq);
+            dead.filter(is_unchanged).take(limit).collect()
         }
-    }
-
-    fn run_bulk_batch(
-        &mut self,
-        queue: &str,
-        op: QueueBulkOp,
-        cursor: BulkCursor,
-        limit: usize,
-    ) -> Result<Reply, Refusal> {
-        let jobs = self.state.next_bulk_batch(queue, op, cursor, limit);
-        let (last, key) = (jobs.last().copied().unwrap_or(cursor.0), (Arc::from(queue), op));
-        let is_last_batch = jobs.len() < limit;
-        let reply = match op {
-            QueueBulkOp::Purge => self.change_each_job(jobs, |_, job| Ok(job.cancel())),
-            QueueBulkOp::Retry => self.change_each_job(jobs, Transaction::retry_job),
-        }?;
-        if !is_last_batch {
-            self.state.jobs.bulk_ops.insert(key, (last, cursor.1));
-        } else if self.state.jobs.bulk_ops.remove(&key).is_some() {
-            // Newer jobs may have been skipped together with purged ones of their class.
-            self.job_capacity_freed();
-        }
-        Ok(reply)
     }
 }

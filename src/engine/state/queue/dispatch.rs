@@ -5,20 +5,21 @@
 //! adds [`STRIDE`] / weight to it. A queue that was empty or at its limits rejoins at the current virtual time, so it
 //! cannot save up credit. A queue whose jobs wait for capacity keeps its pass however many jobs other queues start, so
 //! queues that compete for the same capacity alternate. It gets one [`STRIDE`] worth of starts from that pass, and then
-//! catches up with the virtual time. For the order within a queue, see [`super::queue`].
+//! catches up with the virtual time. For the order within a queue, see [the parent module](super).
 //!
 //! Like the rest of the state this is a persistent value: a clone is O(1). Each operation is O(log n) in the jobs,
-//! users and queues, except [`Ready::set`] (linear in a queue's users), [`Ready::capacity_freed`] (linear in the queues
-//! that wait for capacity) and [`Ready::pop`] (at most [`FIT_TESTS_MAX`] fit tests). A queue that exhausts the scan
-//! budget without starting a job yields to the others until one of them starts a job. Callers pass in the cluster time
-//! in milliseconds.
+//! users and queues, except [`ReadyQueues::set`] (linear in a queue's users), [`ReadyQueues::capacity_freed`] (linear
+//! in the queues that wait for capacity) and [`ReadyQueues::pop`] (at most [`FIT_TESTS_MAX`] fit tests). A queue that
+//! exhausts the scan budget without starting a job yields to the others until one of them starts a job. Callers pass in
+//! the cluster time in milliseconds.
 
 use super::settings::{QueueChanges, QueueSettings};
 pub use super::{AGING_INTERVAL_MS, FIT_TEST_COST, FIT_TESTS_MAX, SchedulingClass};
 use super::{Candidate, Queue, QueuePosition, QueueScan, Readiness, ScanRound, ensure, queue_position};
+use crate::engine::state::frozen_messages;
 use crate::engine::state::route::DEFAULT_QUEUE;
+use crate::text::Refusal;
 use crate::text::kv::KeyValues;
-use crate::text::{Refusal, attrs::shown};
 use crate::util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,7 @@ struct RunningJob {
     user: Arc<str>,
 }
 
-/// The result of [`Ready::pop`].
+/// The result of [`ReadyQueues::pop`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PopResult {
     /// Start this job. It now counts as running.
@@ -160,19 +161,16 @@ impl ReadyQueues {
         let is_full =
             waiting.saturating_add(count) > limit && own.saturating_add(count) > limit / GUARANTEED_SHARE_DIVISOR;
         if is_full && !injected(Mutant::QueueFull) {
-            let queue = shown(queue);
-            let message =
-                format!("no capacity: {waiting} jobs wait in the queue '{queue}', and its waiting-max is {limit}");
-            return Err(Refusal::no_space(message));
+            return Err(frozen_messages::queue_full(queue, waiting, limit));
         }
         // The default queue is exempt from the limit.
         if !self.queues.contains_key(queue) && self.queues.len() >= QUEUES_MAX && queue != DEFAULT_QUEUE {
-            return Err(Refusal::no_space(format!("no capacity: {QUEUES_MAX} queues are the most")));
+            return Err(frozen_messages::too_many_queues(QUEUES_MAX));
         }
         Ok(())
     }
 
-    /// Enqueues a job. `priority` is capped at [`super::constraints::PRIORITY_MAX`]. Returns false, and changes
+    /// Enqueues a job. `priority` is capped at [`PRIORITY_MAX`](super::PRIORITY_MAX). Returns false, and changes
     /// nothing, if the job is already waiting or running.
     pub fn push(&mut self, job: u64, key: QueueKey<'_>, priority: u8, now_ms: u64) -> bool {
         if self.is_waiting(job) || self.is_running(job) {
@@ -251,7 +249,7 @@ impl ReadyQueues {
     /// Picks the next job to start: the first that fits, from the queue with the smallest pass.
     ///
     /// `fits` is called in queue order. Once it rejects a job, it is not called for that job or its scheduling class
-    /// again until [`Ready::capacity_freed`].
+    /// again until [`ReadyQueues::capacity_freed`].
     pub fn pop(&mut self, now_ms: u64, mut fits: impl FnMut(u64) -> bool) -> PopResult {
         while let Some((_, queue)) = self.throttled.get_min().filter(|(at_ms, _)| *at_ms <= now_ms).cloned() {
             self.change(&queue, now_ms, |_| {});

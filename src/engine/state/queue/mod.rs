@@ -16,7 +16,9 @@
 pub(super) mod apply;
 pub(super) mod bulk;
 pub mod dispatch;
+pub(super) mod invariants;
 pub mod settings;
+pub(super) mod table;
 
 use super::vm::constraints::PRIORITY_MAX;
 use crate::util::mutants::{Mutant, injected};
@@ -118,7 +120,7 @@ pub(super) enum QueueScan {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Queue {
     settings: QueueSettings,
-    /// Its virtual time in the fair queueing of [`super::queues`].
+    /// Its virtual time in the fair queueing of [`dispatch`].
     pub(super) pass: u64,
     /// When its rate limit next allows a start, while it is throttled.
     #[serde(rename = "at_ms")]

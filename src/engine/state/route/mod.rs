@@ -3,9 +3,10 @@
 //! There is one rule per line, and the first rule whose conditions all hold wins. The text is stored verbatim, comments
 //! included, so it reads back as written. Rules are identified by line number: `sed -n 3p jobs/routes` shows rule 3.
 //!
-//! [`RoutingRule`] evaluates a rule and [`rule_text`] parses one. All of it is pure, and is used both by job creation
+//! [`RoutingRule`] evaluates a rule and `syntax` parses one. All of it is pure, and is used both by job creation
 //! and by the file tree.
 
+mod apply;
 pub mod rule;
 mod syntax;
 

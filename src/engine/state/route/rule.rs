@@ -52,7 +52,7 @@ words!(
 
 /// A test of a numeric attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Comparison {
+pub(super) enum Comparison {
     /// `memory=`: the request does not set it.
     #[serde(rename = "Unsaid")]
     Unset,
@@ -66,7 +66,7 @@ pub(crate) enum Comparison {
 
 /// One condition of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RuleCondition {
+pub(super) enum RuleCondition {
     /// `user=ann,b*`: some pattern matches. `user!=...`: none does. An empty pattern matches an unset attribute.
     Word { word: TextAttribute, not: bool, patterns: Vec<String> },
     /// `labels=gpu,rack:*`: every pattern matches some label. `labels!=...`: no pattern matches any. `labels=`: the job
@@ -78,14 +78,14 @@ pub(crate) enum RuleCondition {
 
 /// Values for attributes that neither the request nor another action sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RuleDefaults {
-    pub(crate) queue: Option<String>,
-    pub(crate) image: Option<String>,
-    pub(crate) isolation: Option<Isolation>,
-    pub(crate) cpus: Option<u32>,
-    pub(crate) memory_bytes: Option<u64>,
-    pub(crate) disk_bytes: Option<u64>,
-    pub(crate) timeout_ms: Option<u64>,
+pub(super) struct RuleDefaults {
+    pub(super) queue: Option<String>,
+    pub(super) image: Option<String>,
+    pub(super) isolation: Option<Isolation>,
+    pub(super) cpus: Option<u32>,
+    pub(super) memory_bytes: Option<u64>,
+    pub(super) disk_bytes: Option<u64>,
+    pub(super) timeout_ms: Option<u64>,
 }
 
 /// Upper bounds on a job's request.
@@ -101,24 +101,24 @@ pub struct RuleLimits {
 
 /// The effect of a rule on a matching job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RuleActions {
-    pub(crate) queue: Option<String>,
-    pub(crate) isolation: Option<Isolation>,
-    pub(crate) adapter: Option<String>,
-    pub(crate) nodes: Vec<String>,
-    pub(crate) node_labels: Vec<String>,
-    pub(crate) defaults: RuleDefaults,
-    pub(crate) limits: RuleLimits,
+pub(super) struct RuleActions {
+    pub(super) queue: Option<String>,
+    pub(super) isolation: Option<Isolation>,
+    pub(super) adapter: Option<String>,
+    pub(super) nodes: Vec<String>,
+    pub(super) node_labels: Vec<String>,
+    pub(super) defaults: RuleDefaults,
+    pub(super) limits: RuleLimits,
     /// The allowed isolation levels; empty allows all.
-    pub(crate) allowed: Vec<Isolation>,
+    pub(super) allowed: Vec<Isolation>,
     /// Rejects the job with this message. Excludes all other actions.
     pub(super) reject: Option<String>,
 }
 
 /// One line of the routing table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RoutingRule {
-    pub(crate) conditions: Vec<RuleCondition>,
+pub(super) struct RoutingRule {
+    pub(super) conditions: Vec<RuleCondition>,
     pub(super) actions: RuleActions,
 }
 
@@ -129,17 +129,17 @@ impl RoutingRule {
     }
 
     /// True if all conditions hold.
-    pub(crate) fn matches(&self, query: &RouteQuery) -> bool {
+    pub(super) fn matches(&self, query: &RouteQuery) -> bool {
         self.conditions.iter().all(|condition| condition.holds(query))
     }
 
     /// The first condition that does not hold.
-    pub(crate) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
+    pub(super) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
         self.conditions.iter().find(|condition| !condition.holds(query))
     }
 
     /// Applies the rule to a matching job.
-    pub(crate) fn decide(&self, query: &RouteQuery, rule: Option<MatchedRule>) -> RoutingDecision {
+    pub(super) fn decide(&self, query: &RouteQuery, rule: Option<MatchedRule>) -> RoutingDecision {
         let route = self.route(query, rule);
         match (self.rejection_reason(&route, query), route.rule.clone()) {
             (Some(message), Some(rule)) => RoutingDecision::Rejected { rule, message },
@@ -198,7 +198,7 @@ fn limit_violation(key: &str, given: Option<u64>, limit: Option<u64>, print: fn(
 }
 
 /// Joins the items with commas.
-pub(crate) fn list(items: &[impl ToString]) -> String {
+pub(super) fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -257,7 +257,7 @@ fn matches_any_label(pattern: &str, labels: &[String]) -> bool {
 
 /// Matches a glob against the whole text; `*` matches any sequence of characters. No backtracking is needed, because
 /// the leftmost match of each segment leaves the most text for the following ones.
-pub(crate) fn glob_matches(pattern: &str, text: &str) -> bool {
+pub(super) fn glob_matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
     let Some(mut text) = text.strip_prefix(head) else { return false };
     let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));

@@ -47,7 +47,7 @@ const NODES_MAX: usize = 64;
 ///
 /// # Errors
 /// EINVAL, with the column.
-pub(crate) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
+pub(super) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
     if line.len() > RULE_BYTES_MAX {
         let message =
             format!("column 1: invalid rule: its length of {} bytes exceeds the limit of {RULE_BYTES_MAX}", line.len());

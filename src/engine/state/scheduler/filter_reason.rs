@@ -1,15 +1,25 @@
 //! Scheduler filter reasons: why a node cannot take a VM or job. They are formatted only on demand, because most are
 //! just counted.
 
-use super::job_placement::JOBS_PER_VM_MAX;
-use super::reservation::ReservationHolder;
 use crate::engine::state::node::Unschedulable;
-use crate::engine::state::{Isolation, VmId};
+use crate::engine::state::{Isolation, JobId, VmId};
 use crate::text::size;
+use serde::{Deserialize, Serialize};
+
+/// The most concurrent jobs in one VM. Each needs its own channel to the guest.
+pub const JOBS_PER_VM_MAX: usize = 4;
+
+/// The VM or job that a reservation is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ReservationHolder {
+    /// A VM that is waiting to start, or that a drain needs to move.
+    Vm(VmId),
+    Job(JobId),
+}
 
 /// Why a node is not eligible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FilterReason<'a> {
+pub(super) enum FilterReason<'a> {
     Unschedulable(Unschedulable),
     Architecture {
         requested: &'a str,
@@ -53,7 +63,7 @@ pub(crate) enum FilterReason<'a> {
 
 impl FilterReason<'_> {
     /// Formats the reason as a clause that can be joined with others.
-    pub(crate) fn describe(&self, node: &str) -> String {
+    pub(super) fn describe(&self, node: &str) -> String {
         let print = |bytes: &u64| size::print(*bytes);
         match self {
             FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),

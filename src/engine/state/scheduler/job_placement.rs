@@ -1,20 +1,16 @@
 //! Job placement: chooses a job's node, or explains why there is none. It is a pure function of the state, so all nodes
 //! agree.
 
-use super::filter_reason::FilterReason;
-use super::reservation::ReservationHolder;
-use crate::engine::state::apply::Transaction;
-use crate::engine::state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
+use super::backfill::{release_timeline, total_allocation};
+use super::capacity::free_capacity_given;
+use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::engine::state::queue::dispatch::{QueueKey, SchedulingClass};
 use crate::engine::state::{
-    AccessTarget, ActualState, Allocation, Isolation, Job, JobSpec, Node, NodeId, Operation, State, Vm, VmId,
+    AccessTarget, ActualState, Allocation, Isolation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Operation, State,
+    Vm, VmId,
 };
-use crate::text::{Refusal, size};
 use sha2::{Digest, Sha256};
 use std::cmp::Reverse;
-
-/// The most concurrent jobs in one VM. Each needs its own channel to the guest.
-pub const JOBS_PER_VM_MAX: usize = 4;
 
 /// The node memory that a job uses, including its working directory, which is in memory.
 fn node_memory_bytes(spec: &JobSpec) -> u64 {
@@ -23,15 +19,15 @@ fn node_memory_bytes(spec: &JobSpec) -> u64 {
 
 impl JobSpec {
     /// The resources that the job allocates on its node. A job inside an existing VM uses the VM's and allocates none.
-    pub(crate) fn resources(&self) -> Allocation {
+    pub(super) fn resources(&self) -> Allocation {
         match self.vm {
             Some(_) => Allocation::default(),
             None => Allocation { memory_bytes: node_memory_bytes(self), cpus: self.cpus.into(), disk_bytes: 0 },
         }
     }
 
-    /// The job's scheduling class: a hash of every field that [`State::job_filter_reason`] reads.
-    pub(crate) fn scheduling_class(&self) -> SchedulingClass {
+    /// The job's scheduling class: a hash of every field that [`job_filter_reason`] reads.
+    pub(super) fn scheduling_class(&self) -> SchedulingClass {
         let texts = [&self.node, &self.image, &self.adapter].map(|text| text.as_deref().unwrap_or_default());
         let lists = [&self.nodes, &self.need].into_iter().flat_map(|list| list.iter().map(String::as_str).chain([""]));
         let mut hash = Sha256::new();
@@ -50,7 +46,7 @@ impl JobSpec {
 }
 
 /// The scheduler's decision about the job at the head of a queue.
-pub(crate) enum JobPlacement {
+pub(super) enum JobPlacement {
     /// Start it on this node.
     Start(NodeId),
     /// It can never start on any node, for this reason.
@@ -59,206 +55,173 @@ pub(crate) enum JobPlacement {
 
 impl Job {
     /// Where the job is queued while it is ready.
-    pub(crate) fn queue_key(&self) -> QueueKey<'_> {
+    pub(in crate::engine::state) fn queue_key(&self) -> QueueKey<'_> {
         QueueKey { queue: &self.spec.queue, user: &self.owner, class: self.spec.scheduling_class() }
     }
 
     /// The node and resources allocated to an active job.
-    pub(crate) fn allocation(&self) -> Option<(NodeId, Allocation)> {
+    pub(in crate::engine::state) fn allocation(&self) -> Option<(NodeId, Allocation)> {
         self.node.filter(|_| self.is_active()).map(|node| (node, self.spec.resources()))
     }
 }
 
 impl Vm {
     /// True if the VM is running and its guest is ready, so that jobs can start in it.
-    pub(crate) fn accepts_jobs(&self) -> bool {
+    pub(super) fn accepts_jobs(&self) -> bool {
         self.guest_ready && self.actual == ActualState::Running
     }
+}
+
+/// Decides a ready job's placement. None means that it keeps waiting.
+pub(super) fn place_job(state: &State, job: &Job) -> Option<JobPlacement> {
+    // The owner's rights may have changed while the job was queued.
+    if !state.may(&job.owner, AccessTarget::Cluster, Operation::Create) {
+        let reason = format!("its owner '{}' is no longer allowed to start jobs", job.owner);
+        return Some(JobPlacement::Unplaceable(reason));
+    }
+    match job.spec.vm {
+        // VM IDs are never reused.
+        Some(vm) if state.vms.get(vm).is_none() => {
+            Some(JobPlacement::Unplaceable(format!("its target vm {vm} has been deleted")))
+        }
+        Some(vm) if !state.may(&job.owner, AccessTarget::Vm(vm), Operation::Control) => {
+            let reason = format!("user '{}' is no longer allowed to use its target vm {vm}", job.owner);
+            Some(JobPlacement::Unplaceable(reason))
+        }
+        _ => choose_job_node(state, job).map(JobPlacement::Start),
+    }
+}
+
+/// Picks the eligible node with the most free CPUs, then the most free memory, then the lowest ID. After one lost
+/// or returned attempt, that attempt's node is the last choice. After more, nodes are tried round-robin by ID so
+/// that each gets a turn.
+fn choose_job_node(state: &State, job: &Job) -> Option<NodeId> {
+    let eligible = state.nodes.iter().filter(|node| job_filter_reason(state, node, &job.spec).is_none());
+    let last = job.node.filter(|_| job.losses > 0);
+    if let Some(last) = last.filter(|_| job.losses > 1) {
+        return eligible.map(|node| node.id).min_by_key(|id| (*id <= last, *id));
+    }
+    let rank = |node: &&Node| {
+        (
+            last != Some(node.id),
+            state.scheduler.free_cpus(node, 0),
+            state.scheduler.free_capacity(node).0,
+            Reverse(node.id),
+        )
+    };
+    eligible.max_by_key(rank).map(|node| node.id)
+}
+
+pub(super) fn job_filter_reason<'s>(state: &State, node: &Node, spec: &'s JobSpec) -> Option<FilterReason<'s>> {
+    if let Err(closed) = node.check_schedulable() {
+        return Some(FilterReason::Unschedulable(closed));
+    }
+    if let Some(wanted) = spec.node.as_ref().filter(|name| **name != node.name) {
+        return Some(FilterReason::OtherNode(wanted));
+    }
+    if !spec.nodes.is_empty() && !spec.nodes.contains(&node.name) {
+        return Some(FilterReason::Route);
+    }
+    if !node.offers.has_one_for(spec) {
+        return Some(FilterReason::Isolation(spec.isolation));
+    }
+    if !state.adapters.has_usable(node, spec) {
+        return Some(FilterReason::AdapterUnavailable(spec.isolation));
+    }
+    // A process job uses the node's own files and boots no image.
+    let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
+    let has_image = |image: &&str| {
+        state.images.named(image).is_some_and(|known| known.import.is_none() && known.nodes.contains(&node.id))
+    };
+    if let Some(image) = image.filter(|image| !has_image(image)) {
+        return Some(FilterReason::Image(image));
+    }
+    if let Some(label) = spec.need.iter().find(|label| !node.labels.contains(label)) {
+        return Some(FilterReason::Label(label));
+    }
+    if let Some(vm) = spec.vm {
+        // The job uses the VM's resources.
+        return (!vm_has_job_slot(state, vm, node.id)).then_some(FilterReason::Guest(vm));
+    }
+    let shortage = job_shortage(state, node, spec.resources(), Allocation::default());
+    shortage.or_else(|| blocking_reservation(state, node, spec).map(FilterReason::Reserved))
+}
+
+/// The resource that the node would lack for `jobs`, assuming that `released` is freed.
+pub(super) fn job_shortage<'s>(
+    state: &State,
+    node: &Node,
+    jobs: Allocation,
+    released: Allocation,
+) -> Option<FilterReason<'s>> {
+    let (bytes, cpus, _) = free_capacity_given(node, state.scheduler.allocated(node.id).minus(released));
+    let (requested, remaining) = (jobs.cpus, state.scheduler.free_cpus(node, released.cpus).min(cpus));
+    if requested > remaining {
+        return Some(FilterReason::Cpus { requested, remaining });
+    }
+    let requested = jobs.memory_bytes;
+    (requested > bytes).then_some(FilterReason::MemoryWithWorkDir { requested, remaining: bytes })
+}
+
+/// The holder of a reservation on this node that keeps the job from starting there.
+fn blocking_reservation(state: &State, node: &Node, spec: &JobSpec) -> Option<ReservationHolder> {
+    let reservation = state
+        .scheduler
+        .reservation
+        .as_ref()
+        .filter(|reservation| reservation.node == node.id && !reservation.is_for(spec))?;
+    // Jobs may backfill only around another job. A VM must not be made to wait until the reservation's deadline.
+    if let ReservationHolder::Job(_) = reservation.holder {
+        let released = total_allocation(
+            release_timeline(state, node).iter().take_while(|(released_ms, _)| *released_ms <= reservation.until_ms),
+        );
+        job_shortage(state, node, spec.resources().plus(reservation.requested), released)?;
+    }
+    Some(reservation.holder)
+}
+
+/// True if the VM is on this node and can accept another job.
+fn vm_has_job_slot(state: &State, vm: VmId, node: NodeId) -> bool {
+    let jobs = || state.jobs.on_node(node).filter(|job| job.spec.vm == Some(vm)).count();
+    state.vms.get(vm).is_some_and(|vm| vm.node == Some(node) && vm.accepts_jobs()) && jobs() < JOBS_PER_VM_MAX
+}
+
+pub(super) fn queue_limit_reason(state: &State, job: &Job) -> Option<String> {
+    let (queues, queue) = (state.queues.ready(), &job.spec.queue);
+    let (settings, running) = (queues.settings(queue), queues.counts(queue).1);
+    if settings.paused {
+        return Some(format!("its queue '{queue}' is paused"));
+    }
+    if let Some(limit) = settings.running_max.filter(|limit| running >= *limit) {
+        return Some(format!("its queue '{queue}' is running {running} jobs, and its limit is {limit}"));
+    }
+    let (user_running, owner) = (queues.running_of(queue, &job.owner), &job.owner);
+    let limit = settings.per_user_max.filter(|limit| user_running >= *limit)?;
+    Some(format!("its queue '{queue}' is running {user_running} jobs of {owner}, and its per-user limit is {limit}"))
+}
+
+/// Describes the queue's rate limit, which delays a job regardless of capacity.
+fn queue_rate_reason(state: &State, job: &Job) -> Option<String> {
+    let queue = &job.spec.queue;
+    let per_second = state.queues.ready().settings(queue).per_second?;
+    Some(format!("its queue '{queue}' starts at most {per_second} jobs per second"))
 }
 
 impl State {
     /// Explains why a ready job has no node: one line for its queue's limits, and one for each node.
     pub fn explain_job(&self, job: &Job) -> String {
-        let describe = |node: &Node| match self.job_filter_reason(node, &job.spec) {
+        let describe = |node: &Node| match job_filter_reason(self, node, &job.spec) {
             Some(filter_reason) => format!("{}\n", filter_reason.describe(&node.name)),
             None => format!("{} is eligible\n", node.name),
         };
         let queue =
-            self.queue_limit_reason(job).or_else(|| self.queue_rate_reason(job)).map(|reason| format!("{reason}\n"));
+            queue_limit_reason(self, job).or_else(|| queue_rate_reason(self, job)).map(|reason| format!("{reason}\n"));
         let reservation = self
+            .scheduler
             .reserved_node(ReservationHolder::Job(job.id))
+            .and_then(|id| self.nodes.get(id))
             .map(|node| format!("{} reserves freed capacity for it\n", node.name));
-        queue.into_iter().chain(reservation).chain(self.nodes.values().map(describe)).collect()
-    }
-
-    pub(super) fn queue_limit_reason(&self, job: &Job) -> Option<String> {
-        let (queues, queue) = (&self.jobs.queue, &job.spec.queue);
-        let (settings, running) = (queues.settings(queue), queues.counts(queue).1);
-        if settings.paused {
-            return Some(format!("its queue '{queue}' is paused"));
-        }
-        if let Some(limit) = settings.running_max.filter(|limit| running >= *limit) {
-            return Some(format!("its queue '{queue}' is running {running} jobs, and its limit is {limit}"));
-        }
-        let (user_running, owner) = (queues.running_of(queue, &job.owner), &job.owner);
-        let limit = settings.per_user_max.filter(|limit| user_running >= *limit)?;
-        Some(format!(
-            "its queue '{queue}' is running {user_running} jobs of {owner}, and its per-user limit is {limit}"
-        ))
-    }
-
-    /// Describes the queue's rate limit, which delays a job regardless of capacity.
-    fn queue_rate_reason(&self, job: &Job) -> Option<String> {
-        let queue = &job.spec.queue;
-        let per_second = self.jobs.queue.settings(queue).per_second?;
-        Some(format!("its queue '{queue}' starts at most {per_second} jobs per second"))
-    }
-
-    /// The node's CPUs that are not allocated to jobs, assuming that `released` CPUs are freed.
-    fn free_cpus(&self, node: &Node, released: u64) -> u64 {
-        let allocated = self.jobs.cpus.get(&node.id).copied().unwrap_or_default();
-        node.cpus_for_jobs().saturating_sub(allocated.saturating_sub(released))
-    }
-
-    /// True if the VM is on this node and can accept another job.
-    fn vm_has_job_slot(&self, vm: VmId, node: NodeId) -> bool {
-        let jobs = || self.jobs_on(node).filter(|job| job.spec.vm == Some(vm)).count();
-        self.vm(vm).is_some_and(|vm| vm.node == Some(node) && vm.accepts_jobs()) && jobs() < JOBS_PER_VM_MAX
-    }
-
-    pub(super) fn job_filter_reason<'s>(&self, node: &Node, spec: &'s JobSpec) -> Option<FilterReason<'s>> {
-        if let Err(closed) = node.check_schedulable() {
-            return Some(FilterReason::Unschedulable(closed));
-        }
-        if let Some(wanted) = spec.node.as_ref().filter(|name| **name != node.name) {
-            return Some(FilterReason::OtherNode(wanted));
-        }
-        if !spec.nodes.is_empty() && !spec.nodes.contains(&node.name) {
-            return Some(FilterReason::Route);
-        }
-        if !State::has_adapter(node, spec) {
-            return Some(FilterReason::Isolation(spec.isolation));
-        }
-        if !self.has_usable_adapter(node, spec) {
-            return Some(FilterReason::AdapterUnavailable(spec.isolation));
-        }
-        // A process job uses the node's own files and boots no image.
-        let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
-        let has_image = |image: &&str| {
-            self.images.get(*image).is_some_and(|known| known.import.is_none() && known.nodes.contains(&node.id))
-        };
-        if let Some(image) = image.filter(|image| !has_image(image)) {
-            return Some(FilterReason::Image(image));
-        }
-        if let Some(label) = spec.need.iter().find(|label| !node.labels.contains(label)) {
-            return Some(FilterReason::Label(label));
-        }
-        if let Some(vm) = spec.vm {
-            // The job uses the VM's resources.
-            return (!self.vm_has_job_slot(vm, node.id)).then_some(FilterReason::Guest(vm));
-        }
-        let shortage = self.job_shortage(node, spec.resources(), Allocation::default());
-        shortage.or_else(|| self.blocking_reservation(node, spec).map(FilterReason::Reserved))
-    }
-
-    /// The resource that the node would lack for `jobs`, assuming that `released` is freed.
-    pub(super) fn job_shortage<'s>(
-        &self,
-        node: &Node,
-        jobs: Allocation,
-        released: Allocation,
-    ) -> Option<FilterReason<'s>> {
-        let (bytes, cpus, _) = self.free_capacity_given(node, self.allocated(node.id).minus(released));
-        let (requested, remaining) = (jobs.cpus, self.free_cpus(node, released.cpus).min(cpus));
-        if requested > remaining {
-            return Some(FilterReason::Cpus { requested, remaining });
-        }
-        let requested = jobs.memory_bytes;
-        (requested > bytes).then_some(FilterReason::MemoryWithWorkDir { requested, remaining: bytes })
-    }
-
-    /// Decides a ready job's placement. None means that it keeps waiting.
-    pub(crate) fn place_job(&self, job: &Job) -> Option<JobPlacement> {
-        // The owner's rights may have changed while the job was queued.
-        if !self.may(&job.owner, AccessTarget::Cluster, Operation::Create) {
-            let reason = format!("its owner '{}' is no longer allowed to start jobs", job.owner);
-            return Some(JobPlacement::Unplaceable(reason));
-        }
-        match job.spec.vm {
-            // VM IDs are never reused.
-            Some(vm) if self.vm(vm).is_none() => {
-                Some(JobPlacement::Unplaceable(format!("its target vm {vm} has been deleted")))
-            }
-            Some(vm) if !self.may(&job.owner, AccessTarget::Vm(vm), Operation::Control) => {
-                let reason = format!("user '{}' is no longer allowed to use its target vm {vm}", job.owner);
-                Some(JobPlacement::Unplaceable(reason))
-            }
-            _ => self.choose_job_node(job).map(JobPlacement::Start),
-        }
-    }
-
-    /// Picks the eligible node with the most free CPUs, then the most free memory, then the lowest ID. After one lost
-    /// or returned attempt, that attempt's node is the last choice. After more, nodes are tried round-robin by ID so
-    /// that each gets a turn.
-    fn choose_job_node(&self, job: &Job) -> Option<NodeId> {
-        let eligible = self.nodes.values().filter(|node| self.job_filter_reason(node, &job.spec).is_none());
-        let last = job.node.filter(|_| job.losses > 0);
-        if let Some(last) = last.filter(|_| job.losses > 1) {
-            return eligible.map(|node| node.id).min_by_key(|id| (*id <= last, *id));
-        }
-        let rank = |node: &&Node| {
-            (last != Some(node.id), self.free_cpus(node, 0), self.free_capacity(node).0, Reverse(node.id))
-        };
-        eligible.max_by_key(rank).map(|node| node.id)
-    }
-}
-
-impl Transaction<'_> {
-    /// A job that boots a VM needs an image and enough memory for a kernel.
-    fn check_job_image(&self, spec: &JobSpec) -> Result<(), Refusal> {
-        let boots_vm = matches!(spec.isolation, Isolation::Vm | Isolation::Pool);
-        if boots_vm && spec.memory_bytes < VM_JOB_MEMORY_BYTES_MIN {
-            let (given, minimum) = (size::print(spec.memory_bytes), size::print(VM_JOB_MEMORY_BYTES_MIN));
-            return Err(Refusal::invalid(format!(
-                "invalid memory={given}: a job with isolation={} needs at least {minimum} because it boots a kernel",
-                spec.isolation
-            )));
-        }
-        match &spec.image {
-            Some(image) => self.check_image(image),
-            None if boots_vm => Err(Refusal::invalid(format!(
-                "invalid job: isolation={} requires image=; see images/list",
-                spec.isolation
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that the job's queue allows its isolation level.
-    pub(crate) fn check_isolation(&self, spec: &JobSpec) -> Result<(), Refusal> {
-        self.state.jobs.queue.settings(&spec.queue).check_isolation(&spec.queue, spec.isolation)
-    }
-
-    /// Checks that the job's isolation, adapter, image and VM exist and are allowed.
-    pub(crate) fn check_job_environment(&self, spec: &JobSpec) -> Result<(), Refusal> {
-        self.check_isolation(spec)?;
-        spec.image
-            .as_deref()
-            .and_then(|name| self.state.image_named(name))
-            .map_or(Ok(()), crate::engine::state::Image::check_for_job)?;
-        self.state.check_adapter_offered(spec)?;
-        self.check_job_image(spec)?;
-        match (spec.vm, spec.isolation == Isolation::Shared) {
-            (None, false) => Ok(()),
-            (None, true) => Err(Refusal::invalid("invalid job: isolation=shared requires vm=")),
-            (Some(_), false) => {
-                Err(Refusal::invalid(format!("invalid job: vm= requires isolation=shared, not {}", spec.isolation)))
-            }
-            (Some(vm), true) if self.state.vm(vm).is_none() => {
-                Err(Refusal::not_found(format!("vm {vm} was not found")))
-            }
-            (Some(_), true) => Ok(()),
-        }
+        queue.into_iter().chain(reservation).chain(self.nodes.iter().map(describe)).collect()
     }
 }
 

@@ -4,265 +4,49 @@
 //! node with a reservation for the VM; its previous node, which has its image cached and its console log; the choice of
 //! the `place=` policy. Ties go to the lowest ID.
 
-use super::filter_reason::FilterReason;
-use super::reservation::ReservationHolder;
+use super::capacity::free_capacity_given;
+use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::engine::state::node::{NO_HYPERVISOR, Unschedulable};
 use crate::engine::state::rules::RULES_DISK_IMAGES;
+use crate::engine::state::vm::affinity::AffinityGroup;
 use crate::engine::state::vm::spec::UNIT_BYTES;
-use crate::engine::state::{Node, NodeId, PlacementPolicy, State, Vm, VmId};
+use crate::engine::state::{Allocation, Node, NodeId, PlacementPolicy, State, Vm};
 use crate::text::{Refusal, size};
 use crate::util::mutants::{Mutant, injected};
-use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::fmt::Write;
-use std::sync::Arc;
 
 /// The most nodes named in an error message.
 const NODES_NAMED_MAX: usize = 5;
 
-/// Resources allocated on a node. Memory and CPUs are allocated to guests that may have a process or will be restarted
-/// automatically; disk space is allocated to every disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Allocation {
-    #[serde(rename = "bytes")]
-    pub memory_bytes: u64,
-    /// Virtual CPUs.
-    pub cpus: u64,
-    pub disk_bytes: u64,
-}
-
-impl Allocation {
-    pub(crate) fn plus(self, more: Allocation) -> Allocation {
-        Allocation {
-            memory_bytes: self.memory_bytes.saturating_add(more.memory_bytes),
-            cpus: self.cpus.saturating_add(more.cpus),
-            disk_bytes: self.disk_bytes.saturating_add(more.disk_bytes),
-        }
-    }
-
-    pub(crate) fn minus(self, less: Allocation) -> Allocation {
-        Allocation {
-            memory_bytes: self.memory_bytes.saturating_sub(less.memory_bytes),
-            cpus: self.cpus.saturating_sub(less.cpus),
-            disk_bytes: self.disk_bytes.saturating_sub(less.disk_bytes),
-        }
-    }
-}
-
-/// An affinity or anti-affinity group, identified by owner and name. Groups are per owner, or one user could keep
-/// another's VMs from starting.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum AffinityGroup {
-    /// `affinity=`.
-    Together(Arc<str>, String),
-    /// `anti-affinity=`.
-    Apart(Arc<str>, String),
-}
-
-impl AffinityGroup {
-    fn together(vm: &Vm) -> Option<AffinityGroup> {
-        Some(AffinityGroup::Together(vm.owner.clone(), vm.spec.constraints.affinity.clone()?))
-    }
-
-    fn apart(vm: &Vm) -> Option<AffinityGroup> {
-        Some(AffinityGroup::Apart(vm.owner.clone(), vm.spec.constraints.anti_affinity.clone()?))
-    }
-
-    /// The groups that a VM belongs to.
-    pub(crate) fn of(vm: &Vm) -> impl Iterator<Item = AffinityGroup> {
-        AffinityGroup::together(vm).into_iter().chain(AffinityGroup::apart(vm))
-    }
-}
-
 /// A placement decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VmPlacement {
-    pub(crate) node: NodeId,
+pub(in crate::engine::state) struct VmPlacement {
+    pub(in crate::engine::state) node: NodeId,
     /// A human-readable clause that explains the choice.
-    pub(crate) reason: String,
-}
-
-impl State {
-    /// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
-    /// own allocation counts as free.
-    fn free_for_vm(&self, node: &Node, vm: &Vm, released: Allocation) -> (u64, u64, u64) {
-        let own = vm.allocations().filter(|(id, _)| *id == node.id).fold(released, |sum, (_, own)| sum.plus(own));
-        let (bytes, cpus, disk_bytes) = self.free_capacity_given(node, self.allocated(node.id).minus(own));
-        // A VM that was placed before the overhead counted must be able to restart where it is.
-        let overhead = if vm.node == Some(node.id) { 0 } else { self.mapping_overhead(node) };
-        (bytes.saturating_sub(overhead), cpus, disk_bytes)
-    }
-
-    /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
-    fn mapping_overhead(&self, node: &Node) -> u64 {
-        if self.rules() < RULES_DISK_IMAGES {
-            return 0;
-        }
-        node.memory_for_guests().div_ceil(129).next_multiple_of(UNIT_BYTES)
-    }
-
-    /// A node's unallocated (memory, vCPUs, disk space).
-    pub(super) fn free_capacity(&self, node: &Node) -> (u64, u64, u64) {
-        self.free_capacity_given(node, self.allocated(node.id))
-    }
-
-    pub(super) fn free_capacity_given(&self, node: &Node, others: Allocation) -> (u64, u64, u64) {
-        (
-            node.memory_for_guests().saturating_sub(others.memory_bytes),
-            node.vcpus_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others.cpus)),
-            node.disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others.disk_bytes)),
-        )
-    }
-
-    pub(crate) fn vm_filter_reason<'v>(&self, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
-        if let Err(unschedulable) = node.check_schedulable() {
-            return Some(FilterReason::Unschedulable(unschedulable));
-        }
-        let constraints = &vm.spec.constraints;
-        // Only applies to a VM whose disk pins it to a different node.
-        if let Some(name) = constraints.node.as_ref().filter(|name| **name != node.name) {
-            return Some(FilterReason::OtherNode(name));
-        }
-        if let Some(requested) = constraints.arch.as_ref().filter(|arch| **arch != node.arch) {
-            return Some(FilterReason::Architecture { requested });
-        }
-        if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
-            return Some(FilterReason::Label(label));
-        }
-        if let (Some(name), Some(group)) = (&constraints.affinity, AffinityGroup::together(vm))
-            && !self.is_with_group(node, vm, &group)
-        {
-            return Some(FilterReason::Affinity(name));
-        }
-        if let (Some(name), Some(group)) = (&constraints.anti_affinity, AffinityGroup::apart(vm))
-            && self.other_members_on(&group, node.id, vm) > 0
-            && !injected(Mutant::ApartIgnored)
-        {
-            return Some(FilterReason::AntiAffinity(name));
-        }
-        self.vm_shortage(node, vm, Allocation::default())
-    }
-
-    /// The image or resource that the node lacks for the VM, assuming that `released` is freed.
-    pub(super) fn vm_shortage<'v>(&self, node: &Node, vm: &'v Vm, released: Allocation) -> Option<FilterReason<'v>> {
-        if node.hypervisor == NO_HYPERVISOR {
-            return Some(FilterReason::Hypervisor);
-        }
-        let is_available = |name: &str| self.images.get(name).is_some_and(|image| image.is_available_on(node.id));
-        if let Some(missing) = vm.images().find(|name| !is_available(name)) {
-            return Some(FilterReason::Image(missing));
-        }
-        let (bytes, cpus, disk_bytes) = self.free_for_vm(node, vm, released);
-        let (requested_cpus, requested_disk) = (vm.spec.cpus.into(), vm.spec.disk_bytes.unwrap_or_default());
-        if bytes < vm.spec.memory_bytes {
-            return Some(FilterReason::Memory { requested: vm.spec.memory_bytes, remaining: bytes });
-        }
-        if cpus < requested_cpus {
-            return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });
-        }
-        // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
-        if disk_bytes < requested_disk && vm.node != Some(node.id) && vm.disk_node() != Some(node.id) {
-            return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
-        }
-        None
-    }
-
-    /// Checks that the VM's disk can be resized on its current node.
-    ///
-    /// # Errors
-    /// EINVAL if it would shrink; ENOSPC if the node lacks the space.
-    pub(crate) fn check_disk_resize(&self, vm: &Vm, wanted: Option<u64>) -> Result<(), Refusal> {
-        let (current, requested) = (vm.spec.disk_bytes.unwrap_or_default(), wanted.unwrap_or_default());
-        if requested < current {
-            let (current, requested) = (size::print(current), size::print(requested));
-            return Err(Refusal::invalid(format!(
-                "invalid disk={requested}: the disk is already {current} and cannot shrink"
-            )));
-        }
-        // A new disk is not checked here, because it is created on a node that has space.
-        let node = vm.node.and_then(|id| self.nodes.get(&id)).filter(|_| current > 0 && requested > current);
-        let remaining = |node: &Node| self.free_for_vm(node, vm, Allocation::default()).2;
-        match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
-            Some((node, remaining)) => {
-                Err(no_capacity_error(vm, &[(node, FilterReason::Disk { requested, remaining })], 1, true))
-            }
-            None => Ok(()),
-        }
-    }
-
-    /// The number of the group's members on a node, excluding `vm`.
-    fn other_members_on(&self, group: &AffinityGroup, node: NodeId, vm: &Vm) -> u64 {
-        let all = self.groups.get(group).and_then(|nodes| nodes.get(&node)).copied().unwrap_or_default();
-        // Subtract the stored version of the VM, which is the one that was counted.
-        let own = self.vms.get(&vm.id).filter(|stored| AffinityGroup::of(stored).any(|of| of == *group));
-        all.saturating_sub(own.map_or(0, |own| own.group_nodes().filter(|id| *id == node).count() as u64))
-    }
-
-    /// True if the affinity group's other members are on this node, or on no schedulable node. Members on an
-    /// unschedulable node are ignored, because they are expected to leave it.
-    fn is_with_group(&self, node: &Node, vm: &Vm, group: &AffinityGroup) -> bool {
-        let Some(nodes) = self.groups.get(group) else { return true };
-        let counts = |id: NodeId| {
-            self.other_members_on(group, id, vm) > 0
-                && self.nodes.get(&id).is_some_and(|node| node.check_schedulable().is_ok())
-        };
-        counts(node.id) || !nodes.keys().any(|id| counts(*id))
-    }
-
-    /// The node that the VM's disk pins it to, if any, and the candidate nodes. A disk on a node that is being emptied
-    /// does not pin its VM.
-    fn candidates<'s>(&'s self, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
-        let pinned = vm.disk_node().filter(|at| !self.is_evacuating_disks(*at));
-        match (pinned, &vm.spec.constraints.node) {
-            (Some(id), _) => (pinned, Box::new(self.nodes.get(&id).into_iter())),
-            (None, Some(name)) => (None, Box::new(self.node_named(name).into_iter())),
-            (None, None) => (None, Box::new(self.nodes.values())),
-        }
-    }
-
-    /// Explains the VM's current placement, followed by one line for each candidate node.
-    pub fn explain_vm(&self, vm: &Vm) -> String {
-        let mut text = String::new();
-        let at = vm.node.and_then(|id| self.nodes.get(&id)).map_or("nowhere", |node| &node.name);
-        let _ = writeln!(text, "{at}: {}", vm.placement_reason.as_deref().unwrap_or("it was never started"));
-        if let Some(node) = self.reserved_node(ReservationHolder::Vm(vm.id)) {
-            let _ = writeln!(text, "    {} reserves freed capacity for it", node.name);
-        }
-        let (pinned, candidates) = self.candidates(vm);
-        for node in candidates {
-            let filter_reason = self.vm_filter_reason(node, vm).map(|filter_reason| filter_reason.describe(&node.name));
-            let (bytes, ..) = self.free_for_vm(node, vm, Allocation::default());
-            let line = filter_reason
-                .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::print(bytes)));
-            let _ = writeln!(text, "    {line}");
-        }
-        match (pinned, &vm.spec.constraints.node) {
-            (Some(_), _) => text.push_str("    no other node: its disk is there\n"),
-            (None, Some(name)) => {
-                let _ = writeln!(text, "    no other node: it requires node={name}");
-            }
-            (None, None) => {}
-        }
-        text
-    }
+    pub(in crate::engine::state) reason: String,
 }
 
 /// Chooses the node for a VM's next generation, other than `excluded`.
 ///
 /// # Errors
 /// ENOSPC, with the reason for each node.
-pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<VmPlacement, Refusal> {
-    let (pinned, candidates) = state.candidates(vm);
+pub(in crate::engine::state) fn place(
+    state: &State,
+    vm: &Vm,
+    excluded: Option<NodeId>,
+) -> Result<VmPlacement, Refusal> {
+    let (pinned, candidates) = candidates(state, vm);
     let (mut eligible, mut filter_reasons, mut considered) = (Vec::new(), Vec::new(), 0_usize);
     for node in candidates.filter(|node| Some(node.id) != excluded) {
         considered += 1;
-        match state.vm_filter_reason(node, vm) {
+        match vm_filter_reason(state, node, vm) {
             None => eligible.push(node),
             Some(filter_reason) if filter_reasons.len() < NODES_NAMED_MAX => filter_reasons.push((node, filter_reason)),
             Some(_) => {}
         }
     }
-    let free = |node: &&Node| state.free_for_vm(node, vm, Allocation::default()).0;
+    let free = |node: &&Node| free_for_vm(state, node, vm, Allocation::default()).0;
     let (best, which) = match vm.spec.place {
         PlacementPolicy::Spread => (eligible.iter().copied().max_by_key(|node| (free(node), Reverse(node.id))), "most"),
         PlacementPolicy::Pack => (eligible.iter().copied().min_by_key(|node| (free(node), node.id)), "least"),
@@ -286,19 +70,139 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
 ///
 /// # Errors
 /// ENOSPC if the node is down or lost, or cannot fit the VM's current spec.
-pub(super) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
+pub(in crate::engine::state) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
     let gone = || Refusal::fault(format!("vm {} is active but has no node", vm.id));
-    let node = vm.node.and_then(|id| state.nodes.get(&id)).ok_or_else(gone)?;
+    let node = vm.node.and_then(|id| state.nodes.get(id)).ok_or_else(gone)?;
     let unschedulable = node
         .check_schedulable()
         .err()
         .filter(|unschedulable| !matches!(unschedulable, Unschedulable::Schedule(_)))
         .map(FilterReason::Unschedulable);
-    match unschedulable.or_else(|| state.vm_shortage(node, vm, Allocation::default())) {
+    match unschedulable.or_else(|| vm_shortage(state, node, vm, Allocation::default())) {
         None => {
             Ok(VmPlacement { node: node.id, reason: vm.placement_reason.as_deref().unwrap_or_default().to_owned() })
         }
         Some(filter_reason) => Err(no_capacity_error(vm, &[(node, filter_reason)], 1, !vm.is_diskless())),
+    }
+}
+
+/// The node that the VM's disk pins it to, if any, and the candidate nodes. A disk on a node that is being emptied
+/// does not pin its VM.
+fn candidates<'s>(state: &'s State, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
+    let pinned = vm.disk_node().filter(|at| !state.nodes.is_evacuating_disks(*at));
+    match (pinned, &vm.spec.constraints.node) {
+        (Some(id), _) => (pinned, Box::new(state.nodes.get(id).into_iter())),
+        (None, Some(name)) => (None, Box::new(state.nodes.named(name).into_iter())),
+        (None, None) => (None, Box::new(state.nodes.iter())),
+    }
+}
+
+pub(super) fn vm_filter_reason<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
+    if let Err(unschedulable) = node.check_schedulable() {
+        return Some(FilterReason::Unschedulable(unschedulable));
+    }
+    let constraints = &vm.spec.constraints;
+    // Only applies to a VM whose disk pins it to a different node.
+    if let Some(name) = constraints.node.as_ref().filter(|name| **name != node.name) {
+        return Some(FilterReason::OtherNode(name));
+    }
+    if let Some(requested) = constraints.arch.as_ref().filter(|arch| **arch != node.arch) {
+        return Some(FilterReason::Architecture { requested });
+    }
+    if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
+        return Some(FilterReason::Label(label));
+    }
+    if let (Some(name), Some(group)) = (&constraints.affinity, AffinityGroup::together(vm))
+        && !is_with_group(state, node, vm, &group)
+    {
+        return Some(FilterReason::Affinity(name));
+    }
+    if let (Some(name), Some(group)) = (&constraints.anti_affinity, AffinityGroup::apart(vm))
+        && state.vms.other_members_on(&group, node.id, vm) > 0
+        && !injected(Mutant::ApartIgnored)
+    {
+        return Some(FilterReason::AntiAffinity(name));
+    }
+    vm_shortage(state, node, vm, Allocation::default())
+}
+
+/// The image or resource that the node lacks for the VM, assuming that `released` is freed.
+pub(super) fn vm_shortage<'v>(
+    state: &State,
+    node: &Node,
+    vm: &'v Vm,
+    released: Allocation,
+) -> Option<FilterReason<'v>> {
+    if node.hypervisor == NO_HYPERVISOR {
+        return Some(FilterReason::Hypervisor);
+    }
+    let is_available = |name: &str| state.images.named(name).is_some_and(|image| image.is_available_on(node.id));
+    if let Some(missing) = vm.images().find(|name| !is_available(name)) {
+        return Some(FilterReason::Image(missing));
+    }
+    let (bytes, cpus, disk_bytes) = free_for_vm(state, node, vm, released);
+    let (requested_cpus, requested_disk) = (vm.spec.cpus.into(), vm.spec.disk_bytes.unwrap_or_default());
+    if bytes < vm.spec.memory_bytes {
+        return Some(FilterReason::Memory { requested: vm.spec.memory_bytes, remaining: bytes });
+    }
+    if cpus < requested_cpus {
+        return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });
+    }
+    // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
+    if disk_bytes < requested_disk && vm.node != Some(node.id) && vm.disk_node() != Some(node.id) {
+        return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
+    }
+    None
+}
+
+/// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
+/// own allocation counts as free.
+fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u64, u64, u64) {
+    let own = vm.allocations().filter(|(id, _)| *id == node.id).fold(released, |sum, (_, own)| sum.plus(own));
+    let (bytes, cpus, disk_bytes) = free_capacity_given(node, state.scheduler.allocated(node.id).minus(own));
+    // A VM that was placed before the overhead counted must be able to restart where it is.
+    let overhead = if vm.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
+    (bytes.saturating_sub(overhead), cpus, disk_bytes)
+}
+
+/// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
+fn mapping_overhead(state: &State, node: &Node) -> u64 {
+    if state.rules() < RULES_DISK_IMAGES {
+        return 0;
+    }
+    node.memory_for_guests().div_ceil(129).next_multiple_of(UNIT_BYTES)
+}
+
+/// True if the affinity group's other members are on this node, or on no schedulable node. Members on an
+/// unschedulable node are ignored, because they are expected to leave it.
+fn is_with_group(state: &State, node: &Node, vm: &Vm, group: &AffinityGroup) -> bool {
+    let counts = |id: NodeId| {
+        state.vms.other_members_on(group, id, vm) > 0
+            && state.nodes.get(id).is_some_and(|node| node.check_schedulable().is_ok())
+    };
+    counts(node.id) || !state.vms.nodes_of_group(group).any(counts)
+}
+
+/// Checks that the VM's disk can be resized on its current node.
+///
+/// # Errors
+/// EINVAL if it would shrink; ENOSPC if the node lacks the space.
+pub(in crate::engine::state) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> Result<(), Refusal> {
+    let (current, requested) = (vm.spec.disk_bytes.unwrap_or_default(), wanted.unwrap_or_default());
+    if requested < current {
+        let (current, requested) = (size::print(current), size::print(requested));
+        return Err(Refusal::invalid(format!(
+            "invalid disk={requested}: the disk is already {current} and cannot shrink"
+        )));
+    }
+    // A new disk is not checked here, because it is created on a node that has space.
+    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| current > 0 && requested > current);
+    let remaining = |node: &Node| free_for_vm(state, node, vm, Allocation::default()).2;
+    match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
+        Some((node, remaining)) => {
+            Err(no_capacity_error(vm, &[(node, FilterReason::Disk { requested, remaining })], 1, true))
+        }
+        None => Ok(()),
     }
 }
 
@@ -319,37 +223,55 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
     Refusal::no_space(format!("no capacity: {}{pinned}", clauses.join("; ")))
 }
 
-impl Vm {
-    /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
-    /// reservation.
-    pub(crate) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let here = self.node.filter(|_| self.allocated_bytes > 0);
-        here.into_iter().chain(self.reserved)
+impl State {
+    /// Explains the VM's current placement, followed by one line for each candidate node.
+    pub fn explain_vm(&self, vm: &Vm) -> String {
+        let mut text = String::new();
+        let at = vm.node.and_then(|id| self.nodes.get(id)).map_or("nowhere", |node| &node.name);
+        let _ = writeln!(text, "{at}: {}", vm.placement_reason.as_deref().unwrap_or("it was never started"));
+        if let Some(node) = self.scheduler.reserved_node(ReservationHolder::Vm(vm.id)).and_then(|id| self.nodes.get(id))
+        {
+            let _ = writeln!(text, "    {} reserves freed capacity for it", node.name);
+        }
+        let (pinned, candidates) = candidates(self, vm);
+        for node in candidates {
+            let filter_reason =
+                vm_filter_reason(self, node, vm).map(|filter_reason| filter_reason.describe(&node.name));
+            let (bytes, ..) = free_for_vm(self, node, vm, Allocation::default());
+            let line = filter_reason
+                .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::print(bytes)));
+            let _ = writeln!(text, "    {line}");
+        }
+        match (pinned, &vm.spec.constraints.node) {
+            (Some(_), _) => text.push_str("    no other node: its disk is there\n"),
+            (None, Some(name)) => {
+                let _ = writeln!(text, "    no other node: it requires node={name}");
+            }
+            (None, None) => {}
+        }
+        text
     }
-}
-
-/// The sort key of waiting VMs: highest priority first, then lowest ID.
-pub(crate) fn wait_order(vm: &Vm) -> (u8, VmId) {
-    (u8::MAX - vm.spec.priority, vm.id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmSpec};
+    use crate::engine::state::stored::StoredState;
+    use crate::engine::state::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
     use crate::util::clock::HybridTime;
     use imbl::OrdMap;
+    use std::sync::Arc;
 
     const GIB: u64 = 1 << 30;
 
     /// A state with nodes numbered from 1, each given as (is up, memory in GiB, allocated GiB).
     fn nodes(nodes: &[(bool, u64, u64)]) -> State {
-        let mut state = State::new();
+        let mut stored = StoredState::default();
         for (id, (up, memory, allocated)) in (1..).map(NodeId).zip(nodes) {
             let node = Node::new(id, &format!("n{id}"), HybridTime(0), 1);
-            state.nodes.insert(id, Node { up: *up, memory_bytes: memory * GIB, ..node });
-            state.timestamps.insert(id, HybridTime(0));
-            state.allocated.insert(id, Allocation { memory_bytes: allocated * GIB, cpus: *allocated, disk_bytes: 0 });
+            stored.nodes.insert(id, Node { up: *up, memory_bytes: memory * GIB, ..node });
+            stored.stamps.insert(id, HybridTime(0));
+            stored.promised.insert(id, Allocation { memory_bytes: allocated * GIB, cpus: *allocated, disk_bytes: 0 });
         }
         let tiny = Image {
             id: ImageId(1),
@@ -364,8 +286,15 @@ mod tests {
             changed: HybridTime(0),
             changed_seq: 1,
         };
-        state.images.insert("tiny".to_owned(), tiny);
-        state
+        stored.images.insert("tiny".to_owned(), tiny);
+        stored.into()
+    }
+
+    /// Changes fields that are private to the sub-states.
+    fn edited(state: State, edit: impl FnOnce(&mut StoredState)) -> State {
+        let mut stored = StoredState::from(state);
+        edit(&mut stored);
+        stored.into()
     }
 
     fn map_nodes(state: State, change: impl Fn(&mut Node)) -> State {
@@ -374,7 +303,7 @@ mod tests {
             change(&mut node);
             (*id, node)
         };
-        State { nodes: state.nodes.iter().map(changed).collect(), ..state }
+        edited(state, |stored| stored.nodes = stored.nodes.iter().map(changed).collect())
     }
 
     fn vm(gib: u64) -> Vm {
@@ -473,8 +402,10 @@ mod tests {
         let full = chosen_node(&state, &pinned(1, 2)).unwrap_err();
         assert_eq!(full, "no capacity: it needs 2G of memory, and n1 has 1G left, and its disk is there");
         assert_eq!(chosen_node(&state, &pinned(3, 1)).unwrap_err(), "no capacity: n3 is down, and its disk is there");
-        let mut less = map_nodes(state.clone(), |node| node.disk_bytes = 1 << 20);
-        less.allocated.insert(NodeId(1), Allocation { memory_bytes: 0, cpus: 0, disk_bytes: 2 << 20 });
+        let less = map_nodes(state.clone(), |node| node.disk_bytes = 1 << 20);
+        let less = edited(less, |stored| {
+            stored.promised.insert(NodeId(1), Allocation { memory_bytes: 0, cpus: 0, disk_bytes: 2 << 20 });
+        });
         assert_eq!(
             chosen_node(&less, &pinned(1, 1)),
             Ok(1),
@@ -510,9 +441,9 @@ mod tests {
         let none = chosen_node(&state, &ssd).unwrap_err();
         assert_eq!(none, "no capacity: n1 is cordoned; n2 has no label ssd; n3 has no label ssd");
         assert_eq!(chosen_node(&state, &vm(1)), Ok(3));
-        if let Some(image) = state.images.get_mut("tiny") {
-            image.nodes.remove(&NodeId(3));
-        }
+        state = edited(state, |stored| {
+            stored.images.get_mut("tiny").unwrap().nodes.remove(&NodeId(3));
+        });
         assert_eq!(chosen_node(&state, &vm(1)), Ok(2));
         assert!(state.explain_vm(&vm(1)).contains("n3 does not have the image tiny"));
         let explained = state.explain_vm(&ssd);
@@ -521,7 +452,7 @@ mod tests {
 
     #[test]
     fn affinity_and_anti_affinity_are_honoured() {
-        let mut state = nodes(&[(true, 4, 0), (true, 8, 0), (true, 8, 0)]);
+        let state = nodes(&[(true, 4, 0), (true, 8, 0), (true, 8, 0)]);
         let name = || Some("db".to_owned());
         let together = with_spec(vm(1), |spec| spec.constraints.affinity = name());
         let apart = with_spec(vm(1), |spec| spec.constraints.anti_affinity = name());
@@ -531,8 +462,10 @@ mod tests {
             "the first member of a group can go anywhere"
         );
         let here = |node| [(NodeId(node), 1_u64)].into_iter().collect();
-        state.groups.insert(AffinityGroup::Together("ann".into(), "db".to_owned()), here(1));
-        state.groups.insert(AffinityGroup::Apart("ann".into(), "db".to_owned()), here(2));
+        let state = edited(state, |stored| {
+            stored.groups.insert(AffinityGroup::Together("ann".into(), "db".to_owned()), here(1));
+            stored.groups.insert(AffinityGroup::Apart("ann".into(), "db".to_owned()), here(2));
+        });
         assert_eq!((chosen_node(&state, &together), chosen_node(&state, &apart)), (Ok(1), Ok(3)));
         let remaining = map_nodes(state, |node| {
             if node.id == NodeId(1) {

@@ -1,8 +1,8 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
+use super::VmTransition;
 use super::spec::UNIT_BYTES;
-use super::{Vm, VmTransition};
-use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, HaPolicy, State, VmSpec};
+use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, HaPolicy, Images, Vm, VmSpec};
 use crate::text::{Refusal, size};
 use std::sync::Arc;
 
@@ -11,68 +11,62 @@ const ISO_DISK_BYTES: u64 = 10 << 30;
 /// The least memory for UEFI. With too little, OVMF stops before it prints anything.
 const UEFI_MEMORY_BYTES_MIN: u64 = 128 << 20;
 
-impl State {
-    /// The disk image that a new VM boots from, if it is one, and the spec with the defaults of that image.
-    pub(in crate::engine::state) fn resolve_boot(&self, spec: &VmSpec) -> Result<(VmSpec, Option<DiskImage>), Refusal> {
-        let Some(image) = self.disk_image(&spec.image) else { return Ok((spec.clone(), None)) };
-        let default_bytes = if image.format == DiskFormat::Iso { ISO_DISK_BYTES } else { smallest_disk(image) };
-        let spec = VmSpec {
-            disk_bytes: spec.disk_bytes.or(Some(default_bytes)),
-            firmware: spec.firmware.or(Some(image.firmware)),
-            ..spec.clone()
-        };
-        Ok((spec, Some(image.clone())))
-    }
+/// The disk image that a new VM boots from, if it is one, and the spec with the defaults of that image.
+pub(super) fn resolve_boot(images: &Images, spec: &VmSpec) -> Result<(VmSpec, Option<DiskImage>), Refusal> {
+    let Some(image) = images.disk_image(&spec.image) else { return Ok((spec.clone(), None)) };
+    let default_bytes = if image.format == DiskFormat::Iso { ISO_DISK_BYTES } else { smallest_disk(image) };
+    let spec = VmSpec {
+        disk_bytes: spec.disk_bytes.or(Some(default_bytes)),
+        firmware: spec.firmware.or(Some(image.firmware)),
+        ..spec.clone()
+    };
+    Ok((spec, Some(image.clone())))
+}
 
-    /// Checks the attributes of a spec that depend on its images. `boot` is the disk image that the VM is pinned to.
-    pub(in crate::engine::state) fn check_boot(&self, spec: &VmSpec, boot: Option<&DiskImage>) -> Result<(), Refusal> {
-        if let Some(cdrom) = &spec.cdrom
-            && self.disk_image(cdrom).is_none_or(|image| image.format != DiskFormat::Iso)
-        {
-            return Err(Refusal::invalid(format!("invalid cdrom={cdrom}: it is not an imported ISO; see images/list")));
-        }
-        let name = &spec.image;
-        let Some(image) = boot else {
-            let attributes = [("firmware", spec.firmware.is_some()), ("ssh-key", !spec.ssh_keys.is_empty())];
-            return match attributes.iter().find(|(_, is_given)| *is_given) {
-                Some((key, _)) => Err(Refusal::invalid(format!(
-                    "invalid {key}=: it needs a disk image, and '{name}' is a kernel image; leave it out"
-                ))),
-                None => Ok(()),
-            };
-        };
-        if spec.ha == HaPolicy::Restart {
-            return Err(Refusal::invalid(format!(
-                "invalid ha=restart: a VM of the disk image '{name}' has its root disk on one node; leave out ha="
-            )));
-        }
-        if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
-            let (given, minimum) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
-            return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {minimum}")));
-        }
-        match spec.disk_bytes.filter(|bytes| image.format != DiskFormat::Iso && *bytes < smallest_disk(image)) {
-            Some(bytes) => Err(Refusal::invalid(format!(
-                "invalid disk={}: the image '{name}' needs at least {}",
-                size::print(bytes),
-                size::print(smallest_disk(image))
+/// Checks the attributes of a spec that depend on its images. `boot` is the disk image that the VM is pinned to.
+pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage>) -> Result<(), Refusal> {
+    if let Some(cdrom) = &spec.cdrom
+        && images.disk_image(cdrom).is_none_or(|image| image.format != DiskFormat::Iso)
+    {
+        return Err(Refusal::invalid(format!("invalid cdrom={cdrom}: it is not an imported ISO; see images/list")));
+    }
+    let name = &spec.image;
+    let Some(image) = boot else {
+        let attributes = [("firmware", spec.firmware.is_some()), ("ssh-key", !spec.ssh_keys.is_empty())];
+        return match attributes.iter().find(|(_, is_given)| *is_given) {
+            Some((key, _)) => Err(Refusal::invalid(format!(
+                "invalid {key}=: it needs a disk image, and '{name}' is a kernel image; leave it out"
             ))),
             None => Ok(()),
-        }
+        };
+    };
+    if spec.ha == HaPolicy::Restart {
+        return Err(Refusal::invalid(format!(
+            "invalid ha=restart: a VM of the disk image '{name}' has its root disk on one node; leave out ha="
+        )));
     }
+    if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
+        let (given, minimum) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
+        return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {minimum}")));
+    }
+    match spec.disk_bytes.filter(|bytes| image.format != DiskFormat::Iso && *bytes < smallest_disk(image)) {
+        Some(bytes) => Err(Refusal::invalid(format!(
+            "invalid disk={}: the image '{name}' needs at least {}",
+            size::print(bytes),
+            size::print(smallest_disk(image))
+        ))),
+        None => Ok(()),
+    }
+}
 
-    /// Refuses `set image=` to or from a disk image: the root disk is an overlay of the image that it was made from.
-    pub(in crate::engine::state) fn check_image_change(&self, vm: &Vm, image: &str) -> Result<(), Refusal> {
-        if vm.boot.is_none() && self.disk_image(image).is_none() {
-            return Ok(());
-        }
-        Err(Refusal::invalid(format!(
-            "invalid image={image}: a disk image is chosen when a VM is created and cannot change; create a new VM"
-        )))
+/// Refuses `set image=` to or from a disk image: the root disk is an overlay of the image that it was made from.
+pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Result<(), Refusal> {
+    if vm.boot.is_none() && images.disk_image(image).is_none() {
+        return Ok(());
     }
-
-    fn disk_image(&self, name: &str) -> Option<&DiskImage> {
-        self.image_named(name)?.disk.as_ref()
-    }
+    Err(Refusal::invalid(format!(
+        "invalid image={image}: a disk image is chosen when a VM is created and cannot change; create a new VM"
+    )))
 }
 
 impl Vm {

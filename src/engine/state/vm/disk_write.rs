@@ -3,12 +3,10 @@
 //! The node that has the disk reports the start of the write before it takes any data, so the log orders the write
 //! against starts, moves and other writes. Those that come later wait until the node has reported the outcome.
 
-use super::{ActualState, DesiredState, ERROR_BYTES_MAX, Vm, VmTransition};
-use crate::engine::state::apply::Transaction;
+use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::engine::state::event::truncate_message;
 use crate::engine::state::keyword_enum::words;
-use crate::engine::state::scheduler::vm_placement::place;
-use crate::engine::state::{EventKind, NodeId};
+use crate::engine::state::{ActualState, EventKind, NodeId, Vm};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -98,20 +96,5 @@ impl Vm {
             self.disk_write =
                 Some(DiskWrite::failed("interrupted: its node did not report an outcome; write it again"));
         }
-    }
-}
-
-impl Transaction<'_> {
-    /// Chooses a node for a disk that has none, so that it can be written before the VM starts.
-    pub(in crate::engine::state) fn place_disk(&self, vm: &mut Vm) -> Result<VmTransition, Refusal> {
-        if vm.disk_node().is_some() {
-            return Ok(VmTransition::Unchanged);
-        }
-        vm.check_disk_writable()?;
-        let placed = place(self.state, vm, None).or_else(|_no_capacity| place(self.state, &vm.as_disk_only(), None))?;
-        (vm.node, vm.placement_reason) = (Some(placed.node), Some("its disk was written there".into()));
-        // Only a VM that has had a generation can have files on a node.
-        (vm.desired, vm.actual, vm.generation) = (DesiredState::Stopped, ActualState::Stopped, vm.generation.max(1));
-        Ok(VmTransition::Changed(EventKind::Stopped))
     }
 }

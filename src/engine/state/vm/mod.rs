@@ -28,22 +28,29 @@
 #![doc = include_str!("transitions.txt")]
 //! ```
 
-mod apply;
+pub(super) mod affinity;
+pub(super) mod apply;
 mod boot;
 mod cloud_init;
 pub mod constraints;
 mod disk;
 mod disk_write;
+pub(super) mod invariants;
+pub(super) mod lifecycle;
 mod node_failure;
+mod report;
+mod restore;
 pub mod spec;
+pub(super) mod table;
+mod verbs;
 
 pub use cloud_init::{CloudInit, CloudInitStatus};
 pub use disk::{DiskId, DiskMove};
 pub use disk_write::{DiskWrite, DiskWriteStatus};
 
-use super::event::{EVENT_MESSAGE_BYTES_MAX, Event, EventKind, Subject, truncate_message};
+use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::keyword_enum::words;
-use super::{Allocation, DiskImage, HaPolicy, History, NodeId, RestartPolicy, VmId, VmReport, VmSpec};
+use super::{Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, Subject, VmId, VmSpec};
 use crate::text::Refusal;
 use crate::util::added;
 use crate::util::clock::HybridTime;
@@ -176,6 +183,9 @@ pub struct Vm {
     pub disk_write: Option<DiskWrite>,
 }
 
+/// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
+pub(super) type WaitKey = (u8, VmId);
+
 /// The effect of a verb or report on a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum VmTransition {
@@ -187,10 +197,6 @@ pub(super) enum VmTransition {
     /// Replace the current generation with a new one on the same node.
     Restart,
     Remove,
-}
-
-fn busy(message: String) -> Result<VmTransition, Refusal> {
-    Err(Refusal::busy(message))
 }
 
 impl Vm {
@@ -273,196 +279,6 @@ impl Vm {
         }
     }
 
-    pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
-            // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
-            // stopped.
-            ActualState::Starting
-            | ActualState::Running
-            | ActualState::Paused
-            | ActualState::Stopping
-            | ActualState::Waiting => Ok(self.set_desired(DesiredState::Running)),
-            ActualState::Deleting => self.being_deleted(),
-        }
-    }
-
-    /// A `grace_ms` of 0 kills it.
-    pub(super) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            ActualState::Starting | ActualState::Running | ActualState::Paused => {
-                (self.desired, self.actual, self.stop_grace_ms) =
-                    (DesiredState::Stopped, ActualState::Stopping, grace_ms);
-                Ok(VmTransition::Changed(EventKind::Stopping))
-            }
-            ActualState::Stopping => {
-                let sooner = grace_ms < self.stop_grace_ms;
-                let unchanged = self.desired == DesiredState::Stopped && !sooner;
-                self.desired = DesiredState::Stopped;
-                self.stop_grace_ms = self.stop_grace_ms.min(grace_ms);
-                self.reserved = None;
-                Ok(if unchanged { VmTransition::Unchanged } else { VmTransition::Changed(EventKind::Stopping) })
-            }
-            ActualState::Failed | ActualState::Waiting => {
-                self.desired = DesiredState::Stopped;
-                Ok(self.ended())
-            }
-            ActualState::Defined | ActualState::Stopped => Ok(VmTransition::Unchanged),
-            ActualState::Deleting => self.being_deleted(),
-        }
-    }
-
-    pub(super) fn restart(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            ActualState::Starting | ActualState::Running | ActualState::Paused => {
-                self.start_by_user();
-                Ok(VmTransition::Restart)
-            }
-            ActualState::Stopping => {
-                busy(format!("{} is busy: it is stopping; wait for that, then start it", self.display_name()))
-            }
-            ActualState::Defined | ActualState::Stopped | ActualState::Failed => {
-                busy(format!("{} cannot be restarted (busy): it is {}; use start", self.display_name(), self.actual))
-            }
-            ActualState::Waiting => {
-                busy(format!("{} is busy: it is waiting, and will start when there is capacity", self.display_name()))
-            }
-            ActualState::Deleting => self.being_deleted(),
-        }
-    }
-
-    pub(super) fn pause(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
-                Ok(self.set_desired(DesiredState::Paused))
-            }
-            ActualState::Deleting => self.being_deleted(),
-            actual => busy(format!("{} cannot be paused (busy): it is {actual}, not running", self.display_name())),
-        }
-    }
-
-    pub(super) fn resume(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
-                Ok(self.set_desired(DesiredState::Running))
-            }
-            ActualState::Deleting => self.being_deleted(),
-            actual => busy(format!("{} cannot be resumed (busy): it is {actual}, not paused", self.display_name())),
-        }
-    }
-
-    pub(super) fn delete(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
-            // It has no resources on any node.
-            ActualState::Defined => Ok(VmTransition::Remove),
-            ActualState::Stopped | ActualState::Failed if self.node.is_none() => Ok(VmTransition::Remove),
-            ActualState::Stopped | ActualState::Failed => {
-                (self.desired, self.actual, self.retry_at_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
-                self.release_resources();
-                self.name = None;
-                Ok(VmTransition::Changed(EventKind::Deleting))
-            }
-            ActualState::Deleting => Ok(VmTransition::Unchanged),
-            actual => busy(format!("{} is busy: it is {actual}; stop it first", self.display_name())),
-        }
-    }
-
-    /// Stores a validated name and spec. Changes to the virtual hardware take effect at the next start.
-    pub(super) fn set(&mut self, name: Option<Arc<str>>, spec: Arc<VmSpec>) -> Result<VmTransition, Refusal> {
-        if self.actual == ActualState::Deleting {
-            return self.being_deleted();
-        }
-        if (&self.name, &self.spec) == (&name, &spec) {
-            return Ok(VmTransition::Unchanged);
-        }
-        let before = std::mem::replace(&mut self.spec, spec);
-        self.name = name;
-        if self.is_active() && before != self.spec {
-            self.started_spec.get_or_insert(before);
-        }
-        if self.spec.restart == RestartPolicy::Never && self.retry_at_ms.take().is_some() {
-            self.release_resources();
-        }
-        Ok(VmTransition::Changed(EventKind::Set))
-    }
-
-    /// Applies an agent's report about the current generation.
-    pub(super) fn report(&mut self, report: &VmReport, now: HybridTime) -> Result<VmTransition, Refusal> {
-        let generation = self.generation;
-        match (report, self.actual) {
-            (VmReport::Started { .. }, _) if self.disk_move.is_some() => Err(Refusal::invalid(format!(
-                "invalid report: the disk of {} has not arrived yet",
-                self.display_name()
-            ))),
-            (VmReport::DiskLate { copy, reason }, _) => {
-                Ok(self.disk_copy_stalled(*copy, reason).map_or(VmTransition::Unchanged, VmTransition::Changed))
-            }
-            (VmReport::DiskHere { copy }, _) => {
-                Ok(self.disk_arrived(*copy).map_or(VmTransition::Unchanged, VmTransition::Changed))
-            }
-            (VmReport::DiskGrown { bytes }, _) => Ok(self.disk_grown(*bytes)),
-            (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
-            (VmReport::Started { pid }, ActualState::Starting) => {
-                (self.actual, self.pid, self.started) = (ActualState::Running, Some(*pid), Some(now));
-                // The agent kills the processes of earlier generations before it starts a new one.
-                self.unfenced_before = false;
-                Ok(VmTransition::Changed(EventKind::Running { generation }))
-            }
-            (VmReport::GuestReady, _) if self.started.is_some() && !self.guest_ready => {
-                (self.guest_ready, self.error) = (true, None);
-                Ok(VmTransition::Changed(EventKind::GuestReady { generation }))
-            }
-            (VmReport::GuestReset, _) if self.guest_ready => {
-                (self.guest_ready, self.cloud_init) = (false, None);
-                Ok(VmTransition::Changed(EventKind::GuestReset { generation }))
-            }
-            (VmReport::Paused, ActualState::Running) => {
-                self.actual = ActualState::Paused;
-                Ok(VmTransition::Changed(EventKind::Paused))
-            }
-            (VmReport::Resumed, ActualState::Paused) => {
-                self.actual = ActualState::Running;
-                Ok(VmTransition::Changed(EventKind::Resumed))
-            }
-            (VmReport::PoweredOff | VmReport::Ended, ActualState::Stopping) => Ok(self.ended()),
-            (VmReport::Failed { message, .. }, ActualState::Stopping) => {
-                self.error = Some(truncate_message(message, ERROR_BYTES_MAX));
-                Ok(self.ended())
-            }
-            (VmReport::PoweredOff, ActualState::Starting | ActualState::Running | ActualState::Paused) => {
-                Ok(self.powered_off(now))
-            }
-            (VmReport::Ended, ActualState::Starting | ActualState::Running | ActualState::Paused) => {
-                Ok(self.fail("its process was stopped unexpectedly; start it again", true, now))
-            }
-            (
-                VmReport::Failed { message, may_retry },
-                ActualState::Starting | ActualState::Running | ActualState::Paused,
-            ) => Ok(self.fail(message, *may_retry, now)),
-            (VmReport::Fenced, ActualState::Stopping) => Ok(self.ended()),
-            // `ha=restart` requests this, so it is not a failure and `restart=` does not apply.
-            (VmReport::Fenced, ActualState::Starting | ActualState::Running | ActualState::Paused) => Ok(self.ended()),
-            (VmReport::RetryDue, ActualState::Failed) if self.retry_at_ms.is_some() => Ok(VmTransition::Start),
-            (VmReport::Removed, ActualState::Deleting) => Ok(VmTransition::Remove),
-            (VmReport::Removed, actual) => {
-                let message =
-                    format!("invalid report: {} is {actual}, so it cannot have been removed", self.display_name());
-                Err(Refusal::invalid(message))
-            }
-            (VmReport::Trouble { message }, _) if message.is_empty() && self.error.is_none() => {
-                Ok(VmTransition::Unchanged)
-            }
-            // Keep the error that explains a failure.
-            (VmReport::Trouble { message }, ActualState::Failed) if message.is_empty() => Ok(VmTransition::Unchanged),
-            (VmReport::Trouble { message }, _) => {
-                self.error = Some(truncate_message(message, ERROR_BYTES_MAX)).filter(|message| !message.is_empty());
-                Ok(VmTransition::Changed(EventKind::trouble(message)))
-            }
-            // The report is a duplicate, or a later event has superseded it.
-            _ => Ok(VmTransition::Unchanged),
-        }
-    }
-
     /// True if it has no disk, and so no data that exists on only one node.
     pub fn is_diskless(&self) -> bool {
         self.spec.disk_bytes.is_none()
@@ -528,67 +344,6 @@ impl Vm {
         EventKind::Starting { generation: self.generation }
     }
 
-    /// Records that its process exited unexpectedly or could not be started.
-    pub(super) fn fail(&mut self, message: &str, may_retry: bool, now: HybridTime) -> VmTransition {
-        self.reset_failures_if_stable(now);
-        self.failures = self.failures.saturating_add(1);
-        (self.actual, self.pid, self.started, self.guest_ready) = (ActualState::Failed, None, None, false);
-        self.error = Some(truncate_message(message, ERROR_BYTES_MAX));
-        let is_exhausted = self.failures >= FAILURES_MAX;
-        let retried = match self.spec.restart {
-            RestartPolicy::Never => false,
-            RestartPolicy::OnFailure => may_retry && !is_exhausted,
-            RestartPolicy::Always => true,
-        };
-        if self.spec.restart == RestartPolicy::OnFailure && may_retry && is_exhausted {
-            let message = format!("gave up after {FAILURES_MAX} failures in a row: {message}");
-            self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
-        }
-        let delay_ms = RETRY_FIRST_MS.saturating_mul(1 << self.failures.saturating_sub(1).min(16)).min(RETRY_MAX_MS);
-        self.retry_at_ms = retried.then(|| now.millis().saturating_add(delay_ms));
-        if !retried {
-            self.release_resources();
-        }
-        VmTransition::Changed(EventKind::failed(message))
-    }
-
-    /// Resets the failure count if it has run for at least [`STABLE_UPTIME_MS`].
-    pub(super) fn reset_failures_if_stable(&mut self, now: HybridTime) {
-        if self.uptime_ms(now).is_some_and(|ms| ms >= STABLE_UPTIME_MS) {
-            self.failures = 0;
-        }
-    }
-
-    /// An explicit start by a user, which clears earlier failures.
-    fn start_by_user(&mut self) -> VmTransition {
-        (self.desired, self.failures, self.error) = (DesiredState::Running, 0, None);
-        VmTransition::Start
-    }
-
-    fn set_desired(&mut self, desired: DesiredState) -> VmTransition {
-        if self.desired == desired {
-            return VmTransition::Unchanged;
-        }
-        self.desired = desired;
-        VmTransition::Changed(match (desired, self.actual) {
-            (DesiredState::Running, ActualState::Stopping) => EventKind::StartingAgain,
-            (DesiredState::Running, _) => EventKind::Resuming,
-            (DesiredState::Paused, _) => EventKind::Pausing,
-            (DesiredState::Stopped | DesiredState::Deleted, _) => EventKind::Stopping,
-        })
-    }
-
-    /// Prepares a diskless VM to get a disk, which is created on the node of its next start.
-    pub(super) fn add_disk(&mut self) -> Result<(), Refusal> {
-        self.check_not_active("a disk can be added")?;
-        if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
-            let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", self.id);
-            return Err(Refusal::busy(message));
-        }
-        (self.node, self.placement_reason) = (None, None);
-        Ok(())
-    }
-
     /// Checks that the VM has no process. `action` is a clause for the error message, such as "a disk can be added".
     pub(super) fn check_not_active(&self, action: &str) -> Result<(), Refusal> {
         if self.actual == ActualState::Deleting {
@@ -606,18 +361,6 @@ impl Vm {
         Err(Refusal::not_found(format!("vm {} was not found: it is being deleted", self.id)))
     }
 
-    /// The guest powered itself off.
-    fn powered_off(&mut self, now: HybridTime) -> VmTransition {
-        if self.spec.restart != RestartPolicy::Always {
-            self.desired = DesiredState::Stopped;
-            return self.ended();
-        }
-        match self.uptime_ms(now) {
-            Some(ms) if ms >= EARLY_POWER_OFF_MS => VmTransition::Start,
-            _ => self.fail("the guest powered itself off right after it started", true, now),
-        }
-    }
-
     /// Handles an expected exit: the VM becomes `stopped`, or starts its next generation if it should be running.
     fn ended(&mut self) -> VmTransition {
         if matches!(self.desired, DesiredState::Running | DesiredState::Paused) {
@@ -629,7 +372,8 @@ impl Vm {
         VmTransition::Changed(EventKind::Stopped)
     }
 
-    fn uptime_ms(&self, now: HybridTime) -> Option<u64> {
-        self.started.map(|started| now.millis().saturating_sub(started.millis()))
+    /// True if the VM can be stopped and started elsewhere now. One that is already stopping is not moved.
+    pub(super) fn may_move(&self) -> bool {
+        matches!(self.actual, ActualState::Starting | ActualState::Running | ActualState::Paused)
     }
 }

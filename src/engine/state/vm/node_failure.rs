@@ -1,15 +1,9 @@
 //! VM transitions on node failure: the host rebooted, or the node is lost, has returned, or is permanently gone.
 
-use super::{ActualState, DesiredState, DiskId, ERROR_BYTES_MAX, Vm, VmTransition};
-use crate::engine::state::RestartPolicy;
-use crate::engine::state::event::{EventKind, truncate_message};
+use super::{ERROR_BYTES_MAX, VmTransition};
+use crate::engine::state::event::truncate_message;
+use crate::engine::state::{ActualState, DesiredState, DiskId, EventKind, RestartPolicy, Vm, frozen_messages};
 use crate::util::mutants::{Mutant, injected};
-
-/// The error of a VM on a lost node. `node_back` compares the stored error with this text, so a change to it affects
-/// replicated state.
-fn node_lost_message(node: &str) -> String {
-    format!("its node '{node}' is lost: nobody knows whether it runs there, and this is the last that was heard of it")
-}
 
 impl Vm {
     /// The host rebooted. Any QEMU process is gone, and a VM that ran out of retries is started again, because the
@@ -47,14 +41,14 @@ impl Vm {
         if !self.is_active() {
             return VmTransition::Unchanged;
         }
-        let message = node_lost_message(node_name);
+        let message = frozen_messages::node_lost(node_name);
         self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
         VmTransition::Changed(EventKind::trouble(&message))
     }
 
     /// The node is reachable again.
     pub(in crate::engine::state) fn node_back(&mut self, node_name: &str) -> VmTransition {
-        match self.error.take_if(|error| **error == *node_lost_message(node_name)) {
+        match self.error.take_if(|error| **error == *frozen_messages::node_lost(node_name)) {
             Some(_) => VmTransition::Changed(EventKind::trouble("")),
             None => VmTransition::Unchanged,
         }

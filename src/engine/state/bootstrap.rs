@@ -1,0 +1,47 @@
+//! The first entry of a cluster, which creates its first node, its first admin and the default pool.
+
+use super::network::apply::create_pool;
+use super::transaction::Transaction;
+use super::{
+    ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
+};
+use crate::ipam::PoolSettings;
+use crate::text::{Refusal, name};
+
+/// The node that bootstraps the cluster.
+const FIRST_NODE: NodeId = NodeId(1);
+
+pub(super) fn bootstrap(
+    tx: &mut Transaction<'_>,
+    cluster: &str,
+    node: &str,
+    (admin, admin_uid): (&str, u32),
+    rules: Option<u8>,
+) -> Result<Reply, Refusal> {
+    if let Some(cluster) = tx.state.cluster() {
+        return Err(Refusal::exists(format!("the cluster '{cluster}' exists already")));
+    }
+    if tx.cx.node != FIRST_NODE {
+        return Err(Refusal::invalid("invalid entry: the first node of a cluster must have id 1"));
+    }
+    name::check(cluster)?;
+    name::check(node)?;
+    tx.state.cluster = Some(cluster.to_owned());
+    let (now, seq) = (tx.cx.now, tx.cx.seq);
+    if rules.is_some() {
+        (tx.state.rules, tx.state.settings) = (rules, ClusterSettings::NEW_CLUSTER);
+    }
+    let first = Node { entry_format: tx.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };
+    tx.state.nodes.insert(first);
+    // Empty directories get the cluster's creation time.
+    [ObjectKind::Vm, ObjectKind::Image, ObjectKind::Job, ObjectKind::Queue, ObjectKind::Adapter]
+        .into_iter()
+        .for_each(|kind| tx.cx.touch_members(kind));
+    tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
+    tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;
+    let network =
+        DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("cannot parse the default network: {e}")))?;
+    create_pool(&mut tx.state.ipam, tx.cx, DEFAULT_POOL, network, None, &[], PoolSettings::default())?;
+    tx.cx.event(Subject::Cluster, EventKind::Created);
+    Ok(Reply::Created(FIRST_NODE.0))
+}

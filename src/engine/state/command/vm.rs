@@ -1,0 +1,149 @@
+//! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
+
+use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
+use crate::engine::state::{CloudInit, DiskWrite, ENTRY_FORMAT_MIN, SpecChanges};
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+
+/// The ctl verbs of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a verb lives in a Command, which VmNew makes as large anyway")]
+pub enum VmVerb {
+    /// Sets the desired state to running.
+    Start,
+    /// Sets the desired state to stopped: a power-down request, then a kill after `grace_ms` (default: the VM's own
+    /// grace period).
+    Stop { grace_ms: Option<u64> },
+    /// Sets the desired state to stopped, with no grace period.
+    Kill,
+    /// Starts a new generation of a running VM.
+    Restart,
+    /// Sets the desired state to paused.
+    Pause,
+    /// Sets the desired state of a paused VM to running.
+    Resume,
+    /// Deletes the VM; rejected while it runs.
+    Delete,
+    /// Changes attributes. Those that need a restart take effect at the next start.
+    Set {
+        /// `name=`; an empty string removes the name.
+        name: Option<String>,
+        changes: SpecChanges,
+    },
+    /// Changes the VM's address; rejected while it runs. Since format 16.
+    Address {
+        /// Defaults to the VM's current pool.
+        pool: Option<String>,
+        /// Defaults to the lowest free address.
+        ip: Option<IpAddr>,
+    },
+    /// Replaces the cloud-init user data.
+    Userdata {
+        /// The validated text; empty removes it.
+        text: String,
+    },
+    /// Chooses a node for a disk that has none, before the disk is written.
+    PlaceDisk,
+}
+
+impl VmVerb {
+    pub(super) fn since(&self) -> u8 {
+        match self {
+            VmVerb::Start
+            | VmVerb::Stop { .. }
+            | VmVerb::Kill
+            | VmVerb::Restart
+            | VmVerb::Pause
+            | VmVerb::Resume
+            | VmVerb::Delete => ENTRY_FORMAT_MIN,
+            VmVerb::Set { changes, .. } => changes.since(),
+            VmVerb::Address { .. } => RULES_POSITIONAL,
+            VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
+        }
+    }
+}
+
+/// An agent's report about one generation of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmReport {
+    /// The process is running and its control socket responds.
+    Started {
+        /// For display only.
+        pid: u32,
+    },
+    /// The guest has responded.
+    GuestReady,
+    /// The vCPUs are paused.
+    Paused,
+    /// The vCPUs are running again.
+    Resumed,
+    /// The VM failed to start or crashed. Its resources have been released, or are listed in the node's status.
+    Failed {
+        /// The cause and the remedy.
+        #[serde(rename = "sentence")]
+        message: String,
+        /// False if retrying cannot help until the user changes something.
+        may_retry: bool,
+    },
+    /// The guest powered itself off.
+    PoweredOff,
+    /// The agent stopped the VM.
+    Ended,
+    /// The agent's retry timer has expired.
+    RetryDue,
+    /// All resources of a VM in `deleting` have been removed from the node.
+    Removed,
+    /// A problem that is shown in `error` and `events` but does not change the VM's state.
+    Trouble {
+        /// Empty if the problem has cleared.
+        #[serde(rename = "sentence")]
+        message: String,
+    },
+    /// The VM was killed by its fence because the node could not renew its lease.
+    Fenced,
+    /// The guest, which had been ready, has reset itself and is rebooting.
+    GuestReset,
+    /// The disk cannot yet be copied from the node that has it.
+    DiskLate {
+        /// The number of the disk copy being created.
+        copy: u64,
+        #[serde(rename = "why")]
+        reason: String,
+    },
+    /// The disk has been copied completely from another node.
+    DiskHere {
+        /// The number of the disk copy.
+        copy: u64,
+    },
+    /// The guest reported how far cloud-init got.
+    CloudInit(CloudInit),
+    /// The root disk of the running VM has grown.
+    DiskGrown {
+        /// The new size.
+        bytes: u64,
+    },
+    /// A write to the disk has started or ended. It comes from the node that has the disk, for any generation.
+    DiskWrite(DiskWrite),
+}
+
+impl VmReport {
+    pub(super) fn since(&self) -> u8 {
+        match self {
+            VmReport::Started { .. }
+            | VmReport::GuestReady
+            | VmReport::Paused
+            | VmReport::Resumed
+            | VmReport::Failed { .. }
+            | VmReport::PoweredOff
+            | VmReport::Ended
+            | VmReport::RetryDue
+            | VmReport::Removed
+            | VmReport::Trouble { .. }
+            | VmReport::Fenced
+            | VmReport::GuestReset
+            | VmReport::DiskLate { .. }
+            | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
+            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
+        }
+    }
+}

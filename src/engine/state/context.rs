@@ -1,0 +1,60 @@
+//! The part of a transaction that every handler gets: the entry's position, time and submitter, and an event sink.
+
+use super::{DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
+use crate::util::clock::HybridTime;
+use imbl::OrdMap;
+use std::collections::BTreeMap;
+
+/// A handler that touches one entity takes only that entity's sub-state and this.
+pub(super) struct Context {
+    /// The entry's sequence number.
+    pub(super) seq: u64,
+    /// The cluster's time, which does not change during an entry.
+    pub(super) now: HybridTime,
+    /// The submitting node.
+    pub(super) node: NodeId,
+    /// The submitting node's boot number, which identifies the run of its daemon.
+    pub(super) boot: u64,
+    events: Vec<Event>,
+    /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
+    touched: BTreeMap<ObjectKind, bool>,
+}
+
+impl Context {
+    pub(super) fn new(seq: u64, now: HybridTime, entry: EntryId) -> Context {
+        Context { seq, now, node: entry.node, boot: entry.boot, events: Vec::new(), touched: BTreeMap::new() }
+    }
+
+    /// Emits an event, and updates the modification time of the subject's directory.
+    pub(super) fn event(&mut self, subject: Subject, kind: EventKind) {
+        match subject.kind() {
+            Some(objects) if matches!(kind, EventKind::Created | EventKind::Removed) => self.touch_members(objects),
+            Some(objects) => self.touch(objects),
+            None => {}
+        }
+        self.events.push(Event { seq: self.seq, at: self.now, subject, kind });
+    }
+
+    /// Records that an object of this kind has changed.
+    pub(super) fn touch(&mut self, kind: ObjectKind) {
+        self.touched.entry(kind).or_default();
+    }
+
+    /// Records that an object of this kind was created, removed or renamed.
+    pub(super) fn touch_members(&mut self, kind: ObjectKind) {
+        self.touched.insert(kind, true);
+    }
+
+    /// Stores the modification times and returns the entry's events.
+    pub(super) fn finish(self, directories: &mut OrdMap<ObjectKind, DirectoryTimes>) -> Vec<Event> {
+        let change = LastChange { seq: self.seq, at: self.now };
+        for (kind, has_new_listing) in self.touched {
+            let times = directories.entry(kind).or_default();
+            times.objects = change;
+            if has_new_listing {
+                times.members = change;
+            }
+        }
+        self.events
+    }
+}

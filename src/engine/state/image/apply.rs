@@ -1,0 +1,254 @@
+//! Applies the commands of images: registration of kernel images, imports, copies and deletion.
+
+use super::import::{check_sha256, check_size};
+use super::{ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
+use crate::engine::state::scheduler::capacity::capacity_freed;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::{AccessTarget, DiskImage, EventKind, Image, Operation, Reply};
+use crate::text::{Refusal, name};
+use imbl::{OrdMap, OrdSet};
+
+pub(in crate::engine::state) fn register_image(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+    size_bytes: u64,
+    sha256: &str,
+) -> Result<Reply, Refusal> {
+    name::check(image_name)?;
+    if sha256.len() != SHA256_DIGITS || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return Err(Refusal::invalid(format!("invalid sha256: it must have {SHA256_DIGITS} hexadecimal digits")));
+    }
+    let existing = tx.state.images.named(image_name).cloned();
+    if existing.as_ref().is_some_and(|image| image.import.is_some()) {
+        return Err(Refusal::exists(format!("an imported image '{image_name}' exists; rename the directory")));
+    }
+    let node = tx.cx.node;
+    if existing.as_ref().is_some_and(|image| image.sha256_on(node) == Some(sha256)) {
+        return Ok(Reply::Unchanged);
+    }
+    let id = existing.as_ref().map_or_else(|| tx.state.images.allocate_id(), |image| Ok(image.id))?;
+    let now = tx.cx.now;
+    // The latest registration defines the image.
+    let mismatched =
+        existing.as_ref().map(|image| image.without_node(node).copies_differing_from(sha256)).unwrap_or_default();
+    let image = Image {
+        id,
+        name: image_name.to_owned(),
+        size_bytes,
+        sha256: sha256.to_owned(),
+        nodes: existing.as_ref().map(|i| i.nodes.clone()).unwrap_or_default().update(node),
+        mismatched,
+        created: existing.as_ref().map_or(now, |i| i.created),
+        changed: now,
+        changed_seq: tx.cx.seq,
+        disk: None,
+        import: None,
+    };
+    let (event, reply) =
+        if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
+    tx.state.images.store(tx.cx, image, event);
+    // A waiting VM or job may need a node with this image.
+    capacity_freed(tx);
+    Ok(reply)
+}
+
+/// The submitting node no longer has the image. The image is deleted once no node has it and no VM uses it.
+pub(in crate::engine::state) fn image_removed_from_node(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+) -> Result<Reply, Refusal> {
+    let (node, image) = (tx.cx.node, tx.state.images.existing(image_name)?);
+    if !image.nodes.contains(&node) || image.import.is_some() {
+        return Ok(Reply::Unchanged);
+    }
+    let image = image.without_node(node);
+    if image.nodes.is_empty() && !tx.state.vms.iter().any(|vm| vm.uses_image(image_name)) {
+        return delete_image(tx, image_name);
+    }
+    tx.state.images.store(tx.cx, image, EventKind::Set);
+    Ok(Reply::Done)
+}
+
+pub(in crate::engine::state) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
+    let image = tx.state.images.existing(image_name)?;
+    if let Some(vm) = tx.state.vms.iter().find(|vm| vm.uses_image(image_name)) {
+        return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
+    }
+    if image.disk.is_some() {
+        // A drain may have been waiting for a copy of it.
+        capacity_freed(tx);
+    }
+    tx.state.images.remove(tx.cx, image_name);
+    Ok(Reply::Done)
+}
+
+pub(in crate::engine::state) fn import_image(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+    request: &ImportRequest,
+) -> Result<Reply, Refusal> {
+    if matches!(request.source, ImageSource::Url { .. } | ImageSource::Catalogue { mirror: Some(_), .. }) {
+        // The node would send requests from inside its own network on the user's behalf.
+        tx.check_permission(
+            AccessTarget::Cluster,
+            Operation::Administer,
+            "url= and mirror= (upload the file instead)",
+        )?;
+    }
+    name::check(image_name)?;
+    request.check()?;
+    let previous = tx.state.images.named(image_name).cloned();
+    previous.as_ref().map(|image| check_replaceable(tx, image)).transpose()?;
+    let event = if previous.is_some() { EventKind::Set } else { EventKind::Created };
+    let mut image = previous.map_or_else(|| empty_image(tx, image_name), Ok)?;
+    // An image that was ready before keeps its owner.
+    let owner = image.import.take().filter(|_| image.disk.is_some()).map(|import| import.owner);
+    image.import = Some(Import {
+        owner: owner.unwrap_or_else(|| tx.user().to_owned()),
+        request: request.clone(),
+        attempt: tx.cx.seq,
+        node: tx.cx.node,
+        status: ImportStatus::Pending,
+    });
+    let id = image.id;
+    tx.state.images.store(tx.cx, image, event);
+    Ok(Reply::Created(id.0))
+}
+
+fn empty_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Image, Refusal> {
+    Ok(Image {
+        id: tx.state.images.allocate_id()?,
+        name: image_name.to_owned(),
+        size_bytes: 0,
+        sha256: String::new(),
+        nodes: OrdSet::new(),
+        mismatched: OrdMap::new(),
+        created: tx.cx.now,
+        changed: tx.cx.now,
+        changed_seq: tx.cx.seq,
+        disk: None,
+        import: None,
+    })
+}
+
+/// A name can be imported again after a failure, or if the node that was importing it is down.
+fn check_replaceable(tx: &Transaction<'_>, image: &Image) -> Result<(), Refusal> {
+    let name = &image.name;
+    let exists = |advice: &str| Err(Refusal::exists(format!("image '{name}' exists already{advice}")));
+    let is_up = |node| tx.state.nodes.get(node).is_some_and(|node| node.is_live());
+    match &image.import {
+        Some(_) if image.failure().is_some() && image.disk.is_none() => Ok(()),
+        Some(import) if import.is_active() && is_up(import.node) => {
+            exists(" and is being imported; wait for that import, or delete the image to cancel it")
+        }
+        Some(import) if import.status != ImportStatus::Ready => check_image_owner(tx, name),
+        _ => exists("; delete it first or choose another name"),
+    }
+}
+
+/// Allows admins, and the owner of an imported image.
+pub(in crate::engine::state) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Result<(), Refusal> {
+    match tx.state.images.named(image_name).filter(|image| image.import.is_some()) {
+        Some(image) => {
+            tx.check_permission(AccessTarget::Image(image.id), Operation::Control, format_args!("image '{image_name}'"))
+        }
+        None => tx.check_permission(AccessTarget::Cluster, Operation::Administer, "images"),
+    }
+}
+
+pub(in crate::engine::state) fn set_upload_size(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+    bytes: u64,
+) -> Result<Reply, Refusal> {
+    check_image_owner(tx, image_name)?;
+    check_size(bytes)?;
+    let mut image = tx.state.images.existing(image_name)?;
+    match &mut image.import {
+        Some(import) if import.request.size_bytes == Some(bytes) => return Ok(Reply::Unchanged),
+        Some(import) if import.is_active() && import.request.size_follows => {
+            (import.request.size_bytes, import.request.size_follows) = (Some(bytes), false);
+        }
+        _ => return Err(Refusal::invalid("invalid size=: it can be set only during an upload with size=later")),
+    }
+    tx.state.images.store(tx.cx, image, EventKind::Set);
+    Ok(Reply::Done)
+}
+
+pub(in crate::engine::state) fn import_report(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+    attempt: u64,
+    report: &ImportReport,
+) -> Result<Reply, Refusal> {
+    let mut image = tx.state.images.existing(image_name)?;
+    let stale = || Refusal::stale(format!("image '{image_name}' is busy with another import"));
+    let import = image.import.as_mut().filter(|import| import.attempt == attempt).ok_or_else(stale)?;
+    if (report, &import.status) == (&ImportReport::Started, &ImportStatus::Pending) {
+        (import.node, import.status) = (tx.cx.node, ImportStatus::Running);
+        tx.state.images.store(tx.cx, image, EventKind::Set);
+        return Ok(Reply::Done);
+    }
+    if import.node != tx.cx.node {
+        return Err(stale());
+    }
+    match report {
+        ImportReport::Ready { disk, size_bytes } if import.is_active() => finish_import(tx, image, disk, *size_bytes),
+        ImportReport::Failed { reason } if import.is_active() => Ok(fail_image(tx, image, reason)),
+        ImportReport::Started | ImportReport::Ready { .. } | ImportReport::Failed { .. } => Ok(Reply::Unchanged),
+    }
+}
+
+fn finish_import(
+    tx: &mut Transaction<'_>,
+    mut image: Image,
+    disk: &DiskImage,
+    size_bytes: u64,
+) -> Result<Reply, Refusal> {
+    check_sha256(&disk.sha256)?;
+    let user = tx.state.vms.iter().find(|vm| vm.uses_image(&image.name));
+    if let Some(vm) = user.filter(|_| image.sha256 != disk.sha256) {
+        let reason = format!(
+            "vm {} is pinned to sha256 {}, and this file has {}; import the original file, or delete the VM",
+            vm.id, image.sha256, disk.sha256
+        );
+        return Ok(fail_image(tx, image, &reason));
+    }
+    (image.sha256, image.size_bytes, image.disk) = (disk.sha256.clone(), size_bytes, Some(disk.clone()));
+    image.nodes = OrdSet::unit(tx.cx.node);
+    image.set_status(ImportStatus::Ready);
+    tx.state.images.store(tx.cx, image, EventKind::Ready);
+    capacity_freed(tx);
+    Ok(Reply::Done)
+}
+
+fn fail_image(tx: &mut Transaction<'_>, mut image: Image, reason: &str) -> Reply {
+    image.fail(reason);
+    tx.state.images.store(tx.cx, image, EventKind::failed(reason));
+    Reply::Done
+}
+
+/// The submitting node has gained or lost its copy of an image.
+pub(in crate::engine::state) fn record_image_copy(
+    tx: &mut Transaction<'_>,
+    image_name: &str,
+    sha256: &str,
+    present: bool,
+) -> Result<Reply, Refusal> {
+    let mut image = tx.state.images.existing(image_name)?;
+    if image.disk.as_ref().is_none_or(|disk| disk.sha256 != sha256) {
+        return Err(Refusal::stale(format!("image '{image_name}' has been replaced")));
+    }
+    if image.nodes.contains(&tx.cx.node) == present {
+        return Ok(Reply::Unchanged);
+    }
+    if present {
+        image.nodes.insert(tx.cx.node);
+        image.set_status(ImportStatus::Ready);
+    } else {
+        image = image.without_copies(|node| node == tx.cx.node);
+    }
+    tx.state.images.store(tx.cx, image, EventKind::Set);
+    capacity_freed(tx);
+    Ok(Reply::Done)
+}

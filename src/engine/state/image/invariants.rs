@@ -1,0 +1,24 @@
+//! Invariants of images.
+
+use crate::engine::state::State;
+use crate::engine::state::check::check_all;
+
+pub(in crate::engine::state) fn check_images(state: &State) -> Result<(), String> {
+    for (key, image) in &state.images.all {
+        let invariants = [
+            (*key == image.name && (1..=state.images.last_id).contains(&image.id.0), "its id has been allocated"),
+            (image.nodes.iter().all(|node| state.nodes.contains(*node)), "its nodes exist"),
+            (
+                image.mismatched.keys().all(|node| image.nodes.contains(node)),
+                "a node with a different version of it is one of its nodes",
+            ),
+            (image.disk.is_none() || image.import.is_some(), "a disk image was imported"),
+            (
+                image.import.is_none() || (image.state_name() == "ready") != image.nodes.is_empty(),
+                "an imported image is ready exactly if a node has it",
+            ),
+        ];
+        check_all(&invariants, || format!("image {key}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! The images of the cluster.
+
+use super::IMAGES_MAX;
+use crate::engine::state::context::Context;
+use crate::engine::state::stored::stored_as;
+use crate::engine::state::{DiskImage, EventKind, Image, ImageId, Subject};
+use crate::text::attrs::shown;
+use crate::text::{Refusal, nearest};
+use imbl::OrdMap;
+
+/// All images, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Images {
+    pub(super) all: OrdMap<String, Image>,
+    pub(super) last_id: u64,
+}
+
+stored_as!(Images { all: images, last_id: last_image });
+
+/// Maximum number of names listed in an error message.
+const LISTED_MAX: usize = 8;
+
+impl Images {
+    pub fn get(&self, id: ImageId) -> Option<&Image> {
+        self.all.values().find(|image| image.id == id)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Image> {
+        self.all.get(name)
+    }
+
+    /// All images, in name order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Image> {
+        self.all.values()
+    }
+
+    pub(in crate::engine::state) fn disk_image(&self, name: &str) -> Option<&DiskImage> {
+        self.named(name)?.disk.as_ref()
+    }
+
+    pub(in crate::engine::state) fn check_ready(&self, image: &str) -> Result<(), Refusal> {
+        if let Some(image) = self.named(image) {
+            return image.check_ready();
+        }
+        let known: Vec<&str> = self.all.keys().map(String::as_str).collect();
+        let hint = nearest(image, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
+        let more = if known.len() > LISTED_MAX { ", ..." } else { "" };
+        let available = match known.as_slice() {
+            [] => "there are no images".to_owned(),
+            some => format!("available images: {}{more}", some.get(..LISTED_MAX).unwrap_or(some).join(", ")),
+        };
+        Err(Refusal::not_found(format!("image '{}' was not found: {hint}{available}", shown(image))))
+    }
+
+    pub(super) fn existing(&self, image_name: &str) -> Result<Image, Refusal> {
+        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
+        self.all.get(image_name).cloned().ok_or_else(missing)
+    }
+
+    pub(super) fn store(&mut self, cx: &mut Context, mut image: Image, event: EventKind) {
+        (image.changed, image.changed_seq) = (cx.now, cx.seq);
+        cx.event(Subject::Image(image.name.as_str().into()), event);
+        self.all.insert(image.name.clone(), image);
+    }
+
+    pub(super) fn remove(&mut self, cx: &mut Context, image_name: &str) {
+        self.all.remove(image_name);
+        cx.event(Subject::Image(image_name.into()), EventKind::Removed);
+    }
+
+    /// Allocates the ID of a new image. Fails with ENOSPC at [`IMAGES_MAX`].
+    pub(super) fn allocate_id(&mut self) -> Result<ImageId, Refusal> {
+        if self.all.len() >= IMAGES_MAX {
+            return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
+        }
+        self.last_id += 1;
+        Ok(ImageId(self.last_id))
+    }
+}

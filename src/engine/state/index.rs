@@ -1,0 +1,55 @@
+//! Helpers for the persistent maps and indexes of the sub-states.
+
+use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
+
+/// A value before and after a change. None on the side where it does not exist.
+pub type Change<'a, V> = (Option<&'a V>, Option<&'a V>);
+
+/// The values that differ between two maps, in no particular order. The cost is proportional to the changes.
+pub(super) fn differences<'a, K: Ord, V: PartialEq>(
+    older: &'a OrdMap<K, V>,
+    newer: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = Change<'a, V>> {
+    older.diff(newer).map(|item| match item {
+        DiffItem::Add(_, new) => (None, Some(new)),
+        DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+        DiffItem::Remove(_, old) => (Some(old), None),
+    })
+}
+
+/// The entries of `now` that are new or differ from `before`.
+pub(super) fn changed<'a, K: Ord, V: PartialEq>(
+    now: &'a OrdMap<K, V>,
+    before: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    before.diff(now).filter_map(|difference| match difference {
+        DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => Some((key, value)),
+        DiffItem::Remove(..) => None,
+    })
+}
+
+/// Replaces `old` with `new` in an index. Does nothing if they are equal, which is the common case.
+pub(super) fn update_index<T: Ord + Clone>(index: &mut OrdSet<T>, old: Option<T>, new: Option<T>) {
+    if old == new {
+        return;
+    }
+    if let Some(old) = old {
+        index.remove(&old);
+    }
+    if let Some(new) = new {
+        index.insert(new);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_returns_the_current_values() {
+        let before: OrdMap<u8, char> = [(1_u8, 'a'), (2, 'b'), (3, 'c')].into_iter().collect();
+        let now = before.without(&1).update(3, 'x').update(4, 'd');
+        assert_eq!(changed(&now, &before).collect::<Vec<_>>(), [(&3, &'x'), (&4, &'d')]);
+    }
+}

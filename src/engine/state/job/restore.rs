@@ -1,0 +1,35 @@
+//! What a restore from a backup does to jobs.
+
+use crate::engine::state::{Job, JobId, Jobs, Queues};
+use crate::util::clock::HybridTime;
+use std::sync::Arc;
+
+impl Jobs {
+    /// Cancels the unfinished jobs, because their outcome is unknown. Recurring jobs continue.
+    pub(in crate::engine::state) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime) {
+        let Jobs { all, last_id, inputs, dead, .. } = std::mem::take(self);
+        *self = Jobs { all: all.clone(), last_id, inputs, dead, ..Jobs::default() };
+        let mut cancelled: Vec<JobId> = Vec::new();
+        for job in all.values() {
+            let mut job = Job::clone(job);
+            if !job.state.is_final() {
+                cancelled.extend(job.array_parent());
+            }
+            queues.ready_mut().remove(job.id.0, job.queue_key(), now.millis());
+            queues.ready_mut().ended(job.id.0, now.millis());
+            if !job.state.is_final() || job.node.is_some() {
+                let event = job.reset_after_restore(now);
+                job.record_change(seq, now, &event);
+            }
+            self.due.extend(job.due_ms().map(|ms| (ms, job.id)));
+            self.scheduled.extend(job.scheduled_ms().map(|ms| (ms, job.id)));
+            self.all.insert(job.id, Arc::new(job));
+        }
+        for array in cancelled {
+            if let Some(array) = self.all.get_mut(&array) {
+                Arc::make_mut(array).count_cancelled();
+            }
+        }
+        (self.usage_by_user, self.total_usage, self.retained_inputs) = self.recompute_usage();
+    }
+}

@@ -1,0 +1,216 @@
+//! The jobs of the cluster and their indexes.
+
+use super::quota::{JobQuotaUsage, RetainedInputs};
+use crate::engine::state::context::Context;
+use crate::engine::state::index::{differences, update_index};
+use crate::engine::state::stored::stored_as;
+use crate::engine::state::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject};
+use crate::text::Refusal;
+use crate::util::clock::HybridTime;
+use imbl::{OrdMap, OrdSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// All jobs, with their input, indexes and quotas.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Jobs {
+    pub(super) all: OrdMap<JobId, Arc<Job>>,
+    pub(super) last_id: u64,
+    pub(super) inputs: OrdMap<JobId, JobInput>,
+    /// Dead-letter jobs, by queue.
+    pub(super) dead: OrdSet<(Arc<str>, JobId)>,
+    /// Active jobs, by node.
+    pub(super) placed: OrdSet<(NodeId, JobId)>,
+    /// Job timers: (cluster time, job).
+    pub(super) due: OrdSet<(u64, JobId)>,
+    /// The next check of each recurring job: (cluster time, job).
+    pub(super) scheduled: OrdSet<(u64, JobId)>,
+    /// (dependency, dependent) pairs.
+    pub(super) dependents: OrdSet<(JobId, JobId)>,
+    /// Finished jobs whose dependents have not all been notified yet.
+    pub(super) notifying: OrdSet<JobId>,
+    pub(super) usage_by_user: OrdMap<Arc<str>, JobQuotaUsage>,
+    pub(super) total_usage: JobQuotaUsage,
+    pub(super) retained_inputs: RetainedInputs,
+}
+
+stored_as!(Jobs {
+    all: jobs.all,
+    last_id: jobs.last,
+    inputs: jobs.inputs,
+    dead: jobs.dead,
+    placed: jobs.placed,
+    due: jobs.due,
+    scheduled: jobs.scheduled,
+    dependents: jobs.awaited,
+    notifying: jobs.telling,
+    usage_by_user: jobs.shares,
+    total_usage: jobs.all_shares,
+    retained_inputs: jobs.kept_inputs,
+});
+
+impl Jobs {
+    pub fn get(&self, id: JobId) -> Option<&Arc<Job>> {
+        self.all.get(&id)
+    }
+
+    /// True if a job with this ID exists or once existed.
+    pub fn ever_existed(&self, id: JobId) -> bool {
+        (1..=self.last_id).contains(&id.0)
+    }
+
+    /// All jobs, in ID order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Job>> + DoubleEndedIterator {
+        self.all.values()
+    }
+
+    /// The jobs with an ID greater than `after`, in ID order.
+    pub fn after(&self, after: JobId) -> impl Iterator<Item = &Arc<Job>> {
+        self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, job)| job)
+    }
+
+    /// The jobs that differ from `older`, as (before, after) in no particular order. The cost is proportional to the
+    /// changes.
+    pub fn changed_since<'a>(&'a self, older: &'a Jobs) -> impl Iterator<Item = Change<'a, Arc<Job>>> {
+        differences(&older.all, &self.all)
+    }
+
+    /// The jobs that are assigned to or running on a node, in ID order.
+    pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Job>> {
+        let placed = self.placed.range((node, JobId(0))..=(node, JobId(u64::MAX)));
+        placed.filter_map(|(_, job)| self.all.get(job))
+    }
+
+    /// None if the job takes no input, or its input has been deleted.
+    pub fn input(&self, id: JobId) -> Option<&JobInput> {
+        self.inputs.get(&id)
+    }
+
+    /// The queue's dead-letter jobs, newest first.
+    pub fn dead_letters(&self, name: &str) -> impl Iterator<Item = &Arc<Job>> {
+        let dead = self.dead.range((Arc::from(name), JobId(0))..=(Arc::from(name), JobId(u64::MAX)));
+        dead.rev().filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// The number of attempts running with an adapter.
+    pub fn count_running_with(&self, adapter: &str) -> usize {
+        let placed = self.placed.iter().filter_map(|(_, id)| self.get(*id));
+        placed.filter(|job| job.adapter.as_deref() == Some(adapter)).count()
+    }
+
+    /// The (cluster time, job) of every schedule's next check, earliest first.
+    pub fn scheduled(&self) -> impl Iterator<Item = (u64, JobId)> {
+        self.scheduled.iter().copied()
+    }
+
+    /// The job with the earliest timer. Many may be due together, and one entry handles only some of them.
+    pub fn next_due(&self) -> Option<JobId> {
+        self.due.get_min().map(|(_, id)| *id)
+    }
+
+    pub(super) fn existing(&self, id: JobId) -> Result<Job, Refusal> {
+        match self.get(id) {
+            Some(job) => Ok(Job::clone(job)),
+            None if self.ever_existed(id) => {
+                Err(Refusal::not_found(format!("job {id} was not found: it has been deleted or has expired")))
+            }
+            None => Err(Refusal::not_found(format!("job {id} was not found: no job has ever had this ID"))),
+        }
+    }
+
+    /// True if the job exists and has not finished.
+    pub(in crate::engine::state) fn is_unfinished(&self, id: JobId) -> bool {
+        self.get(id).is_some_and(|job| !job.state.is_final())
+    }
+
+    /// The IDs of a queue's dead-letter jobs that are greater than `after`, in order.
+    pub(in crate::engine::state) fn dead_letters_after(
+        &self,
+        queue: &str,
+        after: JobId,
+    ) -> impl Iterator<Item = JobId> {
+        let key = |id| (Arc::from(queue), JobId(id));
+        self.dead.range(key(after.0.saturating_add(1))..=key(u64::MAX)).map(|(_, id)| *id)
+    }
+
+    /// The cluster time at which a timer or a dependent next needs an entry.
+    pub(in crate::engine::state) fn next_due_ms(&self, now: HybridTime) -> Option<u64> {
+        // One entry notifies a limited number of dependents; the rest need another entry at once.
+        let notifying = (!self.notifying.is_empty()).then(|| now.millis());
+        self.due.get_min().map(|(ms, _)| *ms).into_iter().chain(notifying).min()
+    }
+}
+
+impl Jobs {
+    /// Stores a new or changed job under a new version and emits the event. Returns its old and new values.
+    pub(super) fn store(&mut self, cx: &mut Context, mut job: Job, event: EventKind) -> (Option<Arc<Job>>, Arc<Job>) {
+        let old = self.all.get(&job.id).cloned();
+        job.record_change(cx.seq, cx.now, &event);
+        self.index(old.as_deref(), Some(&job));
+        if old.is_none() {
+            cx.touch_members(ObjectKind::Job);
+            self.charge_quota(&job.owner, JobQuotaUsage::of(&job.spec, 1));
+            // Intern the owner's name.
+            if let Some((name, _)) = self.usage_by_user.get_key_value(&job.owner) {
+                job.owner = name.clone();
+            }
+        }
+        if job.state == JobState::Succeeded {
+            self.remove_input(job.id);
+        }
+        let was_final = old.as_ref().is_some_and(|old| old.state.is_final());
+        if job.state.is_final() != was_final {
+            self.update_input_retention(&job);
+        }
+        let has_ended = job.state.is_final() && !was_final;
+        if has_ended {
+            // It no longer waits for its dependencies.
+            for dependency in &job.spec.after {
+                self.dependents.remove(&(*dependency, job.id));
+            }
+        }
+        if has_ended && self.dependents_of(job.id).next().is_some() {
+            self.notifying.insert(job.id);
+        }
+        cx.event(Subject::Job(job.id), event);
+        let job = Arc::new(job);
+        self.all.insert(job.id, job.clone());
+        (old, job)
+    }
+
+    pub(super) fn remove(&mut self, cx: &mut Context, id: JobId) -> Option<Arc<Job>> {
+        self.remove_input(id);
+        let old = self.all.remove(&id);
+        if let Some(old) = &old {
+            self.index(Some(old), None);
+            self.release_quota(&old.owner, JobQuotaUsage::of(&old.spec, 1));
+        }
+        cx.event(Subject::Job(id), EventKind::Removed);
+        old
+    }
+
+    pub(super) fn allocate_id(&mut self) -> JobId {
+        self.last_id += 1;
+        JobId(self.last_id)
+    }
+
+    fn index(&mut self, old: Option<&Job>, new: Option<&Job>) {
+        let due = |job: &Job| Some((job.due_ms()?, job.id));
+        update_index(&mut self.due, old.and_then(due), new.and_then(due));
+        let scheduled = |job: &Job| Some((job.scheduled_ms()?, job.id));
+        update_index(&mut self.scheduled, old.and_then(scheduled), new.and_then(scheduled));
+        let placed = |job: &Job| Some((job.allocation()?.0, job.id));
+        update_index(&mut self.placed, old.and_then(placed), new.and_then(placed));
+        let dead = |job: &Job| job.is_dead_letter().then(|| (Arc::from(&*job.spec.queue), job.id));
+        update_index(&mut self.dead, old.and_then(dead), new.and_then(dead));
+    }
+}
+
+impl Job {
+    /// Gives it a new version and appends the event to its history.
+    pub(super) fn record_change(&mut self, seq: u64, now: HybridTime, event: &EventKind) {
+        self.version += 1;
+        (self.changed, self.changed_seq) = (now, seq);
+        self.history.push(seq, now, event);
+    }
+}

@@ -1,0 +1,229 @@
+//! Applies the verbs and reports of nodes, and removes nodes.
+
+use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
+use crate::engine::state::job::lifecycle::mark_jobs_lost;
+use crate::engine::state::rules::raise_rules;
+use crate::engine::state::scheduler::capacity::capacity_freed;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::vm::constraints::check_labels;
+use crate::engine::state::vm::lifecycle::{cancel_moves_to, change_vms_on, lose_disks_of};
+use crate::engine::state::{
+    AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Operation,
+    OvercommitRatios, Reply, Vm,
+};
+use crate::text::{Refusal, name};
+use crate::util::mutants::{Mutant, injected};
+
+/// The fields of [`crate::engine::state::Command::NodeUp`].
+pub(in crate::engine::state) struct NodeUpArgs<'c> {
+    pub(in crate::engine::state) host_boot: &'c str,
+    pub(in crate::engine::state) hypervisor: &'c str,
+    pub(in crate::engine::state) memory_bytes: u64,
+    pub(in crate::engine::state) cpus: u32,
+    pub(in crate::engine::state) vcpus_max: Option<u32>,
+    pub(in crate::engine::state) arch: &'c str,
+    pub(in crate::engine::state) disk_bytes: u64,
+}
+
+pub(in crate::engine::state) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
+    if report.host_boot.is_empty() || report.host_boot.len() > HOST_BOOT_BYTES_MAX {
+        return Err(Refusal::invalid(format!("invalid boot_id: it must be 1 to {HOST_BOOT_BYTES_MAX} bytes long")));
+    }
+    name::check(report.hypervisor)?;
+    if report.arch.len() > ARCH_BYTES_MAX {
+        return Err(Refusal::invalid(format!("invalid architecture: it exceeds the limit of {ARCH_BYTES_MAX} bytes")));
+    }
+    let (mut earlier_boot, run) = (String::new(), tx.cx.boot);
+    let reply = change_node(tx, tx.cx.node, EventKind::Up, |node| {
+        (node.up, node.up_run, node.joined_with) = (true, run, None);
+        earlier_boot = std::mem::replace(&mut node.host_boot, report.host_boot.to_owned());
+        report.hypervisor.clone_into(&mut node.hypervisor);
+        (node.memory_bytes, node.cpus) = (report.memory_bytes, report.cpus);
+        (node.vcpus_max, node.disk_bytes) = (report.vcpus_max, report.disk_bytes);
+        report.arch.clone_into(&mut node.arch);
+    })?;
+    if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
+        change_vms_on(tx, tx.cx.node, Vm::host_gone)?;
+        mark_jobs_lost(tx, tx.cx.node, "its host rebooted while it was running");
+    }
+    Ok(reply)
+}
+
+pub(in crate::engine::state) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
+    // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
+    change_node(tx, tx.cx.node, EventKind::Down, |node| (node.up, node.up_run) = (false, 0))
+}
+
+pub(in crate::engine::state) fn node_verb(
+    tx: &mut Transaction<'_>,
+    id: NodeId,
+    verb: NodeVerb,
+    conditions: &Conditions,
+) -> Result<Reply, Refusal> {
+    let node = node_to_change(tx, id, conditions)?;
+    match verb {
+        NodeVerb::Promote | NodeVerb::Demote if node.role == NodeRole::Worker => Err(Refusal::busy(format!(
+            "node '{}' cannot change its role (busy): a worker has no Raft log; remove it and invite it as a \
+             learner",
+            node.name
+        ))),
+        NodeVerb::Promote if node.role == NodeRole::Voter => Ok(Reply::Unchanged),
+        NodeVerb::Promote => {
+            tx.state.nodes.check_voter_limit()?;
+            change_node(tx, id, EventKind::Set, |node| node.role = NodeRole::Voter)
+        }
+        NodeVerb::Demote if node.role == NodeRole::Learner => Ok(Reply::Unchanged),
+        NodeVerb::Demote => {
+            check_majority_without(tx, &node)?;
+            change_node(tx, id, EventKind::Set, |node| node.role = NodeRole::Learner)
+        }
+        NodeVerb::Remove => remove_node(tx, &node),
+        NodeVerb::Forget if node.is_live() => Err(Refusal::busy(format!(
+            "node '{}' is busy: it is still up; drain and remove it, or power it off first",
+            node.name
+        ))),
+        // If only the daemon has stopped, its VMs keep running until their fences kill them at the end of the
+        // lease.
+        NodeVerb::Forget if node.lease.counter != 0 && !node.lease.expired => Err(Refusal::busy(format!(
+            "node '{}' is busy: its lease has not expired, so its guests may still be running; try again in {} s",
+            node.name,
+            node.lease.length_ms.div_ceil(1_000)
+        ))),
+        NodeVerb::Forget => {
+            check_majority_without(tx, &node)?;
+            let seq = tx.cx.seq;
+            change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, seq))?;
+            lose_disks_of(tx, &node)?;
+            tx.state.images.lose_copies_on(tx.cx, id);
+            mark_jobs_lost(tx, id, &format!("its node '{}' was permanently removed", node.name));
+            remove_node(tx, &node)
+        }
+        NodeVerb::Cordon => set_schedule_state(tx, &node, NodeScheduleState::Cordoned, EventKind::Cordoned),
+        NodeVerb::Drain if node.schedule == NodeScheduleState::Drained => Ok(Reply::Unchanged),
+        NodeVerb::Drain => set_schedule_state(tx, &node, NodeScheduleState::Draining, EventKind::Draining),
+        NodeVerb::Undrain => set_schedule_state(tx, &node, NodeScheduleState::Open, EventKind::Undrained),
+        NodeVerb::Leave => {
+            check_majority_without(tx, &node)?;
+            set_schedule_state(tx, &node, NodeScheduleState::Leaving, EventKind::Leaving)
+        }
+    }
+}
+
+/// Returns the node after checking the user's permission and the `version=` precondition.
+fn node_to_change(tx: &Transaction<'_>, id: NodeId, conditions: &Conditions) -> Result<Node, Refusal> {
+    let node = tx.state.nodes.existing(id)?;
+    tx.check_permission(AccessTarget::Cluster, Operation::Administer, format_args!("nodes/{}", node.name))?;
+    conditions.check_version(format_args!("node '{}'", node.name), node.version).map(|()| node)
+}
+
+fn set_schedule_state(
+    tx: &mut Transaction<'_>,
+    node: &Node,
+    schedule: NodeScheduleState,
+    event: EventKind,
+) -> Result<Reply, Refusal> {
+    if schedule == node.schedule {
+        return Ok(Reply::Unchanged);
+    }
+    // A move that is in progress completes without being tracked.
+    let moving = node.moving.filter(|_| schedule.is_draining() || injected(Mutant::DrainGoesOn));
+    change_node(tx, node.id, event, |node| (node.schedule, node.moving) = (schedule, moving))
+}
+
+pub(in crate::engine::state) fn set_node(
+    tx: &mut Transaction<'_>,
+    id: NodeId,
+    changes: &NodeChanges,
+    conditions: &Conditions,
+) -> Result<Reply, Refusal> {
+    let node = node_to_change(tx, id, conditions)?;
+    let labels = changes.labels.clone().unwrap_or_else(|| node.labels.clone());
+    check_labels(&labels)?;
+    let ratios = OvercommitRatios {
+        memory_percent: changes.memory_percent.unwrap_or(node.ratios.memory_percent),
+        cpus_percent: changes.cpus_percent.or(node.ratios.cpus_percent),
+        disk_percent: changes.disk_percent.unwrap_or(node.ratios.disk_percent),
+    };
+    let given = [Some(ratios.memory_percent), ratios.cpus_percent, Some(ratios.disk_percent)];
+    if given.into_iter().flatten().any(|ratio| !RATIO_PERCENT.contains(&ratio)) {
+        let (min, max) = (RATIO_PERCENT.start(), RATIO_PERCENT.end());
+        return Err(Refusal::invalid(format!("invalid ratio: it must be between {min}% and {max}%")));
+    }
+    if (&labels, ratios) == (&node.labels, node.ratios) {
+        return Ok(Reply::Unchanged);
+    }
+    change_node(tx, id, EventKind::Set, |node| (node.labels, node.ratios) = (labels, ratios))
+}
+
+pub(in crate::engine::state) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply, Refusal> {
+    check_majority_without(tx, node)?;
+    let placed: Vec<String> = tx.state.vms.on_node(node.id).map(|vm| vm.id.to_string()).take(9).collect();
+    if !placed.is_empty() {
+        let advice = match node.is_live() {
+            true => "drain it first",
+            false => "use 'forget' if it is permanently gone; otherwise bring it back and drain it",
+        };
+        return Err(Refusal::busy(format!("node '{}' is busy: it has vms {}; {advice}", node.name, placed.join(" "))));
+    }
+    if tx.state.jobs.on_node(node.id).next().is_some() {
+        return Err(Refusal::busy(format!("node '{}' is busy: it is running jobs; drain it first", node.name)));
+    }
+    if !tx.state.is_node_empty(node.id) {
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: disks are still being copied from it; wait until they have reached their new nodes",
+            node.name
+        )));
+    }
+    tx.state.images.check_no_last_copy(node)?;
+    if tx.state.nodes.may_vote(node) {
+        return match node.schedule {
+            NodeScheduleState::Leaving => Ok(Reply::Done),
+            _ => change_node(tx, node.id, EventKind::Leaving, |node| node.schedule = NodeScheduleState::Leaving),
+        };
+    }
+    cancel_moves_to(tx, node.id);
+    tx.state.images.remove_node(tx.cx, node.id);
+    tx.state.scheduler.forget_node(node.id);
+    tx.state.nodes.remove(tx.cx, node);
+    raise_rules(tx);
+    Ok(Reply::Done)
+}
+
+/// Checks that a majority of the remaining voters is live, so that the cluster keeps its quorum.
+fn check_majority_without(tx: &Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+    if node.role != NodeRole::Voter {
+        return Ok(());
+    }
+    let is_other = |other: &&Node| other.id != node.id && tx.state.should_vote(other);
+    let others: Vec<&Node> = tx.state.nodes.voters().filter(is_other).collect();
+    let live = others.iter().filter(|other| other.is_live()).count();
+    if others.is_empty() {
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: it is the last voter; add another voter first",
+            node.name
+        )));
+    }
+    if 2 * live <= others.len() {
+        let missing: Vec<&str> = others.iter().filter(|o| !o.is_live()).map(|o| o.name.as_str()).collect();
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: without it only {live} of {} voters would be up, which is not a majority; bring \
+             back or remove {}",
+            node.name,
+            others.len(),
+            missing.join(", ")
+        )));
+    }
+    Ok(())
+}
+
+/// Changes a node, which may then be able to take waiting VMs and jobs.
+pub(in crate::engine::state) fn change_node(
+    tx: &mut Transaction<'_>,
+    id: NodeId,
+    event: EventKind,
+    change: impl FnOnce(&mut Node),
+) -> Result<Reply, Refusal> {
+    tx.state.nodes.change(tx.cx, id, event, change)?;
+    capacity_freed(tx);
+    Ok(Reply::Done)
+}

@@ -1,0 +1,82 @@
+//! Liveness leases of nodes, and what their expiry means for VMs and jobs.
+
+use super::apply::change_node;
+use crate::engine::state::job::lifecycle::mark_jobs_lost;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::vm::lifecycle::change_vms_on;
+use crate::engine::state::{EventKind, NodeId, Reply};
+use crate::text::Refusal;
+use crate::util::mutants::{Mutant, injected};
+use serde::{Deserialize, Serialize};
+
+/// A node's liveness lease.
+///
+/// A lease has a length and a counter, and does not depend on wall-clock time. The holder measures the length from
+/// before it submitted the renewal. Another node may expire the lease after waiting longer than that since it applied
+/// the renewal, provided that the counter has not changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The number of renewals; 0 if the node has never had a lease.
+    pub counter: u64,
+    pub length_ms: u64,
+    /// Another node has waited out the lease and expired it.
+    pub expired: bool,
+}
+
+/// A consistency checksum: how far a node has applied the log, and the result. Two nodes that report different digests
+/// for the same entry have diverged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsistencyChecksum {
+    /// The last applied entry.
+    pub seq: u64,
+    /// The first 8 bytes of the digest over all records up to `seq` and their outcomes.
+    pub digest: u64,
+}
+
+pub(in crate::engine::state) fn renew_lease(
+    tx: &mut Transaction<'_>,
+    counter: u64,
+    length_ms: u64,
+) -> Result<Reply, Refusal> {
+    let node = tx.state.nodes.existing(tx.cx.node)?;
+    if counter != node.lease.counter + 1 {
+        return Err(Refusal::stale(format!(
+            "the lease of node '{}' is at renewal {}, so renewal {counter} is out of sequence",
+            node.name, node.lease.counter
+        )));
+    }
+    let lease = Lease { counter, length_ms, expired: false };
+    // A daemon renews its lease even before its agent is up, and the agent may never come up. Such a node must not
+    // be given VMs.
+    let has_agent = node.up_run == tx.cx.boot;
+    if node.lease.expired {
+        let back = change_node(tx, tx.cx.node, EventKind::Back, |node| (node.lease, node.up) = (lease, has_agent));
+        change_vms_on(tx, tx.cx.node, |vm| vm.node_back(&node.name))?;
+        return back;
+    }
+    if node.up && !has_agent {
+        return change_node(tx, tx.cx.node, EventKind::Down, |node| (node.lease, node.up) = (lease, false));
+    }
+    // A plain renewal emits no event and leaves the version alone, because there are many per second.
+    if let Some(node) = tx.state.nodes.all.get_mut(&tx.cx.node) {
+        node.lease = lease;
+    }
+    Ok(Reply::Done)
+}
+
+pub(in crate::engine::state) fn expire_lease(
+    tx: &mut Transaction<'_>,
+    id: NodeId,
+    counter: u64,
+) -> Result<Reply, Refusal> {
+    let node = tx.state.nodes.existing(id)?;
+    let renewed = node.lease.counter != counter && !injected(Mutant::LeaseCounter);
+    if renewed || node.lease.expired || counter == 0 {
+        return Ok(Reply::Unchanged);
+    }
+    change_node(tx, id, EventKind::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
+    // VMs that its fence is guaranteed to have killed start elsewhere, or wait for capacity.
+    change_vms_on(tx, id, |vm| vm.node_lost(&node.name))?;
+    mark_jobs_lost(tx, id, "its node was lost: the node's lease expired");
+    Ok(Reply::Done)
+}

@@ -1,0 +1,141 @@
+//! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
+
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::{Job, Node, NodeId, Scheduler, Vm};
+use crate::util::mutants::{Mutant, injected};
+use serde::{Deserialize, Serialize};
+
+/// Resources allocated on a node. Memory and CPUs are allocated to guests that may have a process or will be restarted
+/// automatically; disk space is allocated to every disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Allocation {
+    #[serde(rename = "bytes")]
+    pub memory_bytes: u64,
+    /// Virtual CPUs.
+    pub cpus: u64,
+    pub disk_bytes: u64,
+}
+
+impl Allocation {
+    pub(in crate::engine::state) fn plus(self, more: Allocation) -> Allocation {
+        Allocation {
+            memory_bytes: self.memory_bytes.saturating_add(more.memory_bytes),
+            cpus: self.cpus.saturating_add(more.cpus),
+            disk_bytes: self.disk_bytes.saturating_add(more.disk_bytes),
+        }
+    }
+
+    pub(in crate::engine::state) fn minus(self, less: Allocation) -> Allocation {
+        Allocation {
+            memory_bytes: self.memory_bytes.saturating_sub(less.memory_bytes),
+            cpus: self.cpus.saturating_sub(less.cpus),
+            disk_bytes: self.disk_bytes.saturating_sub(less.disk_bytes),
+        }
+    }
+}
+
+impl Scheduler {
+    /// The resources allocated to VMs and jobs on a node.
+    pub fn allocated(&self, node: NodeId) -> Allocation {
+        self.allocated.get(&node).copied().unwrap_or_default()
+    }
+
+    /// A node's unallocated (memory, vCPUs, disk space).
+    pub(super) fn free_capacity(&self, node: &Node) -> (u64, u64, u64) {
+        free_capacity_given(node, self.allocated(node.id))
+    }
+
+    /// The node's CPUs that are not allocated to jobs, assuming that `released` CPUs are freed.
+    pub(super) fn free_cpus(&self, node: &Node, released: u64) -> u64 {
+        let allocated = self.job_cpus.get(&node.id).copied().unwrap_or_default();
+        node.cpus_for_jobs().saturating_sub(allocated.saturating_sub(released))
+    }
+
+    fn adjust_allocation(&mut self, node: NodeId, change: impl FnOnce(Allocation) -> Allocation) {
+        match change(self.allocated(node)) {
+            nothing if nothing == Allocation::default() => self.allocated.remove(&node),
+            allocated => self.allocated.insert(node, allocated),
+        };
+    }
+
+    fn adjust_job_cpus(&mut self, node: NodeId, change: impl FnOnce(u64) -> u64) {
+        let cpus = &mut self.job_cpus;
+        match change(cpus.get(&node).copied().unwrap_or_default()) {
+            0 => cpus.remove(&node),
+            some => cpus.insert(node, some),
+        };
+    }
+
+    pub(in crate::engine::state) fn forget_node(&mut self, node: NodeId) {
+        self.allocated.remove(&node);
+    }
+}
+
+/// The (memory, vCPUs, disk space) that a node has left beside `others`.
+pub(super) fn free_capacity_given(node: &Node, others: Allocation) -> (u64, u64, u64) {
+    (
+        node.memory_for_guests().saturating_sub(others.memory_bytes),
+        node.vcpus_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others.cpus)),
+        node.disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others.disk_bytes)),
+    )
+}
+
+/// Records that capacity may have become available, so that waiting VMs and jobs are reconsidered.
+pub(in crate::engine::state) fn capacity_freed(tx: &mut Transaction<'_>) {
+    tx.state.scheduler.waiting_scan.capacity_freed = true;
+    job_capacity_freed(tx);
+}
+
+/// Notifies the ready queues that capacity may have become available.
+pub(in crate::engine::state) fn job_capacity_freed(tx: &mut Transaction<'_>) {
+    let now_ms = tx.cx.now.millis();
+    tx.state.queues.ready_mut().capacity_freed(now_ms);
+}
+
+/// Releases the VM's old resource allocation and records the new one.
+fn update_vm_allocation(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
+    let holds = |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(Vm::allocations).collect() };
+    let (before, now) = (holds(old), holds(new));
+    if before == now {
+        return;
+    }
+    for (node, allocated) in &before {
+        tx.state.scheduler.adjust_allocation(*node, |sum| sum.minus(*allocated));
+    }
+    for (node, allocated) in &now {
+        tx.state.scheduler.adjust_allocation(*node, |sum| sum.plus(*allocated));
+    }
+    if !before.is_empty() {
+        capacity_freed(tx);
+    }
+}
+
+/// Accounts for a VM that was created, changed or removed.
+pub(in crate::engine::state) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
+    if new.is_some_and(Vm::accepts_jobs) && !old.is_some_and(Vm::accepts_jobs) {
+        job_capacity_freed(tx);
+    }
+    update_vm_allocation(tx, old, new);
+    // A change of its groups or its spec may make more nodes eligible for a waiting VM.
+    let has_same_groups = old.into_iter().flat_map(Vm::memberships).eq(new.into_iter().flat_map(Vm::memberships));
+    if !has_same_groups || old.zip(new).is_some_and(|(old, new)| old.spec != new.spec) {
+        capacity_freed(tx);
+    }
+}
+
+/// Accounts for a job that was created, changed or removed.
+pub(in crate::engine::state) fn account_for_job(tx: &mut Transaction<'_>, old: Option<&Job>, new: Option<&Job>) {
+    let holds = |job: Option<&Job>| job.and_then(Job::allocation);
+    let (before, now) = (holds(old), holds(new));
+    if before != now {
+        if let Some((node, held)) = before.filter(|_| !injected(Mutant::JobRoomKept)) {
+            tx.state.scheduler.adjust_allocation(node, |sum| sum.minus(held));
+            tx.state.scheduler.adjust_job_cpus(node, |cpus| cpus.saturating_sub(held.cpus));
+            capacity_freed(tx);
+        }
+        if let Some((node, held)) = now {
+            tx.state.scheduler.adjust_allocation(node, |sum| sum.plus(held));
+            tx.state.scheduler.adjust_job_cpus(node, |cpus| cpus.saturating_add(held.cpus));
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Invariants of the scheduler's accounts.
+
+use super::reservation::is_holder_waiting;
+use crate::engine::state::check::check_all;
+use crate::engine::state::{Allocation, NodeId, State};
+use imbl::OrdMap;
+
+pub(in crate::engine::state) fn check_scheduler(state: &State) -> Result<(), String> {
+    let of_jobs = || state.jobs.iter().filter_map(|job| job.allocation());
+    let all = state.vms.iter().flat_map(|vm| vm.allocations()).chain(of_jobs());
+    let mut allocated: OrdMap<NodeId, Allocation> = OrdMap::new();
+    // A job in a VM holds no resources of its own.
+    for (node, held) in all.filter(|(_, held)| *held != Allocation::default()) {
+        let sum = allocated.entry(node).or_default();
+        *sum = sum.plus(held);
+    }
+    let mut job_cpus: OrdMap<NodeId, u64> = OrdMap::new();
+    for (node, held) in of_jobs().filter(|(_, held)| held.cpus > 0) {
+        *job_cpus.entry(node).or_default() += held.cpus;
+    }
+    let scheduler = &state.scheduler;
+    let is_reservation_needed =
+        scheduler.reservation.as_ref().is_none_or(|reserved| is_holder_waiting(state, reserved));
+    let invariants = [
+        (scheduler.allocated == allocated, "the allocations match the resources that VMs and jobs hold"),
+        (scheduler.job_cpus == job_cpus, "the allocated CPUs match the jobs"),
+        (is_reservation_needed, "the reservation belongs to a waiting job or VM"),
+    ];
+    check_all(&invariants, || format!("{scheduler:?}"))
+}

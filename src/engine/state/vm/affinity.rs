@@ -1,0 +1,44 @@
+//! Affinity and anti-affinity groups, and where a VM counts as their member.
+
+use crate::engine::state::{NodeId, Vm};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// An affinity or anti-affinity group, identified by owner and name. Groups are per owner, or one user could keep
+/// another's VMs from starting.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::engine::state) enum AffinityGroup {
+    /// `affinity=`.
+    Together(Arc<str>, String),
+    /// `anti-affinity=`.
+    Apart(Arc<str>, String),
+}
+
+impl AffinityGroup {
+    pub(in crate::engine::state) fn together(vm: &Vm) -> Option<AffinityGroup> {
+        Some(AffinityGroup::Together(vm.owner.clone(), vm.spec.constraints.affinity.clone()?))
+    }
+
+    pub(in crate::engine::state) fn apart(vm: &Vm) -> Option<AffinityGroup> {
+        Some(AffinityGroup::Apart(vm.owner.clone(), vm.spec.constraints.anti_affinity.clone()?))
+    }
+
+    /// The groups that a VM belongs to.
+    pub(super) fn of(vm: &Vm) -> impl Iterator<Item = AffinityGroup> {
+        AffinityGroup::together(vm).into_iter().chain(AffinityGroup::apart(vm))
+    }
+}
+
+impl Vm {
+    /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
+    /// reservation.
+    pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let here = self.node.filter(|_| self.allocated_bytes > 0);
+        here.into_iter().chain(self.reserved)
+    }
+
+    /// Each of its groups, with each node on which it counts as a member.
+    pub(in crate::engine::state) fn memberships(&self) -> impl Iterator<Item = (AffinityGroup, NodeId)> {
+        self.group_nodes().flat_map(|node| AffinityGroup::of(self).map(move |group| (group, node)))
+    }
+}

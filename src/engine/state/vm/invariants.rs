@@ -1,0 +1,129 @@
+//! Invariants of VMs, their indexes and their address leases.
+
+use super::ERROR_BYTES_MAX;
+use super::affinity::AffinityGroup;
+use crate::engine::state::check::{Invariant, check_all};
+use crate::engine::state::index::changed;
+use crate::engine::state::{ActualState, DesiredState, NodeId, State, Vm, VmId, Vms};
+use crate::text::name;
+use imbl::OrdMap;
+use std::sync::Arc;
+
+/// The valid (desired, actual) states of a VM: the rows of `transitions.txt`.
+const VALID_VM_STATES: &[(DesiredState, ActualState)] = &[
+    (DesiredState::Stopped, ActualState::Defined),
+    (DesiredState::Running, ActualState::Starting),
+    (DesiredState::Paused, ActualState::Starting),
+    (DesiredState::Running, ActualState::Running),
+    (DesiredState::Paused, ActualState::Running),
+    (DesiredState::Running, ActualState::Paused),
+    (DesiredState::Paused, ActualState::Paused),
+    (DesiredState::Stopped, ActualState::Stopping),
+    (DesiredState::Running, ActualState::Stopping),
+    (DesiredState::Paused, ActualState::Stopping),
+    (DesiredState::Stopped, ActualState::Stopped),
+    (DesiredState::Running, ActualState::Failed),
+    (DesiredState::Paused, ActualState::Failed),
+    (DesiredState::Deleted, ActualState::Deleting),
+    (DesiredState::Running, ActualState::Waiting),
+    (DesiredState::Paused, ActualState::Waiting),
+];
+
+/// Checks the VMs that changed since `before`, which is assumed to be valid.
+pub(in crate::engine::state) fn check_vms(state: &State, before: &State) -> Result<(), String> {
+    changed(&state.vms.all, &before.vms.all).try_for_each(|(id, vm)| {
+        check_all(&[(*id == vm.id, "its key is its id")], || format!("vm {id}"))?;
+        check_all(&vm_invariants(state, vm), || format!("vm {vm:?}"))
+    })
+}
+
+fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
+    let (failed, named) = (vm.actual == ActualState::Failed, vm.name.as_deref());
+    let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
+    vec![
+        ((1..=state.vms.last_id).contains(&vm.id.0), "its id has been allocated"),
+        (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "its state is in the transition table"),
+        (
+            (vm.generation == 0) == (vm.actual == ActualState::Defined),
+            "its generation is 0 exactly if it was never started",
+        ),
+        (vm.generation > 0 || vm.node.is_none(), "it has no node before its first start"),
+        (vm.node.is_none_or(|n| state.nodes.contains(n)), "its node exists"),
+        (
+            vm.node.is_some() || !(vm.is_active() || vm.actual == ActualState::Deleting),
+            "an active or deleting VM has a node",
+        ),
+        (vm.reserved.is_none() || vm.actual == ActualState::Stopping, "only a stopping VM has a reservation"),
+        (vm.reserved.is_none_or(|n| state.nodes.contains(n)), "its reserved node exists"),
+        (
+            vm.actual != ActualState::Waiting
+                || (vm.placement_reason.is_some() && vm.node.is_none() == vm.is_diskless()),
+            "a waiting VM has a reason, and a node only if it is bound to one",
+        ),
+        (
+            vm.disk_move.is_none_or(|disk| Some(disk.from) != vm.node && state.nodes.contains(disk.from)),
+            "a disk moves from another node, which exists",
+        ),
+        (vm.disk_copy_error.is_none() || vm.disk_move.is_some(), "only a moving disk has a transfer problem"),
+        (vm.disk_move.is_none() || !vm.is_diskless(), "only a VM that is bound to a node has a disk move"),
+        (vm.disk_move.is_none() || !is_running, "a running VM has no disk move"),
+        ((vm.allocated_bytes > 0) == (vm.allocated_cpus > 0), "memory and CPUs are allocated together"),
+        (!vm.is_active() || vm.allocated_bytes > 0, "an active VM has memory allocated"),
+        (
+            vm.is_active() || vm.retry_at_ms.is_some() || vm.allocated_bytes == 0,
+            "only an active or retrying VM has memory allocated",
+        ),
+        (vm.retry_at_ms.is_none() || failed, "only a failed VM is retried"),
+        (!failed || (vm.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),
+        (vm.pid.is_none() || is_running || vm.actual == ActualState::Stopping, "only a VM with a process has a pid"),
+        (!is_running || (vm.pid.is_some() && vm.started.is_some()), "a running VM has a pid and a start time"),
+        (vm.guest_ready <= vm.started.is_some(), "only a started guest is ready"),
+        (vm.ip.is_some(), "it has an address until it is removed"),
+        (named.is_none_or(|n| name::check(n).is_ok()), "its name is legal"),
+        (named.is_none() || vm.actual != ActualState::Deleting, "its name is released when deletion starts"),
+        (vm.spec.check().is_ok() && state.images.named(&vm.spec.image).is_some(), "its spec is within bounds"),
+        (vm.error.as_ref().is_none_or(|e| e.len() <= ERROR_BYTES_MAX), "its error is bounded"),
+        (vm.version > 0 && vm.history.is_well_formed(state.seq), "its history is well-formed"),
+        (
+            vm.changed_seq <= state.seq && vm.changed <= state.now && vm.created <= vm.changed,
+            "its timestamps are not in the future",
+        ),
+    ]
+}
+
+pub(in crate::engine::state) fn check_address_leases(state: &State) -> Result<(), String> {
+    let mut leased = 0;
+    for (address, lease) in state.ipam.pools().flat_map(|p| p.leases()) {
+        let holder = state.vms.get(VmId(lease.holder));
+        check_all(&[(holder.is_some_and(|vm| vm.ip == Some(address)), "the lease's holder has this address")], || {
+            format!("{address}")
+        })?;
+        leased += 1;
+    }
+    check_all(&[(leased == state.vms.iter().len(), "each VM has one lease")], || "leases".to_owned())
+}
+
+pub(in crate::engine::state) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
+    let named = || vms.iter().filter_map(|vm| Some((vm.name.clone()?, vm.id)));
+    let names: OrdMap<Arc<str>, VmId> = named().collect();
+    let mut groups: OrdMap<AffinityGroup, OrdMap<NodeId, u64>> = OrdMap::new();
+    for (group, node) in vms.iter().flat_map(|vm| vm.memberships()) {
+        *groups.entry(group).or_default().entry(node).or_default() += 1;
+    }
+    let placed = vms.iter().filter_map(|vm| Some((vm.node?, vm.id))).collect();
+    let leaving = vms.iter().filter_map(|vm| Some((vm.disk_move?.from, vm.id))).collect();
+    let waiting = vms.iter().filter_map(|vm| vm.wait_key()).collect();
+    let ports = vms.iter().flat_map(|vm| vm.published_ports()).collect();
+    let are_ports_exclusive = vms.iter().all(|vm| vms.check_ports_free(vm.id, &vm.spec.publish).is_ok());
+    let invariants = [
+        (names.len() == named().count(), "VM names are unique"),
+        (vms.names == names, "the index of names matches"),
+        (vms.groups == groups, "the group counts match the VMs' placement"),
+        (vms.placed == placed, "the index of VMs by node matches"),
+        (vms.disks_leaving == leaving, "the index of moving disks matches"),
+        (vms.waiting == waiting, "the index of waiting VMs matches"),
+        (vms.published_ports == ports, "the index of published ports matches"),
+        (are_ports_exclusive, "no two VMs publish the same port"),
+    ];
+    check_all(&invariants, || "vms".to_owned())
+}

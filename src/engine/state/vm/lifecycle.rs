@@ -1,0 +1,129 @@
+//! Carries out VM transitions: places and starts VMs, stores and removes them, and informs the scheduler.
+
+use super::VmTransition;
+use crate::engine::state::scheduler::capacity::{account_for_vm, capacity_freed};
+use crate::engine::state::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::{EventKind, Node, NodeId, ObjectKind, Reply, Vm};
+use crate::text::Refusal;
+use std::sync::Arc;
+
+/// How to handle a VM that should start but does not fit on any node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine::state) enum OnNoCapacity {
+    /// Reject the request.
+    Refuse,
+    /// Queue the VM, whose desired state is already running.
+    Wait,
+}
+
+pub(super) fn apply_vm_change(
+    tx: &mut Transaction<'_>,
+    vm: Vm,
+    change: VmTransition,
+    on_no_capacity: OnNoCapacity,
+) -> Result<Reply, Refusal> {
+    match change {
+        VmTransition::Unchanged => return Ok(Reply::Unchanged),
+        VmTransition::Changed(event_kind) => store_vm(tx, vm, event_kind),
+        VmTransition::Start => start_vm(tx, vm, on_no_capacity)?,
+        VmTransition::Restart => restart_vm_in_place(tx, vm)?,
+        VmTransition::Remove => remove_vm(tx, &vm),
+    }
+    Ok(Reply::Done)
+}
+
+/// Stores a changed VM, emits its event and updates its allocations.
+pub(in crate::engine::state) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event: EventKind) {
+    let (old, new) = tx.state.vms.store(tx.cx, vm, event);
+    account_for_vm(tx, old.as_deref(), Some(&new));
+}
+
+fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {
+    let old = tx.state.vms.remove(tx.cx, vm.id);
+    account_for_vm(tx, old.as_deref(), None);
+    // Wake the scheduler: jobs that target this VM can never run now, and a drain may have been waiting for the
+    // removal.
+    capacity_freed(tx);
+    tx.state.ipam.release_holder(vm.id.0, tx.cx.now, tx.cx.seq);
+    tx.cx.touch(ObjectKind::Pool);
+}
+
+/// Places a VM and starts its next generation.
+fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
+    vm.reset_failures_if_stable(tx.cx.now);
+    match (place(tx.state, &vm, None), on_no_capacity) {
+        (Ok(placed), _) => start_vm_on(tx, vm, &placed, false),
+        (Err(refusal), OnNoCapacity::Refuse) => return Err(refusal),
+        (Err(refusal), OnNoCapacity::Wait) => {
+            let event = vm.enter_waiting(&refusal.message);
+            store_vm(tx, vm, event);
+        }
+    }
+    Ok(())
+}
+
+/// Starts a VM's next generation on its current node.
+fn restart_vm_in_place(tx: &mut Transaction<'_>, vm: Vm) -> Result<(), Refusal> {
+    let placed = place_on_current_node(tx.state, &vm)?;
+    start_vm_on(tx, vm, &placed, true);
+    Ok(())
+}
+
+pub(in crate::engine::state) fn start_vm_on(
+    tx: &mut Transaction<'_>,
+    mut vm: Vm,
+    placed: &VmPlacement,
+    is_restart: bool,
+) {
+    let event = vm.start_generation(placed.node, &placed.reason, is_restart, tx.cx.seq);
+    store_vm(tx, vm, event);
+}
+
+/// Applies a change to every VM on a node, after the node's own state has changed.
+pub(in crate::engine::state) fn change_vms_on(
+    tx: &mut Transaction<'_>,
+    id: NodeId,
+    transition: impl Fn(&mut Vm) -> VmTransition,
+) -> Result<(), Refusal> {
+    let node_vms: Vec<Arc<Vm>> = tx.state.vms.on_node(id).cloned().collect();
+    let changed = node_vms.iter().map(|vm| {
+        let mut vm = Vm::clone(vm);
+        let change = transition(&mut vm);
+        (vm, change)
+    });
+    // Placement depends on the other members of a VM's groups, so first apply the changes that remove members from
+    // the node.
+    let (to_start, others): (Vec<_>, Vec<_>) = changed.partition(|(_, change)| matches!(change, VmTransition::Start));
+    // Then start the VMs that must leave the node, so that their affinity does not keep others there.
+    let is_schedulable = tx.state.nodes.get(id).is_some_and(|node| node.check_schedulable().is_ok());
+    let stays = |vm: &Vm| place(tx.state, vm, None).is_ok_and(|placed| placed.node == id);
+    let (to_leave, to_start): (Vec<_>, Vec<_>) = to_start
+        .into_iter()
+        .partition(|(vm, _)| is_schedulable && vm.spec.constraints.affinity.is_some() && !stays(vm));
+    for (vm, change) in others.into_iter().chain(to_leave).chain(to_start) {
+        apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+    }
+    Ok(())
+}
+
+/// Marks the disks that were being copied from a forgotten node as lost.
+pub(in crate::engine::state) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+    let lost: Vec<Arc<Vm>> = tx.state.vms.outgoing_disks(node.id).cloned().collect();
+    for vm in lost {
+        let mut vm = Vm::clone(&vm);
+        let change = vm.disk_lost(&node.name, tx.cx.seq);
+        apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+    }
+    Ok(())
+}
+
+/// Cancels all moves to this node. This scans every VM, because a move whose drain was cancelled continues but is
+/// in no index. Node removal is rare.
+pub(in crate::engine::state) fn cancel_moves_to(tx: &mut Transaction<'_>, id: NodeId) {
+    let reserved = |vm: &&Arc<Vm>| vm.reserved == Some(id);
+    let moving: Vec<Arc<Vm>> = tx.state.vms.iter().filter(reserved).cloned().collect();
+    for vm in moving {
+        store_vm(tx, Vm { reserved: None, ..Vm::clone(&vm) }, EventKind::StartingAgain);
+    }
+}

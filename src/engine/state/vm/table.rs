@@ -1,0 +1,277 @@
+//! The VMs of the cluster and their indexes.
+
+use super::WaitKey;
+use super::affinity::AffinityGroup;
+use crate::engine::state::context::Context;
+use crate::engine::state::index::{differences, update_index};
+use crate::engine::state::stored::stored_as;
+use crate::engine::state::{ActualState, Change, EventKind, NodeId, ObjectKind, PortForward, Subject, Vm, VmId};
+use crate::text::{Refusal, name};
+use crate::util::clock::HybridTime;
+use imbl::{OrdMap, OrdSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Maximum number of VMs in a cluster.
+pub const VMS_MAX: usize = 1_000_000;
+
+/// All VMs and their indexes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Vms {
+    pub(super) all: OrdMap<VmId, Arc<Vm>>,
+    pub(super) last_id: u64,
+    pub(super) names: OrdMap<Arc<str>, VmId>,
+    /// The VMs of each node.
+    pub(super) placed: OrdSet<(NodeId, VmId)>,
+    /// The VMs whose disks are being moved, by source node.
+    pub(super) disks_leaving: OrdSet<(NodeId, VmId)>,
+    pub(super) waiting: OrdSet<WaitKey>,
+    /// For each placement group, the number of its VMs on each node.
+    pub(super) groups: OrdMap<AffinityGroup, OrdMap<NodeId, u64>>,
+    /// Host ports, with the VMs that publish them.
+    pub(super) published_ports: OrdSet<(u16, VmId)>,
+}
+
+stored_as!(Vms {
+    all: vms,
+    last_id: last_vm,
+    names: vm_names,
+    placed: placed,
+    disks_leaving: disks_leaving,
+    waiting: waiting,
+    groups: groups,
+    published_ports: published_ports,
+});
+
+impl Vms {
+    pub fn get(&self, id: VmId) -> Option<&Arc<Vm>> {
+        self.all.get(&id)
+    }
+
+    pub fn contains(&self, id: VmId) -> bool {
+        self.all.contains_key(&id)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Arc<Vm>> {
+        self.all.get(self.names.get(name)?)
+    }
+
+    /// Whether a VM with this id exists or once existed.
+    pub fn ever_existed(&self, id: VmId) -> bool {
+        (1..=self.last_id).contains(&id.0)
+    }
+
+    /// All VMs, in id order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Vm>> + DoubleEndedIterator {
+        self.all.values()
+    }
+
+    /// The VMs with an id greater than `after`, in id order.
+    pub fn after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, vm)| vm)
+    }
+
+    /// Like [`Vms::after`], for named VMs only. Stops early once all named VMs have been returned.
+    pub fn named_after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.after(after).filter(|vm| vm.name.is_some()).take(self.names.len())
+    }
+
+    /// The VMs that differ from `older`, as (old, new) pairs in no particular order. The cost is proportional to the
+    /// changes.
+    pub fn changed_since<'a>(&'a self, older: &'a Vms) -> impl Iterator<Item = Change<'a, Arc<Vm>>> {
+        differences(&older.all, &self.all)
+    }
+
+    /// The VMs placed on a node, in id order.
+    pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        let placed = self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX)));
+        placed.filter_map(|(_, vm)| self.all.get(vm))
+    }
+
+    /// The number of VMs placed on a node.
+    pub fn count_on(&self, node: NodeId) -> usize {
+        self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX))).count()
+    }
+
+    /// True if a VM publishes a port that conflicts with this one.
+    pub fn is_published(&self, forward: &PortForward) -> bool {
+        self.publishers(forward).next().is_some()
+    }
+
+    fn publishers(&self, forward: &PortForward) -> impl Iterator<Item = &Vm> {
+        let port = forward.host_port;
+        let users = self.published_ports.range((port, VmId(0))..=(port, VmId(u64::MAX)));
+        let users = users.filter_map(|(_, id)| self.all.get(id)).map(|vm| &**vm);
+        users.filter(|vm| vm.spec.publish.iter().any(|own| own.conflicts_with(forward)))
+    }
+
+    /// Refuses a port that another VM publishes. Ports are reserved in the whole cluster, because a VM can start on
+    /// any node.
+    pub(super) fn check_ports_free(&self, vm: VmId, forwards: &[PortForward]) -> Result<(), Refusal> {
+        for forward in forwards {
+            if let Some(other) = self.publishers(forward).find(|other| other.id != vm) {
+                return Err(Refusal::exists(format!(
+                    "publish={forward}: port {} exists already on {}; choose another host port",
+                    forward.host_port,
+                    other.display_name()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the name is valid and that no other VM has it.
+    pub(super) fn check_name(&self, vm_name: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
+        name::check(vm_name)?;
+        match self.names.get(vm_name) {
+            Some(id) if Some(*id) != for_vm => {
+                Err(Refusal::exists(format!("the name '{vm_name}' already exists: it is used by vms/{id}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
+        match self.all.get(&id) {
+            Some(vm) => Ok(Vm::clone(vm)),
+            None if self.ever_existed(id) => {
+                Err(Refusal::not_found(format!("vm {id} was not found: it has been deleted")))
+            }
+            None => Err(Refusal::not_found(format!("vm {id} was not found: it never existed"))),
+        }
+    }
+
+    /// The VMs whose disks are being copied from this node.
+    pub(in crate::engine::state) fn outgoing_disks(&self, id: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        let leaving = self.disks_leaving.range((id, VmId(0))..=(id, VmId(u64::MAX)));
+        leaving.filter_map(|(_, vm)| self.all.get(vm))
+    }
+
+    /// A VM whose disk cannot be copied from this node. Until that is resolved, no running VM with a disk is stopped,
+    /// because its copy would probably fail too.
+    pub(in crate::engine::state) fn stalled_disk_copy(&self, id: NodeId) -> Option<VmId> {
+        self.outgoing_disks(id).find(|vm| vm.disk_copy_error.is_some()).map(|vm| vm.id)
+    }
+
+    /// The number of the group's members on a node, excluding `vm`.
+    pub(in crate::engine::state) fn other_members_on(&self, group: &AffinityGroup, node: NodeId, vm: &Vm) -> u64 {
+        let all = self.groups.get(group).and_then(|nodes| nodes.get(&node)).copied().unwrap_or_default();
+        // Subtract the stored version of the VM, which is the one that was counted.
+        let own = self.all.get(&vm.id).filter(|stored| AffinityGroup::of(stored).any(|of| of == *group));
+        all.saturating_sub(own.map_or(0, |own| own.group_nodes().filter(|id| *id == node).count() as u64))
+    }
+
+    /// The nodes that have members of the group.
+    pub(in crate::engine::state) fn nodes_of_group(&self, group: &AffinityGroup) -> impl Iterator<Item = NodeId> {
+        self.groups.get(group).into_iter().flat_map(OrdMap::keys).copied()
+    }
+
+    /// The waiting VMs from `start` on, in scheduling order.
+    pub(in crate::engine::state) fn waiting_from(&self, start: Bound<WaitKey>) -> impl Iterator<Item = WaitKey> {
+        self.waiting.range((start, Bound::Unbounded)).copied()
+    }
+
+    pub(in crate::engine::state) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The ID of the next new VM. Fails with ENOSPC at [`VMS_MAX`].
+    pub(super) fn next_id(&self) -> Result<VmId, Refusal> {
+        if self.all.len() >= VMS_MAX {
+            return Err(Refusal::no_space(format!("no capacity: the limit of {VMS_MAX} VMs is reached")));
+        }
+        Ok(VmId(self.last_id + 1))
+    }
+}
+
+impl Vms {
+    /// Stores a new or changed VM under a new version and emits the event. Returns its old and new values.
+    pub(super) fn store(&mut self, cx: &mut Context, mut vm: Vm, event: EventKind) -> (Option<Arc<Vm>>, Arc<Vm>) {
+        vm.record_change(cx.seq, cx.now, &event);
+        self.last_id = self.last_id.max(vm.id.0);
+        let new = Arc::new(vm);
+        let old = self.all.insert(new.id, new.clone());
+        self.index(cx, new.id, old.as_deref(), Some(&new));
+        cx.event(Subject::Vm(new.id), event);
+        (old, new)
+    }
+
+    pub(super) fn remove(&mut self, cx: &mut Context, id: VmId) -> Option<Arc<Vm>> {
+        let old = self.all.remove(&id);
+        self.index(cx, id, old.as_deref(), None);
+        cx.event(Subject::Vm(id), EventKind::Removed);
+        old
+    }
+
+    fn index(&mut self, cx: &mut Context, id: VmId, old: Option<&Vm>, new: Option<&Vm>) {
+        self.index_name(cx, id, old.and_then(|vm| vm.name.as_ref()), new.and_then(|vm| vm.name.as_ref()));
+        self.index_placement(old, new);
+        self.index_groups(old, new);
+        self.index_ports(old, new);
+    }
+
+    fn index_name(&mut self, cx: &mut Context, id: VmId, old: Option<&Arc<str>>, new: Option<&Arc<str>>) {
+        if old == new {
+            return;
+        }
+        if let Some(old) = old {
+            self.names.remove(old);
+        }
+        if let Some(new) = new {
+            self.names.insert(new.clone(), id);
+        }
+        cx.touch_members(ObjectKind::Vm);
+    }
+
+    /// Updates the indexes of waiting VMs, VMs by node and outgoing disk copies.
+    fn index_placement(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        let waits = |vm: Option<&Vm>| vm.and_then(Vm::wait_key);
+        update_index(&mut self.waiting, waits(old), waits(new));
+        let placed = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.node?, vm.id)));
+        update_index(&mut self.placed, placed(old), placed(new));
+        let leaves = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.disk_move?.from, vm.id)));
+        update_index(&mut self.disks_leaving, leaves(old), leaves(new));
+    }
+
+    /// Updates the per-node VM counts of the placement groups.
+    fn index_groups(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        for (group, node) in old.into_iter().flat_map(Vm::memberships) {
+            let nodes = self.groups.entry(group.clone()).or_default();
+            let remaining = nodes.get(&node).copied().unwrap_or_default().saturating_sub(1);
+            let _ = if remaining == 0 { nodes.remove(&node) } else { nodes.insert(node, remaining) };
+            if nodes.is_empty() {
+                self.groups.remove(&group);
+            }
+        }
+        for (group, node) in new.into_iter().flat_map(Vm::memberships) {
+            *self.groups.entry(group).or_default().entry(node).or_default() += 1;
+        }
+    }
+
+    /// Updates the index of published ports for a VM that was created, changed or removed.
+    pub(super) fn index_ports(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        for port in old.into_iter().flat_map(Vm::published_ports) {
+            self.published_ports.remove(&port);
+        }
+        self.published_ports.extend(new.into_iter().flat_map(Vm::published_ports));
+    }
+}
+
+impl Vm {
+    /// Gives it a new version and appends the event to its history.
+    pub(super) fn record_change(&mut self, seq: u64, now: HybridTime, event: &EventKind) {
+        self.version += 1;
+        (self.changed, self.changed_seq) = (now, seq);
+        self.history.push(seq, now, event);
+    }
+
+    /// Its key in the index of waiting VMs, if it is waiting.
+    pub(super) fn wait_key(&self) -> Option<WaitKey> {
+        (self.actual == ActualState::Waiting).then_some((u8::MAX - self.spec.priority, self.id))
+    }
+
+    /// Its keys in the index of published ports.
+    pub(super) fn published_ports(&self) -> impl Iterator<Item = (u16, VmId)> {
+        self.spec.publish.iter().map(|forward| (forward.host_port, self.id))
+    }
+}

@@ -1,0 +1,155 @@
+//! The transitions that users request with the verbs of a VM.
+
+use super::VmTransition;
+use crate::engine::state::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmSpec};
+use crate::text::Refusal;
+use std::sync::Arc;
+
+impl Vm {
+    pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
+            // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
+            // stopped.
+            ActualState::Starting
+            | ActualState::Running
+            | ActualState::Paused
+            | ActualState::Stopping
+            | ActualState::Waiting => Ok(self.set_desired(DesiredState::Running)),
+            ActualState::Deleting => self.being_deleted(),
+        }
+    }
+
+    /// A `grace_ms` of 0 kills it.
+    pub(super) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            ActualState::Starting | ActualState::Running | ActualState::Paused => {
+                (self.desired, self.actual, self.stop_grace_ms) =
+                    (DesiredState::Stopped, ActualState::Stopping, grace_ms);
+                Ok(VmTransition::Changed(EventKind::Stopping))
+            }
+            ActualState::Stopping => {
+                let sooner = grace_ms < self.stop_grace_ms;
+                let unchanged = self.desired == DesiredState::Stopped && !sooner;
+                self.desired = DesiredState::Stopped;
+                self.stop_grace_ms = self.stop_grace_ms.min(grace_ms);
+                self.reserved = None;
+                Ok(if unchanged { VmTransition::Unchanged } else { VmTransition::Changed(EventKind::Stopping) })
+            }
+            ActualState::Failed | ActualState::Waiting => {
+                self.desired = DesiredState::Stopped;
+                Ok(self.ended())
+            }
+            ActualState::Defined | ActualState::Stopped => Ok(VmTransition::Unchanged),
+            ActualState::Deleting => self.being_deleted(),
+        }
+    }
+
+    pub(super) fn restart(&mut self) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            ActualState::Starting | ActualState::Running | ActualState::Paused => {
+                self.start_by_user();
+                Ok(VmTransition::Restart)
+            }
+            ActualState::Stopping => {
+                busy(format!("{} is busy: it is stopping; wait for that, then start it", self.display_name()))
+            }
+            ActualState::Defined | ActualState::Stopped | ActualState::Failed => {
+                busy(format!("{} cannot be restarted (busy): it is {}; use start", self.display_name(), self.actual))
+            }
+            ActualState::Waiting => {
+                busy(format!("{} is busy: it is waiting, and will start when there is capacity", self.display_name()))
+            }
+            ActualState::Deleting => self.being_deleted(),
+        }
+    }
+
+    pub(super) fn pause(&mut self) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
+                Ok(self.set_desired(DesiredState::Paused))
+            }
+            ActualState::Deleting => self.being_deleted(),
+            actual => busy(format!("{} cannot be paused (busy): it is {actual}, not running", self.display_name())),
+        }
+    }
+
+    pub(super) fn resume(&mut self) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
+                Ok(self.set_desired(DesiredState::Running))
+            }
+            ActualState::Deleting => self.being_deleted(),
+            actual => busy(format!("{} cannot be resumed (busy): it is {actual}, not paused", self.display_name())),
+        }
+    }
+
+    pub(super) fn delete(&mut self) -> Result<VmTransition, Refusal> {
+        match self.actual {
+            // It has no resources on any node.
+            ActualState::Defined => Ok(VmTransition::Remove),
+            ActualState::Stopped | ActualState::Failed if self.node.is_none() => Ok(VmTransition::Remove),
+            ActualState::Stopped | ActualState::Failed => {
+                (self.desired, self.actual, self.retry_at_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
+                self.release_resources();
+                self.name = None;
+                Ok(VmTransition::Changed(EventKind::Deleting))
+            }
+            ActualState::Deleting => Ok(VmTransition::Unchanged),
+            actual => busy(format!("{} is busy: it is {actual}; stop it first", self.display_name())),
+        }
+    }
+
+    /// Stores a validated name and spec. Changes to the virtual hardware take effect at the next start.
+    pub(super) fn set(&mut self, name: Option<Arc<str>>, spec: Arc<VmSpec>) -> Result<VmTransition, Refusal> {
+        if self.actual == ActualState::Deleting {
+            return self.being_deleted();
+        }
+        if (&self.name, &self.spec) == (&name, &spec) {
+            return Ok(VmTransition::Unchanged);
+        }
+        let before = std::mem::replace(&mut self.spec, spec);
+        self.name = name;
+        if self.is_active() && before != self.spec {
+            self.started_spec.get_or_insert(before);
+        }
+        if self.spec.restart == RestartPolicy::Never && self.retry_at_ms.take().is_some() {
+            self.release_resources();
+        }
+        Ok(VmTransition::Changed(EventKind::Set))
+    }
+
+    /// Prepares a diskless VM to get a disk, which is created on the node of its next start.
+    pub(super) fn add_disk(&mut self) -> Result<(), Refusal> {
+        self.check_not_active("a disk can be added")?;
+        if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
+            let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", self.id);
+            return Err(Refusal::busy(message));
+        }
+        (self.node, self.placement_reason) = (None, None);
+        Ok(())
+    }
+
+    /// An explicit start by a user, which clears earlier failures.
+    fn start_by_user(&mut self) -> VmTransition {
+        (self.desired, self.failures, self.error) = (DesiredState::Running, 0, None);
+        VmTransition::Start
+    }
+
+    fn set_desired(&mut self, desired: DesiredState) -> VmTransition {
+        if self.desired == desired {
+            return VmTransition::Unchanged;
+        }
+        self.desired = desired;
+        VmTransition::Changed(match (desired, self.actual) {
+            (DesiredState::Running, ActualState::Stopping) => EventKind::StartingAgain,
+            (DesiredState::Running, _) => EventKind::Resuming,
+            (DesiredState::Paused, _) => EventKind::Pausing,
+            (DesiredState::Stopped | DesiredState::Deleted, _) => EventKind::Stopping,
+        })
+    }
+}
+
+pub(in crate::engine::state) fn busy(message: String) -> Result<VmTransition, Refusal> {
+    Err(Refusal::busy(message))
+}
