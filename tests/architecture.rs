@@ -316,7 +316,10 @@ impl PathCollector {
             Some("crate" | "blixard") => (&[][..], &parts[1..]),
             Some("self") => (&self.module[..], &parts[1..]),
             Some("super") => (&self.module[..self.module.len().saturating_sub(supers)], &parts[supers..]),
-            _ => return drop(self.paths.insert(parts.join("::"))),
+            _ => {
+                self.paths.insert(parts.join("::"));
+                return;
+            }
         };
         self.paths.insert(format!("crate::{}", [base, rest].concat().join("::")));
     }
