@@ -83,7 +83,7 @@ pub fn run(
     let state = state.restored(&first).map_err(RestoreError::Refused)?;
     state.check().map_err(RestoreError::State)?;
     check_no_cluster(&data_dir)?;
-    let node = state.nodes().next().map_or(0, |node| node.id.0);
+    let node = state.nodes.iter().next().map_or(0, |node| node.id.0);
     let member = Member {
         cluster: head.cluster.clone(),
         name: name.clone(),
@@ -92,7 +92,7 @@ pub fn run(
         address,
         formed: true,
         worker: false,
-        removed: state.removed_node_ids().collect(),
+        removed: state.nodes.removed_ids().collect(),
         peers: Vec::new(),
     };
     write_data_dir(&data_dir, &member, &state)?;
@@ -159,17 +159,19 @@ fn describe_backup(head: &BackupHeader, state: &State) -> String {
         head.seq,
         rfc3339(head.at_ms),
         head.release,
-        state.vms().len(),
-        state.nodes().len(),
-        state.users().len(),
-        state.images().len()
+        state.vms.iter().len(),
+        state.nodes.iter().len(),
+        state.users.iter().len(),
+        state.images.iter().len()
     )
 }
 
 fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> String {
-    let failed = state.vms().filter(|vm| vm.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
+    let failed =
+        state.vms.iter().filter(|vm| vm.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
     let admins: Vec<String> = state
-        .users()
+        .users
+        .iter()
         .filter(|user| user.role == Role::Admin)
         .map(|user| match user.uid {
             Some(uid) => format!("{} (uid {uid})", user.name),
@@ -182,8 +184,8 @@ fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> St
         head.seq,
         rfc3339(head.at_ms),
         data_dir.display(),
-        state.vms().len(),
-        state.users().len()
+        state.vms.iter().len(),
+        state.users.iter().len()
     );
     if failed > 0 {
         text.push_str(&format!(

@@ -239,7 +239,7 @@ impl Engine {
         let state = self.state();
         check_boot(&state, node, boot)?;
         shared.clock.resume(state.now());
-        if let Some(newest) = state.newest_timestamp(node) {
+        if let Some(newest) = state.nodes.newest_timestamp(node) {
             shared.clock.resume(newest);
         }
         Ok(())
@@ -492,7 +492,7 @@ impl Engine {
 
 /// Rejects a reused start number, whose entries would be mistaken for duplicates of old ones.
 fn check_boot(state: &State, node: NodeId, boot: u64) -> Result<(), LogError> {
-    match state.last_entry_of(node) {
+    match state.nodes.last_entry_of(node) {
         Some((last, _)) if last >= boot => Err(LogError::Copied(format!(
             "this data directory is out of date: it says that this is start {boot} of node {node}, but the log has \
              entries from start {last}. If another host is running a copy of it, stop that one. Then remove the node \
@@ -506,7 +506,7 @@ fn check_boot(state: &State, node: NodeId, boot: u64) -> Result<(), LogError> {
 /// Rejects commands that some node cannot read until it is upgraded.
 fn check_formats(state: &State, commands: &[Command]) -> Result<(), Refusal> {
     let needed = commands.iter().map(Command::since).max().unwrap_or_default();
-    match state.nodes().find(|node| node.entry_format < needed) {
+    match state.nodes.iter().find(|node| node.entry_format < needed) {
         None => Ok(()),
         Some(node) => Err(Refusal::again(format!(
             "busy: node '{}' runs blixard {}, which cannot read this command yet (format {needed}): upgrade it \

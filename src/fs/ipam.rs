@@ -33,7 +33,7 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 fn by_id(state: &State, id: u64) -> Option<&Pool> {
-    state.ipam().pools().find(|p| p.id() == id)
+    state.ipam.pools().find(|p| p.id() == id)
 }
 
 pub(super) static KIND: KindTable = KindTable {
@@ -44,7 +44,7 @@ pub(super) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: |state, name| state.ipam().pool(name).map(Pool::id),
+    find: |state, name| state.ipam.pool(name).map(Pool::id),
     object: |state, id| {
         let pool = by_id(state, id)?;
         Some(ObjectMeta {
@@ -55,7 +55,7 @@ pub(super) static KIND: KindTable = KindTable {
         })
     },
     after: |state, after| {
-        let pools = state.ipam().pools().map(|pool| (pool.id(), Some(pool.name())));
+        let pools = state.ipam.pools().map(|pool| (pool.id(), Some(pool.name())));
         let mut later: Vec<_> = pools.filter(|(id, _)| *id > after).collect();
         later.sort_unstable();
         Box::new(later.into_iter())
@@ -139,7 +139,7 @@ fn leases(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "network", "gateway", "used", "quarantined", "size"]);
-    for pool in request.state.ipam().pools() {
+    for pool in request.state.ipam.pools() {
         table.row([
             pool.name().to_owned(),
             pool.id().to_string(),

@@ -156,20 +156,20 @@ fn version(_request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let state = request.state;
-    let count = |actual: ActualState| state.vms().filter(|vm| vm.actual == actual).count();
-    let up = state.nodes().filter(|n| n.is_live()).count();
+    let count = |actual: ActualState| state.vms.iter().filter(|vm| vm.actual == actual).count();
+    let up = state.nodes.iter().filter(|n| n.is_live()).count();
     let health = request.server.engine().health();
-    let leader = health.leader.and_then(|raft| state.node_by_raft_id(RaftId(raft)));
-    let voters = state.voters().count();
+    let leader = health.leader.and_then(|raft| state.nodes.by_raft_id(RaftId(raft)));
+    let voters = state.nodes.voters().count();
     // Lease renewals are log entries, so the newest entry is always recent while commits are arriving.
     let age_s = request.server.engine().age().as_secs();
     let text = KeyValues::new()
         .line("cluster", state.cluster().unwrap_or("-"))
-        .optional_line("node", state.node(request.server.node()).map(|n| n.name.as_str()))
+        .optional_line("node", state.nodes.get(request.server.node()).map(|n| n.name.as_str()))
         .line("seq", state.seq())
         .optional_line("state-hash", request.server.engine().digest_of(state.seq()))
         .line("time", rfc3339(state.now().millis()))
-        .line("nodes", format!("{up} up of {}", state.nodes().len()))
+        .line("nodes", format!("{up} up of {}", state.nodes.iter().len()))
         .line("voters", voters)
         .line("raft-voters", health.voters)
         .line("leader", leader.map_or("-", |node| node.name.as_str()))
@@ -177,11 +177,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("age", (!health.quorum).then(|| duration::print(age_s * 1_000)))
         .optional_line("disk-full", request.server.engine().disk_full_reason())
         .optional_line("warning", (voters > 1 && voters.is_multiple_of(2)).then_some(EVEN_VOTERS_WARNING))
-        .line("vms", state.vms().len())
+        .line("vms", state.vms.iter().len())
         .line("vms-running", count(ActualState::Running))
         .line("vms-failed", count(ActualState::Failed))
-        .line("images", state.images().len())
-        .line("jobs", state.jobs().len())
+        .line("images", state.images.iter().len())
+        .line("jobs", state.jobs.iter().len())
         .line("rules", state.rules())
         .line("network-services", yes_no::print(state.settings().network_services));
     Ok(text.print())
@@ -202,7 +202,7 @@ fn clock(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let caller = request.caller;
-    let role = request.state.user_named(&caller.user).map_or("none".to_owned(), |u| u.role.to_string());
+    let role = request.state.users.named(&caller.user).map_or("none".to_owned(), |u| u.role.to_string());
     let text = KeyValues::new()
         .line("user", &caller.user)
         .line("role", role)

@@ -37,9 +37,9 @@ pub(super) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: |state, name| state.user_named(name).map(|u| u.id.0),
+    find: |state, name| state.users.named(name).map(|u| u.id.0),
     object: |state, id| {
-        let user = state.user(UserId(id))?;
+        let user = state.users.get(UserId(id))?;
         Some(ObjectMeta {
             name: Some(user.name.clone()),
             owner: None,
@@ -48,12 +48,12 @@ pub(super) static KIND: KindTable = KindTable {
         })
     },
     after: |state, after| {
-        let named = |id: UserId| (id.0, state.user(id).map(|user| user.name.as_str()));
-        Box::new(state.users_after(UserId(after)).map(named))
+        let named = |id: UserId| (id.0, state.users.get(id).map(|user| user.name.as_str()));
+        Box::new(state.users.ids_after(UserId(after)).map(named))
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::User,
-    delete: |state, id| state.user(UserId(id)).map(|u| Command::UserDelete { name: u.name.clone() }),
+    delete: |state, id| state.users.get(UserId(id)).map(|u| Command::UserDelete { name: u.name.clone() }),
 };
 
 static VERBS: &[Verb] = &[
@@ -97,8 +97,8 @@ fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
         let name = path.trim_matches('/').strip_prefix("vms/").ok_or_else(|| {
             Refusal::invalid(format!("invalid path '{}': within= takes VMs, such as vms/1,vms/web", shown(path)))
         })?;
-        let numbered = name.parse().ok().map(VmId).filter(|id| state.vm(*id).is_some());
-        let found = numbered.or_else(|| state.vm_named(name).map(|vm| vm.id));
+        let numbered = name.parse().ok().map(VmId).filter(|id| state.vms.get(*id).is_some());
+        let found = numbered.or_else(|| state.vms.named(name).map(|vm| vm.id));
         found.ok_or_else(|| Refusal::not_found(format!("'{}' was not found", shown(path))))
     };
     text.split(',').filter(|path| !path.is_empty()).map(resolve_vm).collect()
@@ -107,16 +107,17 @@ fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
 /// The user's VMs in the syntax of `within=`; `None` if the user is not confined.
 pub(super) fn within(state: &State, user: &str) -> Option<String> {
     let paths = |within: &[VmId]| within.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",");
-    state.confined_vms(user).map(paths)
+    state.users.confined_vms(user).map(paths)
 }
 
 fn user<'a>(request: &'a RequestContext<'_>) -> Result<&'a User, Refusal> {
-    request.state.user(UserId(request.object)).ok_or_else(super::core::tree::gone)
+    request.state.users.get(UserId(request.object)).ok_or_else(super::core::tree::gone)
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let user = user(request)?;
-    let revoked = request.state.access(&user.name).map(|access| access.revoked.join(",")).filter(|all| !all.is_empty());
+    let revoked =
+        request.state.users.access(&user.name).map(|access| access.revoked.join(",")).filter(|all| !all.is_empty());
     let text = KeyValues::new()
         .line("id", user.id)
         .line("name", &user.name)
@@ -130,7 +131,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "role", "uid", "within"]);
-    for user in request.state.users() {
+    for user in request.state.users.iter() {
         let uid = user.uid.map(|u| u.to_string()).unwrap_or_default();
         let within = within(request.state, &user.name).unwrap_or_default();
         table.row([user.name.clone(), user.id.to_string(), user.role.to_string(), uid, within]);

@@ -62,7 +62,7 @@ impl CaKeyFetcher {
         let mut changes = self.engine.coalesced_changes();
         while !ca::has_authority_key(&self.data_dir) {
             changes.mark_seen();
-            let is_voter = self.engine.state().node(own).is_some_and(|node| node.role == NodeRole::Voter);
+            let is_voter = self.engine.state().nodes.get(own).is_some_and(|node| node.role == NodeRole::Voter);
             if is_voter && self.try_fetch().await {
                 break;
             }

@@ -51,9 +51,9 @@ async fn open_remote(
     offset: u64,
 ) -> Result<RemoteRead, Refusal> {
     let gone = || Refusal::new(Code::HostDown, format!("node {node} is no longer in this cluster"));
-    let address = engine.state().node(node).map(|node| node.address.clone()).ok_or_else(gone)?;
+    let address = engine.state().nodes.get(node).map(|node| node.address.clone()).ok_or_else(gone)?;
     let dial: Dial = format!("tls!{address}").parse()?;
-    let removed = RevokedNodes::new(engine.state().removed_node_ids().collect());
+    let removed = RevokedNodes::new(engine.state().nodes.removed_ids().collect());
     let options = ClientOptions { identity: Some(identity.to_owned()), removed, ..ClientOptions::default() };
     let client = Client::connect_with(&dial, &options).await.map_err(|error| refusal(&error))?;
     let file = client.open(path, open::READ_ONLY).await.map_err(|error| refusal(&error))?;

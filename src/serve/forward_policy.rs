@@ -16,12 +16,13 @@ pub(super) fn check_forwarded(state: &State, cert: &CertInfo, request: &LeaderRe
         LeaderRequest::Newest | LeaderRequest::Clock => return Ok(()),
         LeaderRequest::Enter(raft) => {
             // Any member may relay this, so the state decides, not the caller.
-            let is_member = state.node_by_raft_id(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
+            let is_member = state.nodes.by_raft_id(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
             return if is_member { Ok(()) } else { Err(format!("no member has the Raft id {raft}")) };
         }
     };
     let caller = state
-        .node_for_certificate(&cert.name, cert.node)
+        .nodes
+        .for_certificate(&cert.name, cert.node)
         .ok_or_else(|| format!("node '{}' is not in this cluster", cert.name))?;
     let size = records.iter().map(Bytes::len).sum::<usize>();
     if records.len() > BATCH_RECORDS_MAX || size > BATCH_BYTES_MAX {

@@ -53,7 +53,7 @@ impl MembershipSync {
             changes.mark_seen();
             let (state, checked_at) = (self.engine.state(), Instant::now());
             let nodes = state.directory(ObjectKind::Node).objects;
-            if state.cluster().is_some() && state.node(NodeId(self.member.node)).is_none() {
+            if state.cluster().is_some() && state.nodes.get(NodeId(self.member.node)).is_none() {
                 return Err(self.record_exit(NodeExitReason::Removed, "this node has been removed from the cluster"));
             }
             let changed = state.directory(ObjectKind::Node).members.seq;
@@ -88,7 +88,7 @@ impl MembershipSync {
     async fn update_peers(&self, state: &State, written: &mut Member) -> Result<(), String> {
         let peers = self.address_overrides.apply(peers_of(state, self.member.node));
         // This includes addresses that members announced directly, which are known before the file has them.
-        let member = Member { peers: peers.clone(), removed: state.removed_node_ids().collect(), ..written.clone() };
+        let member = Member { peers: peers.clone(), removed: state.nodes.removed_ids().collect(), ..written.clone() };
         if *written != member {
             member.write(&self.data_dir).map_err(|error| error.to_string())?;
             *written = member;

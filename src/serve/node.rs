@@ -128,7 +128,7 @@ impl NodeRuntime<'_> {
         let (identity, members) = (peer_service.identity.clone(), engine.clone());
         let invite = move || {
             let addresses =
-                members.state().voters().map(|node| node.address.clone()).filter(|at| !at.is_empty()).collect();
+                members.state().nodes.voters().map(|node| node.address.clone()).filter(|at| !at.is_empty()).collect();
             bootstrap::create_token(&identity, addresses)
         };
         let options = agent::AgentOptions {

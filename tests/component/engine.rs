@@ -57,7 +57,7 @@ async fn write_is_visible_immediately_and_after_a_restart() {
     let (engine, log) = cluster().await;
     let reply = engine.submit(root(), user("ann")).await.unwrap();
     assert_eq!(reply.len(), 1);
-    assert!(engine.state().user_named("ann").is_some());
+    assert!(engine.state().users.named("ann").is_some());
     assert_eq!(*engine.changes().borrow(), 2);
     let hash = engine.state().hash();
     engine.close().await;
@@ -72,7 +72,7 @@ async fn close_drains_the_queue_before_stopping_the_transport() {
     let (engine, log) = cluster().await;
     log.inject([AppendFault::LoseRequest, AppendFault::LoseRequest]);
     let mut was_applied = None;
-    let closing = engine.close_with(async { was_applied = Some(engine.state().user_named("ann").is_some()) });
+    let closing = engine.close_with(async { was_applied = Some(engine.state().users.named("ann").is_some()) });
     let (submitted, ()) = tokio::join!(biased; engine.submit(root(), user("ann")), closing);
     submitted.unwrap();
     assert_eq!(was_applied, Some(true));
@@ -93,7 +93,7 @@ async fn concurrent_writers_share_appends_and_each_get_a_reply() {
         task.await.unwrap().unwrap();
     }
     let state = engine.state();
-    assert!((0..500).all(|n| state.user_named(&format!("user{n}")).is_some()));
+    assert!((0..500).all(|n| state.users.named(&format!("user{n}")).is_some()));
     let appends = log.appends() - before;
     assert!(appends <= 10, "500 writes took {appends} appends");
     assert_eq!(state.seq(), 501);
@@ -140,7 +140,7 @@ async fn definite_append_failure_is_reported_as_not_done() {
     let refusal = engine.submit(root(), user("ann")).await.unwrap_err();
     assert_eq!((refusal.code, refusal.message.contains("nothing was done")), (Code::Again, true));
     assert_eq!(engine.submit(root(), user("ann")).await.unwrap_err().code, Code::NoSpace);
-    assert!(engine.state().user_named("ann").is_none());
+    assert!(engine.state().users.named("ann").is_none());
     engine.submit(root(), user("ann")).await.unwrap();
 }
 
@@ -162,7 +162,7 @@ async fn timed_out_write_is_reported_unknown_and_never_applies_later() {
     tokio::time::timeout(TEST_TIMEOUT, changes.wait_for(|seq| *seq >= 2)).await.unwrap().unwrap();
     engine.submit(root(), user("cid")).await.unwrap();
     let state = engine.state();
-    let present = ["ann", "bob", "cid"].map(|name| state.user_named(name).is_some());
+    let present = ["ann", "bob", "cid"].map(|name| state.users.named(name).is_some());
     assert_eq!((state.seq(), present), (3, [false, false, true]));
     let page = engine.audit_after(0, 100).await.unwrap();
     let closed = page.lines.iter().find(|line| line.contains("id=1.1.2")).unwrap();
@@ -175,7 +175,7 @@ async fn dropping_a_submit_does_not_cancel_it() {
     let _polled_once_and_dropped = futures::FutureExt::now_or_never(engine.submit(root(), user("ann")));
     let mut changes = engine.changes();
     tokio::time::timeout(TEST_TIMEOUT, changes.wait_for(|seq| *seq >= 2)).await.unwrap().unwrap();
-    assert!(engine.state().user_named("ann").is_some());
+    assert!(engine.state().users.named("ann").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

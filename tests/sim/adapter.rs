@@ -89,9 +89,12 @@ impl FaultyAdapter {
     fn check_capacity(&self, job: u64) {
         let state = self.world.reference().state.clone();
         let id = NodeId(self.host as u64 + 1);
-        let Some(node) = state.node(id) else { return };
+        let Some(node) = state.nodes.get(id) else { return };
         let is_assigned = |job: u64, attempt: u64| {
-            state.job(JobId(job)).is_some_and(|job| job.is_active() && job.node == Some(id) && job.attempt == attempt)
+            state
+                .jobs
+                .get(JobId(job))
+                .is_some_and(|job| job.is_active() && job.node == Some(id) && job.attempt == attempt)
         };
         let (cpus, memory) = self.world.attempts().usage(&self.world, self.host, is_assigned);
         // Lowering the memory ratio does not evict jobs, so check against the highest ratio.

@@ -89,7 +89,7 @@ impl Attempts {
             Some(known) => self.check_start(world, host, spec, known),
             None => world.violation(format!("job {job} started but is not in the log")),
         }
-        let wanted = local_state.job(blixard::engine::state::JobId(job)).is_some_and(|local_state| {
+        let wanted = local_state.jobs.get(blixard::engine::state::JobId(job)).is_some_and(|local_state| {
             local_state.is_active()
                 && local_state.node == Some(NodeId(host as u64 + 1))
                 && local_state.attempt == attempt

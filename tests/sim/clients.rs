@@ -138,7 +138,7 @@ impl SimClient {
     }
 
     async fn create_vm(&mut self) {
-        let vm_count = self.world.reference().state.vms().len();
+        let vm_count = self.world.reference().state.vms.iter().len();
         if vm_count >= VMS_MAX + self.world.history().registers().len() {
             return;
         }
@@ -183,7 +183,7 @@ impl SimClient {
         let registers = self.world.history().registers();
         let vm_ids: Vec<u64> = {
             let reference = self.world.reference();
-            reference.state.vms().map(|vm| vm.id.0).filter(|id| !registers.contains(id)).collect()
+            reference.state.vms.iter().map(|vm| vm.id.0).filter(|id| !registers.contains(id)).collect()
         };
         let (vm_id, verb) = {
             let mut random = self.world.random();

@@ -40,7 +40,7 @@ impl DiskModel {
         self.launches += 1;
         self.last_writer.insert((host, machine.vm), self.launches);
         let reference = world.reference();
-        let Some(vm) = reference.state.vm(VmId(machine.vm)) else { return };
+        let Some(vm) = reference.state.vms.get(VmId(machine.vm)) else { return };
         if vm.disk_node() != Some(id_of(host)) {
             // The start has been superseded, so it writes to a disk that is no longer authoritative.
             return;
@@ -109,12 +109,12 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
             };
             tokio::time::sleep(Duration::from_millis(slow_ms)).await;
             let host = node.0 as usize - 1;
-            let is_up = world.reference().state.node(node).is_some_and(|node| node.is_live());
+            let is_up = world.reference().state.nodes.get(node).is_some_and(|node| node.is_live());
             if fails || !is_up {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
             if world.vms().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
-                let wanted = world.reference().state.vm(vm).and_then(|vm| vm.disk_move);
+                let wanted = world.reference().state.vms.get(vm).and_then(|vm| vm.disk_move);
                 if wanted.is_some_and(|disk| disk.from == node) {
                     world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
                 }

@@ -123,11 +123,11 @@ impl JobClient {
 
     fn recent(&self) -> Vec<u64> {
         let reference = self.world.reference();
-        reference.state.jobs().rev().take(RECENT).map(|job| job.id.0).collect()
+        reference.state.jobs.iter().rev().take(RECENT).map(|job| job.id.0).collect()
     }
 
     async fn new_job(&mut self) {
-        let open = self.world.reference().state.jobs().filter(|job| !job.state.is_final()).count();
+        let open = self.world.reference().state.jobs.iter().filter(|job| !job.state.is_final()).count();
         if open >= JOBS_MAX {
             return;
         }
@@ -200,7 +200,7 @@ impl JobClient {
         let recent = self.recent();
         let active: Vec<u64> = {
             let reference = self.world.reference();
-            reference.state.jobs().filter(|job| job.is_active()).map(|job| job.id.0).collect()
+            reference.state.jobs.iter().filter(|job| job.is_active()).map(|job| job.id.0).collect()
         };
         let (job, verb) = {
             let mut random = self.world.random();

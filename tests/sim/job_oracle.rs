@@ -110,7 +110,7 @@ fn memory_of(spec: &JobSpec) -> u64 {
 
 /// The CPUs and memory that active jobs use on a node.
 pub fn used_by_jobs(state: &State, id: NodeId) -> (u64, u64) {
-    let active = state.jobs().filter(|job| job.is_active() && job.node == Some(id));
+    let active = state.jobs.iter().filter(|job| job.is_active() && job.node == Some(id));
     active.fold((0, 0), |sum, job| (sum.0 + u64::from(job.spec.cpus), sum.1 + memory_of(&job.spec)))
 }
 
@@ -173,7 +173,7 @@ impl JobOracle {
             }
         }
         let mut placed = Vec::new();
-        for (old, new) in after.jobs_changed_since(before) {
+        for (old, new) in after.jobs.changed_since(&before.jobs) {
             match (old, new) {
                 (old, Some(new)) => {
                     self.on_changed(after, entry, old.map(AsRef::as_ref), new, attempts, &mut violations);
@@ -194,10 +194,10 @@ impl JobOracle {
 
     /// Applies a queue verb to the queue's jobs: purge to the ready ones, retry to the dead ones.
     fn on_queue_verb(&mut self, before: &State, after: &State, name: &str, verb: QueueVerb) {
-        for job in before.jobs().filter(|job| job.spec.queue.as_ref() == name) {
+        for job in before.jobs.iter().filter(|job| job.spec.queue.as_ref() == name) {
             let Some(record) = self.records.get_mut(&job.id.0) else { continue };
             record.cancelled |= verb == QueueVerb::Purge && job.state == JobState::Ready;
-            let is_open = after.job(job.id).is_some_and(|job| !job.state.is_final());
+            let is_open = after.jobs.get(job.id).is_some_and(|job| !job.state.is_final());
             if verb == QueueVerb::Retry && job.is_dead_letter() && is_open {
                 self.retried += 1;
                 record.reset_for_retry();
@@ -243,7 +243,7 @@ impl JobOracle {
                 }
             }
             (Command::JobReport { job, attempt, .. }, reply) => {
-                let previous = before.job(*job).map(|job| (job.attempt, job.node, job.is_active()));
+                let previous = before.jobs.get(*job).map(|job| (job.attempt, job.node, job.is_active()));
                 let is_right =
                     matches!(previous, Some((number, node, _)) if number == *attempt && node == Some(entry.id.node));
                 if !is_right {
@@ -371,7 +371,7 @@ impl JobOracle {
                 record.failures, record.losses, record.spec.retries
             ));
         }
-        match after.node(node) {
+        match after.nodes.get(node) {
             Some(node) => unfit_reason(&job.spec, node).into_iter().for_each(&mut violation),
             None => violation("the node was removed".to_owned()),
         }
@@ -395,10 +395,11 @@ impl JobOracle {
             std::cmp::Ordering::Less => false,
         };
         let in_queue = |other: &&Arc<Job>| !other.state.is_final() && other.spec.queue == job.spec.queue;
-        if after.jobs().filter(in_queue).count() > ORDER_CHECK_JOBS_MAX {
+        if after.jobs.iter().filter(in_queue).count() > ORDER_CHECK_JOBS_MAX {
             return None;
         }
-        let first = after.jobs().find(|other| other.state == JobState::Ready && same(other) && goes_first(other))?;
+        let first =
+            after.jobs.iter().find(|other| other.state == JobState::Ready && same(other) && goes_first(other))?;
         Some(format!("job {} was assigned before job {}, which was ahead of it", job.id, first.id))
     }
 
@@ -411,11 +412,12 @@ impl JobOracle {
         free_capacity: impl Fn(&Node) -> (u64, u64),
     ) -> Option<String> {
         let now = state.now().millis();
-        if let Some(node) = state.nodes().find(|node| node.is_live() && !node.offers.broken.is_empty()) {
+        if let Some(node) = state.nodes.iter().find(|node| node.is_live() && !node.offers.broken.is_empty()) {
             return Some(format!("node {} still has disabled adapters: {:?}", node.id, node.offers.broken));
         }
-        let waiting: BTreeSet<JobId> = state.jobs().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
-        for job in state.jobs() {
+        let waiting: BTreeSet<JobId> =
+            state.jobs.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
+        for job in state.jobs.iter() {
             let Some(record) = self.records.get(&job.id.0) else {
                 return Some(format!("job {} is unknown to the oracle", job.id));
             };
@@ -434,7 +436,7 @@ impl JobOracle {
                             && u64::from(job.spec.cpus) <= cpus
                             && memory_of(&job.spec) <= memory
                     };
-                    if let Some(node) = state.nodes().find(fits) {
+                    if let Some(node) = state.nodes.iter().find(fits) {
                         return Some(format!("job {} is still ready although it fits on node {}", job.id, node.id));
                     }
                 }

@@ -219,7 +219,7 @@ impl LightWorkers {
 
     fn on_state_change(&mut self, world: &World, voter: usize, before: &State, state: &State) {
         let mut changed: Vec<(NodeId, VmId)> = Vec::new();
-        for (old, new) in state.vms_changed_since(before) {
+        for (old, new) in state.vms.changed_since(&before.vms) {
             let of = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.node?, vm.id)));
             changed.extend([of(old), of(new)].into_iter().flatten());
         }
@@ -227,7 +227,7 @@ impl LightWorkers {
         changed.dedup();
         for (node, vm) in changed {
             if self.all.get(&node).is_some_and(|worker| worker.follows == voter) {
-                self.reconcile(world, node, vm, state.vm(vm));
+                self.reconcile(world, node, vm, state.vms.get(vm));
             }
         }
     }
@@ -241,8 +241,8 @@ impl LightWorkers {
             let mut vms: BTreeSet<VmId> = worker.guests.keys().copied().collect();
             let Some(engine) = nodes[worker.follows].engine() else { continue };
             let state = engine.state();
-            vms.extend(state.vms_on(id).map(|vm| vm.id));
-            vms.into_iter().for_each(|vm| self.reconcile(world, id, vm, state.vm(vm)));
+            vms.extend(state.vms.on_node(id).map(|vm| vm.id));
+            vms.into_iter().for_each(|vm| self.reconcile(world, id, vm, state.vms.get(vm)));
         }
     }
 

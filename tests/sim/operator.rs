@@ -40,8 +40,8 @@ fn verb(node: usize, verb: NodeVerb) -> Command {
 /// Picks a learner to promote if the dead node is the only voter. Users may have demoted all others before the death
 /// was noticed.
 fn replacement_voter(state: &State, dead: NodeId) -> Option<NodeId> {
-    let is_alone = state.voters().all(|node| node.id == dead);
-    state.nodes().find(|node| is_alone && node.id != dead && node.role == NodeRole::Learner).map(|node| node.id)
+    let is_alone = state.nodes.voters().all(|node| node.id == dead);
+    state.nodes.iter().find(|node| is_alone && node.id != dead && node.role == NodeRole::Learner).map(|node| node.id)
 }
 
 impl Operator {
@@ -62,7 +62,7 @@ impl Operator {
 
     /// Stops further joins and departures. A dead node is still forgotten.
     pub fn finish(&mut self, world: &World) {
-        let known = |index: usize| world.reference().state.node(id_of(index)).is_some();
+        let known = |index: usize| world.reference().state.nodes.get(id_of(index)).is_some();
         // Keep the entries: a submitted join may still commit, and then the node has to start.
         self.joins.iter_mut().filter(|(_, index, _)| !known(*index)).for_each(|(at, ..)| *at = NEVER);
         (self.leaves_at, self.dies_at) = (None, None);
@@ -113,7 +113,7 @@ impl Operator {
         let now = world.now();
         for index in 0..world.nodes {
             if simulation.membership[index] != Membership::Joined
-                || world.reference().state.node(id_of(index)).is_some()
+                || world.reference().state.nodes.get(id_of(index)).is_some()
             {
                 continue;
             }
@@ -171,7 +171,7 @@ impl Operator {
     fn join(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
         let Some((at, index, role)) = self.joins.first().copied() else { return };
-        if world.reference().state.node(id_of(index)).is_some() {
+        if world.reference().state.nodes.get(id_of(index)).is_some() {
             self.joins.remove(0);
             simulation.admit(index, role);
             return;
@@ -184,7 +184,7 @@ impl Operator {
             let gone: Vec<usize> =
                 (0..index).filter(|other| simulation.membership[*other] == Membership::Left).collect();
             let names: Vec<String> = gone.into_iter().map(|other| world.name_of(other)).collect();
-            let free = names.into_iter().find(|name| world.reference().state.node_named(name).is_none());
+            let free = names.into_iter().find(|name| world.reference().state.nodes.named(name).is_none());
             free.unwrap_or_else(|| format!("n{}", index + 1))
         };
         world.set_name(index, &name);

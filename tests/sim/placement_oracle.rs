@@ -35,7 +35,7 @@ fn is_open(node: &Node) -> bool {
 /// The reason why a VM must not be placed on this node, ignoring capacity.
 fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     let constraints = &vm.spec.constraints;
-    let others = || state.vms().filter(|other| other.id != vm.id && other.owner == vm.owner);
+    let others = || state.vms.iter().filter(|other| other.id != vm.id && other.owner == vm.owner);
     let is_member = |other: &Vm, group: &str| other.spec.constraints.affinity.as_deref() == Some(group);
     let is_anti_affine = |other: &Vm, group: &str| other.spec.constraints.anti_affinity.as_deref() == Some(group);
     if !is_open(node) {
@@ -50,7 +50,7 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
         return Some(format!("the node lacks the label {label}"));
     }
-    if !state.image_named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
+    if !state.images.named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
         return Some("the node lacks the image".to_owned());
     }
     if let Some(group) = &constraints.anti_affinity
@@ -60,7 +60,7 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     }
     if let Some(group) = &constraints.affinity {
         let with = |node: &Node| others().any(|other| is_member(other, group) && is_at(other, node.id));
-        if !with(node) && state.nodes().any(|other| is_open(other) && with(other)) {
+        if !with(node) && state.nodes.iter().any(|other| is_open(other) && with(other)) {
             return Some(format!("the other VMs of affinity group {group} are on another node"));
         }
     }
@@ -72,7 +72,7 @@ impl PlacementOracle {
     fn usage(&self, state: &State, node: NodeId, except: Option<VmId>) -> (u64, u64) {
         let (cpus, memory) = used_by_jobs(state, node);
         let mut sum = (memory, cpus);
-        for vm in state.vms().filter(|vm| Some(vm.id) != except) {
+        for vm in state.vms.iter().filter(|vm| Some(vm.id) != except) {
             if vm.node == Some(node) && uses_capacity(vm) {
                 let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
                 sum = (sum.0 + memory, sum.1 + cpus);
@@ -87,12 +87,12 @@ impl PlacementOracle {
     /// Checks the placements that one entry made and returns the violations.
     pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry) -> Vec<String> {
         let (mut violations, mut nodes) = (Vec::new(), BTreeSet::new());
-        for (old, new) in after.vms_changed_since(before) {
+        for (old, new) in after.vms.changed_since(&before.vms) {
             let Some(vm) = new else {
                 self.started_with.extend(old.map(|old| (old.id, (0, 0))));
                 continue;
             };
-            if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.node(id).is_none()) {
+            if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.nodes.get(id).is_none()) {
                 violations.push(format!(
                     "vm {} refers to a removed node: it is on {:?} with a reservation on {:?}",
                     vm.id, vm.node, vm.reserved
@@ -124,7 +124,7 @@ impl PlacementOracle {
                 self.moves += 1;
                 nodes.insert(id);
                 violations.extend(check_placement(after, vm, id));
-                let from = vm.node.and_then(|id| after.node(id));
+                let from = vm.node.and_then(|id| after.nodes.get(id));
                 if !from.is_some_and(|node| {
                     matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving)
                 }) {
@@ -132,7 +132,7 @@ impl PlacementOracle {
                 }
             }
         }
-        for (old, job) in after.jobs_changed_since(before) {
+        for (old, job) in after.jobs.changed_since(&before.jobs) {
             nodes.extend(job.filter(|job| job.attempt > old.map_or(0, |old| old.attempt)).and_then(|job| job.node));
         }
         violations.extend(nodes.into_iter().filter_map(|id| self.check_capacity(after, id)));
@@ -141,7 +141,7 @@ impl PlacementOracle {
 
     /// Checks that a node that received a VM or job is not over capacity.
     fn check_capacity(&self, state: &State, id: NodeId) -> Option<String> {
-        let node = state.node(id)?;
+        let node = state.nodes.get(id)?;
         let (memory, cpus) = self.usage(state, id, None);
         let job_cpus = used_by_jobs(state, id).0;
         if job_cpus > u64::from(node.cpus) {
@@ -170,8 +170,8 @@ impl PlacementOracle {
             );
             is_left && node.up && !node.lease.expired
         };
-        let tied = disk_at.filter(|id| !state.node(*id).is_some_and(releases_disks));
-        state.nodes().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
+        let tied = disk_at.filter(|id| !state.nodes.get(*id).is_some_and(releases_disks));
+        state.nodes.iter().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
             let (memory, cpus) = self.usage(state, node.id, Some(vm.id));
             unfit_reason(state, vm, node).is_none()
                 && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
@@ -181,7 +181,7 @@ impl PlacementOracle {
 }
 
 fn check_placement(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
-    let reason = match state.node(id) {
+    let reason = match state.nodes.get(id) {
         Some(node) => unfit_reason(state, vm, node)?,
         None => "the node was removed".to_owned(),
     };

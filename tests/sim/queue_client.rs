@@ -143,7 +143,7 @@ impl QueueClient {
     /// Creates or cancels a schedule.
     async fn change_schedules(&self) {
         let scheduled: Vec<u64> =
-            self.world.reference().state.jobs().filter(has_schedule).map(|job| job.id.0).collect();
+            self.world.reference().state.jobs.iter().filter(has_schedule).map(|job| job.id.0).collect();
         if scheduled.len() >= SCHEDULES_MAX {
             let Some(job) = self.world.random().pick(&scheduled).copied() else { return };
             let _ = self.tree.write(&format!("jobs/{job}/ctl"), "cancel").await;

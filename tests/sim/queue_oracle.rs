@@ -77,12 +77,12 @@ pub struct QueueOracle {
 }
 
 fn waiting_in(state: &State, queue: &str) -> u64 {
-    state.jobs().filter(|job| job.state == JobState::Ready && job.spec.queue.as_ref() == queue).count() as u64
+    state.jobs.iter().filter(|job| job.state == JobState::Ready && job.spec.queue.as_ref() == queue).count() as u64
 }
 
 fn running_in(state: &State, queue: &str, user: Option<&str>) -> u64 {
     let is_of = |job: &Job| job.spec.queue.as_ref() == queue && user.is_none_or(|user| *job.owner == *user);
-    state.jobs().filter(|job| job.is_active() && is_of(job)).count() as u64
+    state.jobs.iter().filter(|job| job.is_active() && is_of(job)).count() as u64
 }
 
 impl QueueOracle {
@@ -135,7 +135,7 @@ impl QueueOracle {
         let if_started = |(old, new): (Option<&Arc<Job>>, Option<&Arc<Job>>)| {
             new.filter(|new| new.attempt > old.map_or(0, |old| old.attempt)).cloned()
         };
-        let started: Vec<Arc<Job>> = after.jobs_changed_since(before).filter_map(if_started).collect();
+        let started: Vec<Arc<Job>> = after.jobs.changed_since(&before.jobs).filter_map(if_started).collect();
         violations.extend(self.check_fair_share(after, &started));
         violations.extend(self.check_starvation(after, &started));
         for job in &started {
@@ -149,7 +149,7 @@ impl QueueOracle {
         match (command, reply) {
             (Command::JobNew { request, .. }, Reply::Created(id)) => {
                 let id = JobId(*id);
-                let job = after.job(id).filter(|_| before.job(id).is_none())?;
+                let job = after.jobs.get(id).filter(|_| before.jobs.get(id).is_none())?;
                 let (asked, is_in) = (request.queue.as_deref().unwrap_or(DEFAULT_QUEUE), &*job.spec.queue);
                 if is_in != asked {
                     return Some(format!("job {id} is in queue {is_in} but requested {asked}"));
@@ -168,8 +168,8 @@ impl QueueOracle {
         self.overtaken.clear();
         let now = after.now().millis();
         let queue = self.queues.entry(name.to_owned()).or_default();
-        let mut jobs = before.jobs().filter(|job| job.spec.queue.as_ref() == name);
-        let is = |job: &Job, state| after.job(job.id).is_some_and(|job| job.state == state);
+        let mut jobs = before.jobs.iter().filter(|job| job.spec.queue.as_ref() == name);
+        let is = |job: &Job, state| after.jobs.get(job.id).is_some_and(|job| job.state == state);
         match verb {
             QueueVerb::Set(changes) => queue.set(changes),
             QueueVerb::Pause => queue.paused = true,
@@ -253,7 +253,7 @@ impl QueueOracle {
         }
         let queues: BTreeSet<&str> = started.iter().map(|job| &*job.spec.queue).collect();
         let cost = |starts: usize, queue: &Queue| starts as f64 / queue.weight as f64;
-        for waiter in after.jobs().filter(|job| self.may_start(after, job)) {
+        for waiter in after.jobs.iter().filter(|job| self.may_start(after, job)) {
             let own = self.queue(&waiter.spec.queue);
             let had = started.iter().filter(|job| job.spec.queue == waiter.spec.queue).count();
             for name in queues.iter().filter(|name| **name != &*waiter.spec.queue) {
@@ -280,9 +280,10 @@ impl QueueOracle {
     fn check_starvation(&mut self, after: &State, started: &[Arc<Job>]) -> Option<String> {
         let queue_started = |job: &Job| started.iter().any(|other| other.spec.queue == job.spec.queue);
         let mut overtaken = std::mem::take(&mut self.overtaken);
-        overtaken.retain(|id, _| after.job(*id).is_some_and(|job| !queue_started(job) && self.may_start(after, job)));
+        overtaken
+            .retain(|id, _| after.jobs.get(*id).is_some_and(|job| !queue_started(job) && self.may_start(after, job)));
         let waiting =
-            after.jobs().filter(|job| !started.is_empty() && !queue_started(job) && self.may_start(after, job));
+            after.jobs.iter().filter(|job| !started.is_empty() && !queue_started(job) && self.may_start(after, job));
         for waiter in waiting {
             let by_queue = overtaken.entry(waiter.id).or_default();
             for job in started.iter().filter(|job| same_class(&job.spec, &waiter.spec)) {

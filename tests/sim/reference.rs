@@ -126,7 +126,7 @@ impl Reference {
         for violations in self.check_jobs(world, &before, entry, &outcome) {
             world.violation(format!("entry {seq}: {violations}"));
         }
-        if outcome.is_ok() && before.cluster().is_some() && before.node(entry.id.node).is_none() {
+        if outcome.is_ok() && before.cluster().is_some() && before.nodes.get(entry.id.node).is_none() {
             world.violation(format!("entry {seq}: {} was accepted from a node that is not a member", entry.id));
         }
         if let Ok(replies) = outcome {
@@ -158,7 +158,7 @@ impl Reference {
         }
         match command {
             Command::VmReport { vm, generation, .. } => {
-                let known = before.vm(*vm).map(|vm| (vm.generation, vm.node));
+                let known = before.vms.get(*vm).map(|vm| (vm.generation, vm.node));
                 if known != Some((*generation, Some(entry.id.node))) {
                     world.violation(format!(
                         "entry {seq}: a report about generation {generation} of vm {vm} from node {} was accepted; \
@@ -168,15 +168,15 @@ impl Reference {
                 }
             }
             Command::JobsDue => {
-                self.due_reports(world, entry.id.node, (before.next_due_ms(), before.scheduled().next()));
+                self.due_reports(world, entry.id.node, (before.next_due_ms(), before.jobs.scheduled().next()));
             }
             Command::LeaseExpire { node, counter } if *reply == Reply::Done => {
                 self.check_expiry(world, *node, *counter)
             }
             Command::VmNew { spec, .. } if spec.ip.is_none() => {
                 let Reply::Created(id) = reply else { return };
-                let address = self.state.vm(VmId(*id)).and_then(|vm| vm.ip);
-                let new = before.vm(VmId(*id)).is_none();
+                let address = self.state.vms.get(VmId(*id)).and_then(|vm| vm.ip);
+                let new = before.vms.get(VmId(*id)).is_none();
                 let free_at = address.and_then(|address| self.released.get(&address)).map(|at| at + QUARANTINE_MS);
                 if new && free_at.is_some_and(|free_at| self.state.now().millis() < free_at) {
                     world.violation(format!("entry {seq}: vm {id} was given {address:?}, which is in quarantine"));
@@ -204,8 +204,8 @@ impl Reference {
     /// Checks that a lease that other nodes expire has also expired on its holder's clock.
     fn check_expiry(&mut self, world: &World, node: NodeId, counter: u64) {
         self.expiries += 1;
-        let length_ms = self.state.node(node).map_or(0, |node| node.lease.length_ms);
-        let newest = self.state.node(node).map_or(0, |node| node.lease.counter);
+        let length_ms = self.state.nodes.get(node).map_or(0, |node| node.lease.length_ms);
+        let newest = self.state.nodes.get(node).map_or(0, |node| node.lease.counter);
         let index = usize::try_from(node.0 - 1).unwrap_or(usize::MAX);
         let now = world.hosts.get(index).map_or(0, |host| host.boot_us.load(Ordering::Relaxed));
         let started = self.renewals.get(&(node, newest)).copied().unwrap_or(0);
@@ -221,7 +221,7 @@ impl Reference {
     /// Records the addresses that this entry released.
     fn record_releases(&mut self, before: &State) {
         let now = self.state.now().millis();
-        for (old, new) in self.state.vms_changed_since(before) {
+        for (old, new) in self.state.vms.changed_since(&before.vms) {
             if let (Some(old), None) = (old, new) {
                 self.released.extend(old.ip.map(|ip| (ip, now)));
             }

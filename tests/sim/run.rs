@@ -332,7 +332,7 @@ impl Simulation {
             }
             self.nodes[index].start()?;
             self.run_until("the nodes to come up", FORM_TIMEOUT_MS, |all| {
-                all.world.reference().state.node_named(&name).is_some_and(|node| node.up)
+                all.world.reference().state.nodes.named(&name).is_some_and(|node| node.up)
             })?;
         }
         while let Some(result) = { self.world.raft().reconcile_membership(&self.world) } {
@@ -341,13 +341,13 @@ impl Simulation {
         // A second user, so that not all jobs belong to root.
         let ann = Command::UserNew { name: "ann".to_owned(), role: Role::Operator, uid: Some(ANN) };
         self.submit(&root, vec![ann])?;
-        self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images().len() > 0)?;
+        self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images.iter().len() > 0)?;
         for _ in 0..REGISTERS {
             let spec = VmSpec { grace_ms: 3_600_000, ..VmSpec::default() };
             self.submit(&root, vec![Command::VmNew { name: None, spec, key: None }])?;
         }
         let reference = self.world.reference();
-        for vm in reference.state.vms() {
+        for vm in reference.state.vms.iter() {
             self.world.history().add_register(vm.id.0, vm.spec.grace_ms, vm.version);
         }
         Ok(())
@@ -389,14 +389,14 @@ impl Simulation {
             if node_state.seq() != state.seq() {
                 return Some(format!("node {} is at entry {} of {}", index + 1, node_state.seq(), state.seq()));
             }
-            if !state.node(id_of(index)).is_some_and(|node| node.is_live()) {
+            if !state.nodes.get(id_of(index)).is_some_and(|node| node.is_live()) {
                 return Some(format!("node {} is not considered live", index + 1));
             }
         }
-        if let Some(vm) = state.vms().find(|vm| !vm.is_settled() && vm.actual != ActualState::Waiting) {
+        if let Some(vm) = state.vms.iter().find(|vm| !vm.is_settled() && vm.actual != ActualState::Waiting) {
             return Some(format!("vm {} is {} but should be {}: {:?}", vm.id, vm.actual, vm.desired, vm.error));
         }
-        for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
+        for vm in state.vms.iter().filter(|vm| vm.actual == ActualState::Waiting) {
             if let Some(node) = reference.placements.find_fitting_node(state, vm) {
                 return Some(format!(
                     "vm {} is waiting although it fits on node {}: {:?}",
@@ -406,7 +406,8 @@ impl Simulation {
         }
         let should = |actual: ActualState| matches!(actual, ActualState::Running | ActualState::Paused);
         let expected: BTreeSet<_> = state
-            .vms()
+            .vms
+            .iter()
             .filter(|vm| should(vm.actual))
             .map(|vm| (vm.node.map_or(usize::MAX, |node| node.0 as usize - 1), vm.id.0, vm.generation))
             .collect();
@@ -428,7 +429,7 @@ impl Simulation {
     /// Undrains all nodes.
     fn undrain_nodes(&mut self) -> Result<(), BoxError> {
         let closed = |node: &&blixard::engine::state::Node| node.schedule != NodeScheduleState::Open;
-        let closed: Vec<_> = self.world.reference().state.nodes().filter(closed).map(|node| node.id).collect();
+        let closed: Vec<_> = self.world.reference().state.nodes.iter().filter(closed).map(|node| node.id).collect();
         for node in closed {
             let undrain = Command::Node { node, verb: NodeVerb::Undrain, conditions: Conditions::default() };
             self.submit(&Principal::User("root".to_owned()), vec![undrain])?;

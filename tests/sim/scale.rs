@@ -203,14 +203,14 @@ impl LargeCluster {
             let Some([Reply::Created(id)]) = joined.first().map(Vec::as_slice) else {
                 return Err(format!("unexpected reply to a worker's join: {joined:?}").into());
             };
-            let image = self.world().reference().state.image_named("tiny").cloned().ok_or("there is no image")?;
+            let image = self.world().reference().state.images.named("tiny").cloned().ok_or("there is no image")?;
             let (world, memory_bytes) = (self.world().clone(), self.world().config.memory_bytes);
             self.workers.start(&world, NodeId(*id), index % voters, memory_bytes, &image);
         }
         let all = voters + workers;
         self.run_until("all nodes up", |_, state| {
-            let images = state.image_named("tiny").map_or(0, |image| image.nodes.len());
-            images == all && state.nodes().filter(|node| node.is_live() && node.lease.counter > 0).count() == all
+            let images = state.images.named("tiny").map_or(0, |image| image.nodes.len());
+            images == all && state.nodes.iter().filter(|node| node.is_live() && node.lease.counter > 0).count() == all
         })
     }
 
@@ -246,8 +246,9 @@ impl LargeCluster {
     /// Waits until every started VM is running on a live node and has a process.
     fn until_running(&mut self) -> Result<(), BoxError> {
         self.run_until("all running", |cluster, state| {
-            let is_there = |id: Option<NodeId>| id.and_then(|id| state.node(id)).is_some_and(|node| node.is_live());
-            let mut started = state.vms().filter(|vm| vm.generation > 0);
+            let is_there =
+                |id: Option<NodeId>| id.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live());
+            let mut started = state.vms.iter().filter(|vm| vm.generation > 0);
             started.all(|vm| vm.actual == ActualState::Running && is_there(vm.node)) && cluster.processes_match(state)
         })
     }
@@ -259,7 +260,7 @@ impl LargeCluster {
         let of_voters = running.into_iter().map(|(host, vm, _)| (VmId(vm), NodeId(host as u64 + 1)));
         let actual: BTreeMap<VmId, NodeId> =
             self.workers.processes().iter().map(|(vm, node)| (*vm, *node)).chain(of_voters).collect();
-        let expected = state.vms().filter(|vm| vm.is_active()).map(|vm| (vm.id, vm.node.unwrap_or(NodeId(0))));
+        let expected = state.vms.iter().filter(|vm| vm.is_active()).map(|vm| (vm.id, vm.node.unwrap_or(NodeId(0))));
         voters > 0 && actual == expected.collect()
     }
 
@@ -272,18 +273,18 @@ impl LargeCluster {
             self.simulation.cut_power(last, PHASE_TIMEOUT_MS);
         }
         self.run_until("all dead workers detected", |_, state| {
-            ids.iter().take(lost).all(|id| state.node(*id).is_some_and(|n| !n.is_live()))
+            ids.iter().take(lost).all(|id| state.nodes.get(*id).is_some_and(|n| !n.is_live()))
         })?;
         self.until_running()
     }
 
     fn drain(&mut self) -> Result<(), BoxError> {
         let id = self.workers.ids().first().copied().ok_or("there is no worker")?;
-        println!("    it has {} VMs", self.world().reference().state.vm_count_on(id));
+        println!("    it has {} VMs", self.world().reference().state.vms.count_on(id));
         let drain = Command::Node { node: id, verb: NodeVerb::Drain, conditions: Conditions::default() };
         self.submit(vec![(root(), vec![drain])])?;
         self.run_until("drained", |_, state| {
-            state.node(id).is_some_and(|node| node.schedule == NodeScheduleState::Drained)
+            state.nodes.get(id).is_some_and(|node| node.schedule == NodeScheduleState::Drained)
         })?;
         self.until_running()
     }

@@ -94,7 +94,7 @@ pub struct ScheduleOracle {
 }
 
 fn is_open(state: &State, job: JobId) -> bool {
-    state.job(job).is_some_and(|job| !job.state.is_final())
+    state.jobs.get(job).is_some_and(|job| !job.state.is_final())
 }
 
 impl ScheduleOracle {
@@ -110,7 +110,7 @@ impl ScheduleOracle {
     ) -> Vec<String> {
         let mut violations = Vec::new();
         let mut created: BTreeMap<JobId, Vec<&Job>> = BTreeMap::new();
-        for job in after.jobs_changed_since(before).filter(|(old, _)| old.is_none()).filter_map(|(_, new)| new) {
+        for job in after.jobs.changed_since(&before.jobs).filter(|(old, _)| old.is_none()).filter_map(|(_, new)| new) {
             if let Some(parent) = job.run_of {
                 created.entry(parent).or_default().push(job);
             }
@@ -160,10 +160,10 @@ impl ScheduleOracle {
         let is_held =
             !previous.may_overlap && previous.last.is_some_and(|last| is_open(before, last) && !was_retried(last));
         let (count, expected) = (created.len() as u64, previous.expected_runs(until_ms, is_held));
-        let queue = created.first().map(|job| &job.spec).or_else(|| after.job(parent).map(|job| &job.spec));
+        let queue = created.first().map(|job| &job.spec).or_else(|| after.jobs.get(parent).map(|job| &job.spec));
         let is_full = queue.is_some_and(|spec| {
-            let is_new = |job: &Job| job.run_of.is_some() && before.job(job.id).is_none();
-            let new = after.jobs().filter(|job| job.spec.queue == spec.queue && is_new(job)).count() as u64;
+            let is_new = |job: &Job| job.run_of.is_some() && before.jobs.get(job.id).is_none();
+            let new = after.jobs.iter().filter(|job| job.spec.queue == spec.queue && is_new(job)).count() as u64;
             new >= queues.free_slots(before, &spec.queue)
         });
         if is_full && created.is_empty() && expected > 0 {
@@ -177,7 +177,7 @@ impl ScheduleOracle {
             ));
         }
         let runs =
-            after.jobs().filter(|job| job.run_of == Some(parent) && !job.state.is_final() && !was_retried(job.id));
+            after.jobs.iter().filter(|job| job.run_of == Some(parent) && !job.state.is_final() && !was_retried(job.id));
         let concurrent = if created.is_empty() || previous.may_overlap { 0 } else { runs.count() };
         (concurrent > 1).then(|| format!("{concurrent} jobs of schedule {parent} overlap: {previous:?}"))
     }

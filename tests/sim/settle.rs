@@ -35,7 +35,7 @@ impl JobFinisher {
 
 /// Whether clocks that ran ahead advanced the cluster time, so that it stalls until the voters' clocks catch up.
 fn is_time_stalled(world: &World, state: &State) -> bool {
-    let hosts: Vec<_> = state.voters().filter_map(|node| world.hosts.get(node.id.0 as usize - 1)).collect();
+    let hosts: Vec<_> = state.nodes.voters().filter_map(|node| world.hosts.get(node.id.0 as usize - 1)).collect();
     2 * hosts.iter().filter(|host| host.wall_ms.load(Ordering::Relaxed) < state.now().millis()).count() >= hosts.len()
 }
 
@@ -44,7 +44,7 @@ fn finishing_commands(world: &World) -> Vec<Command> {
     let attempts = world.attempts();
     let verb = |job, verb| Command::Job { job, verb, conditions: Conditions::default() };
     let mut commands = Vec::new();
-    for job in reference.state.jobs().filter(|job| !job.state.is_final() && job.stop_reason.is_none()) {
+    for job in reference.state.jobs.iter().filter(|job| !job.state.is_final() && job.stop_reason.is_none()) {
         let Some(record) = reference.jobs.record(job.id.0) else { continue };
         if record.spec.input != InputMode::None && !record.closed {
             commands.push(verb(job.id, JobVerb::Go));
@@ -80,10 +80,14 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     }
     // No agent cleans up abandoned attempts on a host that has left the cluster.
     let is_in = |host: &usize| simulation.membership[*host] == Membership::Joined;
-    let should_run = |id: u64| state.job(JobId(id)).is_some_and(|job| job.is_active());
+    let should_run = |id: u64| state.jobs.get(JobId(id)).is_some_and(|job| job.is_active());
     let running = world.attempts().running(world);
     if let Some((host, job, attempt)) = running.iter().find(|(host, job, _)| is_in(host) && !should_run(*job)) {
-        return Some(format!("job {job} attempt {attempt} runs on node {}: {:?}", host + 1, state.job(JobId(*job))));
+        return Some(format!(
+            "job {job} attempt {attempt} runs on node {}: {:?}",
+            host + 1,
+            state.jobs.get(JobId(*job))
+        ));
     }
     let here =
         simulation.nodes.iter().enumerate().filter(|(index, _)| simulation.membership[*index] == Membership::Joined);
@@ -100,7 +104,7 @@ fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.iter().find_map(|name| {
-        let job = name.split('-').next().and_then(|id| state.job(JobId(id.parse().ok()?)));
+        let job = name.split('-').next().and_then(|id| state.jobs.get(JobId(id.parse().ok()?)));
         let local = job.filter(|job| job.node == Some(id_of(index)));
         let is_kept = local.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
         (!is_kept).then(|| format!("node {} has a leftover attempt directory {name}: {local:?}", index + 1))
@@ -112,7 +116,8 @@ fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
 pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
     let world = simulation.world.clone();
     let pending = Arc::new(AtomicUsize::new(0));
-    let jobs: Vec<_> = world.reference().state.jobs().filter(|job| job.state == JobState::Succeeded).cloned().collect();
+    let jobs: Vec<_> =
+        world.reference().state.jobs.iter().filter(|job| job.state == JobState::Succeeded).cloned().collect();
     for job in jobs {
         let Some(at) = job.node.and_then(|id| simulation.nodes.get(id.0 as usize - 1)) else { continue };
         let Some(tree) = at.tree() else { continue };

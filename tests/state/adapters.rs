@@ -30,10 +30,10 @@ fn broken_adapter_gets_no_jobs_until_it_recovers() {
     assert_eq!(cluster.job_state(job), JobState::Ready, "the job is accepted and waits");
     let reason = cluster.state.explain_job(cluster.expect_job(job));
     assert!(reason.starts_with("alpha is not starting jobs with isolation=process at the moment"), "{reason}");
-    let since = cluster.state.node(NODE).unwrap().offers.broken[0].since;
+    let since = cluster.state.nodes.get(NODE).unwrap().offers.broken[0].since;
     cluster.advance(5_000);
     cluster.submit_ok(Principal::Agent, offers(&["vm"], &["process"]));
-    assert_eq!(cluster.state.node(NODE).unwrap().offers.broken[0].since, since, "the fault keeps its start time");
+    assert_eq!(cluster.state.nodes.get(NODE).unwrap().offers.broken[0].since, since, "the fault keeps its start time");
     let beta = join(&mut cluster, "beta");
     submit_from(&mut cluster, beta, offers(&["process"], &[])).unwrap();
     assert_eq!(cluster.expect_job(job).node, Some(NodeId(beta)), "another node takes it");
@@ -73,7 +73,7 @@ fn admin_disables_an_adapter_per_node_or_cluster_wide() {
     assert_eq!(cluster.submit_err(user("root"), set_disabled("process", true, Some("beta"))).0, Code::NotFound);
     let running = cluster.create_job(job_spec());
     cluster.job_report(running, started()).unwrap();
-    assert_eq!(cluster.state.attempts_running_with("process"), 1);
+    assert_eq!(cluster.state.jobs.count_running_with("process"), 1);
     for (node, other) in [(None, Some("alpha")), (Some("alpha"), None)] {
         assert_eq!(cluster.submit_ok(user("root"), set_disabled("process", true, node)), Reply::Done);
         assert_eq!(cluster.submit_ok(user("root"), set_disabled("process", true, node)), Reply::Unchanged);
@@ -200,17 +200,17 @@ proptest! {
         let mut cluster = cluster();
         for step in &steps {
             apply_step(&mut cluster, step);
-            let (cpus, memory) = (cluster.state.allocated(NODE).cpus, cluster.state.allocated(NODE).memory_bytes);
+            let (cpus, memory) = (cluster.state.scheduler.allocated(NODE).cpus, cluster.state.scheduler.allocated(NODE).memory_bytes);
             prop_assert!(cpus <= 4 && memory <= super::cluster::NODE_MEMORY_BYTES, "the node is not overcommitted");
         }
         cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
-        let ids: Vec<JobId> = cluster.state.jobs().map(|job| job.id).collect();
+        let ids: Vec<JobId> = cluster.state.jobs.iter().map(|job| job.id).collect();
         for JobId(id) in ids {
             let _ = cluster.submit(user("ann"), job_verb(id, JobVerb::Cancel));
             let _ = cluster.job_report(id, ended(ExitKind::Ended));
         }
-        prop_assert!(cluster.state.jobs().all(|job| job.state.is_final()));
-        prop_assert_eq!(cluster.state.allocated(NODE), Allocation::default());
-        prop_assert_eq!(cluster.state.jobs_on(NODE).count(), 0);
+        prop_assert!(cluster.state.jobs.iter().all(|job| job.state.is_final()));
+        prop_assert_eq!(cluster.state.scheduler.allocated(NODE), Allocation::default());
+        prop_assert_eq!(cluster.state.jobs.on_node(NODE).count(), 0);
     }
 }

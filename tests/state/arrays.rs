@@ -37,7 +37,7 @@ fn array_creates_members_and_dependents_wait_for_all() {
     assert_eq!((cluster.job_state(array), cluster.job_state(last)), (JobState::Succeeded, JobState::Assigned));
     assert_eq!(cluster.expect_job(array).attempt, 0, "the array itself is never assigned");
     cluster.submit_ok(user("ann"), job_verb(array, JobVerb::Delete));
-    assert_eq!(cluster.state.jobs().count(), 1, "the members are deleted with the array");
+    assert_eq!(cluster.state.jobs.iter().count(), 1, "the members are deleted with the array");
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn arrays_are_bounded_and_created_atomically() {
     let changes = blixard::engine::state::QueueChanges { waiting_max: Some(5), ..Default::default() };
     let verb = blixard::engine::state::QueueVerb::Set(changes);
     cluster.submit_ok(user("root"), Command::Queue { name: "small".to_owned(), verb });
-    let before = cluster.state.jobs().count();
+    let before = cluster.state.jobs.iter().count();
     let small = JobSpec { queue: "small".into(), ..array_of(6) };
     assert_eq!(cluster.submit_err(user("ann"), new_job(small)).0, Code::NoSpace);
-    assert_eq!(cluster.state.jobs().count(), before);
+    assert_eq!(cluster.state.jobs.iter().count(), before);
 }
 
 /// The array's summary stays correct after members are removed.
@@ -128,7 +128,7 @@ fn removed_members_keep_their_outcome() {
     cluster.job_report(array + 1, ended(ExitKind::Code(1))).unwrap();
     cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
     cluster.advance(100_000);
-    assert!(cluster.state.job(JobId(array + 1)).is_none(), "its retention time has passed");
+    assert!(cluster.state.jobs.get(JobId(array + 1)).is_none(), "its retention time has passed");
     cluster.job_report(array + 3, ended(ExitKind::Code(1))).unwrap();
     cluster.advance(1);
     assert_eq!(cluster.job_state(array), JobState::Failed);

@@ -75,7 +75,7 @@ fn attributes_that_do_not_fit_the_image_are_refused() {
     for (spec, text) in cases {
         assert_invalid(&mut cluster, new_vm(None, spec), text);
     }
-    assert_eq!(cluster.state.vms().len(), 0);
+    assert_eq!(cluster.state.vms.iter().len(), 0);
 }
 
 #[test]

@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     pub fn find_vm(&self, vm: u64) -> Option<&Vm> {
-        self.state.vm(VmId(vm)).map(|vm| &**vm)
+        self.state.vms.get(VmId(vm)).map(|vm| &**vm)
     }
 
     pub fn expect_vm(&self, vm: u64) -> &Vm {

@@ -28,7 +28,7 @@ fn copy(cluster: &Cluster, vm: u64) -> u64 {
 }
 
 fn schedule(cluster: &Cluster, node: u64) -> NodeScheduleState {
-    cluster.state.node(NodeId(node)).unwrap().schedule
+    cluster.state.nodes.get(NodeId(node)).unwrap().schedule
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn disk_stays_at_the_source_if_the_target_is_lost() {
     let (mut cluster, vm) = moving_vm();
     let (target, copied) = (node_of(&cluster, vm).unwrap(), copy(&cluster, vm));
     expire_lease(&mut cluster, target);
-    let bytes = |node| cluster.state.allocated(NodeId(node)).memory_bytes;
+    let bytes = |node| cluster.state.scheduler.allocated(NodeId(node)).memory_bytes;
     assert_eq!((bytes(target), bytes(2)), (0, 0), "neither the lost target nor the source has an allocation");
     let new_target = node_of(&cluster, vm).unwrap();
     assert!(new_target != target && new_target != 2, "{:?}", cluster.expect_vm(vm));
@@ -135,7 +135,7 @@ fn failed_copy_does_not_block_diskless_vms() {
     node_report(&mut cluster, other, VmReport::Ended).unwrap();
     node_report(&mut cluster, other, VmReport::Started { pid: 4 }).unwrap();
     assert_eq!(cluster.expect_vm(third).actual, ActualState::Running);
-    let stays = cluster.state.drain_blockers(cluster.state.node(NodeId(2)).unwrap());
+    let stays = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert!(stays.iter().any(|(id, reason)| id.0 == third && reason.contains("cannot be copied yet")), "{stays:?}");
     let copied = copy(&cluster, vm);
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();

@@ -22,8 +22,8 @@ fn cluster_is_bootstrapped_once() {
     assert_eq!(cluster.submit_err(Principal::Agent, Command::NodeDown).0, Code::Denied, "there are no members yet");
     assert_eq!(cluster.submit(Principal::Agent, init()), Ok(Reply::Created(1)));
     assert_eq!(cluster.state.cluster(), Some("c"));
-    assert_eq!(cluster.state.user_with_uid(0).unwrap().name, "root");
-    let pool = cluster.state.ipam().pool("default").unwrap();
+    assert_eq!(cluster.state.users.with_uid(0).unwrap().name, "root");
+    let pool = cluster.state.ipam.pool("default").unwrap();
     assert_eq!(
         (pool.network().to_string().as_str(), pool.gateway().unwrap().to_string().as_str()),
         ("10.42.0.0/16", "10.42.0.1")
@@ -45,7 +45,10 @@ fn invalid_bootstrap_changes_nothing() {
             rules: Some(blixard::engine::state::ENTRY_FORMAT),
         };
         assert_eq!(cluster.submit_err(Principal::Agent, init).0, Code::Invalid);
-        assert_eq!((cluster.state.cluster(), cluster.state.nodes().len(), cluster.state.users().len()), (None, 0, 0));
+        assert_eq!(
+            (cluster.state.cluster(), cluster.state.nodes.iter().len(), cluster.state.users.iter().len()),
+            (None, 0, 0)
+        );
     }
     let mut cluster = Cluster::empty();
     let mut entry = cluster.entry(Principal::Agent, vec![init()]);
@@ -84,7 +87,7 @@ fn entry_applies_once_and_a_new_boot_supersedes_older_ones() {
     assert!(accepted(&mut cluster, &of_boot_2));
     let late = cluster.entry(Principal::Agent, vec![Command::NodeDown]);
     assert!(!accepted(&mut cluster, &late), "boot 1 is superseded");
-    assert_eq!(cluster.state.last_entry_of(NODE), Some((2, 1)));
+    assert_eq!(cluster.state.nodes.last_entry_of(NODE), Some((2, 1)));
 }
 
 #[test]
@@ -95,7 +98,7 @@ fn timestamps_of_a_node_never_decrease() {
     let mut entry = cluster.entry(Principal::Agent, vec![image("other")]);
     entry.at = HybridTime::from_millis(START_MS + 4_999);
     assert_eq!(cluster.apply(entry).unwrap_err().code, Code::Invalid);
-    assert!(cluster.state.image_named("other").is_none());
+    assert!(cluster.state.images.named("other").is_none());
     assert_eq!(cluster.state.now(), HybridTime::from_millis(START_MS + 5_000));
     cluster.submit_ok(Principal::Agent, image("other"));
 }
@@ -124,8 +127,8 @@ fn failing_last_command_rolls_back_the_entry() {
     let refusal = cluster.submit_all(user("root"), commands.clone()).unwrap_err();
     assert_eq!(refusal.code, Code::Exists);
     assert!(refusal.index == Some(1_999) && refusal.message.contains("vms/7"), "{refusal}");
-    assert_eq!(cluster.state.vms().len(), 0);
-    assert_eq!(cluster.state.ipam(), before.ipam());
+    assert_eq!(cluster.state.vms.iter().len(), 0);
+    assert_eq!(cluster.state.ipam, before.ipam);
     commands.pop();
     assert_eq!(cluster.submit_all(user("root"), commands).unwrap(), (1..2_000).map(Reply::Created).collect::<Vec<_>>());
 }

@@ -16,7 +16,7 @@ fn import(source: ImageSource) -> Command {
 }
 
 fn debian(state: &State) -> &Image {
-    state.image_named(NAME).unwrap()
+    state.images.named(NAME).unwrap()
 }
 
 fn report(cluster: &Cluster, report: ImportReport) -> Command {
@@ -89,7 +89,7 @@ fn kernel_image_scan_leaves_imported_images_alone() {
 #[test]
 fn a_drain_waits_until_another_node_has_the_last_copy() {
     let mut cluster = uploaded_to_beta();
-    let schedule = |cluster: &Cluster| cluster.state.node(NodeId(2)).unwrap().schedule;
+    let schedule = |cluster: &Cluster| cluster.state.nodes.get(NodeId(2)).unwrap().schedule;
     assert!(cluster.submit_err(user("root"), node_verb(2, NodeVerb::Remove)).1.contains("the only copy"));
     assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), None);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));

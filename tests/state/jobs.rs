@@ -61,7 +61,7 @@ impl Cluster {
     }
 
     pub fn expect_job(&self, job: u64) -> &Job {
-        self.state.job(JobId(job)).unwrap()
+        self.state.jobs.get(JobId(job)).unwrap()
     }
 
     pub fn job_state(&self, job: u64) -> JobState {
@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     pub fn job_report(&mut self, job: u64, report: JobReport) -> Result<Reply, Refusal> {
-        let attempt = self.state.job(JobId(job)).map_or(0, |job| job.attempt);
+        let attempt = self.state.jobs.get(JobId(job)).map_or(0, |job| job.attempt);
         self.submit(Principal::Agent, Command::JobReport { job: JobId(job), attempt, report })
     }
 
@@ -164,7 +164,7 @@ fn observe(cluster: &mut Cluster, job: u64, column: &str) -> String {
     // Cordon the node, or a job that becomes ready would be assigned immediately.
     cluster.first_node_verb(NodeVerb::Cordon);
     let outcome = apply_column(cluster, job, column);
-    match (outcome, cluster.state.job(JobId(job))) {
+    match (outcome, cluster.state.jobs.get(JobId(job))) {
         (Some(Err(refusal)), _) => errno(refusal.code).to_owned(),
         (Some(Ok(Reply::Done)) | None, None) => "gone".to_owned(),
         (Some(Ok(Reply::Unchanged)) | None, Some(job)) if job.version == version => "=".to_owned(),
@@ -305,7 +305,7 @@ fn dependency_must_exist_which_rules_out_cycles() {
     let own = JobSpec { after: [JobId(1)].into(), ..job_spec() };
     let (code, message) = cluster.submit_err(user("ann"), Command::JobNew { request: Box::new(own.into()), key: None });
     assert_eq!((code, &*message), (Code::NotFound, "job 1 was not found, so it cannot be used in after="));
-    assert!(!cluster.state.job_ever_existed(JobId(1)));
+    assert!(!cluster.state.jobs.ever_existed(JobId(1)));
 }
 
 #[test]
@@ -323,7 +323,10 @@ fn scheduled_run_waits_while_the_queue_is_full() {
         let (version, due) = cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap();
         let DueRuns { runs_ms, done_ms, next_ms } = due;
         cluster.submit_ok(Principal::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms });
-        (cluster.state.jobs().filter(|job| job.run_of.is_some()).count(), cluster.state.scheduled().next().unwrap().0)
+        (
+            cluster.state.jobs.iter().filter(|job| job.run_of.is_some()).count(),
+            cluster.state.jobs.scheduled().next().unwrap().0,
+        )
     };
     cluster.advance(HOUR_MS);
     let now_ms = cluster.now_ms;
@@ -346,7 +349,7 @@ fn schedule_uses_cluster_time_and_stops_with_its_user() {
         let DueRuns { runs_ms, done_ms, next_ms } = due;
         cluster.submit_ok(Principal::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms })
     };
-    let jobs = |cluster: &Cluster| cluster.state.jobs().count();
+    let jobs = |cluster: &Cluster| cluster.state.jobs.iter().count();
     assert_eq!(
         (create_due_runs(&mut cluster, HOUR_MS), jobs(&cluster)),
         (Reply::Unchanged, 1),
@@ -361,7 +364,7 @@ fn schedule_uses_cluster_time_and_stops_with_its_user() {
         cluster.advance(60_000);
         assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, job_count), "{rule}");
     }
-    let queues: Vec<_> = cluster.state.jobs().map(|job| job.spec.queue.to_string()).collect();
+    let queues: Vec<_> = cluster.state.jobs.iter().map(|job| job.spec.queue.to_string()).collect();
     assert_eq!(queues, ["default", "default", "night", "default"]);
     assert!(cluster.expect_job(of).events().any(|event| event.to_string().contains("not now")));
     cluster.submit_ok(user("root"), Command::UserDelete { name: "ann".to_owned() });
@@ -459,7 +462,7 @@ fn many_dependents_are_updated_in_batches() {
     cluster.submit_ok(user("ann"), job_verb(first, JobVerb::Cancel));
     let (code, _) = cluster.submit_err(user("ann"), job_verb(first, JobVerb::Delete));
     assert_eq!(code, Code::Busy, "not before all dependents are updated");
-    let pending = |state: &State| state.jobs().filter(|job| job.state == JobState::Pending).count();
+    let pending = |state: &State| state.jobs.iter().filter(|job| job.state == JobState::Pending).count();
     assert!((1..1_000).contains(&pending(&cluster.state)));
     while cluster.state.next_due_ms().is_some_and(|due| due <= cluster.now_ms) {
         cluster.submit_ok(Principal::Agent, Command::JobsDue);
@@ -654,7 +657,7 @@ fn a_node_is_drained_when_its_jobs_have_ended() {
     let job = cluster.create_job(job_spec());
     crate::reschedule::join(&mut cluster, "beta");
     cluster.first_node_verb(NodeVerb::Drain);
-    let schedule = |cluster: &Cluster| cluster.state.node(NODE).unwrap().schedule.to_string();
+    let schedule = |cluster: &Cluster| cluster.state.nodes.get(NODE).unwrap().schedule.to_string();
     assert_eq!(schedule(&cluster), "draining");
     let next = cluster.create_job(job_spec());
     assert_eq!(cluster.job_state(next), JobState::Ready, "a draining node takes no new jobs");
@@ -713,7 +716,7 @@ fn input_is_kept_in_order_until_success_within_bounds() {
     assert_eq!(cluster.submit_err(user("bob"), write(b"mine", false)).0, Code::Denied);
     cluster.submit_ok(user("ann"), write(b"two", true));
     let read = |cluster: &Cluster| {
-        cluster.state.job_input(JobId(job)).map(|input| input.chunks_from(2).collect::<Vec<_>>().concat())
+        cluster.state.jobs.input(JobId(job)).map(|input| input.chunks_from(2).collect::<Vec<_>>().concat())
     };
     assert_eq!(read(&cluster).as_deref(), Some(&b"e two"[..]));
     assert_eq!(cluster.submit_err(user("ann"), write(b"three", false)).0, Code::Busy);
@@ -853,7 +856,7 @@ fn unused_queue_is_evicted_for_a_new_one() {
         cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
         cluster.advance(1);
     }
-    let exists = |name: &str| cluster.state.queue_named(name).is_some();
+    let exists = |name: &str| cluster.state.queues.id_of(name).is_some();
     assert!(exists("set") && !exists("branch-0") && exists(&format!("branch-{QUEUES_MAX}")));
 }
 
@@ -869,21 +872,21 @@ mod slow {
         cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Pause));
         let of_crowd = |count| JobSpec { queue: "crowd".into(), count, ..job_spec() };
         let arrays: Vec<u64> = (0..ARRAYS).map(|_| cluster.create_job(of_crowd(Some(1_000)))).collect();
-        assert_eq!(cluster.state.queue_counts("crowd").0, 1_000 * ARRAYS);
+        assert_eq!(cluster.state.queues.counts("crowd").0, 1_000 * ARRAYS);
         cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Purge));
-        let left = cluster.state.queue_counts("crowd").0;
+        let left = cluster.state.queues.counts("crowd").0;
         assert!((1..1_000 * ARRAYS).contains(&left), "{left}");
         cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Resume));
         let later = cluster.create_job(of_crowd(None));
         for _ in 0..5 {
             assert_eq!(
-                cluster.state.queue_counts("crowd").1,
+                cluster.state.queues.counts("crowd").1,
                 u64::from(cluster.job_state(later) == JobState::Assigned)
             );
             let due = cluster.state.next_due_ms().unwrap_or(cluster.now_ms);
             cluster.advance(due.saturating_sub(cluster.now_ms));
         }
-        assert_eq!(cluster.state.queue_counts("crowd"), (0, 1));
+        assert_eq!(cluster.state.queues.counts("crowd"), (0, 1));
         assert_eq!(cluster.job_state(later), JobState::Assigned);
         assert!(arrays.iter().all(|array| cluster.job_state(*array + 1_000) == JobState::Cancelled));
     }
@@ -903,11 +906,11 @@ fn only_an_empty_queue_is_deleted_and_its_id_is_not_reused() {
     assert_eq!(cluster.submit_err(user("root"), delete()).0, Code::Busy, "its result is kept");
     cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Delete));
     cluster.submit_ok(user("root"), delete());
-    assert_eq!(cluster.state.queue_named("night"), None);
+    assert_eq!(cluster.state.queues.id_of("night"), None);
     assert_eq!(cluster.submit_err(user("root"), delete()).0, Code::NotFound);
     let job = cluster.create_job(JobSpec { queue: "night".into(), ..job_spec() });
     assert_eq!(cluster.job_state(job), JobState::Assigned, "the old settings are gone");
-    assert_eq!(cluster.state.queue_named("night"), Some(2));
+    assert_eq!(cluster.state.queues.id_of("night"), Some(2));
 }
 
 #[test]
@@ -996,7 +999,7 @@ fn jobs_share_their_owners_name_after_a_snapshot_too() {
     cluster.create_job(job_spec());
     let loaded = blixard::engine::state::State::decode(&cluster.state.encode()).unwrap();
     for state in [&cluster.state, &loaded] {
-        let owners: Vec<_> = state.jobs().map(|job| &job.owner).collect();
+        let owners: Vec<_> = state.jobs.iter().map(|job| &job.owner).collect();
         assert!(std::sync::Arc::ptr_eq(owners[0], owners[1]));
     }
 }

@@ -27,7 +27,7 @@ fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
         started_ms: vm.started.map(|at| at.millis()),
         stop_grace_ms: vm.stop_grace_ms,
     };
-    cluster.state.vms().map(|vm| (vm.id.0, model(vm))).collect()
+    cluster.state.vms.iter().map(|vm| (vm.id.0, model(vm))).collect()
 }
 
 /// Applies the steps and compares each result with the model.
@@ -43,10 +43,10 @@ pub fn check_against_model(steps: &[Step]) -> Cluster {
         let mut vms: Vec<(u64, ModelVm)> = model.vms.clone().into_iter().collect();
         vms.sort_by_key(|(id, _)| *id);
         assert_eq!(as_model(&cluster), vms, "after {:?}: {}", step.by, descriptions.join("; "));
-        let leases: usize = cluster.state.ipam().pools().map(|pool| pool.leases().len()).sum();
+        let leases: usize = cluster.state.ipam.pools().map(|pool| pool.leases().len()).sum();
         assert_eq!(leases, vms.len());
         assert_eq!(
-            cluster.state.allocated(NODE).memory_bytes,
+            cluster.state.scheduler.allocated(NODE).memory_bytes,
             vms.iter().map(|(_, vm)| vm.allocated_bytes).sum::<u64>()
         );
     }
@@ -79,7 +79,7 @@ fn random_commands_reach_every_row_of_the_table() {
             cluster.now_ms += step.wait_ms;
             let commands = step.commands(&cluster);
             let _refused = cluster.submit_all(step.by.clone(), commands);
-            missing.retain(|row| !cluster.state.vms().any(|vm| row_of(vm) == *row));
+            missing.retain(|row| !cluster.state.vms.iter().any(|vm| row_of(vm) == *row));
         }
         if missing.is_empty() {
             return;

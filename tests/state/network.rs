@@ -6,7 +6,7 @@ use blixard::ipam::{PoolServices, PoolSettings};
 use blixard::text::Code;
 
 fn services(cluster: &Cluster, pool: &str) -> PoolServices {
-    cluster.state.pool_services(cluster.state.ipam().pool(pool).unwrap())
+    cluster.state.pool_services(cluster.state.ipam.pool(pool).unwrap())
 }
 
 fn set_default(on: bool) -> Command {

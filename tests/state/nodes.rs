@@ -35,7 +35,7 @@ fn join(cluster: &mut Cluster, name: &str, role: NodeRole) -> u64 {
 
 /// Submits a command as the agent of another node, in that node's current boot.
 pub fn submit_as_node(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
-    let (boot, n) = cluster.state.last_entry_of(NodeId(node)).unwrap_or((1, 0));
+    let (boot, n) = cluster.state.nodes.last_entry_of(NodeId(node)).unwrap_or((1, 0));
     let id = EntryId { node: NodeId(node), boot: boot.max(1), n: n + 1 };
     let at = HybridTime::from_millis(cluster.now_ms);
     cluster.apply(Entry { id, at, by: Principal::Agent, commands: vec![command] })
@@ -87,7 +87,7 @@ fn token_admits_one_node() {
         Code::Denied,
         "the node is up, so the token is consumed"
     );
-    let beta = cluster.state.node(NodeId(2)).unwrap();
+    let beta = cluster.state.nodes.get(NodeId(2)).unwrap();
     assert_eq!((beta.raft, beta.role, beta.up), (RaftId(2), NodeRole::Voter, true));
     // No user can submit a join, not even root. Only an admin can invite.
     assert_eq!(cluster.submit_err(user("root"), join_command(1, "x")).0, Code::Denied);
@@ -113,7 +113,7 @@ fn tokens_expire_and_are_bounded() {
     assert!(cluster.submit_err(Principal::Agent, join_command(7, "beta")).1.contains("has expired"));
     invite(&mut cluster, 70, NodeRole::Learner);
     assert_eq!(cluster.submit_ok(Principal::Agent, join_command(70, "beta")), Reply::Created(2));
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().role, NodeRole::Learner);
+    assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().role, NodeRole::Learner);
 }
 
 #[test]
@@ -122,9 +122,9 @@ fn node_ids_and_raft_ids_are_never_reused() {
     assert_eq!(join(&mut cluster, "beta", NodeRole::Voter), 2);
     join(&mut cluster, "gamma", NodeRole::Voter);
     cluster.submit_ok(user("root"), verb(3, NodeVerb::Remove));
-    assert!(cluster.state.node(NodeId(3)).is_none());
+    assert!(cluster.state.nodes.get(NodeId(3)).is_none());
     assert_eq!(join(&mut cluster, "gamma", NodeRole::Voter), 4);
-    assert_eq!(cluster.state.node(NodeId(4)).unwrap().raft, RaftId(4));
+    assert_eq!(cluster.state.nodes.get(NodeId(4)).unwrap().raft, RaftId(4));
     // Entries from the removed node are rejected.
     let late = submit_as_node(&mut cluster, 3, renew(1)).unwrap_err();
     assert_eq!(late.code, Code::Denied, "{late}");
@@ -132,8 +132,8 @@ fn node_ids_and_raft_ids_are_never_reused() {
     let lost = Command::NodeRaftNew { node: NodeId(2), previous: RaftId(2) };
     assert_eq!(cluster.submit_ok(Principal::Agent, lost.clone()), Reply::Created(5));
     assert_eq!(cluster.submit_ok(Principal::Agent, lost), Reply::Created(5));
-    assert_eq!(cluster.state.node_by_raft_id(RaftId(5)).unwrap().name, "beta");
-    assert!(cluster.state.node_by_raft_id(RaftId(2)).is_none());
+    assert_eq!(cluster.state.nodes.by_raft_id(RaftId(5)).unwrap().name, "beta");
+    assert!(cluster.state.nodes.by_raft_id(RaftId(2)).is_none());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn membership_changes_keep_a_live_majority() {
     for n in 0..6 {
         join(&mut cluster, &format!("n{n}"), NodeRole::Voter);
     }
-    assert_eq!(cluster.state.voters().count(), 7);
+    assert_eq!(cluster.state.nodes.voters().count(), 7);
     assert_eq!(refused(&mut cluster, 3, NodeVerb::Promote).0, Code::NoSpace);
     invite(&mut cluster, 40, NodeRole::Voter);
     assert_eq!(cluster.submit_err(Principal::Agent, join_command(40, "eighth")).0, Code::NoSpace);
@@ -171,7 +171,7 @@ fn membership_changes_keep_a_live_majority() {
 fn lease_expires_by_counter_not_by_clock() {
     let mut cluster = Cluster::new();
     join(&mut cluster, "beta", NodeRole::Voter);
-    let lease = |cluster: &Cluster| cluster.state.node(NodeId(2)).unwrap().lease;
+    let lease = |cluster: &Cluster| cluster.state.nodes.get(NodeId(2)).unwrap().lease;
     assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 0)), Reply::Unchanged, "the node never had a lease");
     assert_eq!(submit_as_node(&mut cluster, 2, renew(2)).unwrap_err().code, Code::Stale, "counters cannot be skipped");
     submit_as_node(&mut cluster, 2, renew(1)).unwrap();
@@ -181,10 +181,10 @@ fn lease_expires_by_counter_not_by_clock() {
     cluster.submit_ok(Principal::Agent, Command::NodeDown);
     assert!(!lease(&cluster).expired, "time alone does not expire a lease");
     cluster.submit_ok(Principal::Agent, expire(2, 2));
-    assert!(lease(&cluster).expired && !cluster.state.node(NodeId(2)).unwrap().up);
+    assert!(lease(&cluster).expired && !cluster.state.nodes.get(NodeId(2)).unwrap().up);
     assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 2)), Reply::Unchanged, "once");
     submit_as_node(&mut cluster, 2, renew(3)).unwrap();
-    assert!(cluster.state.node(NodeId(2)).unwrap().is_live(), "it is back");
+    assert!(cluster.state.nodes.get(NodeId(2)).unwrap().is_live(), "it is back");
     assert_eq!(cluster.submit_err(user("root"), expire(2, 3)).0, Code::Denied, "users cannot expire a lease");
 }
 
@@ -233,12 +233,12 @@ fn cluster_writes_a_format_that_all_nodes_can_read() {
     let mut cluster = Cluster::new();
     join(&mut cluster, "beta", NodeRole::Voter);
     let reach = |format| Command::NodeReach { address: "beta!5640".into(), entry_format: format, release: "0".into() };
-    assert_eq!(cluster.state.entry_format(), ENTRY_FORMAT);
+    assert_eq!(cluster.state.nodes.entry_format(), ENTRY_FORMAT);
     assert!(
         submit_as_node(&mut cluster, 2, reach(ENTRY_FORMAT_MIN)).is_err(),
         "a node cannot downgrade while the cluster writes the newer format"
     );
-    assert_eq!(cluster.state.entry_format(), ENTRY_FORMAT);
+    assert_eq!(cluster.state.nodes.entry_format(), ENTRY_FORMAT);
     let encoded: State = State::decode(&cluster.state.encode()).unwrap();
     assert_eq!(encoded, cluster.state);
 }
@@ -249,7 +249,7 @@ fn node_with_a_lease_but_no_agent_is_not_up() {
     let mut cluster = Cluster::new();
     let beta = join(&mut cluster, "beta", NodeRole::Voter);
     submit_as_node(&mut cluster, beta, renew(1)).unwrap();
-    let is_up = |cluster: &Cluster| cluster.state.node(NodeId(beta)).unwrap().up;
+    let is_up = |cluster: &Cluster| cluster.state.nodes.get(NodeId(beta)).unwrap().up;
     assert!(is_up(&cluster));
     let submit_in_boot = |cluster: &mut Cluster, boot, n, command| {
         let id = EntryId { node: NodeId(beta), boot, n };
@@ -260,7 +260,7 @@ fn node_with_a_lease_but_no_agent_is_not_up() {
     assert!(!is_up(&cluster), "the new run has only renewed so far");
     cluster.submit_ok(Principal::Agent, expire(beta, 2));
     submit_in_boot(&mut cluster, 2, 2, renew(3));
-    let node = cluster.state.node(NodeId(beta)).unwrap();
+    let node = cluster.state.nodes.get(NodeId(beta)).unwrap();
     assert!(!node.up && !node.lease.expired, "it has a lease again but is not up");
     submit_in_boot(&mut cluster, 2, 3, node_up("boot-x"));
     assert!(is_up(&cluster));

@@ -139,7 +139,7 @@ fn user_changes_always_leave_an_admin() {
     assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy, "the other admin has no uid");
     cluster.submit_ok(user("root"), user_set("ann", Role::Admin, Some(1)));
     cluster.submit_ok(user("ann"), user_set("root", Role::Viewer, None));
-    assert_eq!(cluster.state.user_with_uid(0), None);
+    assert_eq!(cluster.state.users.with_uid(0), None);
     // An owner who is no longer an operator cannot change the VM.
     cluster.submit_ok(user("bob"), new_vm(None, spec()));
     cluster.submit_ok(user("ann"), user_set("bob", Role::Viewer, Some(2)));
@@ -153,7 +153,7 @@ fn confined_user_cannot_act_outside_the_confinement() {
         cluster.submit_ok(user("ann"), new_vm(None, spec()));
     }
     cluster.submit_ok(user("root"), confine("ann", Role::Operator, 1, &[2, 2]));
-    assert_eq!(cluster.state.confined_vms("ann"), Some(&[VmId(2)][..]), "sorted and deduplicated");
+    assert_eq!(cluster.state.users.confined_vms("ann"), Some(&[VmId(2)][..]), "sorted and deduplicated");
     for (about, allowed) in
         [(AccessTarget::Vm(VmId(1)), false), (AccessTarget::Vm(VmId(2)), true), (AccessTarget::Cluster, false)]
     {
@@ -168,7 +168,7 @@ fn confined_user_cannot_act_outside_the_confinement() {
     cluster.submit_ok(user("ann"), verb(2, VmVerb::Start));
     // Changing the role or uid keeps the confinement. Only within= changes it.
     cluster.submit_ok(user("root"), user_set("ann", Role::Viewer, Some(9)));
-    assert!(cluster.state.confined_vms("ann").is_some());
+    assert!(cluster.state.users.confined_vms("ann").is_some());
     assert_eq!(cluster.submit_err(user("root"), user_set("ann", Role::Admin, Some(9))).0, Code::Invalid);
     assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Admin, 9, &[1])).0, Code::Invalid);
     assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Viewer, 9, &[7])).0, Code::NotFound);
@@ -182,7 +182,7 @@ fn last_admin_stays_and_recreated_user_loses_old_certs() {
     assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy);
     assert_eq!(cluster.submit_err(user("root"), delete("nobody-such")).0, Code::NotFound);
     let admits =
-        |cluster: &Cluster, serial: &str, issued_ms| cluster.state.check_user_certificate("ann", serial, issued_ms);
+        |cluster: &Cluster, serial: &str, issued_ms| cluster.state.users.check_certificate("ann", serial, issued_ms);
     let (first_ms, second_ms) = (cluster.now_ms, cluster.now_ms + 10_000);
     assert!(admits(&cluster, "aa", first_ms).is_ok());
     cluster.submit_ok(user("root"), revoke("ann", "aa"));
@@ -190,7 +190,7 @@ fn last_admin_stays_and_recreated_user_loses_old_certs() {
     assert!(admits(&cluster, "bb", first_ms).is_ok(), "her other certificate is still valid");
     cluster.now_ms += 5_000;
     cluster.submit_ok(user("root"), delete("ann"));
-    assert_eq!(cluster.state.user_with_uid(1), None);
+    assert_eq!(cluster.state.users.with_uid(1), None);
     assert!(admits(&cluster, "bb", first_ms).unwrap_err().message.contains("there is no user 'ann'"));
     cluster.submit_ok(user("root"), user_set("ann", Role::Viewer, Some(1)));
     for serial in ["aa", "bb"] {

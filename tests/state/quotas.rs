@@ -26,7 +26,7 @@ fn finished_jobs_release_their_dependencies() {
             cluster.advance(1);
         }
     }
-    assert_eq!(cluster.state.jobs().count(), 16);
+    assert_eq!(cluster.state.jobs.iter().count(), 16);
     let after = cluster.state.encode().len();
     assert!(after < before + 1_000, "{before} bytes, and then {after}");
 }
@@ -84,7 +84,7 @@ fn job_input_of_one_user_leaves_space_for_others() {
     assert_eq!((inputs.len(), job_with_input(&mut cluster, "ann")), (128, Err(Code::NoSpace)));
     assert_eq!(std::iter::from_fn(|| job_with_input(&mut cluster, "bob").ok()).count(), 64);
     // A user over quota can still close an input.
-    let last = cluster.state.jobs().rfind(|job| &*job.owner == "ann").unwrap().id;
+    let last = cluster.state.jobs.iter().rfind(|job| &*job.owner == "ann").unwrap().id;
     cluster.submit_ok(user("ann"), Command::JobInput { job: last, bytes: Vec::new(), end: true });
     for job in &inputs[..2] {
         cluster.submit_ok(user("ann"), job_verb(*job, JobVerb::Cancel));

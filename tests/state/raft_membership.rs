@@ -33,7 +33,7 @@ impl Fixture {
 
     /// Submits a command from this node.
     fn submit_from(&mut self, node: NodeId, by: Principal, command: Command) -> Result<Reply, Refusal> {
-        let (boot, n) = self.cluster.state.last_entry_of(node).unwrap();
+        let (boot, n) = self.cluster.state.nodes.last_entry_of(node).unwrap();
         let id = EntryId { node, boot: boot.max(1), n: n + 1 };
         let at = HybridTime::from_millis(self.cluster.now_ms);
         self.cluster.apply(Entry { id, at, by, commands: vec![command] }).map(|mut replies| replies.remove(0))
@@ -41,7 +41,7 @@ impl Fixture {
 
     /// Submits a command from a node that is still a member.
     fn submit(&mut self, by: Principal, command: Command) -> Result<Reply, Refusal> {
-        let node = self.cluster.state.nodes().last().unwrap().id;
+        let node = self.cluster.state.nodes.iter().last().unwrap().id;
         self.submit_from(node, by, command)
     }
 
@@ -60,7 +60,7 @@ impl Fixture {
     fn join(&mut self) {
         let id = self.join_without_start();
         self.submit_from(id, Principal::Agent, node_up("boot-x")).unwrap();
-        let raft = self.cluster.state.node(id).unwrap().raft;
+        let raft = self.cluster.state.nodes.get(id).unwrap().raft;
         self.raft.learners.insert(raft);
         self.raft.caught_up.insert(raft);
     }
@@ -95,13 +95,13 @@ impl Fixture {
     }
 
     fn is_member(&self, node: u64) -> bool {
-        self.cluster.state.node(NodeId(node)).is_some()
+        self.cluster.state.nodes.get(NodeId(node)).is_some()
     }
 
     /// Whether Raft keeps a majority once the nodes that are no longer members have stopped.
     fn has_majority(&self) -> bool {
         let members =
-            self.raft.voters.iter().filter(|raft| self.cluster.state.node_by_raft_id(**raft).is_some()).count();
+            self.raft.voters.iter().filter(|raft| self.cluster.state.nodes.by_raft_id(**raft).is_some()).count();
         2 * members > self.raft.voters.len()
     }
 }
@@ -261,24 +261,24 @@ proptest! {
         for action in actions {
             match action {
                 Action::Step => drop(fixture.step()),
-                Action::Join if fixture.cluster.state.voters().count() < 7 => fixture.join(),
+                Action::Join if fixture.cluster.state.nodes.voters().count() < 7 => fixture.join(),
                 Action::Join => {}
                 Action::CaughtUp(true) => fixture.raft.caught_up = fixture.raft.learners.clone(),
                 Action::CaughtUp(false) => fixture.raft.caught_up.clear(),
                 Action::Verb(index, verb) => {
-                    let ids: Vec<u64> = fixture.cluster.state.nodes().map(|node| node.id.0).collect();
+                    let ids: Vec<u64> = fixture.cluster.state.nodes.iter().map(|node| node.id.0).collect();
                     let _refused = fixture.submit(user("root"), node_verb(ids[index % ids.len()], verb));
                 }
             }
             for raft in &fixture.raft.voters {
-                prop_assert!(fixture.cluster.state.node_by_raft_id(*raft).is_some(),
+                prop_assert!(fixture.cluster.state.nodes.by_raft_id(*raft).is_some(),
                     "{raft:?} left while it had a vote");
             }
         }
         fixture.raft.caught_up = fixture.raft.learners.clone();
         fixture.settle();
-        let expected: BTreeSet<RaftId> = fixture.cluster.state.voters().map(|node| node.raft).collect();
+        let expected: BTreeSet<RaftId> = fixture.cluster.state.nodes.voters().map(|node| node.raft).collect();
         prop_assert_eq!(&fixture.raft.voters, &expected);
-        prop_assert!(fixture.raft.learners.iter().all(|raft| fixture.cluster.state.node_by_raft_id(*raft).is_some()));
+        prop_assert!(fixture.raft.learners.iter().all(|raft| fixture.cluster.state.nodes.by_raft_id(*raft).is_some()));
     }
 }

@@ -91,8 +91,8 @@ async fn stored_histories_have_the_events_of_a_replay() {
     // Compare only the kinds of events: their messages may be reworded.
     let events = |history: &History| history.iter().map(|(seq, at, event)| (seq, at, discriminant(&event))).collect();
     let histories = |state: &State| -> Vec<Vec<_>> {
-        let (vms, jobs) = (state.vms().map(|vm| &vm.history), state.jobs().map(|job| &job.history));
-        vms.chain(jobs).chain(state.nodes().map(|node| &node.history)).map(events).collect()
+        let (vms, jobs) = (state.vms.iter().map(|vm| &vm.history), state.jobs.iter().map(|job| &job.history));
+        vms.chain(jobs).chain(state.nodes.iter().map(|node| &node.history)).map(events).collect()
     };
     for release in Release::all() {
         let (backup, (_, records)) = (read_backup(release), load(release).await);
@@ -113,10 +113,13 @@ async fn stored_idempotency_keys_match_their_commands() {
         assert!(keyed.len() >= 2, "{release:?}");
         for entry in keyed {
             let id = EntryId { boot: entry.id.boot + 100, ..entry.id };
-            let again = Entry { id, at: state.newest_timestamp(id.node).unwrap(), ..entry };
+            let again = Entry { id, at: state.nodes.newest_timestamp(id.node).unwrap(), ..entry };
             let (next, outcome, _) = state.apply(state.seq() + 1, &again);
             assert!(outcome.is_ok(), "{again:?}: {outcome:?}");
-            assert_eq!((next.vms().len(), next.jobs().len()), (state.vms().len(), state.jobs().len()));
+            assert_eq!(
+                (next.vms.iter().len(), next.jobs.iter().len()),
+                (state.vms.iter().len(), state.jobs.iter().len())
+            );
         }
     }
 }
@@ -126,6 +129,6 @@ async fn stored_idempotency_keys_match_their_commands() {
 fn maximum_job_count_fits_in_a_named_state() {
     const JOBS_MAX: u64 = 2_000_000;
     let state = read_backup(Release::FIRST);
-    let named = state.jobs().map(|job| rmp_serde::to_vec_named(job).unwrap().len()).max().unwrap();
+    let named = state.jobs.iter().map(|job| rmp_serde::to_vec_named(job).unwrap().len()).max().unwrap();
     assert!(named as u64 * JOBS_MAX <= STATE_BYTES_MAX, "a job takes {named} bytes");
 }

@@ -80,10 +80,10 @@ proptest! {
         let twice = replay(State::new(), &twice);
         // Duplicates shift the sequence numbers that objects record for their last change, but nothing else.
         let summary = |state: &State| {
-            state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>()
+            state.vms.iter().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>()
         };
         prop_assert_eq!(summary(&twice), summary(state));
-        prop_assert_eq!(twice.ipam().pools().map(|p| p.leases().len()).sum::<usize>(), state.vms().len());
+        prop_assert_eq!(twice.ipam.pools().map(|p| p.leases().len()).sum::<usize>(), state.vms.iter().len());
 
         let again = replay(state.clone(), log);
         prop_assert_eq!(again.hash(), state.hash(), "reapplying the log changes nothing");
@@ -107,7 +107,7 @@ proptest! {
             if let Ok(mut corrupted) = Entry::decode(&bytes) {
                 // Otherwise the entry would be rejected for its id or timestamp, which other tests cover.
                 corrupted.id = EntryId { node: NODE, boot, n: 1 };
-                corrupted.at = corrupted.at.max(cluster.state.newest_timestamp(NODE).unwrap());
+                corrupted.at = corrupted.at.max(cluster.state.nodes.newest_timestamp(NODE).unwrap());
                 // The fixture checks the invariants.
                 let _outcome = cluster.apply(corrupted);
             }

@@ -25,7 +25,7 @@ pub fn ha_spec() -> VmSpec {
 
 /// Submits a command as the agent of a node other than the first.
 pub fn submit_from(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
-    let last = cluster.state.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
+    let last = cluster.state.nodes.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
     let id = EntryId { node: NodeId(node), boot: 1, n: last + 1 };
     let at = HybridTime::from_millis(cluster.now_ms);
     cluster.apply(Entry { id, at, by: Principal::Agent, commands: vec![command] })
@@ -51,12 +51,12 @@ pub fn join(cluster: &mut Cluster, name: &str) -> u64 {
 }
 
 fn renew(cluster: &mut Cluster, node: u64) {
-    let counter = cluster.state.node(NodeId(node)).unwrap().lease.counter + 1;
+    let counter = cluster.state.nodes.get(NodeId(node)).unwrap().lease.counter + 1;
     submit_from(cluster, node, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() }).unwrap();
 }
 
 pub fn expire_lease(cluster: &mut Cluster, node: u64) {
-    let counter = cluster.state.node(NodeId(node)).unwrap().lease.counter;
+    let counter = cluster.state.nodes.get(NodeId(node)).unwrap().lease.counter;
     cluster.submit_ok(Principal::Agent, Command::LeaseExpire { node: NodeId(node), counter });
 }
 
@@ -69,7 +69,7 @@ pub fn three_nodes() -> Cluster {
 }
 
 fn renew_first(cluster: &mut Cluster) {
-    let counter = cluster.state.node(NODE).unwrap().lease.counter + 1;
+    let counter = cluster.state.nodes.get(NODE).unwrap().lease.counter + 1;
     cluster.submit_ok(Principal::Agent, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() });
 }
 
@@ -159,7 +159,7 @@ fn drain_does_not_wait_for_a_lost_target() {
     );
     if there == 1 {
         renew(&mut cluster, 3);
-        let counter = cluster.state.node(NODE).unwrap().lease.counter;
+        let counter = cluster.state.nodes.get(NODE).unwrap().lease.counter;
         submit_from(&mut cluster, 3, Command::LeaseExpire { node: NODE, counter }).unwrap();
     } else {
         expire_lease(&mut cluster, there);
@@ -175,9 +175,9 @@ fn drain_completes_when_the_last_vm_is_removed() {
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     cluster.verb(vm, VmVerb::Delete).unwrap();
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Draining);
+    assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().schedule, NodeScheduleState::Draining);
     node_report(&mut cluster, vm, VmReport::Removed).unwrap();
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
+    assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn differing_images_with_one_name_are_distinguished() {
     let register_on = |cluster: &mut Cluster, node: u64, files: &str| {
         let register = Command::ImageRegister { name: "web".to_owned(), size_bytes: 1, sha256: files.repeat(64) };
         let reply = submit_from(cluster, node, register).unwrap().remove(0);
-        let image = cluster.state.image_named("web").unwrap();
+        let image = cluster.state.images.named("web").unwrap();
         let others: Vec<u64> = image.mismatched.keys().map(|id| id.0).collect();
         (reply == Reply::Unchanged, others)
     };
@@ -312,7 +312,7 @@ fn differing_images_with_one_name_are_distinguished() {
     assert_eq!(register_on(&mut cluster, 2, "c"), (false, vec![1, 3]));
     submit_from(&mut cluster, 2, Command::ImageForget { name: "web".to_owned() }).unwrap();
     assert_eq!(register_on(&mut cluster, 1, "b"), (true, vec![]), "the newest files are gone");
-    assert_eq!(cluster.state.image_named("web").unwrap().sha256, "b".repeat(64));
+    assert_eq!(cluster.state.images.named("web").unwrap().sha256, "b".repeat(64));
     cluster.state.check().unwrap();
 }
 
@@ -326,11 +326,11 @@ fn drain_removes_many_stopped_vms_in_batches() {
         node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     }
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert!(cluster.state.vms_on(NodeId(2)).next().is_some(), "not all of them at once");
+    assert!(cluster.state.vms.on_node(NodeId(2)).next().is_some(), "not all of them at once");
     for _ in 0..3 {
         renew_first(&mut cluster);
     }
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
+    assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
 #[test]
@@ -358,22 +358,22 @@ fn a_drain_moves_one_at_a_time_and_ends_with_the_node_empty() {
         let moving: Vec<u64> =
             vms.iter().copied().filter(|vm| cluster.expect_vm(*vm).actual == ActualState::Stopping).collect();
         assert_eq!(moving, [*vm], "{index}");
-        assert_eq!(cluster.state.node(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
+        assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
         let target = cluster.expect_vm(*vm).reserved.unwrap();
-        assert!(cluster.state.allocated(target).memory_bytes >= QUARTER, "memory is reserved for it");
+        assert!(cluster.state.scheduler.allocated(target).memory_bytes >= QUARTER, "memory is reserved for it");
         node_report(&mut cluster, *vm, VmReport::Ended).unwrap();
         assert_eq!((cluster.expect_vm(*vm).actual, cluster.expect_vm(*vm).node), (ActualState::Starting, Some(target)));
         // The next VM moves once this one is running.
         assert_eq!(vms.iter().filter(|vm| cluster.expect_vm(**vm).actual == ActualState::Stopping).count(), 0);
         node_report(&mut cluster, *vm, VmReport::Started { pid: 4 }).unwrap();
     }
-    let node = cluster.state.node(NodeId(2)).unwrap();
+    let node = cluster.state.nodes.get(NodeId(2)).unwrap();
     assert_eq!((node.schedule, node.moving), (NodeScheduleState::Drained, None));
-    assert_eq!((cluster.state.vms_on(NodeId(2)).count(), cluster.expect_vm(stopped).node), (0, None));
+    assert_eq!((cluster.state.vms.on_node(NodeId(2)).count(), cluster.expect_vm(stopped).node), (0, None));
     cluster.verb(stopped, VmVerb::Start).unwrap();
     assert_ne!(node_of(&cluster, stopped), Some(2));
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Open);
+    assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().schedule, NodeScheduleState::Open);
 }
 
 #[test]
@@ -387,7 +387,7 @@ fn drain_waits_for_capacity_and_lists_remaining_vms() {
     let disk = placed_at(&mut cluster, "beta", disk);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "a VM without a target is not stopped");
-    let stays = cluster.state.drain_blockers(cluster.state.node(NodeId(2)).unwrap());
+    let stays = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert_eq!(stays.iter().map(|(vm, _)| vm.0).collect::<Vec<_>>(), [vm, disk]);
     assert!(stays[0].1.contains("no capacity") && stays[1].1.contains("no capacity"), "{stays:?}");
     let delta = join(&mut cluster, "delta");
@@ -408,9 +408,9 @@ fn leaving_node_is_removed_once_empty() {
     let vm = placed_at(&mut cluster, "gamma", quarter_spec());
     cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Leave));
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
-    assert!(cluster.state.node(NodeId(3)).is_some());
+    assert!(cluster.state.nodes.get(NodeId(3)).is_some());
     node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap();
-    assert!(cluster.state.node(NodeId(3)).is_none());
+    assert!(cluster.state.nodes.get(NodeId(3)).is_none());
 }
 
 #[test]
@@ -571,11 +571,12 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 /// Submits the next report that a working agent would send for this VM.
 fn agent_step(cluster: &mut Cluster, vm: u64) {
-    let Some(is) = cluster.find_vm(vm).filter(|vm| vm.node.is_some_and(|id| cluster.state.node(id).unwrap().is_live()))
+    let Some(is) =
+        cluster.find_vm(vm).filter(|vm| vm.node.is_some_and(|id| cluster.state.nodes.get(id).unwrap().is_live()))
     else {
         return;
     };
-    let is_live = |node| cluster.state.node(node).unwrap().is_live();
+    let is_live = |node| cluster.state.nodes.get(node).unwrap().is_live();
     let report = match is.actual {
         _ if is.disk_move.is_some_and(|disk| !is_live(disk.from)) && is.actual != ActualState::Stopping => return,
         ActualState::Starting | ActualState::Stopped | ActualState::Failed if is.disk_move.is_some() => {
@@ -595,16 +596,17 @@ fn agent_step(cluster: &mut Cluster, vm: u64) {
 
 /// Checks that no VM waits although it fits somewhere, and that no drain stalls although it could continue.
 fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
-    for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
+    for vm in state.vms.iter().filter(|vm| vm.actual == ActualState::Waiting) {
         prop_assert!(!state.explain_vm(vm).contains("is eligible"), "{}\n{:?}", state.explain_vm(vm), vm);
     }
-    for node in state.nodes().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none()) {
+    for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none())
+    {
         let runs = |vm: &Vm| matches!(vm.actual, ActualState::Running | ActualState::Starting);
         let has_disk = |vm: &Vm| !vm.is_diskless() && node.is_live();
         let is_idle =
             |vm: &Vm| vm.actual == ActualState::Stopped || vm.actual == ActualState::Failed && vm.retry_at_ms.is_none();
         let movable = |vm: &&Arc<Vm>| vm.is_diskless() && runs(vm) || has_disk(vm) && (runs(vm) || is_idle(vm));
-        for vm in state.vms_on(node.id).filter(movable) {
+        for vm in state.vms.on_node(node.id).filter(movable) {
             let others = state.explain_vm(vm);
             let fits = others.lines().any(|line| line.contains("is eligible") && !line.contains(&node.name));
             prop_assert!(!fits, "{others}\n{vm:?}");
@@ -614,7 +616,7 @@ fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
 }
 
 fn apply_step(cluster: &mut Cluster, step: &Step) {
-    let there = |cluster: &Cluster, node: u64| cluster.state.node(NodeId(node)).is_some();
+    let there = |cluster: &Cluster, node: u64| cluster.state.nodes.get(NodeId(node)).is_some();
     match step {
         Step::New(spec) => drop(cluster.create_vm(spec.clone())),
         // Rejections are expected.
@@ -645,8 +647,8 @@ proptest! {
         for step in &steps {
             apply_step(&mut cluster, step);
             check_no_stall(&cluster.state)?;
-            for node in cluster.state.nodes() {
-                prop_assert!(cluster.state.allocated(node.id).memory_bytes <= node.memory_bytes,
+            for node in cluster.state.nodes.iter() {
+                prop_assert!(cluster.state.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes,
                     "{:?} after {step:?}", node.name);
             }
         }
@@ -663,7 +665,7 @@ proptest! {
         for node in 2..=4 {
             apply_step(&mut cluster, &Step::Up(node));
         }
-        let last = cluster.state.vms().last().map_or(0, |vm| vm.id.0);
+        let last = cluster.state.vms.iter().last().map_or(0, |vm| vm.id.0);
         for _ in 0..40 {
             for vm in 1..=last {
                 if cluster.find_vm(vm).is_some_and(|vm| vm.actual != ActualState::Running) {
@@ -672,7 +674,7 @@ proptest! {
             }
         }
         check_no_stall(&cluster.state)?;
-        for vm in cluster.state.vms() {
+        for vm in cluster.state.vms.iter() {
             let is_idle = vm.is_settled() || matches!(vm.actual, ActualState::Waiting | ActualState::Running);
             prop_assert!(is_idle, "{vm:?}");
         }

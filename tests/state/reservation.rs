@@ -24,7 +24,7 @@ fn churn_until(
     mut condition: impl FnMut(&Cluster) -> bool,
 ) -> Option<u64> {
     let ends = |job: &&std::sync::Arc<Job>| job.spec.cpus == 1 && job.spec.priority < 9;
-    let mut running: Vec<u64> = cluster.state.jobs().filter(ends).map(|job| job.id.0).collect();
+    let mut running: Vec<u64> = cluster.state.jobs.iter().filter(ends).map(|job| job.id.0).collect();
     (0..120).find_map(|half| {
         let first = running.iter().position(|job| cluster.job_state(*job) == JobState::Assigned);
         if let Some(first) = first {
@@ -56,7 +56,7 @@ fn large_job_is_not_starved_by_small_ones() {
         // small job has ended.
         assert!((5..=8).contains(&started_after.unwrap()), "{started_after:?}");
         cluster.job_report(big, ended(ExitKind::Code(0))).unwrap();
-        let small = cluster.state.jobs().filter(|job| job.state == JobState::Assigned).count();
+        let small = cluster.state.jobs.iter().filter(|job| job.state == JobState::Assigned).count();
         assert_eq!(small, 4, "the small jobs continue");
     }
 }
@@ -77,7 +77,7 @@ fn reservation_is_released_when_no_longer_needed() {
         let (mut cluster, _) = full_node(None);
         let big = cluster.create_job(JobSpec { cpus: 4, queue: "big".into(), priority: 9, ..job_spec() });
         let is_reserved = |cluster: &Cluster| {
-            let waiting = cluster.state.jobs().find(|job| job.state == JobState::Ready && job.spec.cpus == 1);
+            let waiting = cluster.state.jobs.iter().find(|job| job.state == JobState::Ready && job.spec.cpus == 1);
             waiting.is_some_and(|job| cluster.state.explain_job(job).contains(&format!("for job {big}, ")))
         };
         churn_until(&mut cluster, None, is_reserved).unwrap();
@@ -86,7 +86,7 @@ fn reservation_is_released_when_no_longer_needed() {
         );
         action(&mut cluster, big);
         assert!(!is_reserved(&cluster));
-        let running = cluster.state.jobs().filter(|job| job.state == JobState::Assigned).count();
+        let running = cluster.state.jobs.iter().filter(|job| job.state == JobState::Assigned).count();
         assert_eq!(running, 4);
     }
 }
@@ -103,7 +103,7 @@ fn no_reservation_next_to_long_running_jobs() {
     }
     let started_after = churn_until(&mut cluster, None, |cluster| cluster.job_state(big) == JobState::Assigned);
     assert_eq!(started_after, None);
-    let running = cluster.state.jobs().filter(|job| job.state == JobState::Assigned).count();
+    let running = cluster.state.jobs.iter().filter(|job| job.state == JobState::Assigned).count();
     assert_eq!((running, cluster.job_state(stays)), (4, JobState::Assigned));
 }
 
@@ -137,7 +137,7 @@ fn advance_both(cluster: &mut Cluster, ms: u64) {
 
 /// The job that has run longest.
 fn oldest(cluster: &Cluster) -> Option<u64> {
-    let running = cluster.state.jobs().filter(|job| job.state == JobState::Assigned);
+    let running = cluster.state.jobs.iter().filter(|job| job.state == JobState::Assigned);
     running.min_by_key(|job| (job.changed, job.id)).map(|job| job.id.0)
 }
 
@@ -185,7 +185,7 @@ fn job_is_not_starved_by_a_queue_of_larger_jobs() {
         for _ in 0..3 {
             cluster.create_job(job_spec());
         }
-        let running: Vec<u64> = cluster.state.jobs_on(NodeId(1)).map(|job| job.id.0).collect();
+        let running: Vec<u64> = cluster.state.jobs.on_node(NodeId(1)).map(|job| job.id.0).collect();
         running.into_iter().for_each(|job| finish_job(&mut cluster, job));
         cluster.advance(MINUTE_MS);
         cluster.expect_job(waiting).attempt > 0
@@ -212,7 +212,7 @@ fn full_of_memory(spec: VmSpec) -> (Cluster, u64) {
     for _ in 0..8 {
         cluster.create_job(quarter_job());
     }
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 4);
+    assert_eq!(cluster.state.jobs.on_node(NodeId(1)).count(), 4);
     (cluster, vm)
 }
 
@@ -224,7 +224,7 @@ fn quarter_job() -> JobSpec {
 /// Ends jobs one by one, each replaced by a new one, until the condition holds. Returns the index of the last.
 fn finish_jobs_until(cluster: &mut Cluster, condition: impl Fn(&Cluster) -> bool) -> Option<usize> {
     (0..20).find(|_| {
-        let first = cluster.state.jobs_on(NodeId(1)).map(|job| job.id.0).next().unwrap();
+        let first = cluster.state.jobs.on_node(NodeId(1)).map(|job| job.id.0).next().unwrap();
         cluster.job_report(first, ended(ExitKind::Code(0))).unwrap();
         cluster.create_job(quarter_job());
         cluster.advance(1_000);
@@ -240,10 +240,10 @@ fn failover_takes_precedence_over_jobs() {
     let started_after =
         finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).actual == ActualState::Starting);
     assert_eq!(started_after, Some(1), "the second job to end frees enough memory");
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "two jobs fit beside the VM");
-    let first = cluster.state.jobs_on(NodeId(1)).map(|job| job.id.0).next().unwrap();
+    assert_eq!(cluster.state.jobs.on_node(NodeId(1)).count(), 2, "two jobs fit beside the VM");
+    let first = cluster.state.jobs.on_node(NodeId(1)).map(|job| job.id.0).next().unwrap();
     cluster.job_report(first, ended(ExitKind::Code(0))).unwrap();
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "the reservation is released");
+    assert_eq!(cluster.state.jobs.on_node(NodeId(1)).count(), 2, "the reservation is released");
 }
 
 #[test]
@@ -253,14 +253,14 @@ fn explain_names_the_holder_of_a_reservation() {
     finish_jobs_until(&mut cluster, |_| true);
     let explained = cluster.state.explain_vm(cluster.expect_vm(vm));
     assert!(explained.contains("\n    alpha reserves freed capacity for it\n"), "{explained}");
-    let waiting = cluster.state.jobs().find(|job| job.state == JobState::Ready).unwrap();
+    let waiting = cluster.state.jobs.iter().find(|job| job.state == JobState::Ready).unwrap();
     let reason = cluster.state.explain_job(waiting);
     assert_eq!(
         reason.lines().next(),
         Some(&*format!("alpha reserves freed capacity for vm {vm}, which does not fit yet"))
     );
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 4, "the reservation is released");
+    assert_eq!(cluster.state.jobs.on_node(NodeId(1)).count(), 4, "the reservation is released");
 }
 
 #[test]
@@ -279,12 +279,18 @@ fn reservation_ends_if_the_vms_disk_cannot_move() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     submit_from(&mut cluster, 2, node_up("boot-2")).unwrap();
     finish_jobs_until(&mut cluster, |_| true);
-    assert_eq!((cluster.expect_vm(vm).actual, cluster.state.jobs_on(NodeId(1)).count()), (ActualState::Waiting, 3));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.state.jobs.on_node(NodeId(1)).count()),
+        (ActualState::Waiting, 3)
+    );
     // The disk is no longer handed over, so capacity on alpha is of no use to the VM.
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Cordon));
     finish_jobs_until(&mut cluster, |_| true);
     advance_both(&mut cluster, 20_000);
-    assert_eq!((cluster.expect_vm(vm).actual, cluster.state.jobs_on(NodeId(1)).count()), (ActualState::Waiting, 4));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.state.jobs.on_node(NodeId(1)).count()),
+        (ActualState::Waiting, 4)
+    );
 }
 
 #[derive(Debug, Clone)]
@@ -350,9 +356,9 @@ proptest! {
             cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Undrain));
             limit(&mut cluster, queue, None);
         }
-        let last = cluster.state.jobs().map(|job| job.id.0).max().unwrap_or(0);
+        let last = cluster.state.jobs.iter().map(|job| job.id.0).max().unwrap_or(0);
         let waiting = |cluster: &Cluster| {
-            cluster.state.jobs().filter(|job| job.id.0 <= last && !job.state.is_final()).count()
+            cluster.state.jobs.iter().filter(|job| job.id.0 <= last && !job.state.is_final()).count()
         };
         let mut rounds = 0;
         while waiting(&cluster) > 0 {

@@ -39,19 +39,19 @@ fn check(before: &State) {
     let after = before.restored(&FIRST).unwrap();
     after.check().unwrap();
     assert_eq!(after.seq(), before.seq() + 1);
-    let node = after.nodes().next().unwrap();
-    assert_eq!((after.nodes().len(), node.name.as_str(), node.raft), (1, "omega", RaftId(1)));
-    assert!(before.nodes().all(|old| old.id < node.id), "node ids are not reused");
-    assert!(!node.up && after.last_entry_of(node.id) == Some((0, 0)), "the new node has submitted nothing yet");
-    assert!(after.users().eq(before.users()));
-    assert!(after.images().map(|image| &image.name).eq(before.images().map(|image| &image.name)));
-    for old in before.vms() {
-        match after.vm(old.id) {
+    let node = after.nodes.iter().next().unwrap();
+    assert_eq!((after.nodes.iter().len(), node.name.as_str(), node.raft), (1, "omega", RaftId(1)));
+    assert!(before.nodes.iter().all(|old| old.id < node.id), "node ids are not reused");
+    assert!(!node.up && after.nodes.last_entry_of(node.id) == Some((0, 0)), "the new node has submitted nothing yet");
+    assert!(after.users.iter().eq(before.users.iter()));
+    assert!(after.images.iter().map(|image| &image.name).eq(before.images.iter().map(|image| &image.name)));
+    for old in before.vms.iter() {
+        match after.vms.get(old.id) {
             Some(new) => check_vm(old, new, after.seq()),
             None => assert_eq!(old.actual, ActualState::Deleting, "{old:?}"),
         }
     }
-    assert_eq!(after.allocated(node.id), Default::default());
+    assert_eq!(after.scheduler.allocated(node.id), Default::default());
     // The restored state can be backed up again.
     assert_eq!(State::decode(&after.encode()).unwrap(), after);
 }
@@ -80,16 +80,16 @@ fn restore_keeps_schedules_and_cancels_other_jobs() {
     let two_days_later = cluster.now_ms + 2 * 86_400_000;
     let mut state = cluster.state.restored(&FirstNode { now_ms: two_days_later, ..FIRST }).unwrap();
     state.check().unwrap();
-    let node = state.nodes().next().unwrap().id;
+    let node = state.nodes.iter().next().unwrap().id;
     let (id, at) = (EntryId { node, boot: 1, n: 1 }, HybridTime::from_millis(two_days_later + 1));
     let entry = Entry { id, at, by: Principal::Agent, commands: vec![Command::JobsDue] };
     state = state.apply(state.seq() + 1, &entry).0;
-    let state_of = |job: u64| state.job(JobId(job)).map(|job| job.state);
+    let state_of = |job: u64| state.jobs.get(JobId(job)).map(|job| job.state);
     assert_eq!([state_of(running), state_of(waiting)], [Some(JobState::Cancelled); 2]);
     assert_eq!(state_of(schedule), Some(JobState::Pending));
     let (_version, due) = state.runs_due(JobId(schedule), two_days_later + 1).unwrap();
     assert!(due.runs_ms.is_empty(), "earlier runs belong to the old cluster");
-    assert!(state.scheduled().any(|(_, job)| job == JobId(schedule)));
+    assert!(state.jobs.scheduled().any(|(_, job)| job == JobId(schedule)));
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn restore_drops_invitations_and_keeps_confinements() {
     let (name, role, uid) = ("ann".to_owned(), Role::Operator, Some(1));
     cluster.submit_ok(user("root"), Command::UserSetWithin { name, role, uid, within: vec![vm] });
     let state = cluster.state.restored(&FIRST).unwrap();
-    assert!(cluster.state.knows_token(&secret_sha256) && !state.knows_token(&secret_sha256));
-    assert_eq!(state.confined_vms("ann"), Some(&[vm][..]));
+    assert!(cluster.state.nodes.knows_token(&secret_sha256) && !state.nodes.knows_token(&secret_sha256));
+    assert_eq!(state.users.confined_vms("ann"), Some(&[vm][..]));
 }
 
 #[test]

@@ -43,10 +43,10 @@ enum Action {
 type VmSelector = u64;
 
 fn select_vm(cluster: &Cluster, pick: VmSelector) -> u64 {
-    let count = u64::try_from(cluster.state.vms().len()).unwrap();
+    let count = u64::try_from(cluster.state.vms.iter().len()).unwrap();
     let index = usize::try_from(pick.min(count.saturating_sub(1))).unwrap();
     // High values are used as ids, of a VM that may be deleted or may never have existed.
-    if pick >= 12 { pick - 11 } else { cluster.state.vms().rev().nth(index).map_or(1, |vm| vm.id.0) }
+    if pick >= 12 { pick - 11 } else { cluster.state.vms.iter().rev().nth(index).map_or(1, |vm| vm.id.0) }
 }
 
 /// The report that the VM's state calls for.
@@ -74,7 +74,7 @@ impl Step {
         let command = |action: &Action| match action {
             Action::Command(command) => command.clone(),
             // There is no VM to act on yet.
-            Action::Verb { .. } if cluster.state.vms().len() == 0 => new_vm(None, VmSpec::default()),
+            Action::Verb { .. } if cluster.state.vms.iter().len() == 0 => new_vm(None, VmSpec::default()),
             Action::Verb { vm, verb, conditions } => {
                 let (vm, verb) = (VmId(select_vm(cluster, *vm)), verb.clone());
                 Command::Vm { vm, verb, conditions: conditions.clone() }

@@ -262,5 +262,5 @@ fn verbs_distinguish_unknown_and_deleted_vms() {
     assert_eq!((code, message.contains("deleted")), (Code::NotFound, true), "{message}");
     let report = Command::VmReport { vm: VmId(vm), generation: 0, report: VmReport::Removed };
     assert_eq!(cluster.submit_err(Principal::Agent, report).0, Code::NotFound);
-    assert_eq!(cluster.state.node(NODE).unwrap().id, NODE);
+    assert_eq!(cluster.state.nodes.get(NODE).unwrap().id, NODE);
 }

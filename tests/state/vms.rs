@@ -30,9 +30,9 @@ fn names_are_unique_legal_and_freed_by_delete() {
         Code::Exists
     );
     cluster.verb(second, set(Some("db"), SpecChanges::default())).unwrap();
-    assert_eq!(cluster.state.vm_named("db").unwrap().id.0, second);
+    assert_eq!(cluster.state.vms.named("db").unwrap().id.0, second);
     cluster.verb(second, set(Some(""), SpecChanges::default())).unwrap();
-    assert!(cluster.state.vm_named("db").is_none());
+    assert!(cluster.state.vms.named("db").is_none());
     cluster.verb(second, set(Some("db"), SpecChanges::default())).unwrap();
     // A name is free as soon as its VM is deleted, even while the agent is still cleaning up.
     cluster.verb(second, VmVerb::Kill).unwrap();
@@ -41,7 +41,7 @@ fn names_are_unique_legal_and_freed_by_delete() {
     assert_eq!(cluster.expect_vm(second).actual, ActualState::Deleting);
     cluster.submit_ok(user("root"), named("db"));
     cluster.report(second, VmReport::Removed).unwrap();
-    assert_eq!(cluster.state.vm_named("db").unwrap().id.0, second + 1);
+    assert_eq!(cluster.state.vms.named("db").unwrap().id.0, second + 1);
 }
 
 #[test]
@@ -72,13 +72,13 @@ fn an_address_is_leased_from_new_to_the_end_of_delete() {
     assert_eq!(cluster.submit_err(user("root"), new_vm(None, nowhere)).0, Code::NotFound);
     assert_eq!(cluster.submit_err(user("root"), Command::PoolDelete { name: "lab".into() }).0, Code::Busy);
     for step in [VmReport::PoweredOff, VmReport::Removed] {
-        assert_eq!(cluster.state.ipam().pool("lab").unwrap().leases().len(), 1);
+        assert_eq!(cluster.state.ipam.pool("lab").unwrap().leases().len(), 1);
         cluster.report(vm, step).unwrap();
         if cluster.find_vm(vm).is_some() {
             cluster.verb(vm, VmVerb::Delete).unwrap();
         }
     }
-    assert_eq!(cluster.state.ipam().pool("lab").unwrap().leases().len(), 0);
+    assert_eq!(cluster.state.ipam.pool("lab").unwrap().leases().len(), 0);
     cluster.submit_ok(user("root"), Command::PoolDelete { name: "lab".into() });
 }
 
@@ -97,7 +97,7 @@ fn memory_is_allocated_to_active_vms_up_to_capacity() {
     assert_eq!(cluster.verb(second, VmVerb::Start).unwrap_err().code, Code::NoSpace, "the first VM has not ended yet");
     cluster.report(first, VmReport::Ended).unwrap();
     cluster.verb(second, VmVerb::Start).unwrap();
-    assert_eq!(cluster.state.allocated(super::cluster::NODE).memory_bytes, big().memory_bytes);
+    assert_eq!(cluster.state.scheduler.allocated(super::cluster::NODE).memory_bytes, big().memory_bytes);
     // A start without a user to reject, as after a reboot, waits for capacity.
     cluster.report(second, VmReport::Started { pid: 1 }).unwrap();
     cluster
@@ -129,7 +129,7 @@ fn vcpus_are_allocated_up_to_the_node_limit() {
     cluster.verb(first, VmVerb::Kill).unwrap();
     cluster.report(first, VmReport::Ended).unwrap();
     cluster.verb(second, VmVerb::Start).unwrap();
-    assert_eq!(cluster.state.allocated(super::cluster::NODE).cpus, 2);
+    assert_eq!(cluster.state.scheduler.allocated(super::cluster::NODE).cpus, 2);
     assert_eq!(cluster.verb(first, VmVerb::Start).unwrap_err().code, Code::NoSpace);
     cluster.submit_ok(Principal::Agent, limit(None));
     cluster.verb(first, VmVerb::Start).unwrap();
@@ -161,7 +161,7 @@ fn out_of_range_attributes_are_rejected_with_the_range() {
         (VmSpec { image: "x".repeat(10_000), ..spec() }, Code::Invalid, "image: "),
         (VmSpec { pool: Some("a/b".into()), ..spec() }, Code::Invalid, "pool: "),
     ];
-    let fingerprint = |cluster: &Cluster| (cluster.state.vms().len(), cluster.state.ipam().clone());
+    let fingerprint = |cluster: &Cluster| (cluster.state.vms.iter().len(), cluster.state.ipam.clone());
     let before = fingerprint(&cluster);
     for (spec, code, word) in invalid {
         let (seen, message) = cluster.submit_err(user("root"), new_vm(None, spec));
@@ -275,7 +275,7 @@ fn a_crash_loop_backs_off_and_ends() {
     assert!(cluster.expect_vm(vm).is_settled());
     let error = cluster.expect_vm(vm).error.clone().unwrap();
     assert!(error.starts_with("gave up after 10 failures in a row: "), "{error}");
-    assert_eq!(cluster.state.allocated(super::cluster::NODE).memory_bytes, 0);
+    assert_eq!(cluster.state.scheduler.allocated(super::cluster::NODE).memory_bytes, 0);
     cluster.verb(vm, VmVerb::Start).unwrap();
     assert_eq!((cluster.expect_vm(vm).failures, cluster.expect_vm(vm).error.clone()), (0, None));
 }
@@ -334,7 +334,7 @@ fn history_keeps_the_newest_events_in_order() {
     assert_eq!(kept, emitted[emitted.len() - 64..]);
     assert!(kept[63].to_string().ends_with('ü') && kept[63].to_string().len() < 300, "{}", kept[63]);
     assert_eq!(cluster.expect_vm(vm).error.as_ref().unwrap().len(), 1_024);
-    assert_eq!(cluster.state.node(super::cluster::NODE).unwrap().events().count(), 1);
+    assert_eq!(cluster.state.nodes.get(super::cluster::NODE).unwrap().events().count(), 1);
 }
 
 #[test]

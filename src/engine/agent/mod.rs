@@ -114,7 +114,7 @@ struct AgentShared {
 }
 
 fn pool_ids(state: &State) -> Vec<u64> {
-    state.ipam().pools().map(|pool| pool.id()).collect()
+    state.ipam.pools().map(|pool| pool.id()).collect()
 }
 
 impl AgentShared {

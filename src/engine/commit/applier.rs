@@ -145,7 +145,7 @@ impl Applier {
         let Replica { state, seq, digest, .. } = &self.replica;
         self.view.publish_snapshot(state.clone(), *digest, *seq);
         self.view.notify_watchers(*seq);
-        if let Some((boot, n)) = state.last_entry_of(self.batch_applier.node)
+        if let Some((boot, n)) = state.nodes.last_entry_of(self.batch_applier.node)
             && boot == self.batch_applier.boot
         {
             self.complete_as_unknown(n);

@@ -54,9 +54,9 @@ impl DivergenceDetector {
 
     /// Fails if a majority of the voters disagree with this node, which means that this replica is wrong.
     pub(crate) fn check(&self, state: &State, own: NodeId) -> Result<(), String> {
-        let voters = state.voters().count();
+        let voters = state.nodes.voters().count();
         let disagreeing =
-            state.voters().filter(|node| node.id != own && self.differs.get(&node.id) == Some(&true)).count();
+            state.nodes.voters().filter(|node| node.id != own && self.differs.get(&node.id) == Some(&true)).count();
         if 2 * disagreeing <= voters {
             return Ok(());
         }

@@ -42,7 +42,6 @@ mod apply;
 mod bootstrap;
 mod check;
 pub mod command;
-mod compat;
 mod context;
 mod dispatch;
 mod encoding;

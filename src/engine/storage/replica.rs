@@ -271,7 +271,7 @@ impl FormatCheck for SupportedFormats {
 }
 
 fn has_applied(state: &State, id: EntryId) -> bool {
-    state.last_entry_of(id.node).is_some_and(|last| (id.boot, id.n) <= last)
+    state.nodes.last_entry_of(id.node).is_some_and(|last| (id.boot, id.n) <= last)
 }
 
 #[cfg(test)]
@@ -343,7 +343,7 @@ mod tests {
             }));
             assert_eq!(batched.state, each.state);
         }
-        assert_eq!(batched.state.users().count(), 6, "root and a to e");
+        assert_eq!(batched.state.users.iter().count(), 6, "root and a to e");
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
 
 /// Whether the file is visible to the user.
 pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
-    if state.confined_vms(user).is_none() {
+    if state.users.confined_vms(user).is_none() {
         return true;
     }
     match QidParts::unpack(qid_path) {
@@ -30,14 +30,14 @@ pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
         QidParts { kind: ROOT, file, .. } => OPEN_TO_ALL.contains(&file),
         QidParts { kind: kind::VMS, file: 0, object: 0, .. } => true,
         QidParts { object: 0, .. } => false,
-        _ => state.confinement_allows(user, access_target(qid_path)),
+        _ => state.users.confinement_allows(user, access_target(qid_path)),
     }
 }
 
 /// Fails with ENOENT if the file is hidden from the caller, and with EACCES if the caller's uid now maps to a different
 /// user than at the open. An anonymous caller stays anonymous.
 pub(crate) fn check_visible(state: &State, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {
-    let is_other = |uid| state.user_with_uid(uid).map_or(ANONYMOUS_USER, |user| &user.name) != caller.user;
+    let is_other = |uid| state.users.with_uid(uid).map_or(ANONYMOUS_USER, |user| &user.name) != caller.user;
     if let Some(uid) = caller.uid.filter(|uid| caller.user != ANONYMOUS_USER && is_other(*uid)) {
         return Err(Refusal::denied(format!("no permission: uid {uid} is no longer user '{}'", caller.user)));
     }
@@ -46,7 +46,7 @@ pub(crate) fn check_visible(state: &State, caller: &Caller, qid_path: QidPath) -
 
 /// The last change in `/vms` among the VMs that a confined user sees.
 pub(crate) fn last_visible_change(state: &State, allowed: &[VmId]) -> LastChange {
-    let vms = allowed.iter().filter_map(|id| state.vm(*id));
+    let vms = allowed.iter().filter_map(|id| state.vms.get(*id));
     let last = vms.map(|vm| (vm.changed_seq, vm.changed)).max().unwrap_or_default();
     LastChange { seq: last.0, at: last.1 }
 }

@@ -36,8 +36,8 @@ impl Server {
                     self.revocation_reason(&previous, &current, session).filter(|_| !is_node(session))
                 };
                 self.sessions().terminate_matching(user_reason);
-                let is_deleted = |id, name: &str| current.user_named(name).is_none_or(|user| user.id != id);
-                let deleted = previous.users().filter(|user| is_deleted(user.id, &user.name));
+                let is_deleted = |id, name: &str| current.users.named(name).is_none_or(|user| user.id != id);
+                let deleted = previous.users.iter().filter(|user| is_deleted(user.id, &user.name));
                 deleted.for_each(|user| self.forget_user(&user.name));
                 node_check_at.get_or_insert_with(|| Instant::now() + REMOVED_NODE_GRACE);
             }
@@ -64,7 +64,7 @@ impl Server {
         if user != caller.user {
             return Some(format!("user '{}' now maps to '{user}'", caller.user));
         }
-        (previous.confined_vms(&user) != current.confined_vms(&user))
+        (previous.users.confined_vms(&user) != current.users.confined_vms(&user))
             .then(|| format!("the confinement of user '{user}' has changed"))
     }
 }

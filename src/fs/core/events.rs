@@ -60,7 +60,7 @@ pub(crate) fn open_all_vms(request: &RequestContext<'_>, mode: OpenMode) -> Resu
 pub(crate) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = VmId(request.object);
     let history: String =
-        request.state.vm(id).into_iter().flat_map(|vm| vm.events()).map(|e| format!("{e}\n")).collect();
+        request.state.vms.get(id).into_iter().flat_map(|vm| vm.events()).map(|e| format!("{e}\n")).collect();
     Ok(Arc::new(events(request, mode, EventFilter::Vm(id)).with_prefix(history)))
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn open_all_jobs(request: &RequestContext<'_>, mode: OpenMode) -> Res
 /// `/jobs/ID/events`: the job's history, then live events until it is removed.
 pub(crate) fn open_job(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = JobId(request.object);
-    let history = request.state.job(id).into_iter().flat_map(|job| job.events()).map(|e| format!("{e}\n")).collect();
+    let history =
+        request.state.jobs.get(id).into_iter().flat_map(|job| job.events()).map(|e| format!("{e}\n")).collect();
     Ok(Arc::new(events(request, mode, EventFilter::Job(id)).with_prefix(history)))
 }
 
@@ -80,7 +81,7 @@ pub(crate) fn open_job(request: &RequestContext<'_>, mode: OpenMode) -> Result<A
 pub(crate) fn open_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = NodeId(request.object);
     let history: String =
-        request.state.node(id).into_iter().flat_map(|n| n.events()).map(|e| format!("{e}\n")).collect();
+        request.state.nodes.get(id).into_iter().flat_map(|n| n.events()).map(|e| format!("{e}\n")).collect();
     Ok(Arc::new(events(request, mode, EventFilter::Node(id)).with_prefix(history)))
 }
 

@@ -13,8 +13,8 @@ use crate::text::{Code, Refusal};
 /// Checks that the holder of a credential may connect.
 pub(super) fn admit(state: &State, credential: &Credential) -> Result<(), Refusal> {
     match credential {
-        Credential::Certificate { name, serial, issued_ms } => state.check_user_certificate(name, serial, *issued_ms),
-        Credential::Node { name, number, .. } if state.node_for_certificate(name, *number).is_none() => {
+        Credential::Certificate { name, serial, issued_ms } => state.users.check_certificate(name, serial, *issued_ms),
+        Credential::Node { name, number, .. } if state.nodes.for_certificate(name, *number).is_none() => {
             Err(Refusal::denied(format!("no permission: node '{name}' is not a member of this cluster")))
         }
         Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
@@ -29,14 +29,14 @@ pub(super) fn caller(
     dialect: &'static str,
 ) -> Caller {
     let (uid, user) = match credential {
-        Credential::Uid(uid) => (Some(*uid), state.user_with_uid(*uid)),
+        Credential::Uid(uid) => (Some(*uid), state.users.with_uid(*uid)),
         Credential::Certificate { name, serial, issued_ms } => {
-            let admitted = state.check_user_certificate(name, serial, *issued_ms).is_ok();
-            (None, state.user_named(name).filter(|_| admitted))
+            let admitted = state.users.check_certificate(name, serial, *issued_ms).is_ok();
+            (None, state.users.named(name).filter(|_| admitted))
         }
         // A member node vouches for the user: nodes trust each other fully.
         Credential::Node { name, number, user } => {
-            (None, state.user_named(user).filter(|_| state.node_for_certificate(name, *number).is_some()))
+            (None, state.users.named(user).filter(|_| state.nodes.for_certificate(name, *number).is_some()))
         }
         Credential::Unknown => (None, None),
     };

@@ -35,7 +35,7 @@ pub(super) fn readdir(
             let entries = files(layout.files, parts).chain(kinds(layout, None, OBJECT_COOKIE_BASE));
             visit_after(entries.filter(|entry| is_visible(&state, &caller.user, entry.qid_path)), after, visit);
         }
-        Resolved::KindDir(kind) => match state.confined_vms(&caller.user) {
+        Resolved::KindDir(kind) => match state.users.confined_vms(&caller.user) {
             Some(allowed) => visit_after(confined_vms(&state, kind, allowed), after, visit),
             None => {
                 let fixed = files(kind.files, parts).chain(kinds(layout, Some(kind.number), KIND_COOKIE_BASE));
@@ -90,7 +90,7 @@ fn objects_after(state: &State, kind: &KindTable, after: u64) -> impl Iterator<I
 
 /// `/vms` as a confined user sees it.
 fn confined_vms(state: &State, kind: &KindTable, allowed: &[VmId]) -> impl Iterator<Item = DirEntry> {
-    let vms = allowed.iter().filter_map(move |id| state.vm(*id));
+    let vms = allowed.iter().filter_map(move |id| state.vms.get(*id));
     let links = vms.clone().filter_map(move |vm| Some(link_entry(kind, vm.id.0, vm.name.as_deref()?)));
     vms.map(move |vm| object_entry(kind, vm.id.0, None)).chain(links)
 }

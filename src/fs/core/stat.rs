@@ -72,7 +72,7 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
         }
         Resolved::KindDir(kind) => {
             let visible =
-                state.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
+                state.users.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
             (with_change(visible.unwrap_or(state.directory(kind.entity).members), base), None)
         }
         Resolved::KindFile(kind, file) => {
@@ -146,7 +146,7 @@ fn file_stat(
 
 fn uid_of(state: &State, user: Option<&str>) -> u32 {
     // The cluster's own objects are shown as root's.
-    user.and_then(|name| state.user_named(name)).and_then(|u| u.uid).unwrap_or(0)
+    user.and_then(|name| state.users.named(name)).and_then(|u| u.uid).unwrap_or(0)
 }
 
 /// Truncates a version to the 32 bits of a qid.

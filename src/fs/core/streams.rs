@@ -248,7 +248,7 @@ pub(crate) fn one_line(
 
 /// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    one_line(request, mode, |state, id| match state.vm(VmId(id)) {
+    one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         Some(vm) => vm.is_settled().then(|| vm.actual.to_string()),
     })
@@ -256,7 +256,7 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 
 /// `ready`: blocks until the guest of the latest start responds and its cloud-init has finished, or the VM is off.
 pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    one_line(request, mode, |state, id| match state.vm(VmId(id)) {
+    one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
         Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.actual.to_string()),

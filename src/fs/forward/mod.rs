@@ -44,7 +44,7 @@ struct ForwardedFile {
 
 /// Whether the VM is on another node.
 pub(super) fn vm_is_remote(request: &RequestContext<'_>) -> bool {
-    let vm = request.state.vm(VmId(request.object));
+    let vm = request.state.vms.get(VmId(request.object));
     vm.and_then(|vm| vm.node).is_some_and(|node| node != request.server.node())
 }
 
@@ -55,20 +55,20 @@ pub(super) fn open_vm_file(
     mode: OpenMode,
     read_timeout: ReadTimeout,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let vm = request.state.vm(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
     let Some(node) = vm.node.filter(|node| *node != request.server.node()) else { return Ok(None) };
-    let Some(node) = request.state.node(node) else { return Ok(None) };
+    let Some(node) = request.state.nodes.get(node) else { return Ok(None) };
     let moved = || format!("vm {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, format!("vms/{}/{file}", request.object), mode, read_timeout, moved).map(Some)
 }
 
 /// Opens a VM's disk on the node that stores it. Returns `None` if it needs no forwarding.
 pub(super) fn open_disk(request: &RequestContext<'_>, mode: OpenMode) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let vm = request.state.vm(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
     let Some(node) = vm.disk_node().filter(|node| *node != request.server.node()) else { return Ok(None) };
     let gone =
         || Refusal::new(Code::HostDown, format!("the file is on node {node}, which is no longer in this cluster"));
-    let node = request.state.node(node).ok_or_else(gone)?;
+    let node = request.state.nodes.get(node).ok_or_else(gone)?;
     let moved = || format!("the disk of vm {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, format!("vms/{}/disk", request.object), mode, None, moved).map(Some)
 }
@@ -79,7 +79,7 @@ pub(super) fn open_image(
     image: &Image,
     mode: OpenMode,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    let holders = image.nodes.iter().filter_map(|id| request.state.node(*id));
+    let holders = image.nodes.iter().filter_map(|id| request.state.nodes.get(*id));
     let node = holders.max_by_key(|node| node.is_live()).ok_or_else(super::core::tree::gone)?;
     let absent = || format!("this node has no copy of image '{}'", image.name);
     let forwarded = forwarded(request, node, format!("images/{}/data", image.name), mode, READ_TIMEOUT, absent)?;
@@ -96,7 +96,7 @@ pub(super) fn open_job_file(
     let path = format!("jobs/{}/{file}", request.object);
     let gone =
         || Refusal::new(Code::HostDown, format!("the file was on node {node}, which is no longer in this cluster"));
-    let node = request.state.node(node).ok_or_else(gone)?;
+    let node = request.state.nodes.get(node).ok_or_else(gone)?;
     let moved = || format!("job {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, path, mode, None, moved)
 }
@@ -107,7 +107,7 @@ pub(super) fn open_node_file(
     file: &str,
     mode: OpenMode,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let node = request.state.node(NodeId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let node = request.state.nodes.get(NodeId(request.object)).ok_or_else(super::core::tree::gone)?;
     if node.id == request.server.node() {
         return Ok(None);
     }
@@ -152,7 +152,7 @@ impl ForwardedFile {
             }
             let dial = format!("tls!{}", node.address).parse()?;
             let server = &self.open.server;
-            let removed = server.engine().state().removed_node_ids().collect();
+            let removed = server.engine().state().nodes.removed_ids().collect();
             let target = PeerKey { dial, user: self.open.caller.user.clone(), removed };
             let flags = match self.mode {
                 OpenMode { read: true, write: true, .. } => flags::READ_WRITE,

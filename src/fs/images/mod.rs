@@ -46,7 +46,7 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 fn by_id(state: &State, id: u64) -> Option<&Image> {
-    state.image(ImageId(id))
+    state.images.get(ImageId(id))
 }
 
 pub(super) static KIND: KindTable = KindTable {
@@ -57,7 +57,7 @@ pub(super) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: |state, name| state.image_named(name).map(|i| i.id.0),
+    find: |state, name| state.images.named(name).map(|i| i.id.0),
     object: |state, id| {
         let image = by_id(state, id)?;
         Some(ObjectMeta {
@@ -68,7 +68,7 @@ pub(super) static KIND: KindTable = KindTable {
         })
     },
     after: |state, after| {
-        let images = state.images().map(|image| (image.id.0, Some(image.name.as_str())));
+        let images = state.images.iter().map(|image| (image.id.0, Some(image.name.as_str())));
         let mut later: Vec<_> = images.filter(|(id, _)| *id > after).collect();
         later.sort_unstable();
         Box::new(later.into_iter())
@@ -121,7 +121,7 @@ fn image<'a>(request: &'a RequestContext<'_>) -> Result<&'a Image, Refusal> {
 
 /// The comma-separated names of the nodes.
 fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
-    let names = nodes.filter_map(|id| state.node(*id)).map(|node| node.name.as_str());
+    let names = nodes.filter_map(|id| state.nodes.get(*id)).map(|node| node.name.as_str());
     names.collect::<Vec<_>>().join(",")
 }
 
@@ -157,7 +157,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "size", "nodes", "sha256", "state", "format", "owner"]);
-    for image in request.state.images() {
+    for image in request.state.images.iter() {
         table.row([
             image.name.clone(),
             image.id.to_string(),

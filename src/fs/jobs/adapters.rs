@@ -29,13 +29,13 @@ pub(crate) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: State::adapter_named,
+    find: |state, name| state.adapters.id_of(name),
     object: |state, number| {
-        let record = state.adapter(number)?;
+        let record = state.adapters.get(number)?;
         let (changed, changed_seq) = (record.changed, record.changed_seq);
         Some(ObjectMeta { name: Some(record.name.to_string()), owner: None, changed, changed_seq })
     },
-    after: |state, after| Box::new(state.adapters_after(after).map(|(number, record)| (number, Some(&*record.name)))),
+    after: |state, after| Box::new(state.adapters.after(after).map(|(number, record)| (number, Some(&*record.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Adapter,
     delete: |_, _| None,
@@ -65,7 +65,7 @@ fn parse_name(text: &str) -> Result<String, Refusal> {
 }
 
 fn record<'a>(request: &'a RequestContext<'_>) -> Result<&'a AdapterRecord, Refusal> {
-    request.state.adapter(request.object).ok_or_else(gone)
+    request.state.adapters.get(request.object).ok_or_else(gone)
 }
 
 fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refusal> {
@@ -74,7 +74,7 @@ fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refu
 
 /// The comma-separated names of the nodes that match `predicate`.
 fn node_names(state: &State, predicate: impl Fn(&Node) -> bool) -> String {
-    let names: Vec<&str> = state.nodes().filter(|node| predicate(node)).map(|node| node.name.as_str()).collect();
+    let names: Vec<&str> = state.nodes.iter().filter(|node| predicate(node)).map(|node| node.name.as_str()).collect();
     names.join(",")
 }
 
@@ -95,8 +95,8 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
             "disabled-on",
             non_empty(node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *record.name))),
         )
-        .line("running", state.attempts_running_with(&record.name));
-    let broken = state.nodes().flat_map(|node| node.offers.broken.iter().map(move |broken| (node, broken)));
+        .line("running", state.jobs.count_running_with(&record.name));
+    let broken = state.nodes.iter().flat_map(|node| node.offers.broken.iter().map(move |broken| (node, broken)));
     let broken = broken.filter(|(_, broken)| *broken.adapter == *record.name);
     let text = broken.fold(text, |text, (node, broken)| {
         text.line("broken", format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.reason))
@@ -106,9 +106,9 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "enabled", "running", "nodes"]);
-    for (_, record) in request.state.adapters_after(0) {
+    for (_, record) in request.state.adapters.after(0) {
         let enabled = if record.disabled { "no" } else { "yes" }.to_owned();
-        let running = request.state.attempts_running_with(&record.name).to_string();
+        let running = request.state.jobs.count_running_with(&record.name).to_string();
         table.row([record.name.to_string(), enabled, running, nodes_offering(request.state, &record.name)]);
     }
     Ok(table.print())

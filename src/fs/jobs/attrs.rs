@@ -109,7 +109,7 @@ fn check_deadline(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
 
 /// Resolves a VM by id or name.
 fn resolve_vm(state: &State, text: &str) -> Result<VmId, Refusal> {
-    let numbered = text.parse().ok().map(VmId).filter(|id| state.vm(*id).is_some());
-    let found = numbered.or_else(|| state.vm_named(text).map(|vm| vm.id));
+    let numbered = text.parse().ok().map(VmId).filter(|id| state.vms.get(*id).is_some());
+    let found = numbered.or_else(|| state.vms.named(text).map(|vm| vm.id));
     found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found", shown(text))))
 }

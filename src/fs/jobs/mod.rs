@@ -55,7 +55,7 @@ static FILES: &[FileDef] = &[
 
 static ROUTES: ReplaceableFile = ReplaceableFile {
     right: Operation::Administer,
-    text: |state| state.routes().text().to_owned(),
+    text: |state| state.routes.text().to_owned(),
     command: |text, add| Command::Routes { text, add },
 };
 
@@ -142,7 +142,7 @@ pub(super) static KIND: KindTable = KindTable {
     numbered: true,
     find: |_, _| None,
     object: |state, id| {
-        let job = state.job(JobId(id))?;
+        let job = state.jobs.get(JobId(id))?;
         Some(ObjectMeta {
             name: None,
             owner: Some(job.owner.to_string()),
@@ -150,7 +150,7 @@ pub(super) static KIND: KindTable = KindTable {
             changed_seq: job.changed_seq,
         })
     },
-    after: |state, after| Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, None))),
+    after: |state, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, None))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Job,
     delete: |_, id| {

@@ -44,17 +44,17 @@ pub(crate) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: State::queue_named,
+    find: |state, name| state.queues.id_of(name),
     object: |state, number| {
-        let record = state.queue(number)?;
+        let record = state.queues.get(number)?;
         let (changed, changed_seq) = (record.changed, record.changed_seq);
         Some(ObjectMeta { name: Some(record.name.to_string()), owner: None, changed, changed_seq })
     },
-    after: |state, after| Box::new(state.queues_after(after).map(|(number, record)| (number, Some(&*record.name)))),
+    after: |state, after| Box::new(state.queues.after(after).map(|(number, record)| (number, Some(&*record.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Queue,
     delete: |state, number| {
-        state.queue(number).map(|record| Command::Queue { name: record.name.to_string(), verb: QueueVerb::Delete })
+        state.queues.get(number).map(|record| Command::Queue { name: record.name.to_string(), verb: QueueVerb::Delete })
     },
 };
 
@@ -100,7 +100,7 @@ static VERBS: &[Verb] = &[
 ];
 
 fn queue_name(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    request.state.queue(request.object).map(|record| record.name.to_string()).ok_or_else(gone)
+    request.state.queues.get(request.object).map(|record| record.name.to_string()).ok_or_else(gone)
 }
 
 fn verb(request: &RequestContext<'_>, verb: QueueVerb) -> Result<Command, Refusal> {
@@ -114,7 +114,7 @@ fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let missing = || Refusal::invalid("invalid queue: name= is missing; read jobs/queues/new for its usage");
     let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
-    if request.state.queue_named(&name).is_some() {
+    if request.state.queues.id_of(&name).is_some() {
         return Err(Refusal::exists(format!(
             "the queue '{name}' already exists: change it through jobs/queues/{name}/ctl"
         )));
@@ -144,7 +144,7 @@ const DEAD_LISTED_MAX: usize = 1_000;
 
 fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["id", "owner", "failures", "ended", "command"]);
-    for job in request.state.dead_jobs(&queue_name(request)?).take(DEAD_LISTED_MAX) {
+    for job in request.state.jobs.dead_letters(&queue_name(request)?).take(DEAD_LISTED_MAX) {
         table.row([
             job.id.to_string(),
             job.owner.to_string(),
@@ -158,8 +158,8 @@ fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "waiting", "running"]);
-    for (_, record) in request.state.queues_after(0) {
-        let (waiting, running) = request.state.queue_counts(&record.name);
+    for (_, record) in request.state.queues.after(0) {
+        let (waiting, running) = request.state.queues.counts(&record.name);
         table.row([record.name.to_string(), waiting.to_string(), running.to_string()]);
     }
     Ok(table.print())

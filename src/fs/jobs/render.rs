@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// The job that the request refers to.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
-    request.state.job(JobId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
+    request.state.jobs.get(JobId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
 }
 
 /// For a job in an existing VM, only the guest knows the resource usage, and it may not have reported it.
@@ -18,7 +18,7 @@ fn is_measured(job: &Job, exit: &JobExit) -> bool {
 }
 
 fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
-    job.node.and_then(|id| state.node(id)).map(|node| node.name.as_str())
+    job.node.and_then(|id| state.nodes.get(id)).map(|node| node.name.as_str())
 }
 
 /// The command as shown to users.
@@ -75,7 +75,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("failures", nonzero(job.failures))
         .optional_line("losses", nonzero(job.losses))
         .optional_line("exit", job.exit.as_ref().map(|exit| exit.how))
-        .optional_line("input", state.job_input(job.id).map(input_text))
+        .optional_line("input", state.jobs.input(job.id).map(input_text))
         .line("version", job.version)
         .line("owner", &job.owner)
         .line("created", rfc3339(job.created.millis()))
@@ -124,7 +124,7 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
         JobState::Ready => state.explain_job(job),
         JobState::Pending => {
             let dependencies = job.spec.after.iter().filter(|_| job.array.is_none());
-            let unfinished = dependencies.filter(|id| state.job(**id).is_some_and(|job| !job.state.is_final()));
+            let unfinished = dependencies.filter(|id| state.jobs.get(**id).is_some_and(|job| !job.state.is_final()));
             let after: String = unfinished.map(|id| format!("waiting for job {id}\n")).collect();
             let time = job.not_before_ms.map(|ms| format!("waiting until {}\n", rfc3339(ms))).unwrap_or_default();
             let runs = job.runs.as_deref().and_then(|runs| runs.next_ms);
@@ -166,7 +166,7 @@ fn json_of(state: &State, job: &Job) -> Value {
         "last_run": runs.and_then(|runs| runs.last).map(|last| last.0),
         "run_of": job.run_of.map(|parent| parent.0),
         "run_for": job.run_for_ms.map(rfc3339),
-        "input": state.job_input(job.id).map(|input| json!({ "bytes": input.len(), "whole": input.is_closed() })),
+        "input": state.jobs.input(job.id).map(|input| json!({ "bytes": input.len(), "whole": input.is_closed() })),
         "kept_until": job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
         "version": job.version,
         "owner": &*job.owner,
@@ -198,17 +198,17 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
-    count: |state| state.jobs().len(),
+    count: |state| state.jobs.iter().len(),
     format: ListingFormat::Json(|state, after| {
-        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, json_of(state, job))))
+        Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, json_of(state, job))))
     }),
 };
 
 pub(crate) static LIST: Listing = Listing {
-    count: |state| state.jobs().len(),
+    count: |state| state.jobs.iter().len(),
     format: ListingFormat::Columns(
         &["id", "state", "attempt", "node", "owner", "created", "command"],
-        |state, after| Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, row(state, job)))),
+        |state, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, row(state, job)))),
     ),
 };
 

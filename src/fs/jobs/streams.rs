@@ -20,7 +20,7 @@ const WRITE_BYTES_MAX: usize = 128 << 10;
 
 /// `jobs/ID/wait`: returns one line once the job has ended or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    streams::one_line(request, mode, |state, id| match state.job(JobId(id)) {
+    streams::one_line(request, mode, |state, id| match state.jobs.get(JobId(id)) {
         None => Some(streams::DELETED.to_owned()),
         Some(job) => job.state.is_final().then(|| job.state.to_string()),
     })
@@ -63,7 +63,7 @@ impl Handle for JobInputHandle {
         let state = self.open.server.state();
         let from = self.read_offset.load(Ordering::SeqCst);
         let chunk =
-            state.job_input(self.job()).and_then(|input| input.chunks_from(from).next().map(Bytes::copy_from_slice));
+            state.jobs.input(self.job()).and_then(|input| input.chunks_from(from).next().map(Bytes::copy_from_slice));
         let part = slice(&chunk.unwrap_or_default(), 0, count);
         self.read_offset.fetch_add(part.len() as u64, Ordering::SeqCst);
         Completion::Now(Ok(part))
@@ -94,7 +94,7 @@ impl Handle for JobInputHandle {
 
 impl Drop for JobInputHandle {
     fn drop(&mut self) {
-        let job = self.open.server.state().job(self.job()).cloned();
+        let job = self.open.server.state().jobs.get(self.job()).cloned();
         let is_end = self.writable && self.unconfirmed_writes.load(Ordering::SeqCst) == 0;
         if is_end && job.is_some_and(|job| job.spec.input != state::InputMode::None && !job.state.is_final()) {
             let (by, command) = self.input_command(Vec::new(), true);
@@ -109,7 +109,7 @@ pub(crate) fn output(
     mode: OpenMode,
     which: OutputStream,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    request.state.job(JobId(request.object)).ok_or_else(gone)?;
+    request.state.jobs.get(JobId(request.object)).ok_or_else(gone)?;
     let (source, open) = (OnceCell::new(), OpenContext::of(request));
     Ok(Arc::new(JobOutputHandle(Arc::new(OutputReader { open, mode, which, source }))))
 }
@@ -153,7 +153,7 @@ impl OutputReader {
     }
 
     fn job(&self) -> Result<Arc<Job>, Refusal> {
-        self.open.server.state().job(JobId(self.open.object)).cloned().ok_or_else(gone)
+        self.open.server.state().jobs.get(JobId(self.open.object)).cloned().ok_or_else(gone)
     }
 
     /// Waits for an attempt to start and returns the job.

@@ -81,9 +81,9 @@ pub(super) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[],
     numbered: false,
-    find: |state, name| state.node_named(name).map(|n| n.id.0),
+    find: |state, name| state.nodes.named(name).map(|n| n.id.0),
     object: |state, id| {
-        let node = state.node(NodeId(id))?;
+        let node = state.nodes.get(NodeId(id))?;
         Some(ObjectMeta {
             name: Some(node.name.clone()),
             owner: None,
@@ -92,7 +92,7 @@ pub(super) static KIND: KindTable = KindTable {
         })
     },
     after: |state, after| {
-        let nodes = state.nodes().map(|node| (node.id.0, Some(node.name.as_str())));
+        let nodes = state.nodes.iter().map(|node| (node.id.0, Some(node.name.as_str())));
         Box::new(nodes.filter(move |(id, _)| *id > after))
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
@@ -169,12 +169,12 @@ const TRACE: VerbAction = VerbAction::Local(|request, attributes| {
 });
 
 pub(super) fn node<'a>(request: &'a RequestContext<'_>) -> Result<&'a Node, Refusal> {
-    request.state.node(NodeId(request.object)).ok_or_else(super::core::tree::gone)
+    request.state.nodes.get(NodeId(request.object)).ok_or_else(super::core::tree::gone)
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
-    let allocated = request.state.allocated(node.id);
+    let allocated = request.state.scheduler.allocated(node.id);
     let mut text = KeyValues::new()
         .line("id", node.id)
         .line("name", &node.name)
@@ -187,7 +187,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("entry-format", node.entry_format)
         .line("lease", lease_text(node))
         .line("schedule", node.schedule)
-        .line("vms", request.state.vm_count_on(node.id))
+        .line("vms", request.state.vms.count_on(node.id))
         .optional_line("moving", node.moving.map(|vm| format!("vms/{vm}")))
         .optional_line("labels", Some(node.labels.join(",")).filter(|labels| !labels.is_empty()))
         .optional_line("arch", Some(&node.arch).filter(|arch| !arch.is_empty()))
@@ -206,12 +206,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         text = text.line("stays", format!("vms/{vm}: {reason}"));
     }
     if let Some(image) = request.state.image_to_hand_over(node.id) {
-        let successor = request.state.image_handover_target(image).and_then(|id| request.state.node(id));
+        let successor = request.state.image_handover_target(image).and_then(|id| request.state.nodes.get(id));
         let successor = successor.map_or("another node", |node| &node.name);
         let reason = format!("{successor} must fetch it first; if it cannot, cordon it so that another node does");
         text = text.line("stays", format!("images/{}: {reason}", image.name));
     }
-    let jobs = request.state.jobs_on(node.id).count();
+    let jobs = request.state.jobs.on_node(node.id).count();
     if jobs > 0 && matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
         text = text.line("stays", format!("jobs, {jobs} of them: waiting for them to end"));
     }
@@ -250,17 +250,17 @@ fn lease_text(node: &Node) -> String {
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table =
         Table::new(&["name", "id", "state", "schedule", "role", "vms", "hypervisor", "memory", "promised", "cpus"]);
-    for node in request.state.nodes() {
+    for node in request.state.nodes.iter() {
         table.row([
             node.name.clone(),
             node.id.to_string(),
             liveness(node).to_owned(),
             node.schedule.to_string(),
             node.role.to_string(),
-            request.state.vm_count_on(node.id).to_string(),
+            request.state.vms.count_on(node.id).to_string(),
             node.hypervisor.clone(),
             size::print(node.memory_bytes),
-            size::print(request.state.allocated(node.id).memory_bytes),
+            size::print(request.state.scheduler.allocated(node.id).memory_bytes),
             node.cpus.to_string(),
         ]);
     }

@@ -19,7 +19,7 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 /// Sizes are in bytes, ratios in percent.
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
-    let allocated = request.state.allocated(node.id);
+    let allocated = request.state.scheduler.allocated(node.id);
     let object = json!({
         "id": node.id.0,
         "name": node.name,
@@ -32,7 +32,7 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
         "entry_format": node.entry_format,
         "lease_ms": node.lease.length_ms,
         "schedule": node.schedule.to_string(),
-        "vms": request.state.vm_count_on(node.id),
+        "vms": request.state.vms.count_on(node.id),
         "moving": node.moving.map(|vm| vm.0),
         "hypervisor": node.hypervisor,
         "arch": node.arch,

@@ -16,7 +16,7 @@ pub(crate) const SETTABLE: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("v
 
 /// The usage text of `vms/new`.
 pub(crate) fn usage(state: &State) -> String {
-    let images: Vec<&str> = state.images().map(|image| image.name.as_str()).collect();
+    let images: Vec<&str> = state.images.iter().map(|image| image.name.as_str()).collect();
     let images = if images.is_empty() { "none yet".to_owned() } else { images.join(" ") };
     format!(
         "# Write attr=value here, one VM per line; read its number back from the same open file.\n\
@@ -33,7 +33,7 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
         .text("image")
         .ok_or_else(|| Refusal::invalid("invalid VM: image= is missing; read vms/new for the available images"))?;
     let mut spec = VmSpec::default();
-    if request.state.image_named(image).is_some_and(|image| image.disk.is_some()) {
+    if request.state.images.named(image).is_some_and(|image| image.disk.is_some()) {
         spec.memory_bytes = DISK_IMAGE_MEMORY_BYTES;
     }
     VmSpec::ATTRIBUTES.parse(&mut spec, attrs)?;

@@ -126,9 +126,9 @@ pub(super) static KIND: KindTable = KindTable {
     object_files: OBJECT_FILES,
     subdirectories: &[&exec::DIRECTORY],
     numbered: true,
-    find: |state, name| state.vm_named(name).map(|vm| vm.id.0),
+    find: |state, name| state.vms.named(name).map(|vm| vm.id.0),
     object: |state, id| {
-        let vm = state.vm(VmId(id))?;
+        let vm = state.vms.get(VmId(id))?;
         Some(ObjectMeta {
             name: vm.name.as_deref().map(str::to_owned),
             owner: Some(vm.owner.to_string()),
@@ -136,8 +136,8 @@ pub(super) static KIND: KindTable = KindTable {
             changed_seq: vm.changed_seq,
         })
     },
-    after: |state, after| Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
-    linked_after: |state, after| Box::new(state.named_vms_after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
+    after: |state, after| Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
+    linked_after: |state, after| Box::new(state.vms.named_after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
     entity: ObjectKind::Vm,
     delete: |_, id| {
         let (vm, verb, conditions) = (VmId(id), VmVerb::Delete, Conditions::default());

@@ -12,16 +12,16 @@ pub(super) fn checked(request: &RequestContext<'_>, command: Command) -> Result<
     let (forwards, pool, node) = match &command {
         Command::VmNew { spec, .. } => (spec.publish.as_slice(), spec.pool(), None),
         Command::Vm { vm, verb: VmVerb::Set { changes, .. }, .. } => {
-            let Some((vm, forwards)) = state.vm(*vm).zip(changes.publish.as_deref()) else { return Ok(command) };
+            let Some((vm, forwards)) = state.vms.get(*vm).zip(changes.publish.as_deref()) else { return Ok(command) };
             (forwards, vm.spec.pool(), vm.node.filter(|_| vm.is_active()))
         }
         _ => return Ok(command),
     };
-    if let Some((ports, pool)) = request.server.host().ports().zip(state.ipam().pool(pool)) {
-        let is_local = node.map_or(state.nodes().len() == 1, |node| node == request.server.node());
+    if let Some((ports, pool)) = request.server.host().ports().zip(state.ipam.pool(pool)) {
+        let is_local = node.map_or(state.nodes.iter().len() == 1, |node| node == request.server.node());
         for forward in forwards {
             // The state machine decides between VMs, and its refusal names the other one.
-            let probe = is_local && !state.is_published(forward);
+            let probe = is_local && !state.vms.is_published(forward);
             ports.check(forward, pool.network().ip(), probe)?;
         }
     }

@@ -9,16 +9,16 @@ use serde_json::{Value, json};
 
 /// The VM that the request refers to.
 pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
-    request.state.vm(VmId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
+    request.state.vms.get(VmId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
 }
 
 fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
-    vm.node.and_then(|id| state.node(id)).map(|n| n.name.as_str())
+    vm.node.and_then(|id| state.nodes.get(id)).map(|n| n.name.as_str())
 }
 
 /// The source node of a disk move in progress.
 fn disk_from<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
-    vm.disk_move.and_then(|disk| state.node(disk.from)).map(|node| node.name.as_str())
+    vm.disk_move.and_then(|disk| state.nodes.get(disk.from)).map(|node| node.name.as_str())
 }
 
 fn disk_write_error(vm: &Vm) -> Option<&str> {
@@ -40,7 +40,10 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("state", vm.actual)
         .line("desired", vm.desired)
         .optional_line("node", node_name(request.state, vm))
-        .optional_line("moving-to", vm.reserved.and_then(|id| request.state.node(id)).map(|node| node.name.as_str()))
+        .optional_line(
+            "moving-to",
+            vm.reserved.and_then(|id| request.state.nodes.get(id)).map(|node| node.name.as_str()),
+        )
         .optional_line("disk-from", disk_from(request.state, vm))
         .optional_line("disk-trouble", vm.disk_copy_error.as_deref())
         .optional_line("disk-write", vm.disk_write.as_ref().map(|write| write.status))
@@ -104,7 +107,7 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "state": vm.actual.to_string(),
         "desired": vm.desired.to_string(),
         "node": node_name(state, vm),
-        "moving_to": vm.reserved.and_then(|id| state.node(id)).map(|node| node.name.as_str()),
+        "moving_to": vm.reserved.and_then(|id| state.nodes.get(id)).map(|node| node.name.as_str()),
         "disk_from": disk_from(state, vm),
         "disk_trouble": vm.disk_copy_error.as_deref(),
         "disk_write": vm.disk_write.as_ref().map(|write| write.status.to_string()),
@@ -138,16 +141,16 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
-    count: |state| state.vms().len(),
+    count: |state| state.vms.iter().len(),
     format: ListingFormat::Json(|state, after| {
-        Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm))))
+        Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm))))
     }),
 };
 
 pub(crate) static LIST: Listing = Listing {
-    count: |state| state.vms().len(),
+    count: |state| state.vms.iter().len(),
     format: ListingFormat::Columns(&["id", "name", "state", "node", "ip", "created"], |state, after| {
-        Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, row(state, vm))))
+        Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, row(state, vm))))
     }),
 };
 

@@ -96,7 +96,7 @@ impl Drafts {
     fn lock_for_writing(&self, state: &State, vm: VmId) -> Lock {
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
         let has_error = |lock: &Lock| lock.try_lock().is_ok_and(|error| error.is_some());
-        locks.retain(|vm, lock| Arc::strong_count(lock) > 1 || has_error(lock) && state.vm(*vm).is_some());
+        locks.retain(|vm, lock| Arc::strong_count(lock) > 1 || has_error(lock) && state.vms.get(*vm).is_some());
         locks.entry(vm).or_default().clone()
     }
 }
@@ -106,7 +106,7 @@ fn still_open(vm: VmId) -> Refusal {
 }
 
 fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
-    Ok(state.vm(vm).ok_or_else(gone)?.userdata.clone().unwrap_or_default())
+    Ok(state.vms.get(vm).ok_or_else(gone)?.userdata.clone().unwrap_or_default())
 }
 
 /// The writes of one open file.
@@ -150,7 +150,7 @@ impl Draft {
     async fn add(&mut self, server: &Server, data: &[u8]) -> Result<(), Refusal> {
         self.acquire_lock().await?;
         let state = server.state();
-        state.vm(self.vm).ok_or_else(gone)?.check_takes_userdata()?;
+        state.vms.get(self.vm).ok_or_else(gone)?.check_takes_userdata()?;
         if let Some(contents) = self.contents.as_mut().filter(|contents| !contents.is_empty()) {
             userdata::check_size(contents.len() + data.len())?;
             contents.extend_from_slice(data);

@@ -32,7 +32,7 @@ impl PeerDispatcher {
     fn is_removed(&self, node: &CertInfo) -> bool {
         let Some(number) = node.node else { return true };
         match self.0.opened.get() {
-            Some(opened) => opened.engine.state().is_node_removed(NodeId(number)),
+            Some(opened) => opened.engine.state().nodes.is_removed(NodeId(number)),
             None => self.0.revoked_nodes.contains(node),
         }
     }

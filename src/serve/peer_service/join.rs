@@ -36,9 +36,9 @@ pub(super) async fn join(
     }
     let secret_sha256 = Sha256::digest(secret).into();
     // Any peer that reaches the port can request a join, so sign and log nothing without a valid token.
-    if !opened.engine.state().knows_token(&secret_sha256) {
+    if !opened.engine.state().nodes.knows_token(&secret_sha256) {
         opened.engine.sync().await?;
-        if !opened.engine.state().knows_token(&secret_sha256) {
+        if !opened.engine.state().nodes.knows_token(&secret_sha256) {
             return Err(unknown_token());
         }
     }
@@ -60,7 +60,7 @@ pub(super) async fn join(
     });
     let state = opened.engine.state();
     let gone = || Refusal::fault("the node was removed right after it joined");
-    let node = node.and_then(|id| state.node(NodeId(id))).ok_or_else(gone)?;
+    let node = node.and_then(|id| state.nodes.get(NodeId(id))).ok_or_else(gone)?;
     if node.role != NodeRole::Worker {
         wait_until_recorded(service, node.raft.0).await?;
     }
@@ -75,7 +75,7 @@ pub(super) async fn join(
         authority_key,
         secret,
         peers: peers_of(&state, node.id.0),
-        removed: state.removed_node_ids().collect(),
+        removed: state.nodes.removed_ids().collect(),
     })))
 }
 
@@ -105,5 +105,5 @@ async fn wait_until_left(service: &ServiceState, opened: &OpenLog, name: &str) -
 
 /// Whether a node with this name is being removed.
 fn is_leaving(opened: &OpenLog, name: &str) -> bool {
-    opened.engine.state().node_named(name).is_some_and(|node| node.schedule == NodeScheduleState::Leaving)
+    opened.engine.state().nodes.named(name).is_some_and(|node| node.schedule == NodeScheduleState::Leaving)
 }

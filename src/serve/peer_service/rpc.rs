@@ -91,7 +91,7 @@ fn certify(
     let hosts = bootstrap::hosts_of(address).map_err(|error| invalid(&error))?;
     let state = opened.engine.state();
     let node = node_of_certificate(&state, caller).ok_or_else(|| node_removed_error(caller))?;
-    if state.nodes().any(|other| other.id != node.id && other.up && other.address == address) {
+    if state.nodes.iter().any(|other| other.id != node.id && other.up && other.address == address) {
         return Err(Refusal::denied(format!("no permission: another node has the address {address}")));
     }
     let request = ca::SigningRequest::parse(&service.data_dir, &hosts, request).map_err(|error| invalid(&error))?;
@@ -118,7 +118,7 @@ async fn find_caller(
 
 /// The node that owns this certificate. None if it was removed, even if another node now has its name.
 fn node_of_certificate<'s>(state: &'s State, cert_info: &CertInfo) -> Option<&'s Node> {
-    state.node_for_certificate(&cert_info.name, cert_info.node)
+    state.nodes.for_certificate(&cert_info.name, cert_info.node)
 }
 
 fn node_removed_error(caller: &CertInfo) -> Refusal {

@@ -181,7 +181,7 @@ impl Fixture {
         let seen = async {
             loop {
                 changes.borrow_and_update();
-                match self.engine.state().vm(id) {
+                match self.engine.state().vms.get(id) {
                     Some(vm) if predicate(vm) => return vm.clone(),
                     Some(_) => changes.changed().await.unwrap(),
                     None => panic!("vm {id} was deleted before it was {description}"),
@@ -192,7 +192,7 @@ impl Fixture {
             Ok(vm) => vm,
             Err(_) => panic!(
                 "vm {id} is not {description}: {:?}\n{:#?}\n{:?}",
-                self.engine.state().vm(id),
+                self.engine.state().vms.get(id),
                 self.status(),
                 self.host.calls()
             ),
@@ -206,13 +206,13 @@ impl Fixture {
     /// Waits until the VM has been deleted.
     pub async fn wait_until_deleted(&self, id: VmId) {
         let mut changes = self.engine.changes();
-        let gone = changes.wait_for(|_| self.engine.state().vm(id).is_none());
+        let gone = changes.wait_for(|_| self.engine.state().vms.get(id).is_none());
         let in_time = tokio::time::timeout(SIMULATED_TIMEOUT, gone).await.is_ok();
-        assert!(in_time, "vm {id} still exists: {:?} {:#?}", self.engine.state().vm(id), self.status());
+        assert!(in_time, "vm {id} still exists: {:?} {:#?}", self.engine.state().vms.get(id), self.status());
     }
 
     pub fn vm(&self, id: VmId) -> Arc<Vm> {
-        self.engine.state().vm(id).cloned().unwrap()
+        self.engine.state().vms.get(id).cloned().unwrap()
     }
 
     pub fn status(&self) -> Vec<(String, String)> {
@@ -240,7 +240,7 @@ impl Fixture {
         let machines = ("machines".to_owned(), self.host.simulated.run_dirs().len().to_string());
         assert!(self.status().contains(&machines), "{context}: {:?}", self.status());
         let state = self.engine.state();
-        let pool = state.ipam().pool("default").unwrap();
+        let pool = state.ipam.pool("default").unwrap();
         assert!(pool.leases().all(|(_, lease)| lease.holder != vm.0), "{context}: IP lease remains");
         assert_eq!(self.host.violations(), Vec::<String>::new(), "{context}");
     }

@@ -35,14 +35,14 @@ impl Fixture {
     }
 
     fn get_job(&self, job: JobId) -> Arc<Job> {
-        self.engine.state().job(job).unwrap().clone()
+        self.engine.state().jobs.get(job).unwrap().clone()
     }
 
     async fn wait_for_job(&self, job: JobId, state: JobState) -> Arc<Job> {
         let mut changes = self.engine.changes();
-        let reached = changes.wait_for(|_| self.engine.state().job(job).is_some_and(|job| job.state == state));
+        let reached = changes.wait_for(|_| self.engine.state().jobs.get(job).is_some_and(|job| job.state == state));
         let in_time = tokio::time::timeout(Duration::from_secs(4 * 3_600), reached).await.is_ok();
-        assert!(in_time, "not {state}: {:?} {:#?}", self.engine.state().job(job), self.status());
+        assert!(in_time, "not {state}: {:?} {:#?}", self.engine.state().jobs.get(job), self.status());
         self.get_job(job)
     }
 
@@ -122,7 +122,7 @@ async fn start_time_timeout_deadline_and_retention_apply() {
     let done = fixture.wait_for_job(later, JobState::Succeeded).await;
     assert!(done.changed.millis() >= now + 3_600_000);
     advance(Duration::from_secs(61)).await;
-    assert!(fixture.engine.state().job(later).is_none(), "its result is kept for a minute");
+    assert!(fixture.engine.state().jobs.get(later).is_none(), "its result is kept for a minute");
     assert_eq!(fixture.stored_attempts(later), Vec::<String>::new());
     assert!(fixture.jobs.running().is_empty());
 }
@@ -230,7 +230,7 @@ async fn schedule_creates_one_run_per_interval_and_merges_missed_runs() {
         .new_job(JobSpec { schedule: every("10m", OverlapPolicy::No, now), keep_ms: 86_400_000, ..spec("sleep 1m") })
         .await;
     let created = |fixture: &Fixture| -> Vec<Arc<Job>> {
-        fixture.engine.state().jobs().filter(|job| job.run_of == Some(id)).cloned().collect()
+        fixture.engine.state().jobs.iter().filter(|job| job.run_of == Some(id)).cloned().collect()
     };
     advance(Duration::from_secs(599)).await;
     assert_eq!((fixture.get_job(id).state, created(&fixture).len()), (JobState::Pending, 0));
@@ -263,7 +263,7 @@ async fn long_runs_follow_the_overlap_policy() {
             .jobs
             .running()
             .iter()
-            .filter(|order| fixture.engine.state().job(JobId(order.job)).is_some_and(|job| job.run_of == Some(id)))
+            .filter(|order| fixture.engine.state().jobs.get(JobId(order.job)).is_some_and(|job| job.run_of == Some(id)))
             .count()
     };
     for (overlap, together, runs) in [(OverlapPolicy::No, 1, 7..=8), (OverlapPolicy::Yes, 2, 11..=12)] {
@@ -275,7 +275,7 @@ async fn long_runs_follow_the_overlap_policy() {
             peak = peak.max(concurrent(id));
         }
         // Limited by the host's CPU count.
-        assert_eq!(peak, together.min(fixture.engine.state().node(NodeId(1)).unwrap().cpus as usize));
+        assert_eq!(peak, together.min(fixture.engine.state().nodes.get(NodeId(1)).unwrap().cpus as usize));
         let created = fixture.get_job(id).runs.as_ref().unwrap().created;
         assert!(runs.contains(&created), "{created} in two minutes with overlap={overlap}");
         fixture.send_job(id, JobVerb::Cancel).await;
@@ -303,7 +303,7 @@ async fn attempt_declared_lost_is_killed_and_keeps_its_output() {
             advance(Duration::from_secs(1)).await;
             fixture.crash_agent().await;
         }
-        let counter = fixture.engine.state().node(NodeId(1)).unwrap().lease.counter;
+        let counter = fixture.engine.state().nodes.get(NodeId(1)).unwrap().lease.counter;
         let reply = fixture
             .engine
             .submit(Principal::Agent, vec![Command::LeaseExpire { node: NodeId(1), counter }])
@@ -354,7 +354,7 @@ async fn failing_adapter_is_disabled_without_failing_jobs() {
     let started = tokio::time::Instant::now();
     let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, backoff_ms: 100, ..spec("true") }).await;
     let mut changes = fixture.engine.changes();
-    let offers = || fixture.engine.state().node(NodeId(1)).unwrap().offers.clone();
+    let offers = || fixture.engine.state().nodes.get(NodeId(1)).unwrap().offers.clone();
     let disabled = changes.wait_for(|_| !offers().broken.is_empty());
     tokio::time::timeout(Duration::from_secs(60), disabled).await.unwrap().unwrap();
     assert_eq!((offers().adapters.len(), &*offers().broken[0].reason), (0, "it does not work now"));

@@ -51,7 +51,7 @@ struct Scenario {
 
 impl Scenario {
     fn random_vm(&mut self) -> Option<VmId> {
-        let vms: Vec<VmId> = self.fixture.engine.state().vms().map(|vm| vm.id).collect();
+        let vms: Vec<VmId> = self.fixture.engine.state().vms.iter().map(|vm| vm.id).collect();
         let index = self.random.index(vms.len().max(1));
         vms.get(index).copied()
     }
@@ -90,7 +90,7 @@ impl Scenario {
     }
 
     async fn send_random_verb(&mut self) {
-        if self.fixture.engine.state().vms().count() < usize::try_from(VMS).unwrap() {
+        if self.fixture.engine.state().vms.iter().count() < usize::try_from(VMS).unwrap() {
             let restart = if self.random.below(2) == 0 { RestartPolicy::Never } else { RestartPolicy::Always };
             let created =
                 self.fixture.try_new_vm(VmSpec { restart, grace_ms: self.random.below(4) * 1_000, ..spec() }).await;
@@ -133,7 +133,7 @@ impl Scenario {
             fixture.host.heal();
             advance(Duration::from_secs(600)).await;
         }
-        let vms: Vec<Arc<Vm>> = fixture.engine.state().vms().cloned().collect();
+        let vms: Vec<Arc<Vm>> = fixture.engine.state().vms.iter().cloned().collect();
         for vm in vms {
             if vm.desired == DesiredState::Deleted {
                 fixture.wait_until_deleted(vm.id).await;
@@ -173,7 +173,8 @@ impl Scenario {
         let live = fixture
             .engine
             .state()
-            .vms()
+            .vms
+            .iter()
             .filter(|vm| matches!(vm.actual, ActualState::Running | ActualState::Paused))
             .count();
         assert_eq!(fixture.host.simulated.run_dirs().len(), live, "{context}");

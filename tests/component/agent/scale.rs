@@ -29,7 +29,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     let new = (0..VMS).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
     fixture.engine.submit(root(), new).await.unwrap();
     send_to_all(&fixture, VmVerb::Start, |state| {
-        state.vms().all(|vm| vm.actual == ActualState::Running && vm.guest_ready)
+        state.vms.iter().all(|vm| vm.actual == ActualState::Running && vm.guest_ready)
     })
     .await;
     println!("running after {:?}", started.elapsed());
@@ -37,11 +37,11 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     assert!(lines.contains(&("machines".to_owned(), VMS.to_string())), "{lines:?}");
     assert!(lines.contains(&("task".to_owned(), format!("vm/* {VMS}"))), "{lines:?}");
     send_to_all(&fixture, VmVerb::Stop { grace_ms: None }, |state| {
-        state.vms().all(|vm| vm.actual == ActualState::Stopped)
+        state.vms.iter().all(|vm| vm.actual == ActualState::Stopped)
     })
     .await;
     println!("stopped after {:?}", started.elapsed());
-    send_to_all(&fixture, VmVerb::Delete, |state| state.vms().next().is_none()).await;
+    send_to_all(&fixture, VmVerb::Delete, |state| state.vms.iter().next().is_none()).await;
     println!("deleted after {:?}", started.elapsed());
     // Wait for the last actors to notice the deletions and exit.
     while tasks() > tasks_before {
@@ -57,7 +57,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     assert_eq!(tasks, vital);
     assert_eq!((fixture.host.resource_count(), fixture.host.violations()), (0, vec![]));
     assert_eq!(std::fs::read_dir(fixture.dir.path().join("data/vms")).unwrap().count(), 0);
-    assert_eq!(fixture.engine.state().ipam().pool("default").unwrap().leases().len(), 0);
+    assert_eq!(fixture.engine.state().ipam.pool("default").unwrap().leases().len(), 0);
 }
 
 /// Multi-threaded and without delays. A verb sent while the VM's actor is exiting must reach that actor or start a new

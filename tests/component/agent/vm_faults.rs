@@ -415,7 +415,8 @@ async fn removed_images_are_forgotten_or_marked_missing() {
     }
     fixture.stop_agent().await;
     fixture.start_agent().await;
-    let known = |fixture: &Fixture| fixture.engine.state().images().map(|image| image.name.clone()).collect::<Vec<_>>();
+    let known =
+        |fixture: &Fixture| fixture.engine.state().images.iter().map(|image| image.name.clone()).collect::<Vec<_>>();
     assert_eq!(known(&fixture), ["tiny", "unused", "used"]);
     fixture.new_vm(VmSpec { image: "used".into(), ..spec() }).await;
     for name in ["used", "unused"] {
@@ -426,7 +427,7 @@ async fn removed_images_are_forgotten_or_marked_missing() {
     assert_eq!(known(&fixture), ["tiny", "used"]);
     let missing: Vec<_> =
         fixture.status().into_iter().filter(|(key, _)| key == "missing").map(|(_, reason)| reason).collect();
-    let has = |name: &str| fixture.engine.state().image_named(name).unwrap().nodes.len();
+    let has = |name: &str| fixture.engine.state().images.named(name).unwrap().nodes.len();
     assert_eq!((has("used"), has("tiny")), (0, 1));
     assert!(missing.iter().any(|reason| reason.contains("Not-A-Name")), "{missing:?}");
 }

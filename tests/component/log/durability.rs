@@ -95,7 +95,7 @@ async fn check(dir: &Path, accept_loss: bool) {
     };
     let state = engine.state();
     let mut out = std::io::stdout().lock();
-    for user in state.users() {
+    for user in state.users.iter() {
         writeln!(out, "user {}", user.name).unwrap();
     }
     writeln!(out, "seq {} hash {:?}", state.seq(), state.hash()).unwrap();
@@ -198,7 +198,7 @@ async fn acknowledged_writes_survive_a_kill_exactly_once() {
     }
     let (engine, _data) = open_engine(dir.path(), false).await.unwrap();
     let state = engine.state();
-    let users: BTreeSet<String> = state.users().map(|user| user.name.clone()).collect();
+    let users: BTreeSet<String> = state.users.iter().map(|user| user.name.clone()).collect();
     for name in &acknowledged {
         assert!(users.contains(name), "{name} was acknowledged but lost");
     }

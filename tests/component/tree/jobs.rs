@@ -82,7 +82,7 @@ async fn input_is_stored_and_ends_on_close() {
     for (offset, part) in [(0, "one "), (4, "two "), (0, "three")] {
         assert_eq!(resolve(writer.write(offset, part.into())).await.unwrap(), part.len());
     }
-    let input = |cluster: &Cluster| cluster.engine.state().job_input(JobId(1)).cloned().unwrap();
+    let input = |cluster: &Cluster| cluster.engine.state().jobs.input(JobId(1)).cloned().unwrap();
     assert!(!input(&cluster).is_closed());
     assert_eq!(cluster.read("jobs/1/in").await, "one two three");
     // A reader's close does not end the input.
@@ -95,7 +95,7 @@ async fn input_is_stored_and_ends_on_close() {
     });
     let mut changes = cluster.engine.changes();
     let closed =
-        changes.wait_for(|_| cluster.engine.state().job_input(JobId(1)).is_some_and(|input| input.is_closed()));
+        changes.wait_for(|_| cluster.engine.state().jobs.input(JobId(1)).is_some_and(|input| input.is_closed()));
     tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap().unwrap();
     let again = cluster.server.open(&root, place, WRITE).unwrap().handle;
     let refusal = resolve(again.write(0, "four".into())).await.unwrap_err();
@@ -126,7 +126,7 @@ async fn close_after_a_failed_write_does_not_end_the_input() {
         let stop = stop.clone();
         async move { server.run_on_close(stop).await }
     });
-    let is_closed = |job| cluster.engine.state().job_input(JobId(job)).unwrap().is_closed();
+    let is_closed = |job| cluster.engine.state().jobs.input(JobId(job)).unwrap().is_closed();
     let mut changes = cluster.engine.changes();
     tokio::time::timeout(TEST_TIMEOUT, changes.wait_for(|_| is_closed(3))).await.unwrap().unwrap();
     assert!(!is_closed(1) && !is_closed(2));
@@ -142,10 +142,10 @@ async fn input_defaults_to_open_if_new_is_opened_read_write() {
     let both = cluster.open_rw("jobs/new");
     write(&*both, "cmd=cat\ncmd=cat in=none").await.unwrap();
     assert_eq!(read_next(&*both).await, "2\n3\n");
-    let reads = |id| cluster.engine.state().job(JobId(id)).unwrap().spec.input;
+    let reads = |id| cluster.engine.state().jobs.get(JobId(id)).unwrap().spec.input;
     assert_eq!([1, 2, 3].map(reads), [InputMode::None, InputMode::Open, InputMode::None]);
     cluster.write("jobs/2/ctl", "go").await.unwrap();
-    assert!(cluster.engine.state().job_input(JobId(2)).unwrap().is_closed());
+    assert!(cluster.engine.state().jobs.input(JobId(2)).unwrap().is_closed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,7 +169,7 @@ async fn job_spec_round_trips() {
         (Some("it's | a \"line\"\nof two"), Some("pending"))
     );
     assert_eq!(cluster.read("jobs/2/why").await, "waiting for job 1\nwaiting until 2029-01-01T00:00:00.000Z\n");
-    assert_eq!(cluster.engine.state().job(JobId(4)).unwrap().state, JobState::Assigned);
+    assert_eq!(cluster.engine.state().jobs.get(JobId(4)).unwrap().state, JobState::Assigned);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,7 +80,7 @@ impl Raft {
     pub fn membership_mismatch(&self, world: &World) -> Option<String> {
         let reference = world.reference();
         let wanted = |node: usize| {
-            let known = reference.state.node(NodeId(node as u64 + 1));
+            let known = reference.state.nodes.get(NodeId(node as u64 + 1));
             known.is_some_and(|known| known.role == NodeRole::Voter)
         };
         let differs = |node: &usize| self.members[*node].joined && wanted(*node) != self.members[*node].votes;

@@ -18,7 +18,7 @@ const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration
 pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
     let mut backoff = FETCH_BACKOFF;
     for round in 0.. {
-        let Some(image) = store.engine.state().image_named(name).cloned() else { return };
+        let Some(image) = store.engine.state().images.named(name).cloned() else { return };
         match fetch(store, &image, round).await {
             Ok(_pin) => {
                 let copy = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: true };
@@ -56,7 +56,8 @@ async fn fetch(store: &ImageStore, image: &Image, round: usize) -> Result<BlobPi
 /// Takes the nodes that are up in turn, so that one bad copy does not block the fetch.
 fn choose_peer(store: &ImageStore, image: &Image, round: usize) -> Result<(NodeId, String), Refusal> {
     let state = store.engine.state();
-    let peers: Vec<_> = image.nodes.iter().filter_map(|id| state.node(*id)).filter(|node| node.is_live()).collect();
+    let peers: Vec<_> =
+        image.nodes.iter().filter_map(|id| state.nodes.get(*id)).filter(|node| node.is_live()).collect();
     let peer = round.checked_rem(peers.len()).and_then(|index| peers.get(index));
     peer.map(|node| (node.id, node.name.clone())).ok_or_else(|| Refusal::again("every node that has it is down"))
 }
@@ -73,7 +74,7 @@ async fn copy(store: &ImageStore, image: &Image, node: NodeId, mut writer: BlobW
 async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
     let message = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() }.to_string();
     let state = store.engine.state();
-    let waiting = state.vms_on(store.node).filter(|vm| vm.actual == ActualState::Starting && vm.uses_image(image));
+    let waiting = state.vms.on_node(store.node).filter(|vm| vm.actual == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
         .filter(|vm| vm.error.as_deref() != Some(&message))
         .map(|vm| {

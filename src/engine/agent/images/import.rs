@@ -61,7 +61,7 @@ fn idle() -> Refusal {
 impl Importer<'_> {
     fn of(store: &ImageStore, id: ImportId) -> Option<(Importer<'_>, ImportStatus)> {
         let state = store.engine.state();
-        let image = state.image(id.image).filter(|image| ImportId::active(image) == Some(id))?;
+        let image = state.images.get(id.image).filter(|image| ImportId::active(image) == Some(id))?;
         let import = image.import.clone()?;
         Some((Importer { store, id, name: image.name.clone(), request: import.request }, import.status))
     }

@@ -82,7 +82,7 @@ impl ImageStore {
         // The lock comes first, so that the state is at least as new as every upload.
         let mut uploads = self.uploads();
         let state = self.engine.state();
-        let imports = state.images().filter_map(|image| self.import_task(image, &uploads));
+        let imports = state.images.iter().filter_map(|image| self.import_task(image, &uploads));
         let wanted: BTreeSet<ImageTask> = imports.chain(self.fetch_tasks(&state)).collect();
         uploads.retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
         self.all_progress().retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
@@ -106,12 +106,12 @@ impl ImageStore {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
             false => {
                 state.image_handover_target(image) == Some(self.node)
-                    || state.vms_on(self.node).any(|vm| vm.uses_image(&image.name))
+                    || state.vms.on_node(self.node).any(|vm| vm.uses_image(&image.name))
             }
         };
         let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
         // Images with the same content share a file, so they are fetched one after the other.
-        let by_content = state.images().filter(lacks).filter(is_wanted).map(|image| (&image.sha256, image));
+        let by_content = state.images.iter().filter(lacks).filter(is_wanted).map(|image| (&image.sha256, image));
         by_content.collect::<BTreeMap<_, _>>().into_values().map(task).collect()
     }
 
@@ -121,7 +121,9 @@ impl ImageStore {
         let lost = blocking::run(move || {
             let collected = store.bases_of_disks().and_then(|mut live| {
                 store.blobs.collect(|| {
-                    live.extend(store.engine.state().images().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())));
+                    live.extend(
+                        store.engine.state().images.iter().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())),
+                    );
                     live
                 })
             });
@@ -151,7 +153,7 @@ impl ImageStore {
 
     fn lost_copies(&self) -> Vec<Command> {
         let state = self.engine.state();
-        let here = state.images().filter(|image| image.disk.is_some() && image.nodes.contains(&self.node));
+        let here = state.images.iter().filter(|image| image.disk.is_some() && image.nodes.contains(&self.node));
         here.filter(|image| self.blobs.path(&image.sha256).try_exists().is_ok_and(|exists| !exists))
             .map(|image| Command::ImageCopy { name: image.name.clone(), sha256: image.sha256.clone(), present: false })
             .collect()

@@ -87,11 +87,12 @@ async fn register_images(engine: &Engine, node: NodeId, found: Vec<ScannedImage>
     let state = engine.state();
     let is_present = |name: &str| found.iter().any(|image| image.name == name);
     let gone = state
-        .images()
+        .images
+        .iter()
         .filter(|image| image.import.is_none() && image.nodes.contains(&node) && !is_present(&image.name));
     let gone = gone.map(|image| image.name.clone());
     let is_known = |image: &ScannedImage| {
-        state.image_named(&image.name).and_then(|known| known.sha256_on(node)) == Some(image.sha256.as_str())
+        state.images.named(&image.name).and_then(|known| known.sha256_on(node)) == Some(image.sha256.as_str())
     };
     let mut commands: Vec<(String, Command)> =
         gone.map(|name| (format!("the image '{name}' is no longer present"), Command::ImageForget { name })).collect();

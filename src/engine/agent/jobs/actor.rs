@@ -55,7 +55,7 @@ impl JobActor {
 
     async fn reconcile(&self) -> Result<PassOutcome, String> {
         let state = self.shared.engine.state();
-        let job = state.job(self.id).cloned();
+        let job = state.jobs.get(self.id).cloned();
         let keep = self.shared.attempt_to_keep(job.as_ref());
         drop(state);
         remove_attempts(&self.shared.adapters, self.id, keep).await?;
@@ -116,7 +116,7 @@ impl JobActor {
     async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
         let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
         // The job may have been cancelled or moved while the adapter was searching for it.
-        let current = self.shared.engine.state().job(self.id).cloned();
+        let current = self.shared.engine.state().jobs.get(self.id).cloned();
         let Some(job) = current.filter(|now| self.shared.is_active_here(now) && now.attempt == job.attempt) else {
             return Ok(PassOutcome::Recheck);
         };
@@ -219,7 +219,7 @@ impl JobActor {
         }
         // The start is always reported before the exit, however short the run.
         let start_unreported =
-            self.shared.engine.state().job(self.id).is_some_and(|job| job.state == JobState::Assigned);
+            self.shared.engine.state().jobs.get(self.id).is_some_and(|job| job.state == JobState::Assigned);
         self.report_all(number, start_unreported.then(started).into_iter().chain([self.final_report(exit)]).collect())
             .await
     }
@@ -238,15 +238,15 @@ impl JobActor {
     }
 
     fn is_cancel_requested(&self) -> bool {
-        self.shared.engine.state().job(self.id).is_none_or(|job| job.stop_reason.is_some())
+        self.shared.engine.state().jobs.get(self.id).is_none_or(|job| job.stop_reason.is_some())
     }
 
     /// Did the `in=files` archive end early, for example because its writer was killed? tar(1) does not notice
     /// truncation between two files.
     fn has_truncated_archive(&self) -> bool {
         let state = self.shared.engine.state();
-        let input = state.job_input(self.id).filter(|input| input.is_closed());
-        let is_archive = state.job(self.id).is_some_and(|job| job.spec.input == InputMode::Files);
+        let input = state.jobs.input(self.id).filter(|input| input.is_closed());
+        let is_archive = state.jobs.get(self.id).is_some_and(|job| job.spec.input == InputMode::Files);
         is_archive && input.is_some_and(|input| !files::is_complete(&input.chunks_from(0).collect::<Vec<_>>().concat()))
     }
 
@@ -254,9 +254,9 @@ impl JobActor {
     async fn forward_cancel(&self, attempt: &dyn Attempt, number: u64) -> Result<(), String> {
         let is_ending = |job: &Arc<Job>| job.stop_reason.is_some();
         let mut cancelled =
-            injected(Mutant::JobCancelForgotten) && self.shared.engine.state().job(self.id).is_some_and(is_ending);
+            injected(Mutant::JobCancelForgotten) && self.shared.engine.state().jobs.get(self.id).is_some_and(is_ending);
         loop {
-            let current = self.shared.engine.state().job(self.id).cloned();
+            let current = self.shared.engine.state().jobs.get(self.id).cloned();
             match current.filter(|job| self.shared.is_active_here(job) && job.attempt == number) {
                 None => return Ok(()),
                 Some(job) if job.stop_reason.is_some() && !cancelled => {
@@ -286,7 +286,7 @@ impl JobActor {
             changes.borrow_and_update();
             let state = self.shared.engine.state();
             let Some(input) =
-                state.job_input(self.id).filter(|_| state.job(self.id).is_some_and(|job| job.attempt == number))
+                state.jobs.input(self.id).filter(|_| state.jobs.get(self.id).is_some_and(|job| job.attempt == number))
             else {
                 return Ok(());
             };

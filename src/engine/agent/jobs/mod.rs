@@ -86,7 +86,7 @@ impl JobsShared {
     /// The run directory of a VM, if it is on this node.
     fn run_dir(&self, vm: VmId) -> Option<PathBuf> {
         let state = self.engine.state();
-        let vm = state.vm(vm).filter(|vm| vm.node == Some(self.node))?;
+        let vm = state.vms.get(vm).filter(|vm| vm.node == Some(self.node))?;
         Some(self.vm_records.run_dir(vm.id.0, vm.generation))
     }
 
@@ -175,9 +175,9 @@ impl JobRunner {
     fn adopt_all(&self) -> Result<(), String> {
         let state = self.0.engine.state();
         let mut ids = self.0.adapters.jobs();
-        ids.extend(state.jobs_on(self.0.node).map(|job| job.id.0));
+        ids.extend(state.jobs.on_node(self.0.node).map(|job| job.id.0));
         for id in ids {
-            let job = state.job(JobId(id));
+            let job = state.jobs.get(JobId(id));
             // Files of a job that is not in the state must go: after log entries are lost, another job will reuse its
             // number.
             let should_check = job.is_some() || !injected(Mutant::JobFolderStays);
@@ -265,12 +265,12 @@ impl JobRunner {
 /// command.
 async fn report_adapters(shared: &JobsShared, state: &State) {
     let AdapterAvailability { adapters, broken } = shared.adapters.watch_availability().borrow().clone();
-    let is_current = state.node(shared.node).is_none_or(|node| {
+    let is_current = state.nodes.get(shared.node).is_none_or(|node| {
         let known = node.offers.broken.iter().map(|known| &known.adapter);
         node.offers.adapters == adapters && known.eq(broken.iter().map(|(adapter, _)| adapter))
     });
     let command = Command::NodeAdapters { adapters, broken };
-    if is_current || state.entry_format() < command.since() {
+    if is_current || state.nodes.entry_format() < command.since() {
         return;
     }
     if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
@@ -287,7 +287,7 @@ async fn watch_jobs(shared: &Arc<JobsShared>, stop: &CancellationToken) -> Resul
         report_adapters(shared, &state).await;
         // `known` outlives a restart of this task, which would otherwise miss the jobs deleted meanwhile.
         let known = shared.known().clone();
-        for (before, now) in state.jobs_changed_since(&known) {
+        for (before, now) in state.jobs.changed_since(&known.jobs) {
             // Several changes may be coalesced: another attempt may also have run and finished here.
             let previously_kept = shared.attempt_to_keep(before);
             let needs_cleanup = previously_kept.is_some() && shared.attempt_to_keep(now) != previously_kept;
@@ -334,7 +334,7 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
                 // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
                 // one.
                 let mut actors = shared.actors();
-                let active = shared.engine.state().job(id).is_some_and(|job| shared.is_active_here(job));
+                let active = shared.engine.state().jobs.get(id).is_some_and(|job| shared.is_active_here(job));
                 let woken = changed.notified().now_or_never().is_some();
                 if stop.is_cancelled() || !(active || woken || next == PassOutcome::Recheck) {
                     actors.remove(&id);
@@ -379,7 +379,7 @@ async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: Strin
 }
 
 async fn kill_and_report_lost(shared: &JobsShared, id: JobId, failure: &str) -> Result<(), String> {
-    let job = shared.engine.state().job(id).cloned();
+    let job = shared.engine.state().jobs.get(id).cloned();
     // An attempt that was declared lost may still be running, since stopping it is what failed. Remove it, with its
     // output.
     let keep = shared.attempt_to_keep(job.as_ref().filter(|job| !shared.is_lost_here(job)));

@@ -29,11 +29,11 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
         changes.mark_seen();
         let state = engine.state();
         // Only voters' clocks count towards cluster time.
-        let is_voter = state.node(node).is_some_and(|node| node.role == NodeRole::Voter);
-        let scheduled = state.scheduled().next().map(|(ms, _)| ms);
+        let is_voter = state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Voter);
+        let scheduled = state.jobs.scheduled().next().map(|(ms, _)| ms);
         let next = state.next_due_ms().into_iter().chain(scheduled).min().filter(|_| is_voter);
         // A schedule's runs are submitted once cluster time reaches it, often as a result of the entry just submitted.
-        let next = next.map(|due| (due, due <= state.now().millis(), state.next_due_job()));
+        let next = next.map(|due| (due, due <= state.now().millis(), state.jobs.next_due()));
         drop(state);
         let now = engine.time().map_err(|error| error.to_string())?.millis();
         handled.retain(|(_, until)| *until > Instant::now());
@@ -64,7 +64,7 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
 /// The commands to submit now. Schedules use cluster time: a wrong local clock must not run them early.
 fn due_commands(state: &State) -> Vec<Command> {
     let now = state.now().millis();
-    let scheduled = state.scheduled().take_while(|(ms, _)| *ms <= now).take(SCHEDULES_MAX);
+    let scheduled = state.jobs.scheduled().take_while(|(ms, _)| *ms <= now).take(SCHEDULES_MAX);
     let runs = scheduled.filter_map(|(_, job)| {
         let (version, due) = state.runs_due(job, now)?;
         let DueRuns { runs_ms, done_ms, next_ms } = due;

@@ -50,9 +50,9 @@ impl ObservedRenewals {
         options: LeaseOptions,
         now: Instant,
     ) -> (Vec<(NodeId, u64)>, Option<Instant>) {
-        self.0.retain(|id, _| state.node(*id).is_some());
+        self.0.retain(|id, _| state.nodes.get(*id).is_some());
         let (mut overdue, mut next) = (Vec::new(), None);
-        for node in state.nodes().filter(|node| node.id != this_node) {
+        for node in state.nodes.iter().filter(|node| node.id != this_node) {
             let Lease { counter, length_ms, expired } = node.lease;
             let observed = self.0.entry(node.id).or_insert((counter, now));
             if observed.0 != counter {
@@ -115,7 +115,7 @@ mod tests {
     use crate::util::clock::HybridTime;
 
     fn apply(state: &mut State, node: u64, by: Principal, command: Command) {
-        let last = state.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
+        let last = state.nodes.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
         let id = EntryId { node: NodeId(node), boot: 1, n: last + 1 };
         let at = HybridTime::from_millis(1_000_000 + state.seq());
         let (next, outcome, _) = state.apply(state.seq() + 1, &Entry { id, at, by, commands: vec![command] });
@@ -177,9 +177,9 @@ mod tests {
         );
         assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(15_001)), (vec![], Some(at(29_001))));
         apply(&mut state, 1, Principal::Agent, Command::LeaseExpire { node: NodeId(2), counter: 1 });
-        assert!(!state.node(NodeId(2)).unwrap().lease.expired, "it was renewed meanwhile");
+        assert!(!state.nodes.get(NodeId(2)).unwrap().lease.expired, "it was renewed meanwhile");
         apply(&mut state, 1, Principal::Agent, Command::LeaseExpire { node: NodeId(2), counter: 2 });
-        assert!(state.node(NodeId(2)).unwrap().lease.expired);
+        assert!(state.nodes.get(NodeId(2)).unwrap().lease.expired);
         assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(99_000)), (vec![], None), "a lease expires only once");
         assert_eq!(
             observed.scan(&state, NodeId(2), OPTIONS, at(99_000)),

@@ -189,5 +189,5 @@ impl LeaseHolder {
 
 /// This node's lease, if it needs renewing: the cluster has several nodes, or a VM depends on it.
 fn renewable(state: &State, node: NodeId, is_required: bool) -> Option<Lease> {
-    state.node(node).filter(|_| is_required || state.nodes().len() > 1).map(|node| node.lease)
+    state.nodes.get(node).filter(|_| is_required || state.nodes.iter().len() > 1).map(|node| node.lease)
 }

@@ -32,7 +32,7 @@ impl DesiredNetwork {
         let mut changed =
             state.directory(ObjectKind::Pool) != known.directory(ObjectKind::Pool) && self.update_pools(&state);
         let (mut old_names, mut new_names) = (Vec::new(), Vec::new());
-        for (before, now) in state.vms_changed_since(&known) {
+        for (before, now) in state.vms.changed_since(&known.vms) {
             let Some(id) = now.or(before).map(|vm| vm.id.0) else { continue };
             changed |= match now.and_then(|vm| self.guest(&state, vm)) {
                 Some(guest) => self.topology.guests.insert(id, guest.clone()) != Some(guest),
@@ -57,7 +57,7 @@ impl DesiredNetwork {
     }
 
     fn update_pools(&mut self, state: &State) -> bool {
-        let pools = state.ipam().pools().map(|pool| {
+        let pools = state.ipam.pools().map(|pool| {
             let PoolServices { dhcp, dns, nat, anti_spoofing } = state.pool_services(pool);
             (pool.id(), Pool { network: pool.network(), gateway: pool.gateway(), dhcp, dns, nat, anti_spoofing })
         });
@@ -68,7 +68,7 @@ impl DesiredNetwork {
     /// A VM counts from before its process is created until that is gone.
     fn guest(&self, state: &State, vm: &Vm) -> Option<Guest> {
         let address = vm.ip.filter(|_| vm.node == Some(self.node) && vm.is_active())?;
-        let pool = state.ipam().pool(vm.spec.pool())?.id();
+        let pool = state.ipam.pool(vm.spec.pool())?.id();
         let ports = vm.spec.publish.iter().map(|forward| port(forward, address)).collect();
         Some(Guest { pool, mac: mac(vm.id.0), address, ports })
     }

@@ -209,7 +209,7 @@ pub(super) fn instance_added(shared: &AgentShared) {
 
 /// QEMU binds the ports only after it has started, which is too late to refuse the start.
 fn check_user_mode_ports(state: &State, vm: u64) -> Result<(), HypervisorError> {
-    let Some((vm, address)) = state.vm(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
+    let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
     let failed = |reason: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {reason}"));
     vm.spec.publish.iter().map(|forward| desired::port(forward, address)).try_for_each(|port| {
         if port.host.is_ipv6() {

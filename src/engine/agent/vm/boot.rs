@@ -69,7 +69,7 @@ pub(super) fn image_path(shared: &AgentShared, image: &DiskImage) -> PathBuf {
 /// The file of the VM's `cdrom=`.
 pub(super) fn cdrom_path(shared: &AgentShared, state: &State, vm: &Vm) -> Result<Option<PathBuf>, HypervisorError> {
     let Some(name) = &vm.spec.cdrom else { return Ok(None) };
-    match state.image_named(name).and_then(|image| image.disk.as_ref()) {
+    match state.images.named(name).and_then(|image| image.disk.as_ref()) {
         Some(image) => Ok(Some(image_path(shared, image))),
         None => Err(HypervisorError::Permanent(format!("the CD-ROM image '{name}' was not found: set cdrom= again"))),
     }

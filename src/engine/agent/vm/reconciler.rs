@@ -100,7 +100,7 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
     loop {
         changes.mark_seen();
         let state = shared.engine.state();
-        for change in state.vms_changed_since(&known) {
+        for change in state.vms.changed_since(&known.vms) {
             match change {
                 (before, Some(vm)) => {
                     wake(shared, vm)?;
@@ -138,8 +138,8 @@ fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
     if before.directory(ObjectKind::Pool).members == now.directory(ObjectKind::Pool).members {
         return Vec::new();
     }
-    let exists = |id: u64| now.ipam().pools().any(|pool| pool.id() == id);
-    before.ipam().pools().map(|pool| pool.id()).filter(|id| !exists(*id)).collect()
+    let exists = |id: u64| now.ipam.pools().any(|pool| pool.id() == id);
+    before.ipam.pools().map(|pool| pool.id()).filter(|id| !exists(*id)).collect()
 }
 
 fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {
@@ -202,14 +202,14 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
         async move {
             let Some(shared) = shared else { return Ok(()) };
             loop {
-                let goal = shared.engine.state().vm(id).map(|vm| VmGoal::of(vm));
+                let goal = shared.engine.state().vms.get(id).map(|vm| VmGoal::of(vm));
                 *task_goal.lock().unwrap_or_else(PoisonError::into_inner) = goal;
                 VmActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
                 // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
                 // one.
                 let mut actors = actors(&shared);
                 let state = shared.engine.state();
-                if stop.is_cancelled() || !state.vm(id).is_some_and(|vm| needs_actor(&shared, vm)) {
+                if stop.is_cancelled() || !state.vms.get(id).is_some_and(|vm| needs_actor(&shared, vm)) {
                     actors.remove(&id);
                     return Ok(());
                 }
@@ -242,7 +242,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
         None => drop(actors(shared).remove(&id)),
     }
     let state = shared.engine.state();
-    let Some(vm) = state.vm(id) else { return on_vm_deleted(shared, id) };
+    let Some(vm) = state.vms.get(id) else { return on_vm_deleted(shared, id) };
     if let Err(reason) = wake(shared, vm) {
         tracing::error!(vm = %id, reason, "cannot start a new task for the vm");
     }
@@ -262,7 +262,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     let state = shared.engine.state();
     let vms_dir = shared.records.root().to_owned();
     let failed = |e| AgentError::Io(vms_dir.clone(), e);
-    let is_local = |id: u64| state.vm(VmId(id)).is_some_and(|vm| vm.node == Some(shared.options.node));
+    let is_local = |id: u64| state.vms.get(VmId(id)).is_some_and(|vm| vm.node == Some(shared.options.node));
     let mut known = Vec::new();
     let mut recorded = BTreeSet::new();
     for vm in shared.records.vms().map_err(failed)? {
@@ -284,7 +284,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     // Processes that survive are listed as leftovers.
     kill_orphans(&*shared.hypervisor, &shared.host, &shared.leftovers, &vms_dir, &known).await?;
     // Future VMs will be given these numbers.
-    let unknown = |vm: &u64| state.vm(VmId(*vm)).is_none() && !state.vm_ever_existed(VmId(*vm));
+    let unknown = |vm: &u64| state.vms.get(VmId(*vm)).is_none() && !state.vms.ever_existed(VmId(*vm));
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(unknown) {
         if shared.records.vm_dir(vm).join(DISK).exists() {
             remove_if_exists(&creation_marker(shared, vm)).map_err(failed)?;
@@ -293,10 +293,10 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
                 "found the disk of a vm that is not in the log; moved it aside");
         }
     }
-    let is_garbage = |vm: &u64| match state.vm(VmId(*vm)) {
+    let is_garbage = |vm: &u64| match state.vms.get(VmId(*vm)) {
         // Keep the only copy of a disk.
         Some(vm) => vm.node != Some(shared.options.node) && (vm.is_diskless() || is_superseded(shared, vm)),
-        None => state.vm_ever_existed(VmId(*vm)),
+        None => state.vms.ever_existed(VmId(*vm)),
     };
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(is_garbage) {
         if let Err(reason) = remove(shared, vm).await {

@@ -121,7 +121,7 @@ pub(super) fn plan(
     vm: &Vm,
     lease_epoch: u64,
 ) -> Result<StartPlan, HypervisorError> {
-    let pool = state.ipam().pool(vm.spec.pool());
+    let pool = state.ipam.pool(vm.spec.pool());
     let nic = vm.ip.zip(pool).map(|(address, pool)| Nic {
         tap: None,
         mac: mac(vm.id.0),

@@ -118,7 +118,7 @@ pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> 
     kill_processes(shared, vm, None, SearchScope::Known).await?;
     let released = release(shared, vm).await;
     let of_vm = shared.records.vm_dir(vm);
-    if let Some(vm) = shared.engine.state().vm(VmId(vm)) {
+    if let Some(vm) = shared.engine.state().vms.get(VmId(vm)) {
         let preserved = disk::preserve_foreign_disk(shared, vm);
         preserved
             .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;

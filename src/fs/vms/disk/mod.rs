@@ -74,7 +74,7 @@ async fn reader(open: &OpenContext, id: VmId) -> Result<Option<ChunkReader>, Ref
 
 async fn read(open: &OpenContext, reading: &mut Option<DiskRead>, count: usize) -> Result<Bytes, Refusal> {
     let id = VmId(open.object);
-    let current_version = || DiskVersion::of(open.server.state().vm(id).ok_or_else(gone)?);
+    let current_version = || DiskVersion::of(open.server.state().vms.get(id).ok_or_else(gone)?);
     let version = current_version()?;
     let reading = match reading {
         Some(reading) => reading,

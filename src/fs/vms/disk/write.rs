@@ -53,7 +53,7 @@ impl UploadSink {
         let id = VmId(open.object);
         // Another node may have forwarded this write right after it changed the VM.
         open.server.engine().sync().await?;
-        let vm = open.server.state().vm(id).cloned().ok_or_else(gone)?;
+        let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
         vm.check_disk_writable()?;
         // Most bad input can be refused here, where the writer sees the error. It is checked again at the close.
         if first.len() >= HEADER_BYTES {
@@ -135,7 +135,7 @@ async fn record_outcome(open: OpenContext) {
     }
     loop {
         changes.borrow_and_update();
-        let write = open.server.state().vm(VmId(open.object)).and_then(|vm| vm.disk_write.clone());
+        let write = open.server.state().vms.get(VmId(open.object)).and_then(|vm| vm.disk_write.clone());
         match write {
             Some(write) if write.status == DiskWriteStatus::Failed => {
                 let message = format!("the disk of vm {} was not replaced: {}", open.object, write.error);

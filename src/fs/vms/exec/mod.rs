@@ -81,7 +81,7 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
 /// A lookup cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
 /// write finds out whether the session exists.
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
-    let vm = scope.state.vm(VmId(scope.object))?;
+    let vm = scope.state.vms.get(VmId(scope.object))?;
     let exists = match vm.node {
         Some(node) if node != scope.server.node() => {
             matches!(vm.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)

@@ -71,7 +71,7 @@ async fn start(open: &OpenContext, line: Bytes) -> Result<(String, Started), Ref
 }
 
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
-    let vm = state.vm(id).ok_or_else(gone)?;
+    let vm = state.vms.get(id).ok_or_else(gone)?;
     match vm.actual {
         ActualState::Running if vm.guest_ready => Ok(()),
         ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(

@@ -95,7 +95,8 @@ impl VmActor {
     fn is_starting_here(&self) -> bool {
         let state = self.shared.engine.state();
         state
-            .vm(self.id)
+            .vms
+            .get(self.id)
             .is_some_and(|vm| vm.actual == ActualState::Starting && vm.node == Some(self.shared.options.node))
     }
 
@@ -105,6 +106,6 @@ impl VmActor {
         let is_active =
             |vm: &Arc<Vm>| matches!(vm.actual, ActualState::Starting | ActualState::Running | ActualState::Paused);
         let is_local = |vm: &Arc<Vm>| vm.node == Some(self.shared.options.node);
-        state.vm(self.id).is_some_and(|vm| vm.generation == generation && is_active(vm) && is_local(vm))
+        state.vms.get(self.id).is_some_and(|vm| vm.generation == generation && is_active(vm) && is_local(vm))
     }
 }

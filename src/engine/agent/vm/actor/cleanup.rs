@@ -77,7 +77,7 @@ impl VmActor {
         // Keep the only copy of a disk, even if the cluster considers this node permanently gone.
         let keep_disk =
             |vm: &Arc<Vm>| !vm.is_diskless() && !is_superseded(&self.shared, vm) && !injected(Mutant::DiskLeft);
-        let keep_disk = state.vm(self.id).is_some_and(keep_disk);
+        let keep_disk = state.vms.get(self.id).is_some_and(keep_disk);
         drop(state);
         if keep_disk {
             release(&self.shared, self.id.0).await;

@@ -25,7 +25,7 @@ impl VmActor {
             fetched = self.fetch_with_retry(vm, disk_move) => fetched?,
         }
         // The VM may have been restarted meanwhile.
-        let generation = self.shared.engine.state().vm(self.id).map_or(vm.generation, |vm| vm.generation);
+        let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
         disk::confirm(&self.shared, self.id).map_err(|error| format!("cannot confirm the disk marker: {error}"))
     }
@@ -58,7 +58,7 @@ impl VmActor {
                 let reason = format!(
                     "{reason}; retrying; to run the vm where its disk is, undrain that node, then stop and start the vm"
                 );
-                let generation = self.shared.engine.state().vm(self.id).map_or(vm.generation, |vm| vm.generation);
+                let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;
             }
             tokio::time::sleep(delay).await;

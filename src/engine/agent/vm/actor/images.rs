@@ -32,8 +32,9 @@ impl VmActor {
 
     /// The name of the image that this generation waits for, with its failure.
     fn awaited_image(&self, state: &State, generation: u64) -> Option<(String, Option<String>)> {
-        let vm = state.vm(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
-        let image = state.missing_image(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
+        let vm =
+            state.vms.get(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
+        let image = state.images.missing_on(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
         Some((image.name.clone(), image.failure().map(str::to_owned)))
     }
 }

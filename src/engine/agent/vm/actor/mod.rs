@@ -65,7 +65,7 @@ impl VmActor {
             // Read the epoch before the state, so that decisions are based on state no older than the lease.
             let lease_epoch = self.shared.lease.lease_epoch();
             let state = self.shared.engine.state();
-            let Some(vm) = state.vm(self.id).cloned() else {
+            let Some(vm) = state.vms.get(self.id).cloned() else {
                 return Box::pin(self.abandon(&stop)).await;
             };
             match self.decide(&vm) {
@@ -76,7 +76,7 @@ impl VmActor {
                     drop(state);
                     self.wait(&vm, &stop).await?;
                 }
-                VmStep::Start if state.missing_image(&vm, self.shared.options.node).is_some() => {
+                VmStep::Start if state.images.missing_on(&vm, self.shared.options.node).is_some() => {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }
@@ -144,7 +144,7 @@ impl VmActor {
 
     /// Waits until the VM satisfies `predicate` in the replicated state, or is deleted.
     async fn wait_until(&self, predicate: impl Fn(&Vm) -> bool) {
-        while self.shared.engine.state().vm(self.id).is_some_and(|vm| !predicate(vm)) {
+        while self.shared.engine.state().vms.get(self.id).is_some_and(|vm| !predicate(vm)) {
             self.changed.notified().await;
         }
     }
@@ -157,7 +157,7 @@ impl VmActor {
 
     /// Was the VM deleted, or started on another node while this one was unreachable?
     fn is_elsewhere(&self) -> bool {
-        self.shared.engine.state().vm(self.id).is_none_or(|vm| vm.node != Some(self.shared.options.node))
+        self.shared.engine.state().vms.get(self.id).is_none_or(|vm| vm.node != Some(self.shared.options.node))
     }
 
     /// Waits until the VM changes, its process exits, its guest responds or a deadline passes. The handlers are boxed

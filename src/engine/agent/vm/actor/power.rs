@@ -70,7 +70,8 @@ impl VmActor {
         loop {
             let Some(owned) = &self.owned else { return Ok(()) };
             let (instance, generation) = (owned.instance.clone(), owned.generation);
-            let Some(wanted) = desired_run_state(self.shared.engine.state().vm(self.id).map(Arc::as_ref), generation)
+            let Some(wanted) =
+                desired_run_state(self.shared.engine.state().vms.get(self.id).map(Arc::as_ref), generation)
             else {
                 return Ok(());
             };

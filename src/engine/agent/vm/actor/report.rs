@@ -25,7 +25,7 @@ impl VmActor {
     /// Clears the VM's `error` if it is a condition.
     pub(super) async fn clear_condition(&self) -> Result<(), String> {
         let has_condition = |vm: &Arc<Vm>| vm.error.as_deref().is_some_and(is_condition);
-        if self.shared.engine.state().vm(self.id).is_some_and(has_condition) {
+        if self.shared.engine.state().vms.get(self.id).is_some_and(has_condition) {
             self.set_error(String::new()).await?;
         }
         Ok(())
@@ -35,7 +35,7 @@ impl VmActor {
     pub(super) async fn set_error(&self, message: String) -> Result<(), String> {
         let state = self.shared.engine.state();
         let is_unchanged = |vm: &Vm| vm.error.as_deref().unwrap_or_default() == message;
-        let Some(vm) = state.vm(self.id).filter(|vm| !is_unchanged(vm)) else { return Ok(()) };
+        let Some(vm) = state.vms.get(self.id).filter(|vm| !is_unchanged(vm)) else { return Ok(()) };
         let generation = vm.generation;
         drop(state);
         self.report(generation, VmReport::Trouble { message }).await

@@ -25,7 +25,7 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Streams the whole disk. Returns `None` for the data disk of a VM that never ran.
 pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
-    let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    let vm = shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
     let is_overlay = shared.host.disks.is_overlay(&disk);
     match (shared.host.disks.open(&disk).map_err(|error| unreadable(id, error))?, &vm.boot) {
         (None, None) => Ok(None),
@@ -41,7 +41,7 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
 async fn flatten(shared: &AgentShared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
     let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
     if !base.exists() {
-        if let Some(reason) = shared.engine.state().image_named(&vm.spec.image).and_then(|image| image.failure()) {
+        if let Some(reason) = shared.engine.state().images.named(&vm.spec.image).and_then(|image| image.failure()) {
             return Err(unreadable(vm.id, format!("its image '{}' has failed: {reason}", vm.spec.image)));
         }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));

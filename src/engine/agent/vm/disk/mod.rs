@@ -242,7 +242,7 @@ pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Resu
 
 /// Clears the label's incoming flag, once the log has confirmed this node's copy.
 pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
-    let mark = shared.engine.state().vm(vm).map(|vm| DiskLabel::of(vm));
+    let mark = shared.engine.state().vms.get(vm).map(|vm| DiskLabel::of(vm));
     let is_here = |mark: &DiskLabel| -> io::Result<bool> {
         let known = read_owner(&shared.records.vm_dir(vm.0))?;
         Ok(matches!(known, DiskOwner::Known(known) if known == DiskLabel { is_incoming: true, ..*mark }))
@@ -287,7 +287,7 @@ fn unreadable(vm: VmId, error: impl fmt::Display) -> Refusal {
 /// Streams a VM's disk in the [`transfer`] format. Returns `None` if it was never created.
 pub(crate) fn read_for_move(shared: &AgentShared, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, directory) = (admit_reader(shared, vm)?, shared.records.vm_dir(vm.0));
-    let companions = match shared.engine.state().vm(vm).is_some_and(|vm| vm.boot.is_some()) {
+    let companions = match shared.engine.state().vms.get(vm).is_some_and(|vm| vm.boot.is_some()) {
         true => transfer::encode_companions(&directory).map_err(|error| unreadable(vm, error))?,
         false => Vec::new(),
     };
@@ -306,7 +306,7 @@ fn admit_reader(shared: &AgentShared, vm: VmId) -> Result<OwnedSemaphorePermit, 
         return Err(Refusal::fault(message));
     }
     let state = shared.engine.state();
-    let is_own = |known: DiskLabel| state.vm(vm).is_some_and(|vm| vm.created.0 == known.vm_created);
+    let is_own = |known: DiskLabel| state.vms.get(vm).is_some_and(|vm| vm.created.0 == known.vm_created);
     match read_owner(&shared.records.vm_dir(vm.0)) {
         Ok(DiskOwner::Known(known)) if is_own(known) => {}
         Ok(DiskOwner::Unlabelled) => {}

@@ -126,7 +126,7 @@ async fn admit(shared: &AgentShared, vm: VmId) -> Result<(), Refusal> {
 }
 
 async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadReceiver<Bytes>) -> Result<(), Refusal> {
-    let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    let vm = shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
     let (upload, disk_bytes) = (upload_path(shared, id), vm.spec.disk_bytes.unwrap_or_default());
     let chunks = stream::try_unfold((data, 0), |(data, received)| async move {
         let chunk = next_chunk(data, received, disk_bytes).await.map_err(WriteError)?;
@@ -206,7 +206,7 @@ async fn recover(shared: &AgentShared, vm: VmId) {
 /// At startup: reports the outcome of the previous run's unfinished writes.
 pub(super) async fn recover_all(shared: &AgentShared) {
     let state = shared.engine.state();
-    for vm in state.vms().filter(|vm| vm.is_disk_being_written() && vm.disk_node() == Some(shared.options.node)) {
+    for vm in state.vms.iter().filter(|vm| vm.is_disk_being_written() && vm.disk_node() == Some(shared.options.node)) {
         recover(shared, vm.id).await;
     }
 }
