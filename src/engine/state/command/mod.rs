@@ -347,6 +347,7 @@ impl Command {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::VmNew { spec, .. } => spec.since(),
+            Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
             Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
@@ -375,7 +376,6 @@ impl Command {
             | Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }
             | Command::NodeSet { .. }
-            | Command::JobNew { .. }
             | Command::Job { .. }
             | Command::JobInput { .. }
             | Command::JobReport { .. }

@@ -9,7 +9,6 @@ use super::admission::{insert_job, new_job_id};
 use super::lifecycle::{change_each_job, charge_job_changes, store_job};
 use super::retry::retry_without_parent;
 use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::spec::check_range;
 use crate::engine::state::{EventKind, InputMode, Job, JobId, JobSpec, JobState, Jobs, Reply};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -98,7 +97,6 @@ impl JobSpec {
     /// Validates `count=`.
     pub(crate) fn check_count(&self) -> Result<(), Refusal> {
         let Some(count) = self.count else { return Ok(()) };
-        check_range("count", count, &ARRAY_SIZE_RANGE, |count| count.to_string())?;
         if self.input != InputMode::None || self.schedule.is_some() {
             return Err(Refusal::invalid("invalid count=: it cannot be combined with in= or every="));
         }

@@ -60,7 +60,8 @@ pub(in crate::engine::state) fn place(
         (None, Some(name), _) => format!("it requires node={name}"),
         (None, None, Some(_)) if vm.reserved == Some(node) => "it was moved there".to_owned(),
         (None, None, Some(_)) => "it is the VM's previous node".to_owned(),
-        _ if eligible.len() == 1 => format!("the only eligible node of {considered}"),
+        // The release fixtures replay this text and compare it.
+        _ if eligible.len() == 1 => format!("the only one of {considered} that will do"),
         _ => format!("the {which} free memory among {} eligible nodes of {considered}", eligible.len()),
     };
     Ok(VmPlacement { node, reason })

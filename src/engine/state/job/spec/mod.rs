@@ -184,7 +184,7 @@ impl From<JobSpec> for JobRequest {
 
 impl JobRequest {
     /// The rules that this request needs.
-    pub fn since(&self) -> u8 {
+    pub(crate) fn since(&self) -> u8 {
         let table = JobSpec::ATTRIBUTES;
         table.since(&self.spec, ENTRY_FORMAT_MIN).max(table.given_since(self, ENTRY_FORMAT_MIN))
     }

@@ -8,7 +8,7 @@ mod tests;
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use crate::engine::state::keyword_enum::words;
 use crate::engine::state::{DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, PortForward};
-pub(crate) use crate::text::attr_table::syntax::check_range;
+use crate::text::attr_table::syntax::check_range;
 use crate::text::attr_table::{Table, spec_and_changes};
 use crate::text::{Refusal, duration};
 use crate::util::added;
