@@ -1,5 +1,6 @@
 //! `/`: the cluster-wide files and the directories of the object kinds.
 
+use super::core::qid::public_file;
 use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
@@ -23,9 +24,14 @@ pub(super) static LAYOUT: Layout = Layout {
 };
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "README", content: FileContent::Live(readme), help: "how to use this tree" },
     FileDef {
-        number: 2,
+        number: public_file::README,
+        name: "README",
+        content: FileContent::Live(readme),
+        help: "how to use this tree",
+    },
+    FileDef {
+        number: public_file::VERSION,
         name: "version",
         content: FileContent::Live(version),
         help: "this node's release, and its entry and state formats",
@@ -49,13 +55,13 @@ static FILES: &[FileDef] = &[
         help: "the audit trail: every command, accepted or refused; write from=SEQ to seek",
     },
     FileDef {
-        number: 6,
+        number: public_file::ERR,
         name: "err",
         content: FileContent::Live(err),
         help: "the full messages of your recent errors, newest last",
     },
     FileDef {
-        number: 7,
+        number: public_file::SYNC,
         name: "sync",
         content: FileContent::Stream(streams::sync, None),
         help: "a read barrier: gives the sequence number up to which this tree is current",
@@ -67,7 +73,7 @@ static FILES: &[FileDef] = &[
         help: "this node's hybrid logical clock, and the time of the newest entry",
     },
     FileDef {
-        number: 9,
+        number: public_file::ME,
         name: "me",
         content: FileContent::Live(me),
         help: "your user, role and authentication method",

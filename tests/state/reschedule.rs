@@ -524,7 +524,7 @@ fn node_labels_and_ratios_apply_immediately() {
 enum Step {
     New(VmSpec),
     Verb(u64, VmVerb),
-    AgentStep(u64),
+    Agent(u64),
     Node(u64, NodeVerb),
     Lose(u64),
     Renew(u64),
@@ -560,7 +560,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => specs.prop_map(Step::New),
         6 => (1_u64..24, verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
-        12 => (1_u64..24).prop_map(Step::AgentStep),
+        12 => (1_u64..24).prop_map(Step::Agent),
         3 => (node(), node_verbs).prop_map(|(node, verb)| Step::Node(node, verb)),
         2 => node().prop_map(Step::Lose),
         3 => node().prop_map(Step::Renew),
@@ -621,7 +621,7 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
         Step::New(spec) => drop(cluster.create_vm(spec.clone())),
         // Rejections are expected.
         Step::Verb(vm, action) => drop(cluster.submit(user("root"), verb(*vm, action.clone()))),
-        Step::AgentStep(vm) => agent_step(cluster, *vm),
+        Step::Agent(vm) => agent_step(cluster, *vm),
         Step::Node(node, action) => drop(cluster.submit(user("root"), node_verb(*node, *action))),
         Step::Lose(node) if *node > 1 && there(cluster, *node) => expire_lease(cluster, *node),
         Step::Renew(node) if *node > 1 && there(cluster, *node) => renew(cluster, *node),

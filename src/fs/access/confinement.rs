@@ -2,12 +2,9 @@
 //! and the per-user files. Everything else is hidden, on every frontend.
 
 use crate::engine::state::{ANONYMOUS_USER, AccessTarget, ImageId, JobId, LastChange, State, VmId};
-use crate::fs::core::qid::{QidParts, ROOT, kind};
+use crate::fs::core::qid::{QidParts, ROOT, kind, public_file};
 use crate::fs::core::tree::{Caller, QidPath, gone};
 use crate::text::Refusal;
-
-/// The numbers of the root's files that reveal nothing about other users: `README`, `version`, `err`, `sync` and `me`.
-const OPEN_TO_ALL: [u8; 5] = [1, 2, 6, 7, 9];
 
 /// The object against which an operation on this file is authorized.
 pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
@@ -27,7 +24,7 @@ pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
     }
     match QidParts::unpack(qid_path) {
         QidParts { kind: ROOT, file: 0, .. } => true,
-        QidParts { kind: ROOT, file, .. } => OPEN_TO_ALL.contains(&file),
+        QidParts { kind: ROOT, file, .. } => public_file::ALL.contains(&file),
         QidParts { kind: kind::VMS, file: 0, object: 0, .. } => true,
         QidParts { object: 0, .. } => false,
         _ => state.users.confinement_allows(user, access_target(qid_path)),

@@ -28,6 +28,16 @@ pub(crate) mod kind {
     pub(crate) const ADAPTERS: u8 = 8;
 }
 
+/// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.
+pub(crate) mod public_file {
+    pub(crate) const README: u8 = 1;
+    pub(crate) const VERSION: u8 = 2;
+    pub(crate) const ERR: u8 = 6;
+    pub(crate) const SYNC: u8 = 7;
+    pub(crate) const ME: u8 = 9;
+    pub(crate) const ALL: [u8; 5] = [README, VERSION, ERR, SYNC, ME];
+}
+
 /// The root's kind.
 pub(crate) const ROOT: u8 = 0;
 /// The file number of the link with an object's name.

@@ -10,7 +10,7 @@
 use super::mountable::BLOCK_BYTES;
 use super::spawn::spawn_eagerly;
 use crate::fs::core::tree::{BlockingKind, Completion, Handle};
-use crate::text::Refusal;
+use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use fuser::PollNotifier;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,7 +75,12 @@ impl PollableFile {
         }
         drop(state);
         if let Some(result) = self.0.try_read(count) {
-            return Completion::Now(result);
+            // An event loop takes EAGAIN for "no data yet", so it would spin on such an error.
+            let as_busy = |error: Refusal| match error.code {
+                Code::Again if nonblock => Refusal::busy(error.message),
+                _ => error,
+            };
+            return Completion::Now(result.map_err(as_busy));
         }
         if nonblock {
             return Completion::Now(Err(Refusal::again("no data is available yet")));

@@ -101,7 +101,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 12,
         name: "ready",
         content: FileContent::Stream(streams::ready, None),
-        help: "blocks until the guest answers and cloud-init has finished, then gives `ready`",
+        help: "blocks until the guest answers and cloud-init has finished",
     },
     FileDef {
         number: 13,

@@ -195,6 +195,8 @@ async fn abandoned_request_is_cancelled_on_the_server() {
     assert!(matches!(lost, Err(LeaderCallError::Lost(_))), "{lost:?}");
     with_timeout("the server to drop the request", fixture.echo.abandoned.cancelled()).await;
     assert!(started.elapsed() <= RESPONSE_TIMEOUT + TICK, "{:?}", started.elapsed());
+    // A request that arrives at the instant of a failure counts as queued behind it.
+    tokio::time::advance(TICK).await;
     assert_eq!(instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next")).await.unwrap(), b"next");
 }
 

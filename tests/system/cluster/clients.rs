@@ -132,7 +132,7 @@ impl Writers {
     pub fn await_more(&self, count: usize, through: &[usize]) {
         let now = |index: &usize| self.clients[*index].acknowledged();
         let before: Vec<usize> = through.iter().map(now).collect();
-        wait_for(&format!("{count} more acknowledged writes through each of {through:?}"), || {
+        wait_for(format!("{count} more acknowledged writes through each of {through:?}"), || {
             through.iter().zip(&before).all(|(index, before)| now(index) >= before + count)
         });
     }

@@ -69,10 +69,10 @@ fn parse_number(text: &str) -> u64 {
 /// Asserts that no host resource or allocation of any job remains.
 fn assert_no_job_resources(node: &Node) {
     let dirs = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
-    wait_for(&format!("the removal of {:?}", dirs()), || dirs().is_empty());
+    wait_for(format!("the removal of {:?}", dirs()), || dirs().is_empty());
     wait_for("all job processes to exit", || node.job_processes().is_empty());
     let objects = || node.host_objects();
-    wait_for(&format!("the removal of {:?}", objects()), || objects().is_empty());
+    wait_for(format!("the removal of {:?}", objects()), || objects().is_empty());
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(node.data().to_str().unwrap()), "{mounts}");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
