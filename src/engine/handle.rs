@@ -497,7 +497,7 @@ fn check_boot(state: &State, node: NodeId, boot: u64) -> Result<(), LogError> {
             "this data directory is out of date: it says that this is start {boot} of node {node}, but the log has \
              entries from start {last}. If another host is running a copy of it, stop that one. Then remove the node \
              and let this host join again; a worker or a single node can instead continue once {last} is written to \
-             its file boot"
+             the file 'boot' in its data directory"
         ))),
         _ => Ok(()),
     }

@@ -13,8 +13,8 @@
 //!   /exec/N/wait   blocks until the command exits, then returns its exit status as one line
 //! ```
 //!
-//! - [`greeting`]: the handshake that starts a connection on a connectionless channel
-//! - [`ask`]: the line formats of a command and its exit status
+//! - [`handshake`]: the exchange that starts a connection on a connectionless channel
+//! - [`exec_protocol`]: the line formats of a command and its exit status
 //! - [`session`]: the line format of an exec session's command
 //! - [`client`]: the host's side
 //! - [`agent`]: the guest's side, the program `blixard-guest`

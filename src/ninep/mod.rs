@@ -1,5 +1,5 @@
 //! The 9P protocol: the messages of its three dialects, their framing, and a client. It depends only on `text`, and on
-//! `clock` for certificate validity.
+//! `util::clock` for certificate validity.
 //!
 //! - [`dialect`]: 9P2000, 9P2000.u and 9P2000.L
 //! - [`message`]: all messages, as one table of requests and one of replies
@@ -10,7 +10,7 @@
 //! - [`print`]: messages formatted as text
 //! - [`linux`]: the Linux constants that 9P2000.L uses: open flags, attribute masks and modes
 //! - [`client`]: the client
-//! - [`tls`], with [`identity`], [`holder`] and [`removed`]: certificate authentication
+//! - [`tls`], with [`identity`]: certificate authentication
 //!
 //! References: intro(5) and the rest of section 5 of the Plan 9 manual; E. Van Hensbergen's draft for 9P2000.u; diod's
 //! `protocol.md` and Linux's `net/9p/client.c` for 9P2000.L.

@@ -2,10 +2,10 @@
 //!
 //! A connection selects its [`Service`] with ALPN (RFC 7301).
 //!
-//! - [`entrance`]: the listener, which authorizes and dispatches connections
-//! - [`ask`]: membership RPCs outside the log
-//! - [`lead`]: requests to the Raft leader
-//! - [`wires`]: the transport for Raft's own messages
+//! - [`listener`]: authorizes and dispatches connections
+//! - [`rpc`]: membership RPCs outside the log
+//! - [`leader_client`]: requests to the Raft leader
+//! - [`raft_transport`]: the transport for Raft's own messages
 
 pub mod connect;
 pub mod leader_client;
@@ -31,7 +31,7 @@ pub enum Service {
     Raft,
     /// A member's requests to the Raft leader, one at a time.
     Leader,
-    /// One membership RPC from a node; see [`ask`].
+    /// One membership RPC from a node; see [`rpc`].
     Rpc,
     /// One join RPC from a node that has no certificate yet.
     Join,

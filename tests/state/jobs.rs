@@ -805,7 +805,7 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
     assert_eq!(states(&cluster), [JobState::Assigned, JobState::Ready, JobState::Ready], "one at a time");
     let reason = |cluster: &Cluster| cluster.state.explain_job(cluster.expect_job(jobs[1]));
     assert!(
-        reason(&cluster).starts_with("its queue 'slow' is running 1 jobs, and its limit is 1\n"),
+        reason(&cluster).starts_with("its queue 'slow' is at running-max=1, with 1 running\n"),
         "{}",
         reason(&cluster)
     );
@@ -947,7 +947,7 @@ fn explain_names_the_reason_for_waiting() {
     let boots =
         JobSpec { isolation: Isolation::Vm, image: Some("only-there".into()), memory_bytes: 96 << 20, ..job_spec() };
     let waits = [
-        (fair(), "its queue 'fair' is running 1 jobs of ann, and its per-user limit is 1\n"),
+        (fair(), "its queue 'fair' is at per-user-max=1, with 1 running for ann\n"),
         (far, "alpha is excluded by its route\n"),
         (boots, "alpha does not have the image only-there\n"),
     ];

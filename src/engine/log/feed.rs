@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 const READERS_MAX: usize = 8;
 /// How many snapshot chunks are encoded per read.
 const CHUNKS_PER_READ: usize = 8;
-/// How long a reader waits for a slot. The worker's own timeout, [`super::followed::SNAPSHOT_STEP_TIMEOUT`], is longer.
+/// How long a reader waits for a slot. The worker's [`super::worker_log::SNAPSHOT_STEP_TIMEOUT`] is longer.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A reader that is idle for this long loses its slot and its snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -104,7 +104,7 @@ fn check_deadline(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
         return Ok(at_ms);
     }
     let (at, now) = (time::rfc3339(at_ms), time::rfc3339(now_ms));
-    Err(Refusal::invalid(format!("invalid deadline {at}: it is in the past; the time is now {now}")))
+    Err(Refusal::invalid(format!("invalid deadline={at}: it is in the past; the time is now {now}")))
 }
 
 /// Resolves a VM by id or name.

@@ -1,5 +1,5 @@
 //! Lease expiry: the failure detector for other nodes. This node's own lease is renewed by
-//! [`Holder`](super::holder::Holder).
+//! [`LeaseHolder`](super::renew::LeaseHolder).
 //!
 //! No wall clock is involved. The holder measures the lease from before it submitted the renewal. An observer measures
 //! from when it applied the renewal, which is later, and adds a drift allowance and a grace period. A lease therefore

@@ -105,7 +105,7 @@ async fn acquire(
         return Err(HypervisorError::Permanent(message));
     }
     boot::match_backing(shared, &mut machine)?;
-    machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine type"))?;
+    machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine-type file"))?;
     if let Some(seed) = seed {
         let path = seed.write(&machine, &shared.guest_agent).await.map_err(io_failed("its cloud-init seed"))?;
         machine.seed = Some(path);

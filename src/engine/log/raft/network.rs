@@ -95,7 +95,7 @@ impl RaftRpcHandler {
         self.1.borrow().is_some_and(|at| at.elapsed() <= time)
     }
 
-    /// See [`Log::is_receiving_snapshot`](crate::engine::log::Log::receives).
+    /// See [`Log::is_receiving_snapshot`](crate::engine::log::Log::is_receiving_snapshot).
     pub(super) fn is_receiving_snapshot(&self) -> bool {
         let arrived = |server: &RaftRpcServer| server.chunks.lock().unwrap_or_else(PoisonError::into_inner).0;
         self.0.get().and_then(arrived).is_some_and(|arrived| arrived.elapsed() <= INSTALL_TIMEOUT)

@@ -129,7 +129,7 @@ impl Image {
     pub(super) fn check_ready(&self) -> Result<(), Refusal> {
         let name = &self.name;
         if self.import.as_ref().is_some_and(Import::is_active) {
-            return Err(Refusal::busy(format!("image '{name}' is busy importing: wait for images/{name}/wait")));
+            return Err(Refusal::busy(format!("image '{name}' is busy importing: read images/{name}/wait first")));
         }
         match self.failure() {
             Some(reason) => Err(Refusal::invalid(format!("invalid image={name}: it has failed: {reason}"))),

@@ -289,7 +289,7 @@ impl Job {
         self.state == JobState::Dead || (self.state == JobState::TimedOut && exhausted)
     }
 
-    /// Its most recent events, oldest first; at most [`super::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`crate::engine::state::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Job(self.id);
         self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })

@@ -98,7 +98,8 @@ impl FilterReason<'_> {
                 )
             }
             FilterReason::Cpus { requested, remaining } => {
-                format!("it needs {requested} virtual CPUs, and {node} has {remaining} left")
+                let plural = if *requested == 1 { "" } else { "s" };
+                format!("it needs {requested} virtual CPU{plural}, and {node} has {remaining} left")
             }
             FilterReason::Disk { requested, remaining } => {
                 format!("it needs a disk of {}, and {node} has {} left for disks", print(requested), print(remaining))

@@ -193,11 +193,11 @@ pub(super) fn queue_limit_reason(state: &State, job: &Job) -> Option<String> {
         return Some(format!("its queue '{queue}' is paused"));
     }
     if let Some(limit) = settings.running_max.filter(|limit| running >= *limit) {
-        return Some(format!("its queue '{queue}' is running {running} jobs, and its limit is {limit}"));
+        return Some(format!("its queue '{queue}' is at running-max={limit}, with {running} running"));
     }
     let (user_running, owner) = (queues.running_of(queue, &job.owner), &job.owner);
     let limit = settings.per_user_max.filter(|limit| user_running >= *limit)?;
-    Some(format!("its queue '{queue}' is running {user_running} jobs of {owner}, and its per-user limit is {limit}"))
+    Some(format!("its queue '{queue}' is at per-user-max={limit}, with {user_running} running for {owner}"))
 }
 
 /// Describes the queue's rate limit, which delays a job regardless of capacity.

@@ -216,11 +216,11 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
         (Some(name), 0) => clauses.push(format!("it requires node={name}, and no other node has that name")),
         (None, 0) => clauses.push("there is no other node".to_owned()),
         (_, considered) if considered > filter_reasons.len() => {
-            clauses.push(format!("and {} more are not eligible", considered - filter_reasons.len()))
+            clauses.push(format!("other ineligible nodes: {}", considered - filter_reasons.len()))
         }
         _ => {}
     }
-    let pinned = if is_pinned && considered > 0 { ", and its disk is there" } else { "" };
+    let pinned = if is_pinned && considered > 0 { "; its disk is there" } else { "" };
     Refusal::no_space(format!("no capacity: {}{pinned}", clauses.join("; ")))
 }
 
@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(full, "no capacity: it needs 4G of memory, and n1 has 3G left; n2 is down");
         assert_eq!(chosen_node(&State::new(), &vm(1)).unwrap_err(), "no capacity: there is no other node");
         let many = chosen_node(&nodes(&[(false, 1, 0); 9]), &vm(1)).unwrap_err();
-        assert!(many.ends_with("; n5 is down; and 4 more are not eligible"), "{many}");
+        assert!(many.ends_with("; n5 is down; other ineligible nodes: 4"), "{many}");
     }
 
     #[test]
@@ -383,7 +383,7 @@ mod tests {
         assert!(
             chosen_node(&ratio(150, Some(150)), &vm(2))
                 .unwrap_err()
-                .contains("it needs 1 virtual CPUs, and n1 has 0 left")
+                .contains("it needs 1 virtual CPU, and n1 has 0 left")
         );
         assert_eq!(chosen_node(&ratio(150, Some(200)), &vm(2)), Ok(1));
         let disk = with_spec(vm(1), |spec| spec.disk_bytes = Some(5 * GIB));
@@ -401,8 +401,8 @@ mod tests {
         assert_eq!(chosen_node(&state, &there(3, 1)), Ok(2));
         assert_eq!(chosen_node(&state, &pinned(1, 1)), Ok(1));
         let full = chosen_node(&state, &pinned(1, 2)).unwrap_err();
-        assert_eq!(full, "no capacity: it needs 2G of memory, and n1 has 1G left, and its disk is there");
-        assert_eq!(chosen_node(&state, &pinned(3, 1)).unwrap_err(), "no capacity: n3 is down, and its disk is there");
+        assert_eq!(full, "no capacity: it needs 2G of memory, and n1 has 1G left; its disk is there");
+        assert_eq!(chosen_node(&state, &pinned(3, 1)).unwrap_err(), "no capacity: n3 is down; its disk is there");
         let less = map_nodes(state.clone(), |node| node.disk_bytes = 1 << 20);
         let less = edited(less, |stored| {
             stored.promised.insert(NodeId(1), Allocation { memory_bytes: 0, cpus: 0, disk_bytes: 2 << 20 });

@@ -265,7 +265,7 @@ impl Vm {
         )
     }
 
-    /// Its most recent events, oldest first; at most [`super::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`crate::engine::state::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Vm(self.id);
         self.history.iter().map(move |(seq, at, action)| Event { seq, at, subject: subject.clone(), kind: action })
