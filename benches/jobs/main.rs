@@ -13,7 +13,8 @@ mod queue;
 mod starts;
 
 use blixard::engine::state::{
-    Command as Asked, Entry, EntryId, ExitKind, JobExit, JobId, JobReport, JobSpec, NodeId, Principal, Role, State,
+    Command as StateCommand, Entry, EntryId, ExitKind, JobExit, JobId, JobReport, JobSpec, NodeId, Principal, Role,
+    State,
 };
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
@@ -162,9 +163,9 @@ fn resident_bytes() -> f64 {
 }
 
 /// The entries that bootstrap one large node and a user.
-fn bootstrap_entries() -> [(Principal, Vec<Asked>); 4] {
+fn bootstrap_entries() -> [(Principal, Vec<StateCommand>); 4] {
     let text = str::to_owned;
-    let up = Asked::NodeUp {
+    let up = StateCommand::NodeUp {
         host_boot: text("b"),
         hypervisor: text("simulated"),
         memory_bytes: 1 << 40,
@@ -173,11 +174,11 @@ fn bootstrap_entries() -> [(Principal, Vec<Asked>); 4] {
         arch: text("x86_64"),
         disk_bytes: 0,
     };
-    let ann = Asked::UserSet { name: text("ann"), role: Role::Operator, uid: None };
+    let ann = StateCommand::UserSet { name: text("ann"), role: Role::Operator, uid: None };
     [
         (
             Principal::Agent,
-            vec![Asked::Init {
+            vec![StateCommand::Init {
                 cluster: text("c"),
                 node: text("n"),
                 admin: text("root"),
@@ -186,7 +187,7 @@ fn bootstrap_entries() -> [(Principal, Vec<Asked>); 4] {
             }],
         ),
         (Principal::Agent, vec![up]),
-        (Principal::Agent, vec![Asked::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
+        (Principal::Agent, vec![StateCommand::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
         (Principal::User(text("root")), vec![ann]),
     ]
 }
@@ -210,7 +211,7 @@ fn success_report() -> JobReport {
 fn jobs_in_memory(count: u64, finished: bool) -> State {
     let mut state = State::new();
     let mut n = 0;
-    let mut apply = |state: &mut State, by: Principal, commands: Vec<Asked>| {
+    let mut apply = |state: &mut State, by: Principal, commands: Vec<StateCommand>| {
         n += 1;
         let id = EntryId { node: NodeId(1), boot: 1, n };
         let at = HybridTime::from_millis(1_767_225_600_000 + n);
@@ -224,9 +225,9 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
     let before = resident_bytes();
     let start = Instant::now();
     for batch in 0..count / 50 {
-        let new = (0..50).map(|_| Asked::JobNew { request: Box::new(spec.clone().into()), key: None }).collect();
+        let new = (0..50).map(|_| StateCommand::JobNew { request: Box::new(spec.clone().into()), key: None }).collect();
         apply(&mut state, Principal::User("ann".to_owned()), new);
-        let ended = |job| Asked::JobReport { job: JobId(job), attempt: 1, report: success_report() };
+        let ended = |job| StateCommand::JobReport { job: JobId(job), attempt: 1, report: success_report() };
         if finished {
             apply(&mut state, Principal::Agent, (batch * 50 + 1..=batch * 50 + 50).map(ended).collect());
         }

@@ -49,7 +49,7 @@ pub struct Run {
     #[arg(short = 'i', long, conflicts_with = "files")]
     stdin: bool,
     /// Copy this directory's contents into the job's working directory; at most 1 MiB as a tar archive
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     files: Option<PathBuf>,
 }
 

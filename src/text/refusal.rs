@@ -152,8 +152,8 @@ macro_rules! shorthand {
         impl Refusal {
             $(
                 #[doc = concat!("A refusal with [`Code::", stringify!($code), "`].")]
-                pub fn $name(sentence: impl Into<String>) -> Self {
-                    Refusal::new(Code::$code, sentence)
+                pub fn $name(message: impl Into<String>) -> Self {
+                    Refusal::new(Code::$code, message)
                 }
             )*
         }

@@ -151,12 +151,13 @@ impl SimClient {
         };
         let key = if keyed { format!(" id=k{token}") } else { String::new() };
         let disk = if self.world.random().percent(25) { " disk=1M" } else { "" };
-        let (memory, wishes) = {
+        let (memory, constraint) = {
             let nodes: Vec<String> = (0..self.world.nodes).map(|index| self.world.name_of(index)).collect();
             let mut random = self.world.random();
             (constraints::memory(&mut random), constraints::for_new_vm(&mut random, &nodes))
         };
-        let text = format!("image=tiny memory={memory} restart={restart} ha={ha}{disk}{wishes} grace={token}ms{key}");
+        let text =
+            format!("image=tiny memory={memory} restart={restart} ha={ha}{disk}{constraint} grace={token}ms{key}");
         self.world.history().submit(token, format!("vms/new {text}"), keyed);
         let result = self.tree.request("vms/new", &text).await.map(drop);
         let outcome = ClientOutcome::from_response(&result, ClientOutcome::Done);

@@ -150,9 +150,9 @@ impl QueueOracle {
             (Command::JobNew { request, .. }, Reply::Created(id)) => {
                 let id = JobId(*id);
                 let job = after.jobs.get(id).filter(|_| before.jobs.get(id).is_none())?;
-                let (asked, is_in) = (request.queue.as_deref().unwrap_or(DEFAULT_QUEUE), &*job.spec.queue);
-                if is_in != asked {
-                    return Some(format!("job {id} is in queue {is_in} but requested {asked}"));
+                let (requested, is_in) = (request.queue.as_deref().unwrap_or(DEFAULT_QUEUE), &*job.spec.queue);
+                if is_in != requested {
+                    return Some(format!("job {id} is in queue {is_in} but requested {requested}"));
                 }
                 (self.free_slots(before, is_in) == 0)
                     .then(|| format!("job {id} was accepted by queue {is_in}, which is full"))

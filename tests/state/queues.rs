@@ -206,23 +206,23 @@ fn status_shows_settings_and_counts() {
 
 #[test]
 fn invalid_changes_are_rejected() {
-    let said = |line: &str| changes(line).unwrap_err().message;
+    let error = |line: &str| changes(line).unwrap_err().message;
     let known = "running-max, per-user-max, per-second, weight, waiting-max, allow-isolation";
-    assert_eq!(said("# nothing"), format!("invalid set: no attribute was given; expected one or more of {known}"));
+    assert_eq!(error("# nothing"), format!("invalid set: no attribute was given; expected one or more of {known}"));
     assert_eq!(
-        said("wieght=3"),
+        error("wieght=3"),
         format!("invalid attribute of set 'wieght': did you mean 'weight'? expected one of: {known}")
     );
-    assert!(said("!weight=3").starts_with("invalid attribute of set 'weight'"));
-    assert_eq!(said("weight"), "invalid attribute 'weight': a value is missing, as in weight=10");
-    assert_eq!(said("weight=0"), "invalid weight=0: it must be between 1 and 1000");
-    assert_eq!(said("weight=none"), "invalid weight=none: it must be between 1 and 1000");
-    assert_eq!(said("weight=+3"), "invalid weight=+3: it must be between 1 and 1000");
-    assert_eq!(said("running-max=0"), "invalid running-max=0: it must be between 1 and 1000000, or none");
-    assert_eq!(said("per-user-max=x"), "invalid per-user-max=x: it must be between 1 and 1000000, or none");
-    assert_eq!(said("per-second=10001"), "invalid per-second=10001: it must be between 1 and 10000, or none");
-    assert_eq!(said("waiting-max=9999999"), "invalid waiting-max=9999999: it must be between 1 and 1000000");
-    assert!(said("allow-isolation=vm,jail").contains("isolation 'jail'"), "{}", said("allow-isolation=vm,jail"));
+    assert!(error("!weight=3").starts_with("invalid attribute of set 'weight'"));
+    assert_eq!(error("weight"), "invalid attribute 'weight': a value is missing, as in weight=10");
+    assert_eq!(error("weight=0"), "invalid weight=0: it must be between 1 and 1000");
+    assert_eq!(error("weight=none"), "invalid weight=none: it must be between 1 and 1000");
+    assert_eq!(error("weight=+3"), "invalid weight=+3: it must be between 1 and 1000");
+    assert_eq!(error("running-max=0"), "invalid running-max=0: it must be between 1 and 1000000, or none");
+    assert_eq!(error("per-user-max=x"), "invalid per-user-max=x: it must be between 1 and 1000000, or none");
+    assert_eq!(error("per-second=10001"), "invalid per-second=10001: it must be between 1 and 10000, or none");
+    assert_eq!(error("waiting-max=9999999"), "invalid waiting-max=9999999: it must be between 1 and 1000000");
+    assert!(error("allow-isolation=vm,jail").contains("isolation 'jail'"), "{}", error("allow-isolation=vm,jail"));
     assert_eq!(changes("allow-isolation=pool,vm").unwrap().to_string(), " allow-isolation=vm,pool");
     let twice = [parse_line("weight=1").unwrap(), parse_line("weight=2").unwrap()].concat();
     assert!(QueueChanges::parse(&twice).unwrap_err().message.ends_with("'weight' is given twice"));
@@ -749,8 +749,8 @@ proptest! {
     }
 
     #[test]
-    fn changes_round_trip_through_text(said in any_changes()) {
-        prop_assume!(said != QueueChanges::default());
-        prop_assert_eq!(changes(&said.to_string()), Ok(said));
+    fn changes_round_trip_through_text(original in any_changes()) {
+        prop_assume!(original != QueueChanges::default());
+        prop_assert_eq!(changes(&original.to_string()), Ok(original));
     }
 }

@@ -121,17 +121,17 @@ fn changes_are_atomic_and_versioned() {
 
 #[test]
 fn bad_line_is_reported_and_rejects_the_write() {
-    let said = |text: &str| refusal(text).message;
+    let error = |text: &str| refusal(text).message;
     assert!(
-        said("-> queue=a\n\n# x\nuser=ann\n").starts_with("line 4, column 1: invalid rule: expected exactly one '->'")
+        error("-> queue=a\n\n# x\nuser=ann\n").starts_with("line 4, column 1: invalid rule: expected exactly one '->'")
     );
-    assert_eq!(said("-> queue=a\n# \u{1b}[2J"), "line 2, column 3: invalid rule: it has a control character");
-    assert!(said("-> queue=a\0").ends_with("control character"));
-    assert!(said("-> queue=a\r\r\n").ends_with("control character"));
+    assert_eq!(error("-> queue=a\n# \u{1b}[2J"), "line 2, column 3: invalid rule: it has a control character");
+    assert!(error("-> queue=a\0").ends_with("control character"));
+    assert!(error("-> queue=a\r\r\n").ends_with("control character"));
     let long = format!("user={} -> queue=a", "a".repeat(RULE_BYTES_MAX));
-    assert_eq!(said(&long), "line 1, column 1: invalid rule: its length of 4112 bytes exceeds the limit of 4096");
+    assert_eq!(error(&long), "line 1, column 1: invalid rule: its length of 4112 bytes exceeds the limit of 4096");
     let nodes: Vec<String> = (0..65).map(|n| format!("n{n}")).collect();
-    assert!(said(&format!("-> nodes={}", nodes.join(","))).contains("the limit is 64 nodes"));
+    assert!(error(&format!("-> nodes={}", nodes.join(","))).contains("the limit is 64 nodes"));
     // Line numbers in an error count from the start of the appended text.
     let added = routes("-> queue=a\n").appended("# x\n-> quue=b\n").unwrap_err();
     assert!(added.message.starts_with("line 2, column 4: invalid action 'quue'"), "{added}");
@@ -269,9 +269,9 @@ fn any_actions() -> impl Strategy<Value = String> {
 fn any_rule() -> impl Strategy<Value = String> {
     (proptest::collection::vec(any_condition(), 0..3), any_actions(), "( # [a-z ]{0,9})?").prop_map(
         |(conditions, actions, comment)| {
-            let mut said = std::collections::BTreeSet::new();
+            let mut seen = std::collections::BTreeSet::new();
             let key = |c: &str| c.split('=').next().unwrap_or_default().to_owned();
-            let conditions: Vec<String> = conditions.into_iter().filter(|c| said.insert(key(c))).collect();
+            let conditions: Vec<String> = conditions.into_iter().filter(|c| seen.insert(key(c))).collect();
             format!("{} -> {actions}{comment}", conditions.join(" "))
         },
     )

@@ -43,7 +43,7 @@ pub struct LeaseTerm {
 impl LeaseTerm {
     /// The term after a renewal until `expires_ns` that was acknowledged by `now_ns`.
     pub fn renewed(self, expires_ns: u64, now_ns: u64) -> LeaseTerm {
-        let unbroken = self.epoch > 0 && (now_ns < self.expires_ns || injected(Mutant::TenureKept));
+        let unbroken = self.epoch > 0 && (now_ns < self.expires_ns || injected(Mutant::LeaseEpochKept));
         LeaseTerm {
             epoch: if unbroken { self.epoch } else { self.epoch + 1 },
             expires_ns: expires_ns.max(self.expires_ns),

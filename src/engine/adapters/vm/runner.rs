@@ -65,17 +65,17 @@ type RunnerExit = (VmExitReport, u8);
 /// `stop_request` means that the command was told to stop.
 fn exit_report(GuestExit { reason: how, out_of_memory, usage, .. }: GuestExit, stop_request: bool) -> RunnerExit {
     let usage = usage.map(|usage| (usage.cpu_ms, usage.memory_peak_bytes));
-    let said = VmExitReport { out_of_memory, usage, ..VmExitReport::default() };
+    let base = VmExitReport { out_of_memory, usage, ..VmExitReport::default() };
     let unforced_exit = |how| Some(how).filter(|_| !stop_request);
     match how {
         GuestExitReason::Code(code) => {
-            (VmExitReport { unforced_exit: unforced_exit(AttemptOutcome::Code(code)), ..said }, code)
+            (VmExitReport { unforced_exit: unforced_exit(AttemptOutcome::Code(code)), ..base }, code)
         }
         GuestExitReason::Signal(number) => {
             let unforced_exit = unforced_exit(AttemptOutcome::Signal(number));
-            (VmExitReport { signal: Some(number), unforced_exit, ..said }, number.saturating_add(128))
+            (VmExitReport { signal: Some(number), unforced_exit, ..base }, number.saturating_add(128))
         }
-        GuestExitReason::SpawnFailed(reason) => (VmExitReport { refused: Some(reason), ..said }, 1),
+        GuestExitReason::SpawnFailed(reason) => (VmExitReport { refused: Some(reason), ..base }, 1),
     }
 }
 
@@ -289,8 +289,8 @@ impl JobVm {
         if let Some(stderr) = self.qemu.as_mut().and_then(|qemu| qemu.stderr.take()) {
             let _ = stderr.take(CONSOLE_BYTES_MAX as u64).read_to_end(&mut errors).await;
         }
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
-        let (errors, console) = (said(&errors), said(&self.console));
+        let one_line = |bytes: &[u8]| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
+        let (errors, console) = (one_line(&errors), one_line(&self.console));
         let errors = if errors.is_empty() { String::new() } else { format!("; QEMU's stderr: {errors}") };
         let console = if console.is_empty() { String::new() } else { format!("; last console output: {console}") };
         format!("the job's VM is unusable: {cause}{errors}{console}")

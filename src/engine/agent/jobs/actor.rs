@@ -94,7 +94,7 @@ impl JobActor {
             }
             found => found.map_err(|error| error.to_string())?,
         };
-        if found.is_some() && job.state == JobState::Assigned && injected(Mutant::JobBegunAgain) {
+        if found.is_some() && job.state == JobState::Assigned && injected(Mutant::JobStartedAgain) {
             remove_attempts(adapters, self.id, None).await?;
             return self.start(job).await;
         }

@@ -180,7 +180,7 @@ impl JobRunner {
             let job = state.jobs.get(JobId(id));
             // Files of a job that is not in the state must go: after log entries are lost, another job will reuse its
             // number.
-            let should_check = job.is_some() || !injected(Mutant::JobFolderStays);
+            let should_check = job.is_some() || !injected(Mutant::JobFilesStay);
             let is_finished = job.is_some_and(|job| {
                 !job.is_active() && !self.0.is_lost_here(job) && self.0.adapters.attempts(id) == [job.attempt]
             }) && self.0.attempt_to_keep(job).is_some();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 pub(super) async fn claim_vm_dir(shared: &AgentShared, vm: u64) -> io::Result<PathBuf> {
     let of_vm = shared.records.vm_dir(vm);
     // The directory may be a leftover from when the VM last left this node.
-    shared.leftovers.claim(&Resource::Folder(of_vm.clone())).await;
+    shared.leftovers.claim(&Resource::Directory(of_vm.clone())).await;
     std::fs::create_dir_all(&of_vm)?;
     // The VM's uid can traverse the directory to reach its disk, but cannot list it.
     std::fs::set_permissions(&of_vm, PermissionsExt::from_mode(0o711))?;

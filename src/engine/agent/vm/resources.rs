@@ -24,7 +24,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Resource {
     /// A directory and its contents.
-    Folder(PathBuf),
+    #[serde(rename = "Folder")]
+    Directory(PathBuf),
     /// The VM's cgroups.
     Cgroup(u64),
     /// The VM's tap.
@@ -46,7 +47,7 @@ pub enum Resource {
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Resource::Folder(path) => write!(f, "directory {}", path.display()),
+            Resource::Directory(path) => write!(f, "directory {}", path.display()),
             Resource::Cgroup(vm) => write!(f, "cgroup of vm {vm}"),
             Resource::Tap(vm) => write!(f, "tap of vm {vm}"),
             Resource::Disk(path) => write!(f, "disk {}", path.display()),
@@ -70,7 +71,7 @@ impl Resource {
 
     async fn release_inner(&self, host: &HostParts) -> Result<(), HostError> {
         match self {
-            Resource::Folder(path) => {
+            Resource::Directory(path) => {
                 let dir = path.clone();
                 let removed = blocking::run(move || std::fs::remove_dir_all(dir)).await.map_err(HostError)?;
                 ignore_missing(removed).map_err(|error| HostError::io(path.display(), error))

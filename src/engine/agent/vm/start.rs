@@ -188,7 +188,7 @@ async fn create_run_dir(
     for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
         std::fs::remove_dir_all(dir).map_err(failed(dir))?;
     }
-    guard.track(Resource::Folder(machine.run_dir.clone())).await;
+    guard.track(Resource::Directory(machine.run_dir.clone())).await;
     std::fs::DirBuilder::new().mode(0o700).create(&machine.run_dir).map_err(failed(&machine.run_dir))
 }
 

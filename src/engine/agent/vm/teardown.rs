@@ -124,7 +124,7 @@ pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> 
             .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;
     }
     let disk = shared.leftovers.release(&Resource::Disk(of_vm.join(DISK)), &shared.host).await;
-    let dir = shared.leftovers.release(&Resource::Folder(of_vm), &shared.host).await;
+    let dir = shared.leftovers.release(&Resource::Directory(of_vm), &shared.host).await;
     remove_if_exists(&creation_marker(shared, vm))
         .map_err(|error| format!("cannot remove the disk's creation marker: {error}"))?;
     if released && disk && dir {

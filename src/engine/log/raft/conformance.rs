@@ -38,7 +38,7 @@ macro_rules! pass {
         $(
             #[tokio::test]
             async fn $test() {
-                let (_folder, store, machine) = Builder.build().await.unwrap();
+                let (_dir, store, machine) = Builder.build().await.unwrap();
                 ConformanceSuite::$test(store, machine).await.unwrap();
             }
         )*
