@@ -455,6 +455,8 @@ impl Engine {
             tracing::warn!("closing with commands still in flight; the next start will show their outcome");
         }
         stop_transport.await;
+        // After a timeout the final snapshot is older, and the next start replays the rest.
+        let _finished = tokio::time::timeout(CLOSE_TIMEOUT, final_snapshot.await_batch()).await;
         drop(applier);
         self.stop_snapshots(snapshots, final_snapshot).await;
         self.save_events().await;

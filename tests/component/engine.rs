@@ -359,7 +359,7 @@ async fn reused_boot_number_is_refused() {
     let (engine, log) = cluster().await;
     engine.close().await;
     let error = start_with(log.reopen(), 1, EngineOptions::default()).await.unwrap_err().to_string();
-    assert!(error.contains("is start 1 of node 1") && error.contains("file boot"), "{error}");
+    assert!(error.contains("is start 1 of node 1") && error.contains("file 'boot'"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -211,6 +211,7 @@ impl Applier {
 
     async fn publish(&mut self, records: &[Record], batch: AppliedBatch) -> Result<(), EngineFailure> {
         let AppliedBatch { replica, checkpoints, events, results, audit_lines } = batch;
+        let mut newest = self.snapshots.lock_newest().await;
         self.replica = replica;
         for checkpoint in &checkpoints {
             self.check_watermark(checkpoint)?;
@@ -232,6 +233,7 @@ impl Applier {
         self.snapshots.count(records);
         // A snapshot would make the decisions of an unverified replay permanent.
         if self.replay_check.is_none() {
+            *newest = Some(self.replica.clone());
             self.snapshots.snapshot_if_due(&self.replica);
         }
         Ok(())

@@ -8,9 +8,9 @@ use crate::engine::log::{AppendError, Log, Record, Role};
 use crate::engine::storage::audit::AuditRecorder;
 use crate::engine::storage::replica::Replica;
 use crate::util::blocking;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 
 /// The approximate size of a typical record in the log.
 const TYPICAL_RECORD_BYTES: u64 = 256;
@@ -41,9 +41,14 @@ pub(crate) struct FinalSnapshot {
 }
 
 impl FinalSnapshot {
+    /// Waits until the applier has finished its current batch, whose submitters may already have their replies.
+    pub(crate) async fn await_batch(&self) {
+        drop(self.newest.lock().await);
+    }
+
     /// Queues the newest state for [`write_snapshots`], unless nothing was applied in this run.
     pub(crate) async fn request(self) {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let newest = self.newest.lock().await.take();
         if let Some(replica) = newest {
             // If the task has ended, the engine has already reported the error.
             let _ended = self.task.send(replica).await;
@@ -109,9 +114,13 @@ impl SnapshotScheduler {
         self.bytes += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
     }
 
+    /// The state for the final snapshot. The applier holds the lock while it publishes a batch.
+    pub(super) async fn lock_newest(&self) -> OwnedMutexGuard<Option<Replica>> {
+        self.newest.clone().lock_owned().await
+    }
+
     /// Queues a snapshot if one is due. Never waits.
     pub(super) fn snapshot_if_due(&mut self, replica: &Replica) {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(replica.clone());
         let requested = self.requested.load(Ordering::Relaxed);
         if !self.is_due() && !requested {
             return;
