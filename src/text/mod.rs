@@ -3,6 +3,7 @@
 pub mod attr_table;
 pub mod attrs;
 pub mod columns;
+mod decimal;
 pub mod dial;
 pub mod duration;
 pub mod kv;

@@ -1,14 +1,49 @@
 //! Byte sizes, such as `512M` and `1G`. The suffixes are binary, as in QEMU and libvirt.
 
-use super::{Refusal, attrs::shown};
+use super::{Refusal, attrs::shown, decimal};
 
 const SUFFIXES: &[(char, u32)] = &[('E', 60), ('P', 50), ('T', 40), ('G', 30), ('M', 20), ('K', 10)];
 
-/// Parses a size into bytes: digits and an optional K, M, G, T, P or E (powers of 1024, in either case).
+/// Parses a size into bytes: `512M`, `2GB`, `512MiB`, `512Mi`, `1.5G` or `2 gb`. Every unit is a power of 1024. A
+/// fraction is rounded up to a whole M, or to the next smaller unit if it is a fraction of M or K.
 ///
 /// # Errors
 /// EINVAL for any other text, or for more than 2^64 - 1 bytes.
 pub fn parse(text: &str) -> Result<u64, Refusal> {
+    let invalid = |reason: &str| Refusal::invalid(format!("invalid size '{}': {reason}", shown(text)));
+    let (number, unit) = decimal::split(text);
+    if unit.starts_with(',') {
+        return Err(invalid("a comma is ambiguous; write a form such as 1.5G or 1500M"));
+    }
+    let bytes = unit_shift(unit.strip_prefix(' ').unwrap_or(unit)).and_then(|shift| match shift {
+        0 => number.parse().ok(),
+        _ => {
+            let step = (shift - 10).min(20);
+            decimal::scale(number, 1 << (shift - step))?.checked_mul(1 << step)
+        }
+    });
+    match bytes {
+        Some(bytes) => u64::try_from(bytes).map_err(|_| invalid("it must be less than 16E")),
+        None => parse_strict(text),
+    }
+}
+
+/// The power of two that a unit stands for.
+fn unit_shift(unit: &str) -> Option<u32> {
+    let unit = unit.to_ascii_uppercase();
+    if matches!(unit.as_str(), "" | "B") {
+        return Some(0);
+    }
+    let is_spelling = |suffix: char| matches!(unit.strip_prefix(suffix), Some("" | "B" | "I" | "IB"));
+    SUFFIXES.iter().find(|(suffix, _)| is_spelling(*suffix)).map(|(_, shift)| *shift)
+}
+
+/// Parses digits and an optional K, M, G, T, P or E, in either case. `apply` parses routes with this, so accepting or
+/// refusing any other text needs new rules.
+///
+/// # Errors
+/// EINVAL for any other text, or for more than 2^64 - 1 bytes.
+pub fn parse_strict(text: &str) -> Result<u64, Refusal> {
     let invalid = || {
         Refusal::invalid(format!(
             "invalid size '{}': expected digits and one of K M G T P E, such as 512M",
@@ -44,7 +79,7 @@ mod tests {
         assert_eq!(parse("512M").unwrap(), 512 << 20);
         assert_eq!(parse("1e").unwrap(), 1 << 60);
         assert_eq!(parse("7").unwrap(), 7);
-        for invalid in ["", "M", "-1M", "1MB", "1.5G", "１M", "0x10", "+1", "1 M", "é"] {
+        for invalid in ["", "M", "-1M", "1.5", "1.5B", ".G", "1.2.3G", "1iB", "1MM", "１M", "0x10", "+1", "é"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
         for large in ["16E", "99999999999999999999"] {
@@ -54,7 +89,33 @@ mod tests {
         assert_eq!(print(0), "0");
     }
 
+    #[test]
+    fn ordinary_spellings_are_accepted_except_by_the_strict_parser() {
+        for (text, canonical) in [
+            ("2GB", "2G"),
+            ("2 gb", "2G"),
+            ("512MiB", "512M"),
+            ("512Mi", "512M"),
+            ("4kB", "4K"),
+            ("100B", "100"),
+            ("1.5G", "1536M"),
+            (".5t", "512G"),
+            ("1.1G", "1127M"),
+            ("1.5M", "1536K"),
+            ("0.1K", "103"),
+        ] {
+            assert_eq!(print(parse(text).unwrap()), canonical, "{text}");
+            assert!(parse_strict(text).is_err(), "{text}");
+        }
+        assert!(parse("1,5G").unwrap_err().message.contains("a comma is ambiguous"));
+    }
+
     proptest! {
+        #[test]
+        fn strict_text_keeps_its_meaning(text in "[0-9]{1,21}[KMGTPEkmgtpe]?") {
+            prop_assert_eq!(parse(&text), parse_strict(&text));
+        }
+
         #[test]
         fn sizes_round_trip(bytes: u64) {
             prop_assert_eq!(parse(&print(bytes)).unwrap(), bytes);

@@ -103,8 +103,9 @@ impl Handle for ReplaceableHandle {
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let open = self.text.open.clone();
-        let text = match open.record_error(attrs::check_not_split(&data).and_then(|()| attrs::utf8(&data))) {
-            Ok(text) => text.to_owned(),
+        let text = attrs::check_not_split(&data).and_then(|()| attrs::utf8(&data));
+        let text = match open.record_error(text.and_then(self.definition.normalize)) {
+            Ok(text) => text,
             Err(refusal) => return Completion::Now(Err(refusal)),
         };
         let (append, appends) = (self.appends.swap(true, Ordering::SeqCst), self.appends.clone());

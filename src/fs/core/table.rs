@@ -146,6 +146,8 @@ pub(crate) struct ReplaceableFile {
     /// The right needed to write it.
     pub(crate) right: Operation,
     pub(crate) text: fn(&State) -> String,
+    /// Rewrites the text of a write to the form that the command stores, or refuses it.
+    pub(crate) normalize: fn(&str) -> Result<String, Refusal>,
     /// Builds the command for a write. The flag is true for an append.
     pub(crate) command: fn(String, bool) -> Command,
 }

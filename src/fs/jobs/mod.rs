@@ -6,6 +6,7 @@ pub(super) mod explain;
 mod files;
 pub(super) mod queues;
 mod render;
+mod route_text;
 mod routes;
 mod streams;
 
@@ -56,6 +57,7 @@ static FILES: &[FileDef] = &[
 static ROUTES: ReplaceableFile = ReplaceableFile {
     right: Operation::Administer,
     text: |state| state.routes.text().to_owned(),
+    normalize: route_text::normalize,
     command: |text, add| Command::Routes { text, add },
 };
 

@@ -6,6 +6,7 @@ mod directories;
 mod exec;
 mod harness;
 mod jobs;
+mod spellings;
 mod streams;
 mod texts;
 mod users;

@@ -65,7 +65,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row(
         "memory",
         routable!(memory_bytes, Size { range: 4 << 20..=1 << 40, unit: 1 }),
-        "the memory limit of all its processes together",
+        "the memory limit of all its processes together; in all sizes, G, GB and GiB alike are powers of 1,024",
     ),
     row("disk", routable!(disk_bytes, Size { range: 1 << 20..=4 << 30, unit: 1 }), "the size of the working directory"),
     row(

@@ -45,9 +45,13 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("name", Storage::External { form: "NAME", is_settable: true }, "letters a-z, digits, '.' and '-'; unique"),
     row("image", settable!(image, Name), "the image to boot; required").without_default().at_next_start(),
     row("cpus", settable!(cpus, Number(CPUS)), "virtual CPUs").at_next_start(),
-    row("memory", settable!(memory_bytes, Size { range: MEMORY_BYTES, unit: UNIT_BYTES }), "guest memory")
-        .default_text("256M, or 1G with a disk image")
-        .at_next_start(),
+    row(
+        "memory",
+        settable!(memory_bytes, Size { range: MEMORY_BYTES, unit: UNIT_BYTES }),
+        "guest memory; in all sizes, G, GB and GiB alike are powers of 1,024",
+    )
+    .default_text("256M, or 1G with a disk image")
+    .at_next_start(),
     row(
         "disk",
         settable!(disk_bytes, Optional(Size { range: DISK_BYTES, unit: UNIT_BYTES })),

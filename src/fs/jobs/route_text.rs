@@ -1,0 +1,54 @@
+//! Normalizes the text of a write to `jobs/routes`.
+//!
+//! The state machine parses the rules, and must decide as nodes of the previous release do. Spellings that only the
+//! tree accepts are therefore rewritten before the entry is built. All other text stays as written, and the state
+//! machine reports its errors.
+
+use crate::engine::state::route::RULE_BYTES_MAX;
+use crate::text::{Attr, Refusal, attrs, size};
+
+/// Rewrites values to their canonical form where necessary. Fails with EINVAL, the line and the column.
+pub(super) fn normalize(text: &str) -> Result<String, Refusal> {
+    let mut normalized = String::with_capacity(text.len());
+    for (index, line) in text.split_inclusive('\n').enumerate() {
+        let with_line_number = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.message));
+        let (rule, ending) = line.split_at(line.trim_end_matches(['\r', '\n']).len());
+        normalized.push_str(&normalize_rule(rule).map_err(with_line_number)?);
+        normalized.push_str(ending);
+    }
+    Ok(normalized)
+}
+
+fn normalize_rule(rule: &str) -> Result<String, Refusal> {
+    let words = if rule.len() <= RULE_BYTES_MAX { attrs::parse_words(rule).unwrap_or_default() } else { Vec::new() };
+    let (mut normalized, mut copied) = (String::new(), 0);
+    for word in &words {
+        let with_column = |r: Refusal| Refusal::new(r.code, format!("column {}: {}", word.column, r.message));
+        let Some(value) = canonical_value(word).map_err(with_column)? else { continue };
+        let start = rule.char_indices().nth(word.column - 1).map_or(rule.len(), |(at, _)| at);
+        normalized.extend([rule.get(copied..start).unwrap_or_default(), word.key.as_str(), "=", value.as_str()]);
+        copied = start + word_bytes(rule.get(start..).unwrap_or_default());
+    }
+    Ok(normalized + rule.get(copied..).unwrap_or_default())
+}
+
+/// The replacement for a word's value; None if it stays as written.
+fn canonical_value(word: &Attr) -> Result<Option<String>, Refusal> {
+    let Some(text) = word.value.as_deref().filter(|text| !text.is_empty() && !word.secret) else { return Ok(None) };
+    let key = word.key.trim_end_matches(['<', '>']);
+    let value = match key.strip_prefix("default-").or_else(|| key.strip_prefix("max-")).unwrap_or(key) {
+        "memory" | "disk" if size::parse_strict(text).is_err() => size::parse(text).map(size::print),
+        _ => return Ok(None),
+    };
+    value.map(Some).map_err(|r| Refusal::new(r.code, format!("{key}: {}", r.message)))
+}
+
+/// The length of the first word, which may be quoted but has no escapes.
+fn word_bytes(text: &str) -> usize {
+    let mut is_quoted = false;
+    let is_end = |c: char| {
+        is_quoted ^= matches!(c, '\'' | '"');
+        !is_quoted && matches!(c, ' ' | '\t')
+    };
+    text.find(is_end).unwrap_or(text.len())
+}

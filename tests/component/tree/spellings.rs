@@ -1,0 +1,39 @@
+//! Values as people type them: ordinary spellings are accepted, and read back in canonical form.
+
+use super::harness::Cluster;
+use blixard::engine::state::Routes;
+use blixard::text::Code;
+
+async fn assert_contains(cluster: &Cluster, path: &str, expected: &str) {
+    let text = cluster.read(path).await;
+    assert!(text.contains(expected), "{path}: {text}");
+}
+
+async fn assert_invalid(cluster: &Cluster, path: &str, text: &str, expected: &str) {
+    let refusal = cluster.write(path, text).await.unwrap_err();
+    assert!(refusal.code == Code::Invalid && refusal.message.contains(expected), "{text}: {refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sizes() {
+    let cluster = Cluster::new().await;
+    cluster.create_vm("image=tiny memory=64MiB disk=1.5gb").await;
+    assert_contains(&cluster, "vms/1/spec", " memory=64M disk=1536M ").await;
+    assert_invalid(&cluster, "vms/new", "image=tiny memory=1,5G", "a comma is ambiguous").await;
+
+    let rules = "# größe 2GB\nmemory>=1.5G\tdisk<=1024m -> max-memory='8 GB'  # 8GB\r\n-> reject='memory=2GB'";
+    cluster.write("jobs/routes", rules).await.unwrap();
+    let stored = "# größe 2GB\nmemory>=1536M\tdisk<=1024m -> max-memory=8G  # 8GB\r\n-> reject='memory=2GB'";
+    assert_eq!(cluster.read("jobs/routes").await, stored);
+}
+
+/// Nodes of the previous release refuse these, so `apply` must refuse them too.
+#[test]
+fn the_state_machine_accepts_only_strict_sizes() {
+    for size in ["2GB", "512MiB", "512Mi", "1.5G", "'2 G'", "100B"] {
+        for rule in [format!("memory>={size} -> queue=a"), format!("-> max-disk={size}")] {
+            assert!(Routes::default().replaced(&rule).is_err(), "{rule}");
+        }
+    }
+    Routes::default().replaced("memory>=8192 -> max-disk=2g").unwrap();
+}
