@@ -15,6 +15,13 @@ pub fn rfc3339(millis: u64) -> String {
 /// EINVAL for any other text, or for a time before the epoch.
 pub fn parse(text: &str, now_ms: u64) -> Result<u64, Refusal> {
     if let Ok(from_now) = duration::parse(text) {
+        if text.contains(':') {
+            return Err(Refusal::invalid(format!(
+                "invalid time '{}': it could be a time of day or a duration; add a date and a zone, or write {}",
+                shown(text),
+                duration::print(from_now)
+            )));
+        }
         return Ok(now_ms.saturating_add(from_now));
     }
     let time = text.parse::<jiff::Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());

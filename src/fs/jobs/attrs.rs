@@ -6,7 +6,7 @@ use crate::engine::state::{Command, InputMode, Isolation, JobRequest, JobSpec, S
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
-use crate::text::{Attr, Refusal, attrs::shown, time};
+use crate::text::{Attr, Refusal, attrs::shown, duration, time};
 
 /// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();
@@ -94,8 +94,10 @@ fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSc
         };
     };
     let (missed, overlap) = (missed.unwrap_or_default(), overlap.unwrap_or_default());
-    JobSchedule::parse(attributes.text("at"), Some(every), missed, overlap, now_ms)
-        .map(|schedule| schedule.map(Box::new))
+    // In canonical form, because a schedule takes any text with a space for a cron expression.
+    let every = duration::parse(every).map_or_else(|_| every.to_owned(), duration::print);
+    let at = attributes.parsed("at", |text| time::parse(text, now_ms).map(time::rfc3339))?;
+    JobSchedule::parse(at.as_deref(), Some(&every), missed, overlap, now_ms).map(|schedule| schedule.map(Box::new))
 }
 
 /// Rejects a deadline in the past.

@@ -5,7 +5,7 @@
 //! machine reports its errors.
 
 use crate::engine::state::route::RULE_BYTES_MAX;
-use crate::text::{Attr, Refusal, attrs, size};
+use crate::text::{Attr, Refusal, attrs, duration, size};
 
 /// Rewrites values to their canonical form where necessary. Fails with EINVAL, the line and the column.
 pub(super) fn normalize(text: &str) -> Result<String, Refusal> {
@@ -38,6 +38,7 @@ fn canonical_value(word: &Attr) -> Result<Option<String>, Refusal> {
     let key = word.key.trim_end_matches(['<', '>']);
     let value = match key.strip_prefix("default-").or_else(|| key.strip_prefix("max-")).unwrap_or(key) {
         "memory" | "disk" if size::parse_strict(text).is_err() => size::parse(text).map(size::print),
+        "timeout" if duration::parse_strict(text).is_err() => duration::parse(text).map(duration::print),
         _ => return Ok(None),
     };
     value.map(Some).map_err(|r| Refusal::new(r.code, format!("{key}: {}", r.message)))

@@ -37,3 +37,27 @@ fn the_state_machine_accepts_only_strict_sizes() {
     }
     Routes::default().replaced("memory>=8192 -> max-disk=2g").unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn durations() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=true timeout=1.5h grace=00:01:30 keep=1w every='10 min'").await.unwrap();
+    for expected in [" timeout=1h30m grace=1m30s ", " every=10m ", " keep=7d"] {
+        assert_contains(&cluster, "jobs/1/spec", expected).await;
+    }
+    for line in ["cmd=true at=01:30:00", "cmd=true at=01:30:00 every=1d"] {
+        assert_invalid(&cluster, "jobs/new", line, "a time of day or a duration").await;
+    }
+    cluster.write("jobs/routes", "timeout>=1.5h -> max-timeout=1w default-timeout=90m\n").await.unwrap();
+    assert_eq!(cluster.read("jobs/routes").await, "timeout>=1h30m -> max-timeout=7d default-timeout=90m\n");
+}
+
+/// Nodes of the previous release refuse these, so `apply` must refuse them too.
+#[test]
+fn the_state_machine_accepts_only_strict_durations() {
+    for duration in ["1.5h", "10min", "1w", "01:30:00", "1H", "'1h 30m'"] {
+        for rule in [format!("timeout>={duration} -> queue=a"), format!("-> max-timeout={duration}")] {
+            assert!(Routes::default().replaced(&rule).is_err(), "{rule}");
+        }
+    }
+}

@@ -150,7 +150,7 @@ fn parse_comparison(number: NumericAttribute, sign: Option<char>, text: &str) ->
     let value = match number {
         NumericAttribute::Cpus | NumericAttribute::Count => parse_positive(number, text),
         NumericAttribute::Memory | NumericAttribute::Disk => size::parse_strict(text),
-        NumericAttribute::Timeout => duration::parse(text),
+        NumericAttribute::Timeout => duration::parse_strict(text),
     };
     let value = value.map_err(|r| with_key(number, &r))?;
     Ok(match sign {
@@ -201,7 +201,7 @@ fn parse_action(actions: &mut RuleActions, word: &Attr) -> Result<(), Refusal> {
     let level = || text.parse().map(Some).map_err(add_key);
     let count = || parse_positive(key, text).map(|count| u32::try_from(count).ok());
     let bytes = || size::parse_strict(text).map_err(add_key).and_then(|bytes| require_nonzero(key, text, bytes));
-    let millis = || duration::parse(text).map_err(add_key).and_then(|millis| require_nonzero(key, text, millis));
+    let millis = || duration::parse_strict(text).map_err(add_key).and_then(|millis| require_nonzero(key, text, millis));
     let RuleActions { defaults, limits, .. } = actions;
     match key {
         "queue" => actions.queue = legal()?,
