@@ -387,6 +387,8 @@ fn parse_memory(text: &RawValue) -> Result<u64, String> {
     let (min, max) = (size::print(*MEMORY_BYTES.start()), size::print(*MEMORY_BYTES.end()));
     if MEMORY_BYTES.contains(&bytes) {
         Ok(bytes)
+    } else if let Some(reason) = size::missing_unit(&text.text, &MEMORY_BYTES) {
+        Err(format!("invalid size '{}': {reason} It must be from {min} to {max}", text.text.escape_debug()))
     } else {
         Err(format!("invalid size '{}': must be from {min} to {max}", text.text.escape_debug()))
     }

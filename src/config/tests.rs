@@ -203,6 +203,10 @@ fn file_errors_have_a_location_key_and_message() {
         ("[trace]\nlevel = 'inof'", "b.toml:2:9: trace.level: invalid level 'inof': did you mean 'info'?"),
         ("[trace]\njson = 'yes'", "b.toml:2:8: trace.json: invalid value: found a string, expected true or false"),
         ("limits.memory = '1M'", "b.toml:1:17: limits.memory: invalid size '1M': must be from 32M to 1P"),
+        (
+            "limits.memory = 8192",
+            "b.toml:1:17: limits.memory: invalid size '8192': it has no unit; did you mean 8192M?",
+        ),
         ("limits.memory = '1E'", "b.toml:1:17: limits.memory: invalid size '1E': must be from 32M to 1P"),
         ("limits.memory = 'much'", "b.toml:1:17: limits.memory: invalid size 'much': expected digits"),
         ("limits.cpus = 0", "b.toml:1:15: limits.cpus: invalid number '0': must be from 1 to 65536"),

@@ -1,6 +1,7 @@
 //! Byte sizes, such as `512M` and `1G`. The suffixes are binary, as in QEMU and libvirt.
 
 use super::{Refusal, attrs::shown, decimal};
+use std::ops::RangeInclusive;
 
 const SUFFIXES: &[(char, u32)] = &[('E', 60), ('P', 50), ('T', 40), ('G', 30), ('M', 20), ('K', 10)];
 
@@ -58,6 +59,21 @@ pub fn parse_strict(text: &str) -> Result<u64, Refusal> {
     }
     let count = digits.parse().ok().and_then(|count: u64| count.checked_mul(1 << shift.unwrap_or(0)));
     count.ok_or_else(|| Refusal::invalid(format!("invalid size '{}': it must be less than 16E", shown(text))))
+}
+
+/// If `text` is a bare number that is too small to mean bytes in `range`, the reason to refuse it, with the likely
+/// unit. The reason ends in punctuation.
+pub fn missing_unit(text: &str, range: &RangeInclusive<u64>) -> Option<String> {
+    let count = text.parse::<u64>().ok().filter(|count| (1..*range.start()).contains(count))?;
+    let with_unit = |unit: &str| {
+        Some(format!("{count}{unit}")).filter(|size| parse_strict(size).is_ok_and(|bytes| range.contains(&bytes)))
+    };
+    let likely = match (count, with_unit("M"), with_unit("G")) {
+        (..32, _, Some(giga)) => Some(giga),
+        (..128, Some(mega), Some(giga)) => Some(format!("{mega} or {giga}")),
+        (_, mega, giga) => mega.or(giga).or_else(|| with_unit("K")),
+    };
+    Some(likely.map_or_else(|| "it has no unit.".to_owned(), |size| format!("it has no unit; did you mean {size}?")))
 }
 
 /// The shortest exact text: the largest suffix that divides the bytes.

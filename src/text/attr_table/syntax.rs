@@ -177,6 +177,12 @@ impl Syntax<u64> for Size {
     }
 
     fn parse(&self, word: Word<'_>) -> Result<u64, Refusal> {
+        if let Some(reason) = size::missing_unit(word.text, &self.range) {
+            let (given, min, max) =
+                (shown(word.text), size::print(*self.range.start()), size::print(*self.range.end()));
+            let message = format!("invalid {}={given}: {reason} It must be between {min} and {max}", word.name);
+            return Err(Refusal::invalid(message));
+        }
         word.parse_with(size::parse)
     }
 

@@ -14,6 +14,7 @@ const VALUES: Rows = &[
     ("cpus=two", Invalid, "whole number"),
     ("cpus=-1", Invalid, "whole number"),
     ("memory=0", Invalid, "between 4M and 1T"),
+    ("memory=2048", Invalid, "it has no unit; did you mean 2048M?"),
     ("memory=3M", Invalid, "between 4M and 1T"),
     ("memory=2T", Invalid, "between 4M and 1T"),
     ("memory=lots", Invalid, "memory"),
