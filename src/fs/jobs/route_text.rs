@@ -4,6 +4,7 @@
 //! tree accepts are therefore rewritten before the entry is built. All other text stays as written, and the state
 //! machine reports its errors.
 
+use crate::engine::state::JobSpec;
 use crate::engine::state::route::RULE_BYTES_MAX;
 use crate::text::{Attr, Refusal, attrs, duration, size};
 
@@ -36,7 +37,17 @@ fn normalize_rule(rule: &str) -> Result<String, Refusal> {
 fn canonical_value(word: &Attr) -> Result<Option<String>, Refusal> {
     let Some(text) = word.value.as_deref().filter(|text| !text.is_empty() && !word.secret) else { return Ok(None) };
     let key = word.key.trim_end_matches(['<', '>']);
-    let value = match key.strip_prefix("default-").or_else(|| key.strip_prefix("max-")).unwrap_or(key) {
+    let quantity = key.strip_prefix("default-").or_else(|| key.strip_prefix("max-")).unwrap_or(key);
+    let sizes = match quantity {
+        "memory" => Some(JobSpec::MEMORY_BYTES),
+        "disk" => Some(JobSpec::DISK_BYTES),
+        _ => None,
+    };
+    if let Some(reason) = sizes.and_then(|sizes| size::missing_unit(text, &sizes)) {
+        let (key, text) = (attrs::shown(&word.key), attrs::shown(text));
+        return Err(Refusal::invalid(format!("invalid {key}={text}: {reason} As bytes, it is less than any job has")));
+    }
+    let value = match quantity {
         "memory" | "disk" if size::parse_strict(text).is_err() => size::parse(text).map(size::print),
         "timeout" if duration::parse_strict(text).is_err() => duration::parse(text).map(duration::print),
         _ => return Ok(None),

@@ -124,6 +124,8 @@ const ROUTES: Rows = &[
     ("colour=red -> queue=ci", Invalid, "expected one of: user, queue"),
     ("labels>=ci -> queue=ci", Invalid, "can only be compared with '=' or '!='"),
     ("memory>=lots -> queue=ci", Invalid, "as 512M"),
+    ("memory>=8192 -> reject=x", Invalid, "invalid memory>=8192: it has no unit; did you mean 8192M?"),
+    ("labels=ci -> max-disk=512", Invalid, "column 14: invalid max-disk=512: it has no unit; did you mean 512M?"),
     ("cpus=two -> queue=ci", Invalid, "a positive integer"),
     ("labels=ci ->", Invalid, "it has no action"),
     ("labels=ci -> colour=red", Invalid, "expected one of: queue, isolation"),

@@ -11,8 +11,16 @@ use crate::text::attr_table::{Attribute, Given, Optional, Resolved, Storage, bin
 use crate::text::time::rfc3339;
 use serde_json::json;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 const DAY_MS: u64 = 86_400_000;
+
+impl JobSpec {
+    /// The bounds of `memory=`.
+    pub(crate) const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 40;
+    /// The bounds of `disk=`.
+    pub(crate) const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 30;
+}
 
 /// A field of the spec that routes leave alone.
 macro_rules! fixed {
@@ -64,10 +72,14 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row("cpus", routable!(cpus, Number(1..=64)), "the CPUs that it needs"),
     row(
         "memory",
-        routable!(memory_bytes, Size { range: 4 << 20..=1 << 40, unit: 1 }),
+        routable!(memory_bytes, Size { range: JobSpec::MEMORY_BYTES, unit: 1 }),
         "the memory limit of all its processes together; in all sizes, G, GB and GiB alike are powers of 1,024",
     ),
-    row("disk", routable!(disk_bytes, Size { range: 1 << 20..=4 << 30, unit: 1 }), "the size of the working directory"),
+    row(
+        "disk",
+        routable!(disk_bytes, Size { range: JobSpec::DISK_BYTES, unit: 1 }),
+        "the size of the working directory",
+    ),
     row(
         "output",
         fixed!(output_bytes, Size { range: 1 << 10..=16 << 30, unit: 1 }),
