@@ -61,3 +61,14 @@ fn the_state_machine_accepts_only_strict_durations() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn times() {
+    let cluster = Cluster::new().await;
+    for (job, every) in [(1, ""), (2, "every=1d")] {
+        cluster.write("jobs/new", &format!("cmd=true at='2040-01-01 02:30 Asia/Tokyo' {every}")).await.unwrap();
+        assert_contains(&cluster, &format!("jobs/{job}/spec"), " at=2039-12-31T17:30:00.000Z ").await;
+        assert_invalid(&cluster, "jobs/new", &format!("cmd=true at='2040-01-01 02:30' {every}"), "no time zone").await;
+    }
+    assert_contains(&cluster, "jobs/new", "cron without a zone is in UTC").await;
+}

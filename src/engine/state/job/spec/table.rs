@@ -99,12 +99,16 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row("grace", fixed!(grace_ms, Duration(0..=600_000)), "how long it may take to exit after SIGTERM")
         .json_key("grace_ms"),
     row("deadline", Storage::Fixed(&DEADLINE), "when it must have ended: a time, or a duration from now"),
-    row("at", Storage::Fixed(&AT), "the earliest start: a time, or a duration from now"),
+    row(
+        "at",
+        Storage::Fixed(&AT),
+        "the earliest start: a time with a zone, as in at='2027-01-01 02:30 UTC', or a duration from now",
+    ),
     row(
         "every",
         Storage::Fixed(&SCHEDULE),
         "repeat, with a new job for each run; a duration, or a cron expression as in every='30 2 * * 1-5 \
-         Europe/Berlin'; each run gets its due time in BLIXARD_DUE",
+         Europe/Berlin'; cron without a zone is in UTC; each run gets its due time in BLIXARD_DUE",
     )
     .json_key("schedule"),
     row(
