@@ -148,11 +148,13 @@ impl SourceFile<'_> {
 
     fn text(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> Result<RawValue, ConfigError> {
         let text = match (key.kind, value.get_ref()) {
-            (ValueKind::Text | ValueKind::Number, DeValue::String(text)) => text.to_string(),
+            (_, DeValue::String(text)) => text.to_string(),
             // Normalize any base to decimal. A number that does not fit in a `u64` is passed on as written, and
             // rejected later.
-            (ValueKind::Number, DeValue::Integer(number)) => u64::from_str_radix(number.as_str(), number.radix())
-                .map_or_else(|_| number.to_string(), |n| n.to_string()),
+            (ValueKind::Number | ValueKind::Bool, DeValue::Integer(number)) => {
+                u64::from_str_radix(number.as_str(), number.radix())
+                    .map_or_else(|_| number.to_string(), |n| n.to_string())
+            }
             (ValueKind::Bool, DeValue::Boolean(on)) => on.to_string(),
             _ => return Err(self.wrong_kind(key, value)),
         };

@@ -3,7 +3,7 @@
 use super::error::ConfigSource;
 use super::{Config, Hypervisor, VARIABLE_PREFIX};
 use crate::text::dial::UNIX_PATH_BYTES_MAX;
-use crate::text::{Dial, duration, log_filter, name, nearest, percent, size, unknown};
+use crate::text::{Dial, duration, log_filter, name, nearest, percent, size, unknown, yes_no};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ pub(super) enum ValueKind {
     Text,
     /// A string or an integer.
     Number,
-    /// `true` or `false`.
+    /// A boolean, or a string or an integer that spells one.
     Bool,
 }
 
@@ -379,7 +379,8 @@ fn parse_log_filter(text: &RawValue) -> Result<String, String> {
 }
 
 fn parse_bool(text: &RawValue) -> Result<bool, String> {
-    text.text.parse().map_err(|_| format!("invalid value '{}': must be true or false", text.text.escape_debug()))
+    yes_no::parse(&text.text)
+        .map_err(|_| format!("invalid value '{}': must be true or false", text.text.escape_debug()))
 }
 
 fn parse_memory(text: &RawValue) -> Result<u64, String> {

@@ -201,7 +201,7 @@ fn file_errors_have_a_location_key_and_message() {
         ),
         ("trace = 'info'", "b.toml:1:9: trace: invalid value: found a string, expected the section [trace]"),
         ("[trace]\nlevel = 'inof'", "b.toml:2:9: trace.level: invalid level 'inof': did you mean 'info'?"),
-        ("[trace]\njson = 'yes'", "b.toml:2:8: trace.json: invalid value: found a string, expected true or false"),
+        ("[trace]\njson = 'maybe'", "b.toml:2:8: trace.json: invalid value 'maybe': must be true or false"),
         ("limits.memory = '1M'", "b.toml:1:17: limits.memory: invalid size '1M': must be from 32M to 1P"),
         (
             "limits.memory = 8192",
@@ -233,6 +233,13 @@ fn file_errors_have_a_location_key_and_message() {
     ] {
         let error = only_error_in(text);
         assert!(error.starts_with(message), "{text:?}\n gave {error}\n want {message}");
+    }
+}
+
+#[test]
+fn booleans_are_accepted_in_any_spelling() {
+    for (text, json) in [("true", true), ("'yes'", true), ("1", true), ("'Off'", false), ("0", false)] {
+        assert_eq!(load_file(format!("trace.json = {text}").as_bytes()).unwrap().trace.json, json, "{text}");
     }
 }
 
@@ -286,8 +293,8 @@ fn errors_name_the_variable_or_flag() {
     assert!(message.starts_with("BLIXARD_DATA: data: invalid path: it is empty"), "{message}");
     let message = load_variables(&[("BLIXARD_TRACE_LVEL", "info")]).unwrap_err();
     assert_eq!(message, "BLIXARD_TRACE_LVEL: invalid variable: unknown name; did you mean BLIXARD_TRACE_LEVEL?");
-    let message = load_variables(&[("BLIXARD_TRACE_JSON", "1")]).unwrap_err();
-    assert_eq!(message, "BLIXARD_TRACE_JSON: trace.json: invalid value '1': must be true or false");
+    let message = load_variables(&[("BLIXARD_TRACE_JSON", "2")]).unwrap_err();
+    assert_eq!(message, "BLIXARD_TRACE_JSON: trace.json: invalid value '2': must be true or false");
     assert!(load_variables(&[("BLIXARD_PROFILE", "dev"), ("BLIXARD", "unix!/s"), ("HOME", "/")]).is_ok());
     let odd = [("BLIXARD_DATA".into(), OsString::from_vec(vec![b'/', 0xff]))];
     assert_eq!(Config::load(&options(), odd).unwrap_err().to_string(), "BLIXARD_DATA: invalid value: it is not UTF-8");

@@ -2,15 +2,15 @@
 
 use super::{Refusal, attrs::shown};
 
-/// Parses `yes` or `no`.
+/// Parses `yes` or `no`, `true` or `false`, `on` or `off`, `y` or `n`, or `1` or `0`, in any letter case.
 ///
 /// # Errors
 /// EINVAL for any other text.
 pub fn parse(text: &str) -> Result<bool, Refusal> {
-    match text {
-        "yes" => Ok(true),
-        "no" => Ok(false),
-        other => Err(Refusal::invalid(format!("invalid value '{}': use yes or no", shown(other)))),
+    match text.to_ascii_lowercase().as_str() {
+        "yes" | "true" | "on" | "y" | "1" => Ok(true),
+        "no" | "false" | "off" | "n" | "0" => Ok(false),
+        _ => Err(Refusal::invalid(format!("invalid value '{}': use yes or no", shown(text)))),
     }
 }
 

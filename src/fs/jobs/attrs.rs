@@ -6,7 +6,7 @@ use crate::engine::state::{Command, InputMode, Isolation, JobRequest, JobSpec, S
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
-use crate::text::{Attr, Refusal, attrs::shown, duration, time};
+use crate::text::{Attr, Refusal, attrs::shown, duration, time, yes_no};
 
 /// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();
@@ -86,7 +86,11 @@ fn resolve_times(spec: &mut JobSpec, attributes: &Attributes<'_>, now_ms: u64) -
 
 /// Parses `every=` and its related attributes.
 fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSchedule>>, Refusal> {
-    let (missed, overlap) = (attributes.parsed("missed", str::parse)?, attributes.parsed("overlap", str::parse)?);
+    let missed = attributes.parsed("missed", str::parse)?;
+    let overlap = attributes.parsed("overlap", |text| match yes_no::parse(text) {
+        Ok(value) => yes_no::print(value).parse(),
+        Err(_) => text.parse(),
+    })?;
     let Some(every) = attributes.text("every") else {
         return match (missed, overlap) {
             (None, None) => Ok(None),

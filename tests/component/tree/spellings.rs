@@ -72,3 +72,15 @@ async fn times() {
     }
     assert_contains(&cluster, "jobs/new", "cron without a zone is in UTC").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn booleans() {
+    let cluster = Cluster::new().await;
+    let spellings = [("true", "yes"), ("On", "yes"), ("1", "yes"), ("FALSE", "no"), ("off", "no"), ("0", "no")];
+    for (index, (text, canonical)) in spellings.into_iter().enumerate() {
+        cluster.write("jobs/new", &format!("cmd=true every=1d network={text} overlap={text}")).await.unwrap();
+        for key in ["network", "overlap"] {
+            assert_contains(&cluster, &format!("jobs/{}/spec", index + 1), &format!(" {key}={canonical} ")).await;
+        }
+    }
+}

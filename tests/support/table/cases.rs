@@ -186,7 +186,7 @@ const OTHERS: &[(&str, Rows)] = &[
             ("delete", Busy, "leased"),
             ("empty", Invalid, "expected one of: delete"),
             ("set", Invalid, "at least one of dhcp"),
-            ("set nat=on", Invalid, "use yes or no"),
+            ("set nat=maybe", Invalid, "use yes or no"),
         ],
     ),
     (
