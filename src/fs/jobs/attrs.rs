@@ -46,6 +46,7 @@ pub(crate) fn parse_job_request(
     };
     resolve_times(&mut job.spec, &attributes, now_ms)?;
     JobSpec::ATTRIBUTES.parse(&mut job.spec, attrs)?;
+    check_unique_variables(&job.spec)?;
     job.spec.vm = attributes.parsed("vm", |text| resolve_vm(request.state, text))?;
     JobSpec::ATTRIBUTES.parse_given(&mut job, attrs)?;
 
@@ -65,6 +66,14 @@ fn check_one_command(attributes: &Attributes<'_>) -> Result<(), Refusal> {
         )),
         (Some(_), Some(_)) => Err(Refusal::invalid("invalid job: give cmd= or argv=, not both")),
         (Some(_), None) | (None, Some(_)) => Ok(()),
+    }
+}
+
+/// Checks that no variable is given twice, in one `env=` or in several. The variables are sorted.
+fn check_unique_variables(spec: &JobSpec) -> Result<(), Refusal> {
+    match spec.env.iter().zip(spec.env.iter().skip(1)).find(|(a, b)| a.0 == b.0) {
+        Some(((name, _), _)) => Err(Refusal::invalid(format!("invalid env=: '{}' is given twice", shown(name)))),
+        None => Ok(()),
     }
 }
 

@@ -84,3 +84,17 @@ async fn booleans() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn env_is_repeatable_and_takes_values_of_several_lines() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", r"cmd=true env=Z=a:=b env='KEY:=line1\nYWJj==\n' env='B=2\nA=1'").await.unwrap();
+    let spec = cluster.read("jobs/1/spec").await;
+    assert!(spec.starts_with(r"cmd=true env='A=1\nB=2\nZ=a:=b' env='KEY:=line1\nYWJj==\n' "), "{spec}");
+    cluster.write("jobs/new", &spec).await.unwrap();
+    let json: serde_json::Value = serde_json::from_str(&cluster.read("jobs/2/json").await).unwrap();
+    let expected = serde_json::json!([["A", "1"], ["B", "2"], ["KEY", "line1\nYWJj==\n"], ["Z", "a:=b"]]);
+    assert_eq!(json["spec"]["env"], expected);
+    assert_invalid(&cluster, "jobs/new", "cmd=true env=A=1 env=B=2 env=A:=3", "'A' is given twice").await;
+    assert_invalid(&cluster, "jobs/new", r"cmd=true env='KEY=-----BEGIN\nYWJj'", "NAME:=VALUE").await;
+}

@@ -106,7 +106,8 @@ pub fn cases() -> Vec<Case> {
         };
         for (key, value) in *attributes {
             refused(format!("{key}={value} {key}={value}"), "given twice");
-            refused(format!("{key}={value} {key}=''"), "given twice");
+            // `env=` is repeatable, though not with the same variable.
+            refused(format!("{key}={value} {key}=''"), if *key == "env" { "NAME=VALUE" } else { "given twice" });
             refused(format!("!{key}={value}"), "not a secret");
             // `restart` is a verb as well.
             let bare = if (*prefix, *key) == ("set ", "restart") { "'restart'" } else { "a value is missing" };

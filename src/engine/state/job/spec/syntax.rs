@@ -91,16 +91,24 @@ impl Syntax<Box<[String]>> for Argv {
     }
 }
 
-/// Environment variables, one `NAME=VALUE` per line.
+/// Environment variables, one `NAME=VALUE` per line. The value of `NAME:=VALUE` includes all remaining lines.
 pub(super) struct Environment;
 
 impl Syntax<ThinVec<(String, String)>> for Environment {
     fn form(&self) -> Form {
-        Form::list("VARIABLES", ENV_MAX)
+        Form { is_repeatable: true, ..Form::list("VARIABLES", ENV_MAX) }
     }
 
     fn parse(&self, word: Word<'_>) -> Result<ThinVec<(String, String)>, Refusal> {
         word.parse_with(parse_env).map(ThinVec::from)
+    }
+
+    fn merge(&self, env: &mut ThinVec<(String, String)>, more: ThinVec<(String, String)>) {
+        env.extend(more);
+        // A longer list is refused anyway, and sorting it after every word would take quadratic time.
+        if env.len() <= ENV_MAX {
+            env.sort();
+        }
     }
 
     fn check(&self, _name: &str, env: &ThinVec<(String, String)>) -> Result<(), Refusal> {
@@ -119,7 +127,10 @@ impl Syntax<ThinVec<(String, String)>> for Environment {
     }
 
     fn print(&self, env: &ThinVec<(String, String)>, line: &mut Printer<'_>) -> fmt::Result {
-        line.list(&env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(), "\n")
+        let single_line = env.iter().filter(|(_, value)| !value.contains('\n'));
+        line.list(&single_line.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(), "\n")?;
+        let mut multi_line = env.iter().filter(|(_, value)| value.contains('\n'));
+        multi_line.try_for_each(|(name, value)| line.text(&format!("{name}:={value}")))
     }
 
     fn json(&self, env: &ThinVec<(String, String)>) -> Value {
@@ -182,25 +193,26 @@ fn check_variable(name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Parses one `NAME=VALUE` per line. Fails with EINVAL on a malformed line or a duplicate name.
+/// Parses the value of one `env=`. Fails with EINVAL on a malformed line.
 fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
-    let mut env = Vec::new();
-    for line in text.split('\n') {
+    let (mut env, mut remaining) = (Vec::new(), Some(text));
+    while let Some(rest) = remaining {
+        let (line, next) = rest.split_once('\n').map_or((rest, None), |(line, next)| (line, Some(next)));
         let Some((name, value)) = line.split_once('=') else {
             return Err(Refusal::invalid(format!(
-                "invalid env='{}': expected one NAME=VALUE per line, as in env=\"A=1\\nB=two words\"",
+                "invalid env='{}': expected one NAME=VALUE per line, as in env=\"A=1\\nB=two words\", or NAME:=VALUE \
+                 for a value of several lines",
                 shown(line)
             )));
         };
-        env.push((name.to_owned(), value.to_owned()));
-    }
-    env.sort();
-    match env.iter().zip(env.iter().skip(1)).find(|(a, b)| a.0 == b.0) {
-        Some((duplicate, _)) => {
-            Err(Refusal::invalid(format!("invalid env=: '{}' is given twice", shown(&duplicate.0))))
+        if let Some(bare_name) = name.strip_suffix(':') {
+            env.push((bare_name.to_owned(), rest.get(name.len() + 1..).unwrap_or_default().to_owned()));
+            break;
         }
-        None => Ok(env),
+        env.push((name.to_owned(), value.to_owned()));
+        remaining = next;
     }
+    Ok(env)
 }
 
 /// Parses a list of job IDs such as `3,7`, then sorts and deduplicates it. Fails with EINVAL on anything but job IDs.

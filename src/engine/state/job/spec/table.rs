@@ -58,7 +58,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row(
         "env",
         fixed!(env, Environment),
-        r#"one NAME=VALUE per line, as in env="A=1\nB=two words"; on a command line, env=$'A=1\nB=two words'"#,
+        r#"one NAME=VALUE per line, as in env="A=1\nB=two words"; NAME:=VALUE takes all remaining lines"#,
     ),
     row("queue", routable!(queue, Name), "the queue to wait in"),
     row("labels", fixed!(labels, Labels), "labels for the rules in jobs/routes to match"),
