@@ -3,6 +3,7 @@
 use super::Setting;
 use super::error::{ConfigError, ConfigSource};
 use super::key::{ConfigKey, KEYS, RawValue, ValueKind, nearest_key};
+use crate::text::attrs;
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -53,11 +54,12 @@ fn read_open(
         return Vec::new();
     }
     match std::str::from_utf8(&bytes) {
-        Ok(text) => parse(path, text, errors_out),
+        Ok(text) => parse(path, attrs::without_bom(text), errors_out),
         Err(error) => {
             let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
             let source_file = SourceFile { path, text: &String::from_utf8_lossy(valid) };
-            errors_out.push(source_file.error_at(error.valid_up_to(), "", "invalid text: it is not UTF-8".to_owned()));
+            let message = format!("invalid text: {}", attrs::not_utf8_reason(&bytes));
+            errors_out.push(source_file.error_at(error.valid_up_to(), "", message));
             Vec::new()
         }
     }
@@ -169,7 +171,7 @@ impl SourceFile<'_> {
 
 /// Formats a dotted key for an error message.
 fn display_key(path: &str) -> String {
-    crate::text::attrs::shown(path)
+    attrs::shown(path)
 }
 
 fn kind_of(value: &Spanned<DeValue<'_>>) -> &'static str {

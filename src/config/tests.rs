@@ -264,6 +264,13 @@ fn binary_and_oversized_files_are_rejected() {
 }
 
 #[test]
+fn files_saved_on_windows_are_accepted() {
+    assert_eq!(load_file("\u{feff}[limits]\r\ncpus = 3\r\n".as_bytes()).unwrap().limits.cpus, Some(3));
+    assert!(only_error_in("\u{feff}data = ''").starts_with("b.toml:1:8: "));
+    assert!(load_file(b"\xff\xfea\0").unwrap_err()[0].ends_with("UTF-16; save it as UTF-8"));
+}
+
+#[test]
 fn all_errors_are_reported_together() {
     let errors = load_file(b"name = 1\nlisten = ['x', 'y']\n[limits]\ncpus = 0\nmemmory = 1").unwrap_err();
     let starts: Vec<_> = errors.iter().map(|m| m.splitn(5, ':').take(4).collect::<String>()).collect();

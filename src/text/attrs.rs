@@ -60,13 +60,32 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     for (index, line) in text.split('\n').enumerate() {
         let number = index + 1;
         let line = line.strip_suffix('\r').unwrap_or(line);
-        let attrs = check_controls(line).and_then(|()| parse_line(line));
+        // Concatenated files have a byte order mark on later lines too.
+        let line = without_quoted_crlf(without_bom(line));
+        let attrs = check_controls(&line).and_then(|()| parse_line(&line));
         let attrs = attrs.map_err(|r| Refusal::new(r.code, format!("line {number}, {}", r.message)))?;
         if !attrs.is_empty() {
             lines.push(AttrLine { number, attrs });
         }
     }
     Ok(lines)
+}
+
+/// Removes the byte order mark that some editors put at the start of a UTF-8 file.
+pub fn without_bom(text: &str) -> &str {
+    text.strip_prefix('\u{feff}').unwrap_or(text)
+}
+
+/// Removes the carriage returns that `cmd="$(cat FILE)"` takes from a file with CRLF line endings: before each `\n`,
+/// and before the closing quote, where the shell has dropped the last newline.
+fn without_quoted_crlf(line: &str) -> Cow<'_, str> {
+    if !line.contains('\r') {
+        return Cow::Borrowed(line);
+    }
+    let ends_word = |rest: &str| rest.is_empty() || rest.starts_with([' ', '\t']);
+    let ends_line = |rest: &str| rest.starts_with(r"\n") || rest.strip_prefix(['\'', '"']).is_some_and(ends_word);
+    let is_kept = |(at, c): &(usize, char)| *c != '\r' || !line.get(at + 1..).is_some_and(ends_line);
+    Cow::Owned(line.char_indices().filter(is_kept).map(|(_, c)| c).collect())
 }
 
 /// Rejects a write that looks split by the writer's buffer: a multiple of the buffer size that ends within a line. Each
@@ -95,16 +114,24 @@ fn check_controls(line: &str) -> Result<(), Refusal> {
     })
 }
 
-/// Decodes UTF-8. Fails with EINVAL and the line and column of the first invalid byte.
+/// Decodes UTF-8, without a byte order mark. Fails with EINVAL and the line and column of the first invalid byte.
 pub fn utf8(text: &[u8]) -> Result<&str, Refusal> {
-    std::str::from_utf8(text).map_err(|e| not_utf8(text, e.valid_up_to()))
+    std::str::from_utf8(text).map(without_bom).map_err(|e| not_utf8(text, e.valid_up_to()))
 }
 
 fn not_utf8(text: &[u8], at: usize) -> Refusal {
     let before = text.get(..at).unwrap_or_default();
     let line = before.iter().filter(|b| **b == b'\n').count() + 1;
     let column = String::from_utf8_lossy(before).rsplit('\n').next().map_or(0, |line| line.chars().count()) + 1;
-    Refusal::invalid(format!("line {line}, column {column}: invalid text: it is not UTF-8"))
+    Refusal::invalid(format!("line {line}, column {column}: invalid text: {}", not_utf8_reason(text)))
+}
+
+/// Describes text that is not UTF-8. UTF-16 is named, because Windows PowerShell writes it by default.
+pub fn not_utf8_reason(text: &[u8]) -> &'static str {
+    match text {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is not UTF-8 but UTF-16; save it as UTF-8",
+        _ => "it is not UTF-8",
+    }
 }
 
 /// Parses one line, without its newline. A blank line or a comment has no words. Fails with EINVAL and the column.
@@ -364,6 +391,15 @@ mod tests {
             assert!(refused.message.contains("control character"), "{text:?}: {refused}");
         }
         assert!(parse_lines("a='ä\t\u{a0}'".as_bytes()).is_ok());
+    }
+
+    #[test]
+    fn files_saved_on_windows_are_accepted() {
+        let text = format!("\u{feff}# one\r\n\u{feff}cmd={} cpus=1\r\n", quote("cd /\r\necho 'a'\r\nls\r"));
+        let lines = parse_lines(text.as_bytes()).unwrap();
+        assert_eq!(lines[0].attrs[0].key, "cmd");
+        assert_eq!(lines[0].attrs[0].value.as_deref(), Some("cd /\necho 'a'\nls"));
+        assert!(parse_lines(b"\xff\xfea\0").unwrap_err().message.contains("UTF-16; save it as UTF-8"));
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub(super) fn normalize(text: &str) -> Result<String, Refusal> {
     let mut normalized = String::with_capacity(text.len());
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let with_line_number = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.message));
+        let line = attrs::without_bom(line);
         let (rule, ending) = line.split_at(line.trim_end_matches(['\r', '\n']).len());
         normalized.push_str(&normalize_rule(rule).map_err(with_line_number)?);
         normalized.push_str(ending);

@@ -98,3 +98,13 @@ async fn env_is_repeatable_and_takes_values_of_several_lines() {
     assert_invalid(&cluster, "jobs/new", "cmd=true env=A=1 env=B=2 env=A:=3", "'A' is given twice").await;
     assert_invalid(&cluster, "jobs/new", r"cmd=true env='KEY=-----BEGIN\nYWJj'", "NAME:=VALUE").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn byte_order_marks_and_crlf() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "\u{feff}cmd='cd /\r\\nls\r' at=1h\r\n").await.unwrap();
+    assert_contains(&cluster, "jobs/1/spec", r"cmd='cd /\nls' ").await;
+    cluster.write("jobs/1/ctl", "\u{feff}cancel\r\n").await.unwrap();
+    cluster.write("jobs/routes", "\u{feff}# one\r\n\u{feff}-> queue=a\r\n").await.unwrap();
+    assert_eq!(cluster.read("jobs/routes").await, "# one\r\n-> queue=a\r\n");
+}
