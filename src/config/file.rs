@@ -3,7 +3,7 @@
 use super::Setting;
 use super::error::{ConfigError, ConfigSource};
 use super::key::{ConfigKey, KEYS, RawValue, ValueKind, nearest_key};
-use crate::text::attrs;
+use crate::text::{attrs, typography};
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -75,7 +75,8 @@ pub(super) fn parse(path: &Path, text: &str, errors_out: &mut Vec<ConfigError>) 
     }
     for error in errors {
         let at = error.span().map_or(text.len(), |span| span.start);
-        errors_out.push(source_file.error_at(at, "", format!("invalid TOML: {}", error.message())));
+        let hint = typography::hint(source_file.line_at(at)).map(|hint| format!("; {hint}")).unwrap_or_default();
+        errors_out.push(source_file.error_at(at, "", format!("invalid TOML: {}{hint}", error.message())));
     }
     settings
 }
@@ -92,6 +93,12 @@ impl SourceFile<'_> {
         let line = before.matches('\n').count() + 1;
         let column = before.rsplit('\n').next().map_or(0, |line| line.chars().count()) + 1;
         ConfigSource::File { path: self.path.to_owned(), line, column }
+    }
+
+    /// The line that contains the offset.
+    fn line_at(&self, at: usize) -> &str {
+        let start = self.text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
+        self.text.get(start..).and_then(|rest| rest.lines().next()).unwrap_or_default()
     }
 
     fn error_at(&self, at: usize, key: &str, message: String) -> ConfigError {

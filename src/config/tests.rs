@@ -289,6 +289,12 @@ fn all_errors_are_reported_together() {
 }
 
 #[test]
+fn typographic_quotes_are_named() {
+    let errors = load_file("# one\nname = “alpha”\n".as_bytes()).unwrap_err();
+    assert!(errors[0].contains("“ is a typographic quote"), "{errors:?}");
+}
+
+#[test]
 fn overridden_values_are_validated() {
     let message = load_file(b"name = 'B'").unwrap_err();
     assert!(message[0].starts_with("b.toml:1:8: name: invalid name 'B'"), "{message:?}");

@@ -14,6 +14,7 @@ pub mod refusal;
 pub mod size;
 pub mod ssh_key;
 pub mod time;
+pub mod typography;
 pub mod userdata;
 pub mod yes_no;
 

@@ -7,7 +7,7 @@ use super::text_files::TextHandle;
 use super::tree::{Completion, Handle, OpenMode};
 use super::verbs::{self, LocalAction, ParsedLine, Verb, parse_verb};
 use crate::engine::state::{Command, Reply};
-use crate::text::{Code, Refusal, attrs};
+use crate::text::{Code, Refusal, attrs, typography};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,7 +44,7 @@ impl CtlHandle {
         let mut plan = CtlPlan::default();
         for line in &lines {
             match parse_verb(self.verbs, &request, &line.attrs)
-                .map_err(|r| with_line_number(r, line.number, lines.len()))?
+                .map_err(|r| with_line_number(typography::explain(r, &line.attrs), line.number, lines.len()))?
             {
                 ParsedLine::Command(command) => plan.commands.push((line.number, *command)),
                 ParsedLine::Local(action) => plan.local_actions.push(action),
@@ -143,7 +143,7 @@ impl CloneHandle {
         let request = self.open.request(&state);
         let parse = |line: &attrs::AttrLine| match (self.clone_file.command)(&request, &line.attrs, self.mode) {
             Ok(command) => Ok((line.number, command)),
-            Err(refusal) => Err(with_line_number(refusal, line.number, lines.len())),
+            Err(refusal) => Err(with_line_number(typography::explain(refusal, &line.attrs), line.number, lines.len())),
         };
         lines.iter().map(parse).collect()
     }

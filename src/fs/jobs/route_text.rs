@@ -4,9 +4,9 @@
 //! tree accepts are therefore rewritten before the entry is built. All other text stays as written, and the state
 //! machine reports its errors.
 
-use crate::engine::state::JobSpec;
 use crate::engine::state::route::RULE_BYTES_MAX;
-use crate::text::{Attr, Refusal, attrs, duration, size};
+use crate::engine::state::{JobSpec, Routes};
+use crate::text::{Attr, Refusal, attrs, duration, size, typography};
 
 /// Rewrites values to their canonical form where necessary. Fails with EINVAL, the line and the column.
 pub(super) fn normalize(text: &str) -> Result<String, Refusal> {
@@ -26,12 +26,21 @@ fn normalize_rule(rule: &str) -> Result<String, Refusal> {
     let (mut normalized, mut copied) = (String::new(), 0);
     for word in &words {
         let with_column = |r: Refusal| Refusal::new(r.code, format!("column {}: {}", word.column, r.message));
-        let Some(value) = canonical_value(word).map_err(with_column)? else { continue };
+        let value = canonical_value(word).map_err(|r| with_column(typography::explain(r, &words)))?;
+        let Some(value) = value else { continue };
         let start = rule.char_indices().nth(word.column - 1).map_or(rule.len(), |(at, _)| at);
         normalized.extend([rule.get(copied..start).unwrap_or_default(), word.key.as_str(), "=", value.as_str()]);
         copied = start + word_bytes(rule.get(start..).unwrap_or_default());
     }
-    Ok(normalized + rule.get(copied..).unwrap_or_default())
+    normalized.push_str(rule.get(copied..).unwrap_or_default());
+    // The state machine's message would not name the quotes, so parse the rule here too.
+    if let Some(hint) = typography::hint_for_words(&words)
+        && let Err(refusal) = Routes::default().replaced(&normalized)
+    {
+        let message = refusal.message.strip_prefix("line 1, ").unwrap_or(&refusal.message);
+        return Err(Refusal::new(refusal.code, format!("{hint}: {message}")));
+    }
+    Ok(normalized)
 }
 
 /// The replacement for a word's value; None if it stays as written.

@@ -5,7 +5,7 @@ use crate::fs::core::handles::OpenContext;
 use crate::fs::core::reply_buffer::ReplyBuffer;
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::text::{Refusal, attrs, unknown};
+use crate::text::{Refusal, attrs, typography, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ impl ExplainHandle {
                 attributes,
                 self.mode,
                 super::attrs::EXPLAIN,
-            )?;
+            )
+            .map_err(|refusal| typography::explain(refusal, attributes))?;
             text.push_str(&state.explain_route(&job_request.route_query(&self.open.caller.user)));
         }
         Ok(text)

@@ -108,3 +108,21 @@ async fn byte_order_marks_and_crlf() {
     cluster.write("jobs/routes", "\u{feff}# one\r\n\u{feff}-> queue=a\r\n").await.unwrap();
     assert_eq!(cluster.read("jobs/routes").await, "# one\r\n-> queue=a\r\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn typographic_quotes_are_named() {
+    let cluster = Cluster::new().await;
+    cluster.create_vm("image=tiny memory=64M").await;
+    for (path, text) in [
+        ("jobs/new", "cmd=“echo hello”"),
+        ("jobs/ctl", "explain queue=“ci”"),
+        ("vms/new", "image=“tiny”"),
+        ("vms/1/ctl", "set name=“web”"),
+        ("jobs/routes", "-> queue=a\n-> reject=“not here”"),
+        ("jobs/routes", "-> max-memory=“2G”"),
+    ] {
+        assert_invalid(&cluster, path, text, "“ is a typographic quote").await;
+    }
+    cluster.write("jobs/new", "cmd='echo “hello”'").await.unwrap();
+    cluster.write("jobs/routes", "-> reject='“no” means no'").await.unwrap();
+}
