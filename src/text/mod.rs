@@ -26,13 +26,22 @@ pub use refusal::{Code, Refusal};
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let length = word.chars().count();
     let distance = |known: &str| {
-        // Allow a Damerau–Levenshtein distance of up to a third of the length. The distance is at least the difference
-        // in length, which avoids the expensive computation for very long input.
-        let distance_max = known.len().max(3) / 3;
-        let near = known.chars().count().abs_diff(length) <= distance_max;
+        // Allow a Damerau–Levenshtein distance of 1, or 2 for a long word. The distance is at least the difference in
+        // length, which avoids the expensive computation for very long input.
+        let known_length = known.chars().count();
+        let distance_max = if known_length < 8 { 1 } else { 2 };
+        let near = known_length.abs_diff(length) <= distance_max && (known_length > 3 || is_short_typo(word, known));
         near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
     };
     known.iter().filter_map(|known| Some((distance(known)?, *known))).min_by_key(|(d, _)| *d).map(|(_, known)| known)
+}
+
+/// Whether `word` may be a typo of a very short word. With another first letter or a replaced letter, it is more likely
+/// a different word, as PST is from EST.
+fn is_short_typo(word: &str, known: &str) -> bool {
+    let (word, known) = (word.to_lowercase(), known.to_lowercase());
+    let has_same_letters = known.chars().all(|c| word.contains(c)) && word.chars().all(|c| known.contains(c));
+    word.chars().next() == known.chars().next() && (word.len() != known.len() || has_same_letters)
 }
 
 /// The refusal for an unknown word: `invalid KIND 'word': did you mean 'near'? expected one of: a, b, c`.
@@ -50,6 +59,18 @@ fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_different_word_gets_no_suggestion() {
+        assert_eq!(nearest("rename", &["resume", "restart"]), None);
+        assert_eq!(nearest("uncordon", &["cordon"]), None);
+        for zone in ["PST", "CST", "EDT"] {
+            assert_eq!(nearest(zone, &["CET", "EET", "EST", "MST"]), None, "{zone}");
+        }
+        assert_eq!(nearest("CEST", &["EST", "CET"]), Some("CET"));
+        assert_eq!(nearest("UCT", &["UTC"]), Some("UTC"));
+        assert_eq!(nearest("anti-afinty", &["anti-affinity"]), Some("anti-affinity"));
+    }
 
     #[test]
     fn the_nearest_word_is_suggested() {
