@@ -32,6 +32,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
 /// Serial numbers are random, so they are unpredictable and do not repeat.
 const SERIAL_BYTES: usize = 16;
+/// The shortest serial number that counts as complete. A certificate drops leading zero bytes, and earlier releases
+/// issued serial numbers that start with them.
+const SERIAL_BYTES_MIN: usize = 13;
 /// OID of the `serialNumber` name attribute (X.520, 6.2.9), which holds the node's number.
 const SERIAL_NUMBER_OID: [u64; 4] = [2, 5, 4, 5];
 /// Read limit for a CA file. It allows for a hundred thousand lines in `issued`.
@@ -188,9 +191,21 @@ fn expand_serial(given: &str, user: &str, issued: &[IssuedCert]) -> Result<Strin
     let has_prefix = |issued: &&IssuedCert| !given.is_empty() && issued.serial.starts_with(given);
     match issued.iter().filter(has_prefix).collect::<Vec<_>>().as_slice() {
         [one] if one.name == user && one.purpose == CertPurpose::User.to_string() => Ok(one.serial.clone()),
-        [] if given.len() == 2 * SERIAL_BYTES && given.bytes().all(|b| b.is_ascii_hexdigit()) => Ok(given.to_owned()),
+        [] if is_complete_serial(given) => Ok(given.to_owned()),
         _ => Err(CaError::Serial { serial: shown(given), user: user.to_owned() }),
     }
+}
+
+fn is_complete_serial(text: &str) -> bool {
+    text.len().is_multiple_of(2)
+        && (SERIAL_BYTES_MIN..=SERIAL_BYTES).contains(&(text.len() / 2))
+        && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Makes a serial number from random bytes. Its first byte is never zero, so it is always printed with 32 digits.
+fn full_length_serial(mut random: [u8; SERIAL_BYTES]) -> SerialNumber {
+    random[0] = random[0].max(1);
+    SerialNumber::from_slice(&random)
 }
 
 /// Creates the CA of a new cluster and the identity of its first node, which is reachable at `hosts`. Fails if a CA
@@ -420,7 +435,7 @@ impl Authority {
         let mut serial = [0; SERIAL_BYTES];
         rustix::rand::getrandom(&mut serial, rustix::rand::GetRandomFlags::empty())
             .map_err(|errno| self.dir.io_error("issued")(errno.into()))?;
-        params.serial_number = Some(SerialNumber::from_slice(&serial));
+        params.serial_number = Some(full_length_serial(serial));
         Ok(params)
     }
 }
@@ -479,4 +494,31 @@ fn write_identity(path: PathBuf, identity: &str) -> Result<String, CaError> {
     };
     written().map_err(|source| CaError::Io { path: path.clone(), source })?;
     Ok(format!("wrote the identity {}\n", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn printed(serial: SerialNumber) -> String {
+        let mut params = leaf_params(Subject::User("ann"), &[], 1).unwrap();
+        params.serial_number = Some(serial);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        CertInfo::from_der(certificate.der()).unwrap().serial
+    }
+
+    #[test]
+    fn a_short_serial_from_another_voter_can_be_revoked() {
+        for zeros in 0..=3 {
+            let mut random = [0xab; SERIAL_BYTES];
+            random[..zeros].fill(0);
+            let serial = printed(SerialNumber::from_slice(&random));
+            assert_eq!(serial.len(), 32 - 2 * zeros);
+            assert_eq!(expand_serial(&serial, "ann", &[]).unwrap(), serial);
+            assert_eq!(printed(full_length_serial(random)).len(), 32);
+        }
+        for digits in [0, 8, 24, 31, 34] {
+            assert!(expand_serial(&"a".repeat(digits), "ann", &[]).is_err(), "{digits}");
+        }
+    }
 }
