@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// A cluster of VMs and jobs as a file tree.
 #[derive(Debug, Parser)]
-#[command(name = "blixard", version, about, disable_help_subcommand = true)]
+#[command(name = "blixard", version, about)]
 pub(super) struct CommandLine {
     #[command(flatten)]
     pub(super) at: ConnectArgs,

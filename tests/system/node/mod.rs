@@ -4,6 +4,7 @@ mod backup;
 mod bad_input;
 mod client_load;
 mod cloud_init;
+mod command_line;
 mod daemon_crash;
 mod dialects;
 mod fixture;
