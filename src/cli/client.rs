@@ -45,7 +45,7 @@ pub(super) enum ClientCommand {
     Vm(vms::VmCommand),
     /// Create an object and print its number
     New {
-        /// The kind of object: a directory that has a `new` file, such as vms
+        /// The kind of object: a directory that has a `new` file, such as vms, or its singular, such as vm
         kind: String,
         /// The object's attributes; `blixard cat KIND/new` lists them
         #[arg(value_name = "ATTR=VALUE")]

@@ -35,6 +35,7 @@ pub(super) async fn new(
     words: &[String],
     wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
+    let kind = directory_of(kind);
     let path = format!("{kind}/new");
     let mut line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
     if kind == "jobs" && wait.is_some() && !words.iter().any(|word| word.starts_with("in=")) {
@@ -52,6 +53,19 @@ pub(super) async fn new(
         wait_until_settled(&file, &path, wait, &["cancelled", "deleted"]).await?;
     }
     Ok(())
+}
+
+/// The directory of a kind of object, which may be named in the singular.
+fn directory_of(kind: &str) -> &str {
+    match kind {
+        "vm" => "vms",
+        "job" => "jobs",
+        "image" => "images",
+        "node" => "nodes",
+        "user" => "users",
+        "queue" | "queues" => "jobs/queues",
+        directory => directory,
+    }
 }
 
 /// Quotes `attr=value` in the tree's syntax. The shell has already removed its own quotes.
