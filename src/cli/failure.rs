@@ -29,6 +29,8 @@ pub(super) enum Failure {
     ConnectionLost { job: String, error: ClientError },
     #[error("invalid text: it exceeds the limit of {0} bytes for one write")]
     TooLong(usize),
+    #[error("the input is too long: one transaction holds at most {0} bytes; nothing was created; split the file")]
+    TransactionTooLong(usize),
     #[error("cannot write to standard output: {0}")]
     Output(io::Error),
     #[error("job {job} already received different or incomplete input; use another id= to submit a new job")]

@@ -2,7 +2,7 @@
 
 use super::failure::{Failure, at};
 use super::output::{print, stdout_closed};
-use super::progress;
+use super::{progress, spec_file};
 use crate::ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
 use crate::ninep::linux::{Attributes, mode, open};
 use crate::ninep::{MSIZE_MAX, Qid};
@@ -37,14 +37,18 @@ pub(super) async fn new(
 ) -> Result<(), Failure> {
     let kind = directory_of(kind);
     let path = format!("{kind}/new");
-    let mut line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
-    if kind == "jobs" && wait.is_some() && !words.iter().any(|word| word.starts_with("in=")) {
-        // Otherwise the job would wait for input, and no other client knows its number yet.
-        line.push_str(" in=none");
-    }
-    line.push('\n');
+    // Otherwise a job would wait for input, and no other client knows its number yet.
+    let closes_input = kind == "jobs" && wait.is_some();
+    let text = match spec_file::read_if_requested(words, closes_input)? {
+        Some(text) => text,
+        None => {
+            let line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
+            let has_input = words.iter().any(|word| word.starts_with("in="));
+            line + if closes_input && !has_input { " in=none\n" } else { "\n" }
+        }
+    };
     let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-    let numbers = file.write_and_read(line.as_bytes()).await.map_err(at(&path))?;
+    let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
     let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {

@@ -20,3 +20,23 @@ fn new_takes_a_kind_in_the_singular() {
     succeeds(&node, "blixard new user name=ann role=viewer; test -d users/ann");
     succeeds(&node, "blixard new queue name=ci; test -d jobs/queues/ci");
 }
+
+#[test]
+fn new_sends_a_file_as_one_transaction() {
+    let node = simulated();
+    let file = node.dir().join("specs");
+    let from_file = format!("blixard new vms < {}", file.display());
+    let good = "image=tiny #pad\n".repeat(600);
+    std::fs::write(&file, format!("{good}memroy=1G\n")).unwrap();
+    assert!(fails(&node, &from_file).contains("line 601"));
+    std::fs::write(&file, good.repeat(7)).unwrap();
+    assert!(fails(&node, &from_file).contains("at most 65536 bytes"));
+    assert!(fails(&node, "echo image=tiny | blixard new vms").contains("blixard new KIND -"));
+    assert!(fails(&node, "blixard new vms").contains("no attributes were given"));
+    assert_eq!(node.value("status", "vms").unwrap(), "0");
+
+    std::fs::write(&file, &good).unwrap();
+    assert_eq!(succeeds(&node, &from_file).lines().count(), 600);
+    let jobs = succeeds(&node, "printf 'cmd=cat\\ncmd=true' | blixard new jobs - --wait");
+    assert_eq!(jobs, "1\n2\nsucceeded\nsucceeded\n");
+}
