@@ -18,9 +18,9 @@ pub(super) enum Failure {
     LocalFile { path: PathBuf, error: io::Error },
     #[error(
         "invalid attribute '{word}': it has no '='; if it is part of the command, quote the command: blixard run \
-         '{cmd} {word}'"
+         {suggestion}"
     )]
-    Unquoted { cmd: String, word: String },
+    Unquoted { word: String, suggestion: String },
     #[error("image '{name}': {reason}")]
     Image { name: String, reason: String },
     #[error("invalid arguments: {0}")]

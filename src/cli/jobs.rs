@@ -4,6 +4,7 @@ use super::failure::{Failure, at, explain, read_error_log};
 use super::files::{cat, quote_attribute};
 use super::output::{print, stdout_closed};
 use super::progress::{Spinner, record_output, with_spinner};
+use super::run_words;
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;
@@ -36,7 +37,7 @@ const INPUT_BYTES: usize = 64 << 10;
 /// The arguments of `blixard run`.
 #[derive(Debug, Clone, Args)]
 pub struct Run {
-    /// The shell command line to run
+    /// The shell command line to run. Attributes may precede it, unless it contains '='
     cmd: String,
     /// The job's attributes; `blixard cat jobs/new` lists them
     #[arg(value_name = "ATTR=VALUE")]
@@ -72,10 +73,8 @@ pub struct Logs {
 
 /// Submits a job, and follows it if requested.
 pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure> {
-    if let Some(word) = run.attrs.iter().find(|word| !word.contains('=')) {
-        return Err(Failure::Unquoted { cmd: run.cmd.clone(), word: word.clone() });
-    }
-    let has = |attribute: &str| run.attrs.iter().any(|word| word.starts_with(attribute));
+    let (cmd, attrs) = run_words::split(&run.cmd, &run.attrs)?;
+    let has = |attribute: &str| attrs.iter().any(|word| word.starts_with(attribute));
     if run.follow && has("every=") {
         return Err(Failure::InvalidArguments(
             "every= creates many jobs, but --follow follows one; use only one of them",
@@ -84,8 +83,8 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     if run.stdin && has("in=") && !has("in=open") {
         return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
     }
-    let mut words = vec![quote_attribute(&format!("cmd={}", run.cmd))];
-    words.extend(run.attrs.iter().map(|word| quote_attribute(word)));
+    let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
+    words.extend(attrs.iter().map(|word| quote_attribute(word)));
     if !has("in=") {
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
         words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());

@@ -40,3 +40,10 @@ fn new_sends_a_file_as_one_transaction() {
     let jobs = succeeds(&node, "printf 'cmd=cat\\ncmd=true' | blixard new jobs - --wait");
     assert_eq!(jobs, "1\n2\nsucceeded\nsucceeded\n");
 }
+
+#[test]
+fn run_takes_attributes_before_the_command() {
+    let node = simulated();
+    assert_eq!(succeeds(&node, "blixard run -f cpus=2 'echo hello' retries=1"), "hello\n");
+    assert!(node.read("jobs/1/spec").contains("cpus=2"));
+}

@@ -1,0 +1,67 @@
+//! Tells the command of `blixard run` from its attributes.
+
+use super::failure::Failure;
+
+/// Returns the command and the attributes. If every word contains `=`, the first is the command. Otherwise the command
+/// is the first word that does not look like an attribute.
+pub(super) fn split<'w>(first: &'w str, rest: &'w [String]) -> Result<(&'w str, Vec<&'w str>), Failure> {
+    let words: Vec<&str> = std::iter::once(first).chain(rest.iter().map(String::as_str)).collect();
+    let is_ambiguous = words.iter().all(|word| word.contains('='));
+    let at = words.iter().position(|word| is_ambiguous || !is_attribute(word)).unwrap_or(0);
+    let mut attrs = words.clone();
+    let cmd = attrs.remove(at);
+    match attrs.iter().find(|word| !word.contains('=')) {
+        Some(word) => Err(Failure::Unquoted { word: (*word).to_owned(), suggestion: suggestion(&words, at) }),
+        None => Ok((cmd, attrs)),
+    }
+}
+
+fn is_attribute(word: &str) -> bool {
+    let is_key = |key: &str| !key.is_empty() && key.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    word.split_once('=').is_some_and(|(key, _)| is_key(key.trim_start_matches('!')))
+}
+
+/// The arguments with the command, which starts at `start`, as one word. The attributes stay, because they may decide
+/// where it runs. They follow the command, which may contain `=`.
+fn suggestion(words: &[&str], start: usize) -> String {
+    let end = words.iter().rposition(|word| !is_attribute(word)).unwrap_or(start);
+    let cmd = words.get(start..=end).unwrap_or_default().join(" ");
+    let attrs = words.iter().take(start).chain(words.iter().skip(end + 1)).copied();
+    std::iter::once(cmd.as_str()).chain(attrs).map(shell_quote).collect::<Vec<_>>().join(" ")
+}
+
+fn shell_quote(word: &str) -> String {
+    if word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"=-_.,:/".contains(&byte)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The command and the attributes, or the error message.
+    fn outcome(first: &str, rest: &[&str]) -> String {
+        let rest: Vec<String> = rest.iter().map(|word| (*word).to_owned()).collect();
+        match split(first, &rest) {
+            Ok((cmd, attrs)) => format!("{cmd}: {}", attrs.join(" ")),
+            Err(failure) => failure.to_string(),
+        }
+    }
+
+    #[test]
+    fn attributes_may_precede_the_command() {
+        assert_eq!(outcome("uname -r", &["vm=web"]), "uname -r: vm=web");
+        assert_eq!(outcome("vm=web", &["uname -r", "cpus=2"]), "uname -r: vm=web cpus=2");
+        assert_eq!(outcome("a=1 make", &["vm=web"]), "a=1 make: vm=web");
+        assert_eq!(outcome("vm=web", &["a=1 make"]), "vm=web: a=1 make");
+    }
+
+    #[test]
+    fn the_hint_keeps_the_attributes() {
+        assert!(outcome("echo", &["hello"]).ends_with("blixard run 'echo hello'"));
+        assert!(outcome("vm=web", &["echo", "a=b", "c", "cpus=2"]).ends_with("run 'echo a=b c' vm=web cpus=2"));
+        assert!(outcome("dd if=x", &["it's"]).ends_with(r"run 'dd if=x it'\''s'"));
+    }
+}
