@@ -4,6 +4,7 @@ use super::failure::{Failure, at, explain, read_error_log};
 use super::files::{cat, quote_attribute};
 use super::output::{print, stdout_closed};
 use super::progress::{Spinner, record_output, with_spinner};
+use super::received::Received;
 use super::run_words;
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
@@ -12,7 +13,6 @@ use crate::util::signals::ShutdownSignals;
 use clap::Args;
 use futures::future::{BoxFuture, try_join};
 use futures::{FutureExt, TryFutureExt};
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -265,7 +265,8 @@ async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
                 let state = read_state(client, job).await?;
                 if is_final(&state) && state != "succeeded" { 1 } else { 0 }
             }
-            ended => ended?,
+            Ok(Outcome { status: 0, is_complete: false }) => EXIT_NEVER_RAN,
+            ended => ended?.status,
         };
         code = if code == 0 { ended } else { code };
     }
@@ -282,15 +283,54 @@ async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failur
     Ok(members.map_or_else(|| vec![job.to_owned()], |members| members.map(|member| member.to_string()).collect()))
 }
 
+/// How a followed job ended.
+struct Outcome {
+    /// The exit status for the job's result.
+    status: u8,
+    /// False if part of the last attempt's output is missing.
+    is_complete: bool,
+}
+
+/// The output of the last attempt that was printed.
+#[derive(Default)]
+struct Printed {
+    attempt: u64,
+    out: Received,
+    err: Received,
+}
+
+impl Printed {
+    /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
+    fn check_complete(&self, job: &str, result: &BTreeMap<String, String>) -> bool {
+        let mut is_complete = true;
+        for (key, name, received) in [("out", "output", &self.out), ("err", "error", &self.err)] {
+            let written: u64 = result.get(key).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+            let missing = received.missing(written);
+            if missing > 0 {
+                is_complete = false;
+                let _ignored = writeln!(
+                    io::stderr(),
+                    "blixard: job {job}: its standard {name} is incomplete: the last {missing} of {written} bytes \
+                     were not kept; output= sets the limit"
+                );
+            }
+        }
+        is_complete
+    }
+}
+
 /// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
 /// the last one has output.
-async fn follow(client: &Client, job: &str) -> Result<u8, Failure> {
+async fn follow(client: &Client, job: &str) -> Result<Outcome, Failure> {
     let path = format!("jobs/{job}/events");
     let mut events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let (mut lines, mut offset) = (String::new(), 0);
     // The `running` event may be too old to be replayed.
     let is_running = read_state(client, job).await? == "running";
-    let mut printed = if is_running { print_new_attempt(client, job, 0).await? } else { 0 };
+    let mut printed = Printed::default();
+    if is_running {
+        print_new_attempt(client, job, &mut printed).await?;
+    }
     let mut label = format!("job {job}");
     loop {
         // Output is not awaited here, so the spinner is never drawn between its lines.
@@ -302,7 +342,7 @@ async fn follow(client: &Client, job: &str) -> Result<u8, Failure> {
             let field = line.splitn(4, ' ').nth(3).unwrap_or_default();
             label = format!("job {job}: {field}");
             match field.split(' ').next().unwrap_or_default() {
-                "running" => printed = print_new_attempt(client, job, printed).await?,
+                "running" => print_new_attempt(client, job, &mut printed).await?,
                 // The job may have been retried since this event.
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" if !has_ended(client, job).await? => {}
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" | "removed" => {
@@ -343,27 +383,27 @@ async fn read_key_values(client: &Client, path: &str) -> Result<BTreeMap<String,
     Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(key, value)| (key.into(), value.into())).collect())
 }
 
-/// Prints the current attempt's output unless it was printed already. Returns the number of the last attempt printed.
-async fn print_new_attempt(client: &Client, job: &str, printed: u64) -> Result<u64, Failure> {
+/// Prints the current attempt's output unless it was printed already.
+async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) -> Result<(), Failure> {
     let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
     let attempt = status.get("attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or(0);
     // A lost attempt has no output; reading now would return the next attempt's.
     let is_queued = status.get("state").is_some_and(|state| matches!(&**state, "pending" | "ready"));
-    if attempt <= printed
+    if attempt <= printed.attempt
         || (is_queued && !read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit"))
     {
-        return Ok(printed);
+        return Ok(());
     }
-    stream_output(client, job, attempt).await?;
-    Ok(attempt)
+    *printed = Printed { attempt, ..Printed::default() };
+    stream_output(client, job, printed).await
 }
 
-/// Prints the last attempt's output if it ended before we saw it running, and returns the exit status for the job's
-/// result.
-async fn finish(client: &Client, job: &str, printed: u64) -> Result<u8, Failure> {
+/// Prints the last attempt's output if it ended before we saw it running, and reports how the job ended.
+async fn finish(client: &Client, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
     let result = read_key_values(client, &format!("jobs/{job}/result")).await?;
     let field = |key: &str| result.get(key).map_or("", String::as_str);
-    print_new_attempt(client, job, printed).await?;
+    print_new_attempt(client, job, &mut printed).await?;
+    let is_complete = printed.check_complete(job, &result);
     let (exit_kind, number) = field("exit").split_once(' ').unwrap_or((field("exit"), ""));
     let number = number.parse::<u8>().unwrap_or_default();
     let state = field("state");
@@ -372,38 +412,38 @@ async fn finish(client: &Client, job: &str, printed: u64) -> Result<u8, Failure>
         let _ =
             writeln!(io::stderr(), "blixard: job {job}: {state}{}{error}", if error.is_empty() { "" } else { ": " });
     }
-    Ok(match (state, exit_kind) {
+    let status = match (state, exit_kind) {
         ("succeeded", _) => 0,
         ("cancelled", _) => EXIT_CANCELLED,
         ("timed-out", _) => EXIT_TIMED_OUT,
         (_, "code") => number.max(1),
         (_, "signal") => number.saturating_add(128),
         _ => EXIT_NEVER_RAN,
-    })
+    };
+    Ok(Outcome { status, is_complete })
 }
 
 /// Copies the current attempt's stdout and stderr to ours until both end. Retries while the node is unreachable, since
 /// the job may still be running there. Stops if the attempt was lost with its node.
-async fn stream_output(client: &Client, job: &str, attempt: u64) -> Result<(), Failure> {
+async fn stream_output(client: &Client, job: &str, printed: &Printed) -> Result<(), Failure> {
     let line = Spinner::new(&format!("job {job}: no output yet"));
-    let (out, err) = (Cell::new(0), Cell::new(0));
-    let copy = async |name: &str, shown: &Cell<u64>| {
+    let copy = async |name: &str, shown: &Received| {
         let path = format!("jobs/{job}/{name}");
         let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         copy_to(&file, &path, name == "err", shown, Some(&line)).await
     };
     loop {
         let copied = tokio::select! {
-            copied = try_join(copy("out", &out), copy("err", &err)) => copied,
+            copied = try_join(copy("out", &printed.out), copy("err", &printed.err)) => copied,
             () = stdout_closed() => return Err(Failure::PipeClosed),
         };
         match copied {
             Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::HostDown.errno() => {}
-            printed => return printed.map(drop),
+            copied => return copied.map(drop),
         }
         // Sleep before the check, not after it: a file opened after the attempt is lost belongs to the next attempt.
         tokio::time::sleep(RETRY_DELAY).await;
-        if !is_output_available(client, job, attempt).await? {
+        if !is_output_available(client, job, printed.attempt).await? {
             let _ignored = writeln!(io::stderr(), "blixard: job {job}: its node is lost, along with its latest output");
             return Ok(());
         }
@@ -441,7 +481,7 @@ async fn copy_to(
     file: &ClientFile,
     path: &str,
     to_stderr: bool,
-    shown: &Cell<u64>,
+    shown: &Received,
     line: Option<&Spinner>,
 ) -> Result<(), Failure> {
     let mut offset = 0;
@@ -450,10 +490,12 @@ async fn copy_to(
         if part.is_empty() {
             return Ok(());
         }
-        let skip_bytes = usize::try_from(shown.get().saturating_sub(offset)).unwrap_or(usize::MAX);
+        let skip_bytes = usize::try_from(shown.bytes().saturating_sub(offset)).unwrap_or(usize::MAX);
         offset += part.len() as u64;
         let Some(new) = part.get(skip_bytes..).filter(|new| !new.is_empty()) else { continue };
         line.iter().for_each(|line| line.clear());
+        // The write below completes even if this future is dropped.
+        shown.record(new);
         let new = new.to_vec();
         // Print on another thread, so that a stalled reader does not block signal handling.
         let print = move || match to_stderr {
@@ -463,8 +505,6 @@ async fn copy_to(
             }
             false => print(&new),
         };
-        // The write completes even if this future is dropped.
-        shown.set(offset);
         tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Output(io::Error::other(error)))??;
         CHUNKS_PRINTED.fetch_add(1, Ordering::Relaxed);
     }
@@ -476,21 +516,29 @@ pub(super) async fn logs(client: &Client, logs: &Logs) -> Result<ExitCode, Failu
     let mut code = ExitCode::SUCCESS;
     for job in array_members(client, &logs.job.to_string()).await? {
         let before = read_error_log(client).await;
-        let printed = if logs.follow { follow(client, &job).await.map(drop) } else { print_once(client, &job).await };
-        if !report_refusal(client, printed, before).await? {
+        let printed = match logs.follow {
+            true => follow(client, &job).await.map(|outcome| outcome.is_complete),
+            false => print_once(client, &job).await,
+        };
+        let is_incomplete = matches!(printed, Ok(false));
+        if !report_refusal(client, printed.map(drop), before).await? || is_incomplete {
             code = ExitCode::FAILURE;
         }
     }
     Ok(code)
 }
 
-async fn print_once(client: &Client, job: &str) -> Result<(), Failure> {
-    for name in ["out", "err"] {
+/// Returns false if the attempt has ended and part of its output is missing.
+async fn print_once(client: &Client, job: &str) -> Result<bool, Failure> {
+    // Read first: an attempt that ends later has more output. If this fails, so does the open below.
+    let result = read_key_values(client, &format!("jobs/{job}/result")).await.unwrap_or_default();
+    let printed = Printed::default();
+    for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
         let path = format!("jobs/{job}/{name}");
         let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
-        copy_to(&file, &path, name == "err", &Cell::new(0), None).await?;
+        copy_to(&file, &path, name == "err", shown, None).await?;
     }
-    Ok(())
+    Ok(printed.check_complete(job, &result))
 }
 
 /// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.

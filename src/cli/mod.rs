@@ -12,6 +12,7 @@ mod jobs;
 mod mount;
 mod output;
 mod progress;
+mod received;
 mod run_words;
 mod spec_file;
 mod vms;

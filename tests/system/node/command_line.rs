@@ -47,3 +47,17 @@ fn run_takes_attributes_before_the_command() {
     assert_eq!(succeeds(&node, "blixard run -f cpus=2 'echo hello' retries=1"), "hello\n");
     assert!(node.read("jobs/1/spec").contains("cpus=2"));
 }
+
+#[test]
+fn cut_output_is_reported() {
+    let node = simulated();
+    let cut = node.shell("sh", "head -c 3000 /dev/zero | blixard run cat -i -f output=1K");
+    let warning = String::from_utf8(cut.stderr).unwrap();
+    assert_eq!(cut.status.code(), Some(125), "{warning}");
+    assert!(warning.contains("standard output is incomplete: the last 1976 of 3000 bytes"), "{warning}");
+    for line in ["blixard logs 1", "blixard logs -f 1"] {
+        assert!(fails(&node, line).contains("the last 1976 of 3000 bytes"), "{line}");
+    }
+    let whole = "head -c 1024 /dev/zero | blixard run cat -i -f output=1K; blixard logs 2; blixard logs -f 2";
+    assert_eq!(succeeds(&node, whole).len(), 3 * 1024);
+}
