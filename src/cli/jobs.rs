@@ -25,6 +25,8 @@ use tokio::net::unix::pipe;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 /// How long the reader of our output may stall after the job was cancelled.
 const OUTPUT_STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+/// How long a followed job may wait before the reason is printed. A job that starts at once gets no message.
+const EXPLAIN_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 /// The exit status of timeout(1) on a timeout.
 const EXIT_TIMED_OUT: u8 = 124;
 /// The exit status of env(1) and similar tools when they fail themselves. Also used when the job's outcome is unknown.
@@ -331,10 +333,10 @@ async fn follow(client: &Client, job: &str) -> Result<Outcome, Failure> {
     if is_running {
         print_new_attempt(client, job, &mut printed).await?;
     }
-    let mut label = format!("job {job}");
+    let (mut label, mut last_reason) = (format!("job {job}"), String::new());
     loop {
         // Output is not awaited here, so the spinner is never drawn between its lines.
-        let part = with_spinner(&label, events.read(offset)).await.map_err(at(&path))?;
+        let part = await_events(client, job, &label, &mut last_reason, events.read(offset)).await.map_err(at(&path))?;
         offset += part.len() as u64;
         lines.push_str(&String::from_utf8_lossy(&part));
         let whole = lines.rfind('\n').map_or(0, |end| end + 1);
@@ -359,6 +361,41 @@ async fn follow(client: &Client, job: &str) -> Result<Outcome, Failure> {
             events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
             (lines, offset) = (String::new(), 0);
         }
+    }
+}
+
+/// Awaits a read of the job's events. If none comes soon, prints why the job waits, unless that is `last_reason`.
+async fn await_events<T>(
+    client: &Client,
+    job: &str,
+    label: &str,
+    last_reason: &mut String,
+    read: impl Future<Output = T>,
+) -> T {
+    tokio::pin!(read);
+    if let Ok(events) = tokio::time::timeout(EXPLAIN_DELAY, with_spinner(label, &mut read)).await {
+        return events;
+    }
+    // The reason is only a hint. A lost connection also fails the read of the events.
+    let why = client.read_all(&format!("jobs/{job}/why")).await.unwrap_or_default();
+    let reason = describe_wait(job, &String::from_utf8_lossy(&why));
+    if reason != *last_reason {
+        record_output(reason.as_bytes());
+        let _ignored = io::stderr().write_all(reason.as_bytes());
+        *last_reason = reason;
+    }
+    with_spinner(label, read).await
+}
+
+/// The message for the contents of a `why` file, which has a line per node. Empty if nothing holds the job back.
+fn describe_wait(job: &str, why: &str) -> String {
+    const LINES_MAX: usize = 5;
+    let mut reasons = why.lines().filter(|line| !line.ends_with(" is eligible"));
+    let line = |reason: &str| format!("blixard: job {job} has not started: {reason}\n");
+    let text: String = reasons.by_ref().take(LINES_MAX).map(line).collect();
+    match reasons.count() {
+        0 => text,
+        more => text + &line(&format!("see 'blixard cat jobs/{job}/why' for {more} more")),
     }
 }
 

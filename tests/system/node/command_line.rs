@@ -61,3 +61,12 @@ fn cut_output_is_reported() {
     let whole = "head -c 1024 /dev/zero | blixard run cat -i -f output=1K; blixard logs 2; blixard logs -f 2";
     assert_eq!(succeeds(&node, whole).len(), 3 * 1024);
 }
+
+#[test]
+fn follow_prints_why_a_job_waits() {
+    let node = simulated();
+    let line = "blixard run true need=gpu -f 2>&1 | { head -n 1; blixard cancel 1; cat > /dev/null; }";
+    let reason = succeeds(&node, line);
+    assert!(reason.starts_with("blixard: job 1 has not started: "), "{reason}");
+    assert_eq!(succeeds(&node, "blixard run 'echo hello' -f 2>&1"), "hello\n");
+}
