@@ -2,7 +2,7 @@
 
 use super::failure::{Failure, at};
 use super::output::{print, stdout_closed};
-use super::{progress, spec_file};
+use super::{progress, spec_file, unknown_node};
 use crate::ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
 use crate::ninep::linux::{Attributes, mode, open};
 use crate::ninep::{MSIZE_MAX, Qid};
@@ -50,6 +50,7 @@ pub(super) async fn new(
     let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
     let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
+    unknown_node::warn(client, &path, text.as_bytes()).await;
     let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {
         let path = format!("{kind}/{number}/wait");
@@ -139,6 +140,7 @@ pub(super) async fn write(
     file.write(0, &data).await.map_err(at(path))?;
     // Closing a job's `in` file ends its input.
     drop(file);
+    unknown_node::warn(client, path, &data).await;
     match waits {
         Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
         None => Ok(()),

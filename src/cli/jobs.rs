@@ -5,7 +5,7 @@ use super::files::{cat, quote_attribute};
 use super::output::{print, stdout_closed};
 use super::progress::{Spinner, record_output, with_spinner};
 use super::received::Received;
-use super::run_words;
+use super::{run_words, unknown_node};
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;
@@ -108,6 +108,7 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
         if !run.follow {
             print(&number)?;
         }
+        unknown_node::warn(client, "jobs/new", line.as_bytes()).await;
         feed_and_follow(client, &job, source, run.follow).await
     };
     tokio::pin!(work);

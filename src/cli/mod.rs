@@ -15,6 +15,7 @@ mod progress;
 mod received;
 mod run_words;
 mod spec_file;
+mod unknown_node;
 mod vms;
 
 use args::CommandLine;

@@ -5,6 +5,7 @@ use super::{Status, parse_duration, write};
 use crate::cli::failure::{Failure, at};
 use crate::cli::files::quote_attribute;
 use crate::cli::output::print;
+use crate::cli::unknown_node;
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
 use crate::text::{attrs::shown, userdata};
@@ -83,6 +84,7 @@ async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
     let path = "vms/new";
     let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
     let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;
+    unknown_node::warn(client, path, spec.as_bytes()).await;
     Ok(String::from_utf8_lossy(&number).trim().to_owned())
 }
 

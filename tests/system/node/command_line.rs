@@ -70,3 +70,14 @@ fn follow_prints_why_a_job_waits() {
     assert!(reason.starts_with("blixard: job 1 has not started: "), "{reason}");
     assert_eq!(succeeds(&node, "blixard run 'echo hello' -f 2>&1"), "hello\n");
 }
+
+#[test]
+fn an_unknown_node_gets_a_warning() {
+    let node = simulated();
+    let own = node.value("status", "node").unwrap();
+    for line in ["run true node=N", "new vms image=tiny node=N", "write vms/1/ctl 'set node=N'"] {
+        let stderr = |name: &str| succeeds(&node, &format!("blixard {} 2>&1 > /dev/null", line.replace('N', name)));
+        assert!(stderr("nosuch").contains("warning: there is no node 'nosuch'"), "{line}");
+        assert_eq!(stderr(&own), "", "{line}");
+    }
+}
