@@ -60,6 +60,9 @@ pub(super) enum ClientCommand {
         /// Show mode, owner, size and modification time
         #[arg(short)]
         long: bool,
+        /// Print a JSON array with the details of each entry
+        #[arg(long)]
+        json: bool,
         /// The directory or file to list
         #[arg(default_value = "/")]
         path: String,
@@ -98,14 +101,22 @@ pub(super) enum ClientCommand {
     /// Connect the terminal to a VM's serial console; Ctrl-] detaches
     Console(guest_access::Console),
     /// Print the cluster's status and the list of VMs
-    Status,
+    Status {
+        /// Print a JSON object with the fields `status` and `vms`
+        #[arg(long)]
+        json: bool,
+    },
     /// Run a command as a job, and print its number or follow its output
     Run(jobs::Run),
     /// Import, list and delete images
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// List all jobs, one per line
-    Jobs,
+    Jobs {
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
     /// Print a job's output
     Logs(jobs::Logs),
     /// Cancel jobs
@@ -159,11 +170,11 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Exec(args) => return guest_access::exec(client, args).await,
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
         ClientCommand::Console(args) => return guest_access::console(client, args).await,
-        ClientCommand::Jobs => jobs::list(client).await,
+        ClientCommand::Jobs { json } => jobs::list(client, *json).await,
         ClientCommand::Logs(logs) => return jobs::logs(client, logs).await,
         ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
         ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
-        ClientCommand::Ls { long, path } => files::ls(client, path, *long).await,
+        ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,
         ClientCommand::Cat { sync, paths } => {
             if *sync {
                 client.read_all("sync").await.map_err(at("sync"))?;
@@ -174,7 +185,8 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
             files::write(client, path, text.as_deref(), *append, *wait).await
         }
         ClientCommand::Rm { path } => client.remove(path).await.map_err(at(path)),
-        ClientCommand::Status => files::status(client).await,
+        ClientCommand::Status { json: false } => files::status(client).await,
+        ClientCommand::Status { json: true } => files::status_as_json(client).await,
     };
     done.map(|()| ExitCode::SUCCESS)
 }

@@ -2,7 +2,7 @@
 
 use super::failure::{Failure, at};
 use super::output::{print, stdout_closed};
-use super::{progress, spec_file, unknown_node};
+use super::{json, progress, spec_file, unknown_node};
 use crate::ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
 use crate::ninep::linux::{Attributes, mode, open};
 use crate::ninep::{MSIZE_MAX, Qid};
@@ -185,7 +185,15 @@ pub(super) async fn status(client: &Client) -> Result<(), Failure> {
     print(&list)
 }
 
-pub(super) async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Failure> {
+pub(super) async fn status_as_json(client: &Client) -> Result<(), Failure> {
+    let status = client.read_all("status").await.map_err(at("status"))?;
+    let vms = client.open("vms/json", open::READ_ONLY).await.map_err(at("vms/json"))?;
+    print(format!("{{\"status\":{},\n\"vms\":", json::of_status(&String::from_utf8_lossy(&status))).as_bytes())?;
+    print_file(&vms, "vms/json").await?;
+    print(b"}\n")
+}
+
+pub(super) async fn ls(client: &Client, path: &str, long: bool, as_json: bool) -> Result<(), Failure> {
     let attributes = client.stat(path, Follow::Last).await.map_err(at(path))?;
     let (dir, names) = if is_directory(&attributes) {
         let entries = client.list(path).await.map_err(at(path))?;
@@ -194,11 +202,11 @@ pub(super) async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Fa
         ("", vec![(path.to_owned(), Qid::FILE)])
     };
     let line = |(name, kind): (String, u8)| async move {
-        if !long {
+        if !long && !as_json {
             return Ok(Some(format!("{name}\n")));
         }
         let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
-        match long_line(client, &path, &name, kind).await {
+        match long_line(client, &path, &name, kind, as_json).await {
             // The entry was removed after the directory was read.
             Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::NotFound.errno() => {
                 Ok(None)
@@ -207,19 +215,24 @@ pub(super) async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Fa
         }
     };
     let lines: Vec<Option<String>> = stream::iter(names).map(line).buffered(CONCURRENT_STATS).try_collect().await?;
-    print(lines.into_iter().flatten().collect::<String>().as_bytes())
+    let lines: Vec<String> = lines.into_iter().flatten().collect();
+    if as_json { json::print_array(&lines) } else { print(lines.concat().as_bytes()) }
 }
 
-async fn long_line(client: &Client, path: &str, name: &str, kind: u8) -> Result<String, Failure> {
+async fn long_line(client: &Client, path: &str, name: &str, kind: u8, as_json: bool) -> Result<String, Failure> {
     let attributes = client.stat(path, Follow::NotLast).await.map_err(at(path))?;
     let Attributes { nlink, uid, gid, size, mtime_sec, mtime_nsec, .. } = attributes;
     let changed = time::rfc3339(mtime_sec.saturating_mul(1000).saturating_add(mtime_nsec / 1_000_000));
-    let target = if kind == Qid::LINK {
-        format!(" -> {}", client.readlink(path).await.map_err(at(path))?)
-    } else {
-        String::new()
-    };
+    let target = if kind == Qid::LINK { Some(client.readlink(path).await.map_err(at(path))?) } else { None };
     let mode = format_mode(attributes.mode);
+    if as_json {
+        let entry = serde_json::json!({
+            "name": name, "mode": mode, "links": nlink, "uid": uid, "gid": gid, "size": size, "changed": changed,
+            "target": target,
+        });
+        return Ok(entry.to_string());
+    }
+    let target = target.map(|target| format!(" -> {target}")).unwrap_or_default();
     Ok(format!("{mode} {nlink:>3} {uid:>5} {gid:>5} {size:>8} {changed} {name}{target}\n"))
 }
 

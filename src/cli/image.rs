@@ -2,6 +2,7 @@
 
 use super::failure::{Failure, at};
 use super::files::{cat, quote_attribute};
+use super::json;
 use super::output::print;
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
@@ -28,7 +29,11 @@ pub enum ImageCommand {
     #[command(override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
     Import(Import),
     /// List the images
-    Ls,
+    Ls {
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
     /// Delete images and free their space; this also cancels an import
     Rm {
         /// The names of the images
@@ -59,7 +64,11 @@ struct Input {
 pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::Import(import) => import.run(client).await,
-        ImageCommand::Ls => cat(client, &["images/list".to_owned()]).await,
+        ImageCommand::Ls { json: false } => cat(client, &["images/list".to_owned()]).await,
+        ImageCommand::Ls { json: true } => {
+            let list = client.read_all("images/list").await.map_err(at("images/list"))?;
+            json::print_array(&json::of_images(&String::from_utf8_lossy(&list)))
+        }
         ImageCommand::Rm { names } => {
             for name in names {
                 let path = directory(name)?;

@@ -608,6 +608,7 @@ async fn cancel_one(client: &Client, job: &str) -> Result<(), Failure> {
     ctl.write(0, b"cancel\n").await.map_err(at(&path))
 }
 
-pub(super) async fn list(client: &Client) -> Result<(), Failure> {
-    cat(client, &["jobs/list".to_owned()]).await
+pub(super) async fn list(client: &Client, as_json: bool) -> Result<(), Failure> {
+    let path = if as_json { "jobs/json" } else { "jobs/list" };
+    cat(client, &[path.to_owned()]).await
 }

@@ -9,6 +9,7 @@ mod files;
 mod guest_access;
 mod image;
 mod jobs;
+mod json;
 mod mount;
 mod output;
 mod progress;

@@ -15,6 +15,7 @@ use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
+use serde_json::json;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -76,6 +77,9 @@ pub enum CaCommand {
         /// Location of the certificate authority
         #[command(flatten)]
         place: CaLocation,
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
     },
     /// Revoke one of a user's certificates, or all that this node issued, and close their connections
     Revoke {
@@ -147,7 +151,7 @@ pub fn node_identity(data_dir: &Path) -> PathBuf {
 impl CaCommand {
     /// The value of `--data`.
     pub fn data(&self) -> Option<&String> {
-        let (CaCommand::Issue { place, .. } | CaCommand::List { place } | CaCommand::Revoke { place, .. }) = self;
+        let (CaCommand::Issue { place, .. } | CaCommand::List { place, .. } | CaCommand::Revoke { place, .. }) = self;
         place.data.as_ref()
     }
 }
@@ -162,7 +166,8 @@ pub fn run(verb: &CaCommand, data_dir: &Path) -> Result<String, CaError> {
             let identity = authority.issue(subject, host, days)?;
             write_identity(out.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.pem"))), &identity)
         }
-        CaCommand::List { .. } => list(data_dir),
+        CaCommand::List { json: false, .. } => list(data_dir),
+        CaCommand::List { json: true, .. } => list_as_json(data_dir),
         CaCommand::Revoke { name, serial, .. } => revoke_commands(data_dir, name, serial.as_deref()),
     }
 }
@@ -391,6 +396,14 @@ fn list(data_dir: &Path) -> Result<String, CaError> {
         table.row([serial, purpose, name, issued, expires]);
     }
     Ok(table.print())
+}
+
+fn list_as_json(data_dir: &Path) -> Result<String, CaError> {
+    let object = |IssuedCert { serial, purpose, name, issued, expires, .. }: IssuedCert| {
+        json!({ "serial": serial, "for": purpose, "name": name, "issued": issued, "expires": expires }).to_string()
+    };
+    let lines: Vec<String> = Authority::dir(data_dir).issued()?.into_iter().map(object).collect();
+    Ok(format!("[{}]\n", lines.join(",\n")))
 }
 
 struct Authority {

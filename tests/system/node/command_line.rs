@@ -81,3 +81,22 @@ fn an_unknown_node_gets_a_warning() {
         assert_eq!(stderr(&own), "", "{line}");
     }
 }
+
+#[test]
+fn every_listing_has_a_json_form() {
+    let node = simulated();
+    succeeds(&node, "blixard new vms name=web image=tiny; blixard run true");
+    let json = |line: &str| -> serde_json::Value {
+        serde_json::from_str(&succeeds(&node, &format!("blixard {line} --json"))).unwrap()
+    };
+    let named = |line: &str, name: &str| {
+        json(line).as_array().unwrap().iter().find(|entry| entry["name"] == name).unwrap().clone()
+    };
+    let status = json("status");
+    assert_eq!(status["status"]["vms"], 1);
+    assert_eq!(status["vms"][0]["id"], 1);
+    assert_eq!(json("jobs")[0]["id"], 1);
+    assert_eq!(named("ls vms", "web")["target"], "1");
+    assert!(named("image ls", "tiny")["size"].is_u64());
+    assert_eq!(json(&format!("ca list --data {}", node.data().display()))[0]["for"], "node");
+}
