@@ -5,7 +5,7 @@ use super::files::{cat, quote_attribute};
 use super::output::{print, stdout_closed};
 use super::progress::{Spinner, record_output, with_spinner};
 use super::received::Received;
-use super::{run_words, unknown_node};
+use super::{env_file, run_words, unknown_node};
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;
@@ -54,6 +54,9 @@ pub struct Run {
     /// Copy this directory's contents into the job's working directory; at most 1 MiB as a tar archive
     #[arg(long, value_name = "DIR")]
     files: Option<PathBuf>,
+    /// Set environment variables from a file of NAME=VALUE lines; a quoted value may span lines; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
 }
 
 impl Run {
@@ -87,6 +90,9 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     }
     let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
     words.extend(attrs.iter().map(|word| quote_attribute(word)));
+    for path in &run.env_file {
+        words.extend(env_file::read(path)?.iter().map(|word| quote_attribute(word)));
+    }
     if !has("in=") {
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
         words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());

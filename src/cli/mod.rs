@@ -4,6 +4,7 @@
 mod args;
 mod client;
 mod dispatch;
+mod env_file;
 mod failure;
 mod files;
 mod guest_access;

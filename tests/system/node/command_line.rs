@@ -100,3 +100,13 @@ fn every_listing_has_a_json_form() {
     assert!(named("image ls", "tiny")["size"].is_u64());
     assert_eq!(json(&format!("ca list --data {}", node.data().display()))[0]["for"], "node");
 }
+
+#[test]
+fn run_reads_variables_from_a_file() {
+    let node = simulated();
+    let file = node.dir().join("variables");
+    std::fs::write(&file, "# note\r\nA=1\r\nB='two words'\r\n").unwrap();
+    succeeds(&node, &format!("blixard run true --env-file {}", file.display()));
+    let job: serde_json::Value = serde_json::from_str(&node.read("jobs/1/json")).unwrap();
+    assert_eq!(job["spec"]["env"], serde_json::json!([["A", "1"], ["B", "two words"]]));
+}
