@@ -170,6 +170,7 @@ impl SimulatedRun {
             SimulatedProgram::Exits { after_ns, code, .. } => {
                 Some((self.started_ns.saturating_add(*after_ns), AttemptOutcome::Code(*code)))
             }
+            SimulatedProgram::Cat if !self.spec.input => Some((self.started_ns, AttemptOutcome::Code(0))),
             SimulatedProgram::Cat => inputs.input_ended_ns.map(|at| (at, AttemptOutcome::Code(0))),
         };
         let timed_out = self
