@@ -4,7 +4,6 @@
 mod args;
 mod client;
 mod dispatch;
-mod env_file;
 mod failure;
 mod files;
 mod guest_access;
@@ -14,8 +13,6 @@ mod json;
 mod mount;
 mod output;
 mod progress;
-mod received;
-mod run_words;
 mod spec_file;
 mod unknown_node;
 mod vms;

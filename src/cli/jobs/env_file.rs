@@ -1,6 +1,6 @@
 //! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
 
-use super::failure::Failure;
+use crate::cli::failure::Failure;
 use std::io::{self, Read};
 use std::path::Path;
 

@@ -1,0 +1,298 @@
+//! Following a job: prints the output of each attempt, and turns the result into an exit status.
+
+use super::received::Received;
+use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_key_values, read_state};
+use crate::cli::failure::{Failure, at};
+use crate::cli::output::{print, stdout_closed};
+use crate::cli::progress::{Spinner, record_output, with_spinner};
+use crate::ninep::client::{Client, ClientError, ClientFile};
+use crate::ninep::linux::open;
+use crate::text::Code;
+use futures::future::try_join;
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::sync::atomic::Ordering;
+
+/// The delay before retrying an unreachable node.
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
+/// How long a followed job may wait before the reason is printed. A job that starts at once gets no message.
+const EXPLAIN_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
+/// The exit status of timeout(1) on a timeout.
+const EXIT_TIMED_OUT: u8 = 124;
+/// The exit status that a shell reports for SIGINT.
+pub(super) const EXIT_CANCELLED: u8 = 128 + 2;
+
+/// Follows a job, or each member of an array in turn. Returns the first non-zero exit status.
+pub(super) async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
+    let (mut code, members) = (0, array_members(client, job).await?);
+    for member in &members {
+        let ended = match follow(client, member).await {
+            // The member's keep= expired before we reached it. Use the array's state in place of its own.
+            Err(Failure::At { error: ClientError::Refused { errno }, .. })
+                if errno == Code::NotFound.errno() && members.len() > 1 =>
+            {
+                let _ignored = writeln!(io::stderr(), "blixard: job {member}: its output has expired");
+                let state = read_state(client, job).await?;
+                if is_final(&state) && state != "succeeded" { 1 } else { 0 }
+            }
+            Ok(Outcome { status: 0, is_complete: false }) => EXIT_NEVER_RAN,
+            ended => ended?.status,
+        };
+        code = if code == 0 { ended } else { code };
+    }
+    Ok(code)
+}
+
+/// How a followed job ended.
+pub(super) struct Outcome {
+    /// The exit status for the job's result.
+    status: u8,
+    /// False if part of the last attempt's output is missing.
+    pub(super) is_complete: bool,
+}
+
+/// The output of the last attempt that was printed.
+#[derive(Default)]
+struct Printed {
+    attempt: u64,
+    out: Received,
+    err: Received,
+}
+
+impl Printed {
+    /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
+    fn check_complete(&self, job: &str, result: &BTreeMap<String, String>) -> bool {
+        let mut is_complete = true;
+        for (key, name, received) in [("out", "output", &self.out), ("err", "error", &self.err)] {
+            let written: u64 = result.get(key).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+            let missing = received.missing(written);
+            if missing > 0 {
+                is_complete = false;
+                let _ignored = writeln!(
+                    io::stderr(),
+                    "blixard: job {job}: its standard {name} is incomplete: the last {missing} of {written} bytes \
+                     were not kept; output= sets the limit"
+                );
+            }
+        }
+        is_complete
+    }
+}
+
+/// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
+/// the last one has output.
+pub(super) async fn follow(client: &Client, job: &str) -> Result<Outcome, Failure> {
+    let path = format!("jobs/{job}/events");
+    let mut events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    let (mut lines, mut offset) = (String::new(), 0);
+    // The `running` event may be too old to be replayed.
+    let is_running = read_state(client, job).await? == "running";
+    let mut printed = Printed::default();
+    if is_running {
+        print_new_attempt(client, job, &mut printed).await?;
+    }
+    let (mut label, mut last_reason) = (format!("job {job}"), String::new());
+    loop {
+        // Output is not awaited here, so the spinner is never drawn between its lines.
+        let part = await_events(client, job, &label, &mut last_reason, events.read(offset)).await.map_err(at(&path))?;
+        offset += part.len() as u64;
+        lines.push_str(&String::from_utf8_lossy(&part));
+        let whole = lines.rfind('\n').map_or(0, |end| end + 1);
+        for line in lines.drain(..whole).collect::<String>().lines() {
+            let field = line.splitn(4, ' ').nth(3).unwrap_or_default();
+            label = format!("job {job}: {field}");
+            match field.split(' ').next().unwrap_or_default() {
+                "running" => print_new_attempt(client, job, &mut printed).await?,
+                // The job may have been retried since this event.
+                "succeeded" | "failed" | "cancelled" | "timed" | "dead" if !has_ended(client, job).await? => {}
+                "succeeded" | "failed" | "cancelled" | "timed" | "dead" | "removed" => {
+                    return finish(client, job, printed).await;
+                }
+                _ => {}
+            }
+        }
+        if part.is_empty() {
+            if has_ended(client, job).await? {
+                return finish(client, job, printed).await;
+            }
+            // We fell too far behind and the event stream was closed. Reopen it.
+            events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+            (lines, offset) = (String::new(), 0);
+        }
+    }
+}
+
+/// Awaits a read of the job's events. If none comes soon, prints why the job waits, unless that is `last_reason`.
+async fn await_events<T>(
+    client: &Client,
+    job: &str,
+    label: &str,
+    last_reason: &mut String,
+    read: impl Future<Output = T>,
+) -> T {
+    tokio::pin!(read);
+    if let Ok(events) = tokio::time::timeout(EXPLAIN_DELAY, with_spinner(label, &mut read)).await {
+        return events;
+    }
+    // The reason is only a hint. A lost connection also fails the read of the events.
+    let why = client.read_all(&format!("jobs/{job}/why")).await.unwrap_or_default();
+    let reason = describe_wait(job, &String::from_utf8_lossy(&why));
+    if reason != *last_reason {
+        record_output(reason.as_bytes());
+        let _ignored = io::stderr().write_all(reason.as_bytes());
+        *last_reason = reason;
+    }
+    with_spinner(label, read).await
+}
+
+/// The message for the contents of a `why` file, which has a line per node. Empty if nothing holds the job back.
+fn describe_wait(job: &str, why: &str) -> String {
+    const LINES_MAX: usize = 5;
+    let mut reasons = why.lines().filter(|line| !line.ends_with(" is eligible"));
+    let line = |reason: &str| format!("blixard: job {job} has not started: {reason}\n");
+    let text: String = reasons.by_ref().take(LINES_MAX).map(line).collect();
+    match reasons.count() {
+        0 => text,
+        more => text + &line(&format!("see 'blixard cat jobs/{job}/why' for {more} more")),
+    }
+}
+
+/// Prints the current attempt's output unless it was printed already.
+async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) -> Result<(), Failure> {
+    let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
+    let attempt = status.get("attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or(0);
+    // A lost attempt has no output; reading now would return the next attempt's.
+    let is_queued = status.get("state").is_some_and(|state| matches!(&**state, "pending" | "ready"));
+    if attempt <= printed.attempt
+        || (is_queued && !read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit"))
+    {
+        return Ok(());
+    }
+    *printed = Printed { attempt, ..Printed::default() };
+    stream_output(client, job, printed).await
+}
+
+/// Prints the last attempt's output if it ended before we saw it running, and reports how the job ended.
+async fn finish(client: &Client, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
+    let result = read_key_values(client, &format!("jobs/{job}/result")).await?;
+    let field = |key: &str| result.get(key).map_or("", String::as_str);
+    print_new_attempt(client, job, &mut printed).await?;
+    let is_complete = printed.check_complete(job, &result);
+    let (exit_kind, number) = field("exit").split_once(' ').unwrap_or((field("exit"), ""));
+    let number = number.parse::<u8>().unwrap_or_default();
+    let state = field("state");
+    if state != "succeeded" {
+        let error = field("error");
+        let _ =
+            writeln!(io::stderr(), "blixard: job {job}: {state}{}{error}", if error.is_empty() { "" } else { ": " });
+    }
+    let status = match (state, exit_kind) {
+        ("succeeded", _) => 0,
+        ("cancelled", _) => EXIT_CANCELLED,
+        ("timed-out", _) => EXIT_TIMED_OUT,
+        (_, "code") => number.max(1),
+        (_, "signal") => number.saturating_add(128),
+        _ => EXIT_NEVER_RAN,
+    };
+    Ok(Outcome { status, is_complete })
+}
+
+/// Copies the current attempt's stdout and stderr to ours until both end. Retries while the node is unreachable, since
+/// the job may still be running there. Stops if the attempt was lost with its node.
+async fn stream_output(client: &Client, job: &str, printed: &Printed) -> Result<(), Failure> {
+    let line = Spinner::new(&format!("job {job}: no output yet"));
+    let copy = async |name: &str, shown: &Received| {
+        let path = format!("jobs/{job}/{name}");
+        let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        copy_to(&file, &path, name == "err", shown, Some(&line)).await
+    };
+    loop {
+        let copied = tokio::select! {
+            copied = try_join(copy("out", &printed.out), copy("err", &printed.err)) => copied,
+            () = stdout_closed() => return Err(Failure::PipeClosed),
+        };
+        match copied {
+            Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::HostDown.errno() => {}
+            copied => return copied.map(drop),
+        }
+        // Sleep before the check, not after it: a file opened after the attempt is lost belongs to the next attempt.
+        tokio::time::sleep(RETRY_DELAY).await;
+        if !is_output_available(client, job, printed.attempt).await? {
+            let _ignored = writeln!(io::stderr(), "blixard: job {job}: its node is lost, along with its latest output");
+            return Ok(());
+        }
+    }
+}
+
+/// True if the attempt's output may still be readable from its currently unreachable node. False if the attempt was
+/// lost with the node.
+async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result<bool, Failure> {
+    let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
+    let field = |key: &str| status.get(key).map_or("", String::as_str);
+    if field("attempt") != attempt.to_string() {
+        return Ok(false);
+    }
+    if field("state") == "running" {
+        return Ok(true);
+    }
+    let node = field("node").to_owned();
+    // Do not wait for the output if the job continues elsewhere or its node was removed.
+    let has_ended =
+        is_final(field("state")) && read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit");
+    if !has_ended || node.is_empty() {
+        return Ok(false);
+    }
+    let path = format!("nodes/{node}/status");
+    match client.read_all(&path).await {
+        Ok(status) if !String::from_utf8_lossy(&status).lines().any(|line| line == "state lost") => Ok(true),
+        Ok(_) | Err(ClientError::Refused { .. }) => Err(Failure::OutputUnreachable { job: job.to_owned(), node }),
+        Err(error) => Err(at(&path)(error)),
+    }
+}
+
+/// Prints the file, skipping the bytes that were already printed. The spinner is cleared at the first output.
+async fn copy_to(
+    file: &ClientFile,
+    path: &str,
+    to_stderr: bool,
+    shown: &Received,
+    line: Option<&Spinner>,
+) -> Result<(), Failure> {
+    let mut offset = 0;
+    loop {
+        let part = file.read(offset).await.map_err(at(path))?;
+        if part.is_empty() {
+            return Ok(());
+        }
+        let skip_bytes = usize::try_from(shown.bytes().saturating_sub(offset)).unwrap_or(usize::MAX);
+        offset += part.len() as u64;
+        let Some(new) = part.get(skip_bytes..).filter(|new| !new.is_empty()) else { continue };
+        line.iter().for_each(|line| line.clear());
+        // The write below completes even if this future is dropped.
+        shown.record(new);
+        let new = new.to_vec();
+        // Print on another thread, so that a stalled reader does not block signal handling.
+        let print = move || match to_stderr {
+            true => {
+                record_output(&new);
+                io::stderr().lock().write_all(&new).map_err(Failure::Output)
+            }
+            false => print(&new),
+        };
+        tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Output(io::Error::other(error)))??;
+        CHUNKS_PRINTED.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns false if the attempt has ended and part of its output is missing.
+pub(super) async fn print_once(client: &Client, job: &str) -> Result<bool, Failure> {
+    // Read first: an attempt that ends later has more output. If this fails, so does the open below.
+    let result = read_key_values(client, &format!("jobs/{job}/result")).await.unwrap_or_default();
+    let printed = Printed::default();
+    for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
+        let path = format!("jobs/{job}/{name}");
+        let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
+        copy_to(&file, &path, name == "err", shown, None).await?;
+    }
+    Ok(printed.check_complete(job, &result))
+}

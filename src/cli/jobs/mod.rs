@@ -1,0 +1,269 @@
+//! The job commands: `blixard run`, `jobs`, `logs` and `cancel`.
+
+mod env_file;
+mod follow;
+mod input;
+mod received;
+mod run_words;
+
+use crate::cli::failure::{Failure, at, explain, read_error_log};
+use crate::cli::files::{cat, quote_attribute};
+use crate::cli::output::print;
+use crate::cli::unknown_node;
+use crate::ninep::client::{Client, ClientError};
+use crate::ninep::linux::open;
+use crate::util::signals::ShutdownSignals;
+use clap::Args;
+use follow::{EXIT_CANCELLED, follow, follow_all, print_once};
+use futures::{FutureExt, TryFutureExt};
+use input::{InputSource, archive, feed_or_cancel, skip_sent_input};
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// How long the reader of our output may stall after the job was cancelled.
+const OUTPUT_STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+/// The exit status of env(1) and similar tools when they fail themselves. Also used when the job's outcome is unknown.
+pub(super) const EXIT_NEVER_RAN: u8 = 125;
+/// The arguments of `blixard run`.
+#[derive(Debug, Clone, Args)]
+pub struct Run {
+    /// The shell command line to run. Attributes may precede it, unless it contains '='
+    cmd: String,
+    /// The job's attributes; `blixard cat jobs/new` lists them
+    #[arg(value_name = "ATTR=VALUE")]
+    attrs: Vec<String>,
+    /// Stream the job's output and exit with its status: its exit code, 128 plus its signal, or 124 on a timeout.
+    /// Interrupting or terminating this command cancels the job
+    #[arg(short, long)]
+    follow: bool,
+    /// Send standard input to the job
+    #[arg(short = 'i', long, conflicts_with = "files")]
+    stdin: bool,
+    /// Copy this directory's contents into the job's working directory; at most 1 MiB as a tar archive
+    #[arg(long, value_name = "DIR")]
+    files: Option<PathBuf>,
+    /// Set environment variables from a file of NAME=VALUE lines; a quoted value may span lines; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+}
+
+impl Run {
+    /// True if the command exits with the job's status.
+    pub(super) fn follows(&self) -> bool {
+        self.follow
+    }
+}
+
+/// The arguments of `blixard logs`.
+#[derive(Debug, Clone, Args)]
+pub struct Logs {
+    /// Follow the output until the job ends
+    #[arg(short, long)]
+    follow: bool,
+    /// The job's number
+    job: u64,
+}
+
+/// Submits a job, and follows it if requested.
+pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure> {
+    let (cmd, attrs) = run_words::split(&run.cmd, &run.attrs)?;
+    let has = |attribute: &str| attrs.iter().any(|word| word.starts_with(attribute));
+    if run.follow && has("every=") {
+        return Err(Failure::InvalidArguments(
+            "every= creates many jobs, but --follow follows one; use only one of them",
+        ));
+    }
+    if run.stdin && has("in=") && !has("in=open") {
+        return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
+    }
+    let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
+    words.extend(attrs.iter().map(|word| quote_attribute(word)));
+    for path in &run.env_file {
+        words.extend(env_file::read(path)?.iter().map(|word| quote_attribute(word)));
+    }
+    if !has("in=") {
+        let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
+        words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());
+    }
+    let line = words.join(" ") + "\n";
+    let source = match &run.files {
+        Some(dir) => {
+            let failed = |error| Failure::LocalFile { path: dir.clone(), error };
+            Some(archive(dir).map_err(failed)?)
+        }
+        None if run.stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
+        None => None,
+    };
+    let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+    let file = client.open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
+    let number = file.write_and_read(line.as_bytes()).await.map_err(at("jobs/new"))?;
+    let job = String::from_utf8_lossy(&number).trim().to_owned();
+    let work = async {
+        if !run.follow {
+            print(&number)?;
+        }
+        unknown_node::warn(client, "jobs/new", line.as_bytes()).await;
+        feed_and_follow(client, &job, source, run.follow).await
+    };
+    tokio::pin!(work);
+    let done = tokio::select! {
+        done = &mut work => done,
+        () = signals.recv() => {
+            // Cancel while the job's input is still open, so that it does not take partial input for complete.
+            cancel_one(client, &job).await?;
+            let ended = async { if run.follow { work.await } else { Ok(EXIT_CANCELLED) } };
+            tokio::select! {
+                ended = ended => ended,
+                // A second signal skips the job's grace period.
+                () = signals.recv() => Ok(EXIT_CANCELLED),
+                () = output_stalled(client, &job) => Ok(EXIT_CANCELLED),
+            }
+        }
+    };
+    match done {
+        Err(failure @ (Failure::PipeClosed | Failure::Output(_))) if run.follow => {
+            cancel_one(client, &job).await?;
+            Err(failure)
+        }
+        // The job is still running, so there is no exit status to report.
+        Err(Failure::At { error: error @ (ClientError::Closed(_) | ClientError::Lost(_)), .. }) if run.follow => {
+            Err(Failure::ConnectionLost { job: job.clone(), error })
+        }
+        done => done.map(ExitCode::from),
+    }
+}
+
+/// The number of output chunks printed so far.
+static CHUNKS_PRINTED: AtomicU64 = AtomicU64::new(0);
+
+/// Returns when the cancelled job has ended and our output is no longer being read.
+async fn output_stalled(client: &Client, job: &str) {
+    // If this read fails, no more output will arrive either.
+    let _ended = client.read_first(&format!("jobs/{job}/wait")).await;
+    let mut before = None;
+    while before != Some(CHUNKS_PRINTED.load(Ordering::Relaxed)) {
+        before = Some(CHUNKS_PRINTED.load(Ordering::Relaxed));
+        tokio::time::sleep(OUTPUT_STALL_TIMEOUT).await;
+    }
+}
+
+/// Sends the job its input, and follows it if requested.
+async fn feed_and_follow(
+    client: &Client,
+    job: &str,
+    source: Option<InputSource>,
+    follows: bool,
+) -> Result<u8, Failure> {
+    let source = match source {
+        Some(mut source) => skip_sent_input(client, job, &mut source).await?.then_some(source),
+        None => None,
+    };
+    let fed = async {
+        match source {
+            Some(source) => feed_or_cancel(client, job, source).await,
+            None => Ok(()),
+        }
+    };
+    if !follows {
+        return fed.await.map(|()| 0);
+    }
+    let ended = follow_all(client, job).map_err(|failure| match failure {
+        Failure::At { error: error @ ClientError::TimedOut(_), .. } => {
+            Failure::ConnectionLost { job: job.to_owned(), error }
+        }
+        failure => failure,
+    });
+    tokio::pin!(ended);
+    tokio::select! {
+        // The job may end without reading all of its input.
+        ended = &mut ended => return ended,
+        fed = fed => fed?,
+    }
+    ended.await
+}
+
+/// The members of an array, or the job itself if it is not an array.
+async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failure> {
+    let path = format!("jobs/{job}/status");
+    let status = client.read_all(&path).await.map_err(at(&path))?;
+    let status = String::from_utf8_lossy(&status);
+    let members = status.lines().find_map(|line| line.strip_prefix("members ")?.split_once('-'));
+    let members = members.and_then(|(first, last)| Some(first.parse::<u64>().ok()?..=last.parse().ok()?));
+    Ok(members.map_or_else(|| vec![job.to_owned()], |members| members.map(|member| member.to_string()).collect()))
+}
+
+async fn read_state(client: &Client, job: &str) -> Result<String, Failure> {
+    let path = format!("jobs/{job}/state");
+    let state = client.read_all(&path).await.map_err(at(&path))?;
+    Ok(String::from_utf8_lossy(&state).trim().to_owned())
+}
+
+fn is_final(state: &str) -> bool {
+    !matches!(state, "pending" | "ready" | "assigned" | "running")
+}
+
+async fn has_ended(client: &Client, job: &str) -> Result<bool, Failure> {
+    read_state(client, job).await.map(|state| is_final(&state))
+}
+
+/// Reads a file of `key value` lines.
+async fn read_key_values(client: &Client, path: &str) -> Result<BTreeMap<String, String>, Failure> {
+    let text = client.read_all(path).await.map_err(at(path))?;
+    let text = String::from_utf8_lossy(&text);
+    Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(key, value)| (key.into(), value.into())).collect())
+}
+
+/// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
+/// affect the others.
+pub(super) async fn logs(client: &Client, logs: &Logs) -> Result<ExitCode, Failure> {
+    let mut code = ExitCode::SUCCESS;
+    for job in array_members(client, &logs.job.to_string()).await? {
+        let before = read_error_log(client).await;
+        let printed = match logs.follow {
+            true => follow(client, &job).await.map(|outcome| outcome.is_complete),
+            false => print_once(client, &job).await,
+        };
+        let is_incomplete = matches!(printed, Ok(false));
+        if !report_refusal(client, printed.map(drop), before).await? || is_incomplete {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+/// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.
+async fn report_refusal(client: &Client, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
+    let Err(Failure::At { path, error: error @ ClientError::Refused { .. } }) = done else {
+        return done.map(|()| true);
+    };
+    let error = explain(client, error, before).await;
+    let _ignored = writeln!(io::stderr(), "blixard: {path}: {error}");
+    Ok(false)
+}
+
+/// Cancels each job. One job's failure does not affect the others.
+pub(super) async fn cancel(client: &Client, jobs: &[u64]) -> Result<ExitCode, Failure> {
+    let mut code = ExitCode::SUCCESS;
+    for job in jobs {
+        let before = read_error_log(client).await;
+        let cancelled = cancel_one(client, &job.to_string()).await;
+        if !report_refusal(client, cancelled, before).await? {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+async fn cancel_one(client: &Client, job: &str) -> Result<(), Failure> {
+    let path = format!("jobs/{job}/ctl");
+    let ctl = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
+    ctl.write(0, b"cancel\n").await.map_err(at(&path))
+}
+
+pub(super) async fn list(client: &Client, as_json: bool) -> Result<(), Failure> {
+    let path = if as_json { "jobs/json" } else { "jobs/list" };
+    cat(client, &[path.to_owned()]).await
+}
