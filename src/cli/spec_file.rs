@@ -32,7 +32,6 @@ fn prepare(bytes: &[u8], closes_input: bool) -> Result<String, Failure> {
         return Err(Failure::TransactionTooLong(TEXT_BYTES_MAX));
     }
     let input = attrs::utf8(bytes).map_err(|refusal| Failure::Input(io::Error::other(refusal.message)))?;
-    let input = input.trim_start_matches('\u{feff}');
     let mut text = String::new();
     for line in input.strip_suffix('\n').unwrap_or(input).split('\n') {
         // At the start of the line, because it may end with a comment.

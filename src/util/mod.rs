@@ -10,6 +10,5 @@ pub mod mutants;
 pub mod signals;
 #[cfg(test)]
 #[path = "../../tests/support/skip.rs"]
-#[allow(dead_code, reason = "the test executables use the rest")]
 pub(crate) mod skip;
 pub mod supervisor;

@@ -1,4 +1,4 @@
-//! Preconditions of tests that need root, KVM, a tool or the like: `if skip::unless_root() { return; }`.
+//! Preconditions of tests that need root, a tool or the like: `if skip::unless_root() { return; }`.
 //!
 //! A skipped test passes, so every skip is printed. With `BLIXARD_NO_SKIP` set, as in `./test`, it fails instead.
 
@@ -33,18 +33,4 @@ pub fn unless(is_met: bool, reason: impl Display) -> bool {
 #[track_caller]
 pub fn unless_root() -> bool {
     unless(rustix::process::geteuid().is_root(), "root is required")
-}
-
-#[must_use = "return from the test if this is true"]
-#[track_caller]
-pub fn unless_kvm() -> bool {
-    unless(std::fs::File::options().read(true).write(true).open("/dev/kvm").is_ok(), "/dev/kvm cannot be opened")
-}
-
-#[must_use = "return from the test if this is true"]
-#[track_caller]
-pub fn unless_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_found = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    unless(is_found, format_args!("{program} is not in PATH"))
 }

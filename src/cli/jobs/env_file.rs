@@ -1,6 +1,7 @@
 //! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
 
 use crate::cli::failure::Failure;
+use crate::text::attrs;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -24,7 +25,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<String>, Failure> {
 /// Messages give only line numbers, because the values may be secret.
 fn parse(text: &str) -> Result<Vec<String>, String> {
     let (mut words, mut single_lines) = (Vec::new(), Vec::new());
-    let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1_usize..);
+    let mut lines = attrs::without_bom(text).lines().zip(1_usize..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
