@@ -5,7 +5,7 @@ use super::reply_buffer::ReplyBuffer;
 use super::table::CloneFile;
 use super::text_files::TextHandle;
 use super::tree::{Completion, Handle, OpenMode};
-use super::verbs::{self, LocalAction, ParsedLine, Verb, parse_verb};
+use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
 use crate::engine::state::{Command, Reply};
 use crate::text::{Refusal, attrs, typography};
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub(super) struct CtlHandle {
 #[derive(Default)]
 struct CtlPlan {
     /// Each with its line number.
-    commands: Vec<(usize, Command)>,
+    commands: Vec<(usize, DeferredCommand)>,
     local_actions: Vec<LocalAction>,
 }
 
@@ -44,7 +44,7 @@ impl CtlHandle {
             match parse_verb(self.verbs, &request, &line.attrs)
                 .map_err(|r| with_line_number(typography::explain(r, &line.attrs), line.number, lines.len()))?
             {
-                ParsedLine::Command(command) => plan.commands.push((line.number, *command)),
+                ParsedLine::Command(command) => plan.commands.push((line.number, command)),
                 ParsedLine::Local(action) => plan.local_actions.push(action),
                 ParsedLine::Empty => {}
             }
@@ -71,6 +71,7 @@ impl Handle for CtlHandle {
             return Completion::Now(run_actions(&open));
         }
         Completion::Later(Box::pin(async move {
+            let commands = open.record_error(build(commands).await)?;
             for extension in open.server.extensions() {
                 open.record_error(extension.before_submit(&commands).await)?;
             }
@@ -78,6 +79,15 @@ impl Handle for CtlHandle {
             run_actions(&open)
         }))
     }
+}
+
+/// Builds the commands of a write in order, or fails at the first that cannot be built.
+async fn build(lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
+    let (count, mut commands) = (lines.len(), Vec::new());
+    for (number, command) in lines {
+        commands.push((number, command.await.map_err(|refusal| with_line_number(refusal, number, count))?));
+    }
+    Ok(commands)
 }
 
 /// A clone file: write attributes, then read the new objects' ids from the same open.

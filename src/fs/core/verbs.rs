@@ -4,6 +4,7 @@ use super::table::RequestContext;
 use crate::engine::state::{Command, Conditions};
 use crate::text::{Attr, Refusal, attrs::shown, unknown};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 
@@ -21,10 +22,16 @@ pub(crate) struct Verb {
 pub(crate) enum VerbAction {
     /// Builds a command for the replicated log.
     Command(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
+    /// Like `Command`, for a command that takes asynchronous work to build. That work starts after the whole write has
+    /// been validated.
+    Deferred(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<DeferredCommand, Refusal>),
     /// Builds a node-local action, which runs after the whole write has been validated and its commands have taken
     /// effect.
     Local(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<LocalAction, Refusal>),
 }
+
+/// The work that builds a command. It is dropped if the write is interrupted.
+pub(crate) type DeferredCommand = BoxFuture<'static, Result<Command, Refusal>>;
 
 /// A node-local action. It has already been validated and is not expected to fail.
 pub(crate) type LocalAction = Box<dyn FnOnce() -> Result<(), Refusal> + Send>;
@@ -104,7 +111,7 @@ fn prefix_with_key(key: &str) -> impl Fn(Refusal) -> Refusal {
 /// A parsed ctl line.
 pub(crate) enum ParsedLine {
     Empty,
-    Command(Box<Command>),
+    Command(DeferredCommand),
     Local(LocalAction),
 }
 
@@ -133,8 +140,9 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     let attributes = Attributes::new(attrs, verb.attributes, verb.name)?;
     match verb.action {
         VerbAction::Command(command) => {
-            command(request, &attributes).map(|command| ParsedLine::Command(Box::new(command)))
+            command(request, &attributes).map(|command| ParsedLine::Command(Box::pin(std::future::ready(Ok(command)))))
         }
+        VerbAction::Deferred(command) => command(request, &attributes).map(ParsedLine::Command),
         VerbAction::Local(act) => act(request, &attributes).map(ParsedLine::Local),
     }
 }
