@@ -57,6 +57,7 @@ make_fixtures() {
     setup/make-peer "$BLIXARD_IMAGES"
     setup/make-python "$TARGET"
     setup/make-prometheus "$TARGET"
+    setup/make-opentofu "$TARGET"
 }
 
 build_test_binaries() {

@@ -198,6 +198,52 @@ impl GrpcConnection {
     }
 }
 
+/// The condition of a transaction.
+pub enum Guard<'g> {
+    Absent { key: &'g [u8] },
+    Equals { key: &'g [u8], value: &'g [u8] },
+}
+
+/// What a transaction does if its condition holds.
+pub enum Change<'c> {
+    Put { key: &'c [u8], value: &'c [u8] },
+    Delete { key: &'c [u8] },
+}
+
+impl GrpcConnection {
+    /// Runs a transaction. A condition that does not hold is an error.
+    pub async fn transact(&self, guard: Guard<'_>, change: Change<'_>) -> Result<(), String> {
+        const TARGET_IS_VALUE: [u8; 2] = [2 << 3, 3];
+        let mut compare = BytesMut::new();
+        match guard {
+            // The default comparison is "the version is 0".
+            Guard::Absent { key } => put_bytes(3, key, &mut compare),
+            Guard::Equals { key, value } => {
+                compare.put_slice(&TARGET_IS_VALUE);
+                put_bytes(3, key, &mut compare);
+                put_bytes(7, value, &mut compare);
+            }
+        }
+        let (mut request, mut operation, mut transaction) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+        match change {
+            Change::Put { key, value } => {
+                put_bytes(1, key, &mut request);
+                put_bytes(2, value, &mut request);
+                put_bytes(2, &request, &mut operation);
+            }
+            Change::Delete { key } => {
+                put_bytes(1, key, &mut request);
+                put_bytes(3, &request, &mut operation);
+            }
+        }
+        put_bytes(1, &compare, &mut transaction);
+        put_bytes(2, &operation, &mut transaction);
+        let response = self.call("KV/Txn", transaction.freeze()).await?;
+        let has_succeeded = fields(&response).any(|field| matches!(field, (2, Value::Number(1))));
+        if has_succeeded { Ok(()) } else { Err("the condition does not hold".to_owned()) }
+    }
+}
+
 fn check(headers: &HeaderMap) -> Result<(), String> {
     match headers.get("grpc-status").map(|status| status.as_bytes()) {
         None | Some(b"0") => Ok(()),

@@ -1,6 +1,6 @@
 //! Benchmark of a three-node cluster against etcd: commits through the leader and a follower, linearizable reads,
-//! failover time, and growth while idle. Both clusters use the same hosts (network namespaces) and file system, with
-//! fsync, and are measured alternately in one run.
+//! OpenTofu states, failover time, and growth while idle. Both clusters use the same hosts (network namespaces) and
+//! file system, with fsync, and are measured alternately in one run.
 //!
 //! `./bench cluster` installs etcd and runs this. Directly:
 //!
@@ -8,9 +8,9 @@
 //! cargo bench --bench cluster -- [--quick] [--seconds N] [--rounds N] [--only WORD] [--clients N] [--tls]
 //! ```
 //!
-//! WORD is commits, reads, gaps or rest. Use the ratios, not the absolute numbers: the host is shared and noisy, and
-//! also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use plain HTTP, or
-//! TLS with `--tls`.
+//! WORD is commits, reads, tofu, gaps or rest. Use the ratios, not the absolute numbers: the host is shared and noisy,
+//! and also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use plain
+//! HTTP, or TLS with `--tls`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod etcd;
@@ -21,6 +21,7 @@ mod lab;
 mod load;
 #[path = "../../tests/support/mod.rs"]
 mod support;
+mod tofu;
 mod tree;
 mod usage;
 
@@ -145,6 +146,24 @@ fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
     }
 }
 
+/// Compares the cycles of one client that locks a state, writes it and unlocks it, through the leader.
+fn state_cycles(options: &Options, lab: &Lab, tree: &BlixardCluster, etcd: &Etcd) {
+    println!("\ncycles of lock, write and unlock");
+    print_header();
+    for (label, bytes) in [("1 KiB", 1 << 10), ("1 MiB", 1 << 20)] {
+        let (backend, keys) = (tofu::Backend::new(tree, bytes), tofu::EtcdKeys::new(etcd, bytes));
+        let (mut ours, mut theirs) = (Rounds(Vec::new()), Rounds(Vec::new()));
+        for _ in 0..options.rounds {
+            let at = tree.leader();
+            ours.0.push(measure(&backend, &lab.namespace(at), at, Task::Write, 1, options.seconds));
+            let at = etcd.leader();
+            theirs.0.push(measure(&keys, &lab.namespace(at), at, Task::Write, 1, options.seconds));
+        }
+        let rate = ratio(&ours, &theirs, Stats::rate);
+        println!("{label:<26} {:>4}  {}  {}   ops {rate:.2}, at least 1", 1, ours.columns(), theirs.columns());
+    }
+}
+
 fn format_gaps(gaps: &[f64]) -> String {
     gaps.iter().map(|gap| format!("{gap:.2}")).collect::<Vec<_>>().join(" ")
 }
@@ -237,5 +256,9 @@ fn main() {
     }
     if options.includes("rest") {
         idle_growth(&options, &tree, &etcd);
+    }
+    // Last, because its data would count as growth.
+    if options.includes("tofu") {
+        state_cycles(&options, &lab, &tree, &etcd);
     }
 }

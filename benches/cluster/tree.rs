@@ -20,6 +20,7 @@ use tokio::sync::{Notify, oneshot};
 
 /// Each node listens on this port of its own loopback.
 const PORT: u16 = 5641;
+pub const HTTP_ADDRESS: &str = "127.0.0.1:5680";
 const MSIZE: u32 = 64 * 1024;
 /// The tags, and as many fids, reserved for each client.
 const TAGS_PER_CLIENT: u16 = 8;
@@ -37,6 +38,7 @@ impl BlixardCluster {
         for node in &mut nodes {
             let socket = format!("unix!{}/sock", node.data().display());
             node.flags = ["--listen", &socket, "--listen", &format!("tcp!127.0.0.1!{PORT}")].map(str::to_owned).into();
+            node.flags.extend(["--http", HTTP_ADDRESS].map(str::to_owned));
         }
         nodes[0].bootstrap();
         for at in 1..3 {

@@ -9,6 +9,11 @@ use std::io::Write;
 #[track_caller]
 pub fn because(reason: impl Display) {
     assert!(std::env::var_os("BLIXARD_NO_SKIP").is_none(), "BLIXARD_NO_SKIP is set, but the test cannot run: {reason}");
+    report(reason);
+}
+
+/// Reports a skip that even `./test` permits, because it cannot install what is missing.
+pub fn report(reason: impl Display) {
     let line = format!("SKIPPED: {reason} ({})\n", std::thread::current().name().unwrap_or("unnamed test"));
     // Both test runners hide the output of a test that passes. `cargo test` captures only the print macros; nextest
     // captures the descriptors, which leaves the terminal.

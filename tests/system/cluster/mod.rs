@@ -18,6 +18,7 @@ mod jobs;
 mod lab;
 mod membership;
 mod network;
+mod opentofu;
 mod processes;
 mod proxy;
 mod quorum;
