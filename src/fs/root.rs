@@ -138,6 +138,7 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         network_services: attributes.parsed("network-services", yes_no::parse)?,
         private: attributes.parsed("private", yes_no::parse)?,
         restrict_low_ports: attributes.parsed("restrict-low-ports", yes_no::parse)?,
+        ..SettingsChanges::default()
     };
     if changes == SettingsChanges::default() {
         return Err(Refusal::invalid(

@@ -6,6 +6,7 @@ pub mod columns;
 mod decimal;
 pub mod dial;
 pub mod duration;
+pub mod hex;
 pub mod kv;
 pub mod log_filter;
 pub mod name;
@@ -20,6 +21,7 @@ pub mod yes_no;
 
 pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
+pub use hex::hex;
 pub use refusal::{Code, Refusal};
 
 /// The word in `known` that is closest to `word`, if it is close enough to suggest.

@@ -16,7 +16,8 @@
 //! An entry that is refused after step 2 still counts as submitted, so it cannot be applied later.
 
 use super::dispatch::run_entry;
-use super::{Command, Entry, Event, Outcome, State};
+use super::entry::Effects;
+use super::{ArchiveRecord, Command, Entry, Event, Outcome, State};
 use crate::text::Refusal;
 use crate::util::clock::HybridTime;
 use crate::util::mutants::{Mutant, injected};
@@ -27,25 +28,31 @@ impl State {
     ///
     /// A duplicate entry changes nothing but `seq`.
     pub fn apply(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>) {
-        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
-        let (next, outcome, events) = self.decide(seq, entry);
-        debug_assert!(!next.is_check_due() || next.check().is_ok(), "{:?} after {entry:?}", next.check());
+        let (next, outcome, events, _) = self.apply_archiving(seq, entry);
         (next, outcome, events)
+    }
+
+    /// Like [`State::apply`], and also returns the entry's records for the archive.
+    pub fn apply_archiving(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>, Vec<ArchiveRecord>) {
+        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
+        let (next, Effects { outcome, events, archive }) = self.decide(seq, entry);
+        debug_assert!(!next.is_check_due() || next.check().is_ok(), "{:?} after {entry:?}", next.check());
+        (next, outcome, events, archive)
     }
 
     /// Like [`State::apply`], but in place, so that data changed by several entries is copied only once.
     ///
     /// Returns None if a command was refused. Earlier commands may have taken effect, so the state must then be
     /// discarded.
-    pub fn apply_in_place(&mut self, seq: u64, entry: &Entry) -> Option<(Outcome, Vec<Event>)> {
+    pub fn apply_in_place(&mut self, seq: u64, entry: &Entry) -> Option<Effects> {
         debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
         self.seq = seq;
         if let Err(refusal) = self.admit(entry) {
-            return Some((Err(refusal), Vec::new()));
+            return Some(Effects::refused(refusal));
         }
-        let (replies, events) = run_entry(self, entry).ok()?;
+        let effects = run_entry(self, entry).ok()?;
         debug_assert!(!self.is_check_due() || self.check().is_ok(), "{:?}", self.check());
-        Some((Ok(replies), events))
+        Some(effects)
     }
 
     /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
@@ -55,16 +62,16 @@ impl State {
         self.seq.is_multiple_of(if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) })
     }
 
-    pub(super) fn decide(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>) {
+    fn decide(&self, seq: u64, entry: &Entry) -> (State, Effects) {
         let mut next = self.clone();
         next.seq = seq;
         if let Err(refusal) = next.admit(entry) {
-            return (next, Err(refusal), Vec::new());
+            return (next, Effects::refused(refusal));
         }
         let mut after = next.clone();
         match run_entry(&mut after, entry) {
-            Ok((replies, events)) => (after, Ok(replies), events),
-            Err(refusal) => (next, Err(refusal), Vec::new()),
+            Ok(effects) => (after, effects),
+            Err(refusal) => (next, Effects::refused(refusal)),
         }
     }
 

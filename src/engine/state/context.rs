@@ -1,6 +1,6 @@
 //! The part of a transaction that every handler gets: the entry's position, time and submitter, and an event sink.
 
-use super::{DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
+use super::{ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
 use crate::util::clock::HybridTime;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
@@ -16,13 +16,22 @@ pub(super) struct Context {
     /// The submitting node's boot number, which identifies the run of its daemon.
     pub(super) boot: u64,
     events: Vec<Event>,
+    archive: Vec<ArchiveRecord>,
     /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
     touched: BTreeMap<ObjectKind, bool>,
 }
 
 impl Context {
     pub(super) fn new(seq: u64, now: HybridTime, entry: EntryId) -> Context {
-        Context { seq, now, node: entry.node, boot: entry.boot, events: Vec::new(), touched: BTreeMap::new() }
+        Context {
+            seq,
+            now,
+            node: entry.node,
+            boot: entry.boot,
+            events: Vec::new(),
+            archive: Vec::new(),
+            touched: BTreeMap::new(),
+        }
     }
 
     /// Emits an event, and updates the modification time of the subject's directory.
@@ -33,6 +42,11 @@ impl Context {
             None => {}
         }
         self.events.push(Event { seq: self.seq, at: self.now, subject, kind });
+    }
+
+    /// Emits a record for the archive.
+    pub(super) fn archive(&mut self, record: ArchiveRecord) {
+        self.archive.push(record);
     }
 
     /// The events emitted so far.
@@ -50,8 +64,11 @@ impl Context {
         self.touched.insert(kind, true);
     }
 
-    /// Stores the modification times and returns the entry's events.
-    pub(super) fn finish(self, directories: &mut OrdMap<ObjectKind, DirectoryTimes>) -> Vec<Event> {
+    /// Stores the modification times and returns the entry's events and archive records.
+    pub(super) fn finish(
+        self,
+        directories: &mut OrdMap<ObjectKind, DirectoryTimes>,
+    ) -> (Vec<Event>, Vec<ArchiveRecord>) {
         let change = LastChange { seq: self.seq, at: self.now };
         for (kind, has_new_listing) in self.touched {
             let times = directories.entry(kind).or_default();
@@ -60,6 +77,6 @@ impl Context {
                 times.members = change;
             }
         }
-        self.events
+        (self.events, self.archive)
     }
 }

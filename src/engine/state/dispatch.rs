@@ -4,6 +4,7 @@
 
 use super::bootstrap::bootstrap;
 use super::context::Context;
+use super::entry::Effects;
 use super::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use super::hook::table::spool_events;
 use super::image::apply::{
@@ -28,17 +29,18 @@ use super::secret::keys::{KeyVerb, key_verb};
 use super::settings::set_settings;
 use super::transaction::Transaction;
 use super::vm::apply::{create_vm, vm_report, vm_verb};
-use super::{AccessTarget, Command, Entry, Event, JobId, Operation, Principal, Reply, State};
+use super::{AccessTarget, Command, Entry, JobId, Operation, Principal, Reply, State};
 use crate::text::Refusal;
 use crate::util::mutants::{Mutant, injected};
 
 /// Runs an admitted entry's commands and their consequences. After a refusal the state must be discarded.
-pub(super) fn run_entry(state: &mut State, entry: &Entry) -> Result<(Vec<Reply>, Vec<Event>), Refusal> {
+pub(super) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Refusal> {
     let mut cx = Context::new(state.seq, state.now, entry.id);
     let mut tx = Transaction { state, cx: &mut cx, by: &entry.by, jobs_changed: 0 };
     let replies = run_commands(&mut tx, &entry.commands)?;
     spool_events(state, cx.events());
-    Ok((replies, cx.finish(&mut state.directories)))
+    let (events, archive) = cx.finish(&mut state.directories);
+    Ok(Effects { outcome: Ok(replies), events, archive })
 }
 
 fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {

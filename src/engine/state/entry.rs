@@ -62,3 +62,17 @@ pub enum Reply {
 
 /// The result of applying an entry.
 pub type Outcome = Result<Vec<Reply>, Refusal>;
+
+/// What applying an entry gives, besides the next state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Effects {
+    pub outcome: Outcome,
+    pub events: Vec<super::Event>,
+    pub archive: Vec<super::ArchiveRecord>,
+}
+
+impl Effects {
+    pub(super) fn refused(refusal: Refusal) -> Effects {
+        Effects { outcome: Err(refusal), events: Vec::new(), archive: Vec::new() }
+    }
+}

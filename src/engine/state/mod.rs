@@ -41,6 +41,7 @@
 //! `frozen_messages` has the texts that decisions depend on. `restore` turns a backup into the state of a new cluster.
 
 mod apply;
+pub mod archive;
 mod bootstrap;
 mod check;
 pub mod command;
@@ -76,6 +77,7 @@ pub mod uncommitted;
 pub mod user;
 pub mod vm;
 
+pub use archive::ArchiveRecord;
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
 pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use entry::{Entry, EntryId, Outcome, Principal, Reply};

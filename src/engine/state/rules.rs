@@ -19,6 +19,8 @@ pub const RULES_STORED_INPUT: u8 = 18;
 pub const RULES_SHARING: u8 = 19;
 /// Health checks, node health, webhooks and tokens.
 pub const RULES_MONITORING: u8 = 20;
+/// The history database, eviction of ended jobs, and OpenTofu states.
+pub const RULES_HISTORY: u8 = 21;
 
 /// True if one of the events is a raise of the rules.
 pub fn has_rules_raise(events: &[Event]) -> bool {

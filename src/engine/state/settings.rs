@@ -1,10 +1,14 @@
-//! Cluster settings. Every default is the behaviour of the first release, so an upgrade changes nothing by itself.
+//! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
-use super::rules::{RULES_DISK_IMAGES, RULES_SHARING};
+use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING};
 use super::transaction::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
 use crate::util::added;
 use serde::{Deserialize, Serialize};
+
+const HISTORY_KEEP_MS_DEFAULT: u64 = 90 * 86_400_000;
+const HISTORY_SIZE_BYTES_DEFAULT: u64 = 2 << 30;
+const RESIDENT_JOBS_DEFAULT: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -17,6 +21,12 @@ pub struct ClusterSettings {
     /// Whether only admins may publish host ports below 1024.
     #[serde(skip_serializing_if = "added::is_default")]
     pub restrict_low_ports: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history_keep_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history_size_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resident_jobs: Option<u64>,
 }
 
 impl ClusterSettings {
@@ -26,7 +36,23 @@ impl ClusterSettings {
             network_services: true,
             private: rules >= RULES_SHARING,
             restrict_low_ports: rules >= RULES_SHARING,
+            ..ClusterSettings::default()
         }
+    }
+
+    /// How long the archive keeps its public rows. With 0, none are written.
+    pub fn history_keep_ms(&self) -> u64 {
+        self.history_keep_ms.unwrap_or(HISTORY_KEEP_MS_DEFAULT)
+    }
+
+    /// The size of the archive's public tables above which the oldest rows are deleted.
+    pub fn history_size_bytes(&self) -> u64 {
+        self.history_size_bytes.unwrap_or(HISTORY_SIZE_BYTES_DEFAULT)
+    }
+
+    /// How many ended jobs stay in memory before the oldest move to the archive.
+    pub fn resident_jobs(&self) -> usize {
+        usize::try_from(self.resident_jobs.unwrap_or(RESIDENT_JOBS_DEFAULT)).unwrap_or(usize::MAX)
     }
 }
 
@@ -40,11 +66,20 @@ pub struct SettingsChanges {
     pub private: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restrict_low_ports: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history_keep_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history_size_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resident_jobs: Option<u64>,
 }
 
 impl SettingsChanges {
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
+        if self.history_keep_ms.or(self.history_size_bytes).or(self.resident_jobs).is_some() {
+            return RULES_HISTORY;
+        }
         if self.private.is_some() || self.restrict_low_ports.is_some() { RULES_SHARING } else { RULES_DISK_IMAGES }
     }
 }
@@ -61,6 +96,9 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         network_services: changes.network_services.unwrap_or(old.network_services),
         private: changes.private.unwrap_or(old.private),
         restrict_low_ports: changes.restrict_low_ports.unwrap_or(old.restrict_low_ports),
+        history_keep_ms: changes.history_keep_ms.or(old.history_keep_ms),
+        history_size_bytes: changes.history_size_bytes.or(old.history_size_bytes),
+        resident_jobs: changes.resident_jobs.or(old.resident_jobs),
     };
     if new == old {
         return Reply::Unchanged;

@@ -2,8 +2,9 @@
 
 use crate::engine::failure::EngineFailure;
 use crate::engine::log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
+use crate::engine::state::entry::Effects;
 use crate::engine::state::rules::RULES_POSITIONAL;
-use crate::engine::state::{ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
+use crate::engine::state::{ArchiveRecord, ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
 use bytes::{BufMut, BytesMut};
 use serde::{Serialize, Serializer};
 use std::sync::Arc;
@@ -116,6 +117,7 @@ pub(crate) struct AppliedRecord {
     pub(crate) is_duplicate: bool,
     pub(crate) outcome: Outcome,
     pub(crate) events: Vec<Event>,
+    pub(crate) archive: Vec<ArchiveRecord>,
 }
 
 impl Replica {
@@ -149,11 +151,11 @@ impl Replica {
         for record in records {
             let entry = self.decode_entry(record, newest_format)?;
             let is_duplicate = has_applied(&state, entry.id);
-            let Some((outcome, events)) = state.apply_in_place(record.seq, &entry) else {
+            let Some(effects) = state.apply_in_place(record.seq, &entry) else {
                 *self = before;
                 return self.apply_each(records, newest_format);
             };
-            steps.push(self.advance(record, entry, is_duplicate, (outcome, events), &mut scratch)?);
+            steps.push(self.advance(record, entry, is_duplicate, effects, &mut scratch)?);
         }
         self.state = Arc::new(state);
         Ok(steps)
@@ -166,9 +168,9 @@ impl Replica {
         let apply_one = |record: &Record| {
             let entry = self.decode_entry(record, newest_format)?;
             let is_duplicate = has_applied(&self.state, entry.id);
-            let (state, outcome, events) = self.state.apply(record.seq, &entry);
+            let (state, outcome, events, archive) = self.state.apply_archiving(record.seq, &entry);
             self.state = Arc::new(state);
-            self.advance(record, entry, is_duplicate, (outcome, events), &mut scratch)
+            self.advance(record, entry, is_duplicate, Effects { outcome, events, archive }, &mut scratch)
         };
         records.iter().map(apply_one).collect()
     }
@@ -188,7 +190,7 @@ impl Replica {
         record: &Record,
         entry: Entry,
         is_duplicate: bool,
-        (outcome, events): (Outcome, Vec<Event>),
+        Effects { outcome, events, archive }: Effects,
         bytes: &mut Vec<u8>,
     ) -> Result<AppliedRecord, ReplayError> {
         self.seq = record.seq;
@@ -203,6 +205,7 @@ impl Replica {
             is_duplicate,
             outcome,
             events,
+            archive,
         })
     }
 
@@ -339,7 +342,7 @@ mod tests {
                 let one = each.apply_each(std::slice::from_ref(record), ENTRY_FORMAT).unwrap().remove(0);
                 (one.seq, one.chain, one.digest, one.is_duplicate)
                     == (done.seq, done.chain, done.digest, done.is_duplicate)
-                    && (one.outcome, one.events) == (done.outcome, done.events)
+                    && (one.outcome, one.events, one.archive) == (done.outcome, done.events, done.archive)
             }));
             assert_eq!(batched.state, each.state);
         }

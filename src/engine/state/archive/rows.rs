@@ -1,0 +1,48 @@
+//! The contents of the archive's public rows.
+
+use crate::engine::state::{Event, EventKind, Job, Vm};
+use crate::util::clock::HybridTime;
+use std::sync::Arc;
+
+/// A job that has reached a final state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JobRow {
+    pub job: Arc<Job>,
+    /// The name of the node of its last attempt.
+    pub node: Option<Arc<str>>,
+}
+
+/// An attempt that has ended, with or without a result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttemptRow {
+    /// The job just after the attempt.
+    pub job: Arc<Job>,
+    pub node: Option<Arc<str>>,
+}
+
+/// The life of one VM process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmRunRow {
+    /// The VM during the run.
+    pub vm: Arc<Vm>,
+    pub node: Option<Arc<str>>,
+    pub started: HybridTime,
+    /// None while it runs.
+    pub end: Option<VmRunEnd>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmRunEnd {
+    pub at: HybridTime,
+    /// The VM's event that ended the run.
+    pub cause: EventKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventRow {
+    pub event: Event,
+    /// The user who owns the subject.
+    pub owner: Option<Arc<str>>,
+    /// The subject's name, if its path has only an id.
+    pub name: Option<Arc<str>>,
+}
