@@ -10,7 +10,7 @@ use crate::engine::log::Role;
 use crate::engine::state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Operation, RaftId, STATE_FORMAT, SettingsChanges,
 };
-use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339, yes_no};
+use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 
 pub(super) static LAYOUT: Layout = Layout {
     files: FILES,
@@ -125,10 +125,19 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "set",
-        attributes: &["network-services", "private", "restrict-low-ports"],
+        attributes: &[
+            "network-services",
+            "private",
+            "restrict-low-ports",
+            "history-keep",
+            "history-size",
+            "resident-jobs",
+        ],
         help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool; \
                private=yes|no keeps the data of jobs and VMs to their owners and admins; \
-               restrict-low-ports=yes|no lets only admins publish host ports below 1024",
+               restrict-low-ports=yes|no lets only admins publish host ports below 1024; \
+               history-keep=DURATION and history-size=SIZE limit the history, and history-keep=0 deletes it and \
+               records no more; resident-jobs=N is how many ended jobs stay in memory",
         action: VerbAction::Command(set),
     },
 ];
@@ -138,11 +147,15 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         network_services: attributes.parsed("network-services", yes_no::parse)?,
         private: attributes.parsed("private", yes_no::parse)?,
         restrict_low_ports: attributes.parsed("restrict-low-ports", yes_no::parse)?,
-        ..SettingsChanges::default()
+        history_keep_ms: attributes
+            .parsed("history-keep", |text| if text == "0" { Ok(0) } else { duration::parse(text) })?,
+        history_size_bytes: attributes.parsed("history-size", size::parse)?,
+        resident_jobs: attributes.number("resident-jobs")?,
     };
     if changes == SettingsChanges::default() {
         return Err(Refusal::invalid(
-            "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no",
+            "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no, or \
+             history-keep=, history-size= or resident-jobs=",
         ));
     }
     Ok(Command::SettingsSet { changes })
@@ -234,7 +247,10 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("rules", state.rules())
         .line("network-services", yes_no::print(state.settings().network_services))
         .line("private", yes_no::print(state.settings().private))
-        .line("restrict-low-ports", yes_no::print(state.settings().restrict_low_ports));
+        .line("restrict-low-ports", yes_no::print(state.settings().restrict_low_ports))
+        .line("history-keep", duration::print(state.settings().history_keep_ms()))
+        .line("history-size", size::print(state.settings().history_size_bytes()))
+        .line("resident-jobs", state.settings().resident_jobs());
     Ok(text.print())
 }
 

@@ -1,5 +1,6 @@
 //! The first entry of a cluster, which creates its first node, its first admin and the default pool.
 
+use super::archive::emit::switch_history;
 use super::network::apply::create_pool;
 use super::rules::{RULES_MONITORING, RULES_SHARING};
 use super::transaction::Transaction;
@@ -31,6 +32,7 @@ pub(super) fn bootstrap(
     let (now, seq) = (tx.cx.now, tx.cx.seq);
     if let Some(rules) = rules {
         (tx.state.rules, tx.state.settings) = (Some(rules), ClusterSettings::of_new_cluster(rules));
+        switch_history(tx);
     }
     let first = Node { entry_format: tx.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };
     tx.state.nodes.insert(first);

@@ -1,9 +1,11 @@
 //! The part of a transaction that every handler gets: the entry's position, time and submitter, and an event sink.
 
+use super::archive::EventRow;
 use super::{ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
 use crate::util::clock::HybridTime;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A handler that touches one entity takes only that entity's sub-state and this.
 pub(super) struct Context {
@@ -15,6 +17,8 @@ pub(super) struct Context {
     pub(super) node: NodeId,
     /// The submitting node's boot number, which identifies the run of its daemon.
     pub(super) boot: u64,
+    /// Whether the entry emits the archive's public rows.
+    pub(super) keeps_history: bool,
     events: Vec<Event>,
     archive: Vec<ArchiveRecord>,
     /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
@@ -28,6 +32,7 @@ impl Context {
             now,
             node: entry.node,
             boot: entry.boot,
+            keeps_history: false,
             events: Vec::new(),
             archive: Vec::new(),
             touched: BTreeMap::new(),
@@ -36,12 +41,28 @@ impl Context {
 
     /// Emits an event, and updates the modification time of the subject's directory.
     pub(super) fn event(&mut self, subject: Subject, kind: EventKind) {
+        self.owned_event(subject, kind, None, None);
+    }
+
+    /// Like [`Context::event`], for a subject whose owner may read the event in the archive. `name` is for a subject
+    /// whose path has only an id.
+    pub(super) fn owned_event(
+        &mut self,
+        subject: Subject,
+        kind: EventKind,
+        owner: Option<Arc<str>>,
+        name: Option<Arc<str>>,
+    ) {
         match subject.kind() {
             Some(objects) if matches!(kind, EventKind::Created | EventKind::Removed) => self.touch_members(objects),
             Some(objects) => self.touch(objects),
             None => {}
         }
-        self.events.push(Event { seq: self.seq, at: self.now, subject, kind });
+        let event = Event { seq: self.seq, at: self.now, subject, kind };
+        if self.keeps_history {
+            self.archive(ArchiveRecord::Event(EventRow { event: event.clone(), owner, name }));
+        }
+        self.events.push(event);
     }
 
     /// Emits a record for the archive.

@@ -2,6 +2,7 @@
 //!
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
+use super::archive::emit::prune_history;
 use super::bootstrap::bootstrap;
 use super::context::Context;
 use super::entry::Effects;
@@ -36,6 +37,7 @@ use crate::util::mutants::{Mutant, injected};
 /// Runs an admitted entry's commands and their consequences. After a refusal the state must be discarded.
 pub(super) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Refusal> {
     let mut cx = Context::new(state.seq, state.now, entry.id);
+    cx.keeps_history = state.keeps_history();
     let mut tx = Transaction { state, cx: &mut cx, by: &entry.by, jobs_changed: 0 };
     let replies = run_commands(&mut tx, &entry.commands)?;
     spool_events(state, cx.events());
@@ -143,6 +145,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::JobReport { .. }
         | Command::JobRuns { .. }
         | Command::JobsDue
+        | Command::HistoryPrune { .. }
         | Command::ImageReport { .. }
         | Command::ImageCopy { .. } => tx.require_agent(),
     }
@@ -155,7 +158,8 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::Init { cluster, node, admin, admin_uid, rules } => {
             bootstrap(tx, cluster, node, (admin, *admin_uid), *rules)
         }
-        Command::SettingsSet { changes } => Ok(set_settings(tx, *changes)),
+        Command::SettingsSet { changes } => set_settings(tx, *changes),
+        Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
 
         Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),

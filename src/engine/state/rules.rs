@@ -5,6 +5,7 @@
 //! ([`Command::since`]). A decision that changes between releases tests [`State::rules`], so that an old log replays
 //! to the decisions that were made when it was written.
 
+use super::archive::emit::switch_history;
 use super::transaction::Transaction;
 use super::{Command, Event, EventKind, State, Subject};
 use crate::text::Refusal;
@@ -39,6 +40,7 @@ pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
     let supported = tx.state.nodes.iter().map(|node| node.entry_format).min();
     if let Some(rules) = supported.filter(|rules| *rules > tx.state.rules()) {
         tx.state.rules = Some(rules);
+        switch_history(tx);
         tx.cx.event(Subject::Cluster, EventKind::RulesRaised(rules));
     }
 }

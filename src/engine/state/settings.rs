@@ -1,13 +1,17 @@
 //! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
+use super::archive::emit::switch_history;
 use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING};
 use super::transaction::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
+use crate::text::{Refusal, size};
 use crate::util::added;
 use serde::{Deserialize, Serialize};
 
 const HISTORY_KEEP_MS_DEFAULT: u64 = 90 * 86_400_000;
 const HISTORY_SIZE_BYTES_DEFAULT: u64 = 2 << 30;
+/// Below this, the tables would be over their limit with hardly a row.
+const HISTORY_SIZE_BYTES_MIN: u64 = 1 << 20;
 const RESIDENT_JOBS_DEFAULT: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,9 +92,20 @@ impl State {
     pub fn settings(&self) -> ClusterSettings {
         self.settings
     }
+
+    /// Whether entries emit the archive's public rows.
+    pub fn keeps_history(&self) -> bool {
+        self.rules() >= RULES_HISTORY && self.settings.history_keep_ms() > 0
+    }
 }
 
-pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -> Reply {
+pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -> Result<Reply, Refusal> {
+    if let Some(bytes) = changes.history_size_bytes.filter(|bytes| *bytes < HISTORY_SIZE_BYTES_MIN) {
+        let (given, least) = (size::print(bytes), size::print(HISTORY_SIZE_BYTES_MIN));
+        return Err(Refusal::invalid(format!(
+            "invalid history-size={given}: the minimum is {least}; history-keep=0 turns the history off"
+        )));
+    }
     let old = tx.state.settings;
     let new = ClusterSettings {
         network_services: changes.network_services.unwrap_or(old.network_services),
@@ -101,12 +116,13 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         resident_jobs: changes.resident_jobs.or(old.resident_jobs),
     };
     if new == old {
-        return Reply::Unchanged;
+        return Ok(Reply::Unchanged);
     }
     tx.state.settings = new;
+    switch_history(tx);
     // A pool's status shows the services that result from the default.
     tx.state.ipam.touch_pools(tx.cx.now, tx.cx.seq);
     tx.cx.touch(ObjectKind::Pool);
     tx.cx.event(Subject::Cluster, EventKind::Set);
-    Reply::Done
+    Ok(Reply::Done)
 }

@@ -4,9 +4,10 @@
 //! only on the log, so every member builds the same database. They share the state's objects, and the thread that
 //! writes the database formats them.
 
+pub(super) mod emit;
 mod rows;
 
-pub use rows::{AttemptRow, EventRow, JobRow, VmRunEnd, VmRunRow};
+pub use rows::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
 
 use super::{Job, JobId};
 use bytes::Bytes;

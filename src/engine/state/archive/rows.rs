@@ -1,6 +1,6 @@
 //! The contents of the archive's public rows.
 
-use crate::engine::state::{Event, EventKind, Job, Vm};
+use crate::engine::state::{Event, Job, Vm};
 use crate::util::clock::HybridTime;
 use std::sync::Arc;
 
@@ -18,6 +18,8 @@ pub struct AttemptRow {
     /// The job just after the attempt.
     pub job: Arc<Job>,
     pub node: Option<Arc<str>>,
+    /// When the cluster learned of the end.
+    pub at: HybridTime,
 }
 
 /// The life of one VM process.
@@ -34,8 +36,19 @@ pub struct VmRunRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmRunEnd {
     pub at: HybridTime,
-    /// The VM's event that ended the run.
-    pub cause: EventKind,
+    pub outcome: RunOutcome,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RunOutcome {
+    Stopped,
+    Failed(Arc<str>),
+    /// The VM starts again, on the same node or another.
+    Restarted,
+    /// Its node was lost or forgotten.
+    Lost,
+    /// The record stops here: history was turned off, or the cluster was restored from a backup.
+    Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

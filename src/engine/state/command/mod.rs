@@ -10,7 +10,9 @@ pub use vm::{VmReport, VmVerb};
 use super::HookId;
 use super::hook::{HookChanges, HookVerb};
 use super::image::ImportReport;
-use super::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING, RULES_STORED_INPUT};
+use super::rules::{
+    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING, RULES_STORED_INPUT,
+};
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
     AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
@@ -319,6 +321,8 @@ pub enum Command {
     Hook { hook: HookId, verb: HookVerb },
     /// Replaces the list of the submitting node's degraded and unhealthy parts.
     NodeHealth { problems: Vec<super::NodeProblem> },
+    /// Deletes the rows of the history that ended before this time.
+    HistoryPrune { before_ms: u64 },
 }
 
 impl Command {
@@ -387,6 +391,7 @@ impl Command {
             | Command::UserChange { .. }
             | Command::Token { .. }
             | Command::SettingsSet { .. }
+            | Command::HistoryPrune { .. }
             | Command::PoolSet { .. }
             | Command::ImageImport { .. }
             | Command::ImageSetSize { .. }
@@ -412,6 +417,7 @@ impl Command {
             }
             Command::PoolNew { .. } | Command::PoolSet { .. } => RULES_DISK_IMAGES,
             Command::SettingsSet { changes } => changes.since(),
+            Command::HistoryPrune { .. } => RULES_HISTORY,
             Command::UserNewWithin { quota, .. } | Command::UserChange { quota, .. } if !quota.is_empty() => {
                 RULES_SHARING
             }

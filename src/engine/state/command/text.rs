@@ -65,8 +65,12 @@ impl fmt::Display for Command {
                 f.write_str("cluster set")?;
                 unquoted_attr(f, "network-services", changes.network_services.map(yes_no::print))?;
                 unquoted_attr(f, "private", changes.private.map(yes_no::print))?;
-                unquoted_attr(f, "restrict-low-ports", changes.restrict_low_ports.map(yes_no::print))
+                unquoted_attr(f, "restrict-low-ports", changes.restrict_low_ports.map(yes_no::print))?;
+                unquoted_attr(f, "history-keep", changes.history_keep_ms.map(duration::print))?;
+                unquoted_attr(f, "history-size", changes.history_size_bytes.map(size::print))?;
+                unquoted_attr(f, "resident-jobs", changes.resident_jobs)
             }
+            Command::HistoryPrune { before_ms } => write!(f, "history prune before={}", rfc3339(*before_ms)),
             Command::PoolDelete { name } => write!(f, "ipam/{} delete", quote(name)),
             Command::UserSet { name, role, uid } => {
                 write!(f, "users/{} set role={role}", quote(name))?;

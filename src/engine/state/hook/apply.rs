@@ -159,7 +159,7 @@ fn record_failure(hook: &mut Hook, failure: &Failure, action: FailureAction) -> 
 
 fn store(tx: &mut Transaction<'_>, hook: Hook, event: Option<EventKind>) {
     match event {
-        Some(event) => tx.cx.event(Subject::Hook(hook.id), event),
+        Some(event) => emit(tx, &hook, event),
         None => tx.cx.touch(ObjectKind::Hook),
     }
     let hook = Hook { changed: tx.cx.now, changed_seq: tx.cx.seq, ..hook };
@@ -167,8 +167,13 @@ fn store(tx: &mut Transaction<'_>, hook: Hook, event: Option<EventKind>) {
 }
 
 fn remove(tx: &mut Transaction<'_>, id: HookId) {
-    tx.state.hooks.all.remove(&id);
-    tx.cx.event(Subject::Hook(id), EventKind::Removed);
+    if let Some(hook) = tx.state.hooks.all.remove(&id) {
+        emit(tx, &hook, EventKind::Removed);
+    }
+}
+
+fn emit(tx: &mut Transaction<'_>, hook: &Hook, event: EventKind) {
+    tx.cx.owned_event(Subject::Hook(hook.id), event, Some(hook.owner.clone()), hook.name.as_deref().map(Arc::from));
 }
 
 /// Deletes the hooks of a deleted user, who would otherwise go on receiving events.

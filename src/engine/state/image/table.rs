@@ -8,6 +8,7 @@ use crate::engine::state::{DiskImage, EventKind, Image, ImageId, Subject};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, nearest};
 use imbl::OrdMap;
+use std::sync::Arc;
 
 /// All images, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,7 +72,7 @@ impl Images {
 
     pub(super) fn store(&mut self, cx: &mut Context, mut image: Image, event: EventKind) {
         (image.changed, image.changed_seq) = (cx.now, cx.seq);
-        cx.event(Subject::Image(image.name.as_str().into()), event);
+        cx.owned_event(Subject::Image(image.name.as_str().into()), event, importer(&image), None);
         self.by_owner.update(self.all.get(&image.name).and_then(Image::charge), image.charge());
         self.all.insert(image.name.clone(), image);
     }
@@ -79,7 +80,7 @@ impl Images {
     pub(super) fn remove(&mut self, cx: &mut Context, image_name: &str) {
         let old = self.all.remove(image_name);
         self.by_owner.update(old.as_ref().and_then(Image::charge), None);
-        cx.event(Subject::Image(image_name.into()), EventKind::Removed);
+        cx.owned_event(Subject::Image(image_name.into()), EventKind::Removed, old.as_ref().and_then(importer), None);
     }
 
     /// Allocates the ID of a new image. Fails with ENOSPC at [`IMAGES_MAX`].
@@ -90,4 +91,8 @@ impl Images {
         self.last_id += 1;
         Ok(ImageId(self.last_id))
     }
+}
+
+fn importer(image: &Image) -> Option<Arc<str>> {
+    image.import.as_ref().map(|import| import.owner.as_str().into())
 }

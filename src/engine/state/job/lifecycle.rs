@@ -1,6 +1,7 @@
 //! Carries out job transitions: stores and removes jobs, informs the queues and the scheduler, and fires timers.
 
 use super::JobChange;
+use crate::engine::state::archive::emit::archive_job_change;
 use crate::engine::state::scheduler::capacity::account_for_job;
 use crate::engine::state::scheduler::parking::park_if_unsuited;
 use crate::engine::state::transaction::Transaction;
@@ -26,6 +27,7 @@ pub(super) fn apply_job_change(tx: &mut Transaction<'_>, job: Job, change: JobCh
 /// Stores a changed job, emits its event and updates its allocation and its queue.
 pub(in crate::engine::state) fn store_job(tx: &mut Transaction<'_>, job: Job, event: EventKind) {
     let (old, new) = tx.state.jobs.store(tx.cx, job, event);
+    archive_job_change(tx, old.as_deref(), &new);
     account_for_job(tx, old.as_deref(), Some(&new));
     tx.state.queues.index_job(old.as_deref(), Some(&new), tx.cx.now.millis());
     if new.state == JobState::Ready {

@@ -229,7 +229,7 @@ impl Jobs {
         if has_ended && self.dependents_of(job.id).next().is_some() {
             self.notifying.insert(job.id);
         }
-        cx.event(Subject::Job(job.id), event);
+        cx.owned_event(Subject::Job(job.id), event, Some(job.owner.clone()), None);
         let job = Arc::new(job);
         self.all.insert(job.id, job.clone());
         (old, job)
@@ -242,7 +242,7 @@ impl Jobs {
             self.index(Some(old), None);
             self.release_quota(&old.owner, JobQuotaUsage::of(&old.spec, 1));
         }
-        cx.event(Subject::Job(id), EventKind::Removed);
+        cx.owned_event(Subject::Job(id), EventKind::Removed, old.as_ref().map(|job| job.owner.clone()), None);
         old
     }
 

@@ -66,7 +66,11 @@ pub(in crate::engine::state) fn delete_secrets_of(tx: &mut Transaction<'_>, owne
 fn remove(tx: &mut Transaction<'_>, secret: &Secret) {
     tx.state.secrets.all.remove(&secret.id);
     tx.state.secrets.names.remove(&secret.name);
-    tx.cx.event(Subject::Secret(secret.name.as_str().into()), EventKind::Removed);
+    emit(tx, secret, EventKind::Removed);
+}
+
+fn emit(tx: &mut Transaction<'_>, secret: &Secret, event: EventKind) {
+    tx.cx.owned_event(Subject::Secret(secret.name.as_str().into()), event, Some(secret.owner.as_str().into()), None);
 }
 
 /// A copy of the secret, if the user may change it.
@@ -78,7 +82,7 @@ fn controlled(tx: &Transaction<'_>, name: &str) -> Result<Secret, Refusal> {
 
 fn store(tx: &mut Transaction<'_>, secret: Secret, event: Option<EventKind>) -> Reply {
     match event {
-        Some(event) => tx.cx.event(Subject::Secret(secret.name.as_str().into()), event),
+        Some(event) => emit(tx, &secret, event),
         None => tx.cx.touch(ObjectKind::Secret),
     }
     let secret = Secret { changed: tx.cx.now, changed_seq: tx.cx.seq, ..secret };

@@ -1,6 +1,7 @@
 //! Carries out VM transitions: places and starts VMs, stores and removes them, and informs the scheduler.
 
 use super::VmTransition;
+use crate::engine::state::archive::emit::archive_vm_change;
 use crate::engine::state::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::engine::state::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
 use crate::engine::state::transaction::Transaction;
@@ -36,11 +37,13 @@ pub(super) fn apply_vm_change(
 /// Stores a changed VM, emits its event and updates its allocations.
 pub(in crate::engine::state) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event: EventKind) {
     let (old, new) = tx.state.vms.store(tx.cx, vm, event);
+    archive_vm_change(tx, old.as_ref(), Some(&new));
     account_for_vm(tx, old.as_deref(), Some(&new));
 }
 
 fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {
     let old = tx.state.vms.remove(tx.cx, vm.id);
+    archive_vm_change(tx, old.as_ref(), None);
     account_for_vm(tx, old.as_deref(), None);
     // Wake the scheduler: jobs that target this VM can never run now, and a drain may have been waiting for the
     // removal.

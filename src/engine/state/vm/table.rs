@@ -234,7 +234,7 @@ impl Vms {
         let new = Arc::new(vm);
         let old = self.all.insert(new.id, new.clone());
         self.index(cx, new.id, old.as_deref(), Some(&new));
-        cx.event(Subject::Vm(new.id), event);
+        cx.owned_event(Subject::Vm(new.id), event, Some(new.owner.clone()), new.name.clone());
         (old, new)
     }
 
@@ -248,7 +248,8 @@ impl Vms {
     pub(super) fn remove(&mut self, cx: &mut Context, id: VmId) -> Option<Arc<Vm>> {
         let old = self.all.remove(&id);
         self.index(cx, id, old.as_deref(), None);
-        cx.event(Subject::Vm(id), EventKind::Removed);
+        let (owner, name) = old.as_ref().map(|vm| (vm.owner.clone(), vm.name.clone())).unzip();
+        cx.owned_event(Subject::Vm(id), EventKind::Removed, owner, name.flatten());
         old
     }
 

@@ -1,0 +1,99 @@
+//! Derives the public rows from the changes of jobs and VMs.
+//!
+//! Every change passes through one function per kind of object, which calls these with the old and the new value. No
+//! transition has to remember the archive, however it ends an attempt or a run.
+
+use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
+use crate::engine::state::context::Context;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::{ActualState, Job, NodeId, Reply, State, Vm};
+use std::sync::Arc;
+
+impl State {
+    /// The rows of the runs, attempts and jobs that end because this state, from a backup, becomes `restored`. Runs and
+    /// attempts end at the time of the backup, after which nothing is known about them.
+    pub fn records_of_restore(&self, restored: &State) -> Vec<ArchiveRecord> {
+        if !restored.keeps_history() {
+            return Vec::new();
+        }
+        let runs = self.vms.iter().filter_map(|vm| self.run_record(vm, Some(RunOutcome::Unknown)));
+        let jobs = self.jobs.iter().filter_map(|old| Some((old, restored.jobs.get(old.id)?)));
+        runs.chain(jobs.flat_map(|(old, new)| self.job_records(Some(&**old), new))).collect()
+    }
+
+    fn job_records(&self, old: Option<&Job>, new: &Arc<Job>) -> impl Iterator<Item = ArchiveRecord> + use<> {
+        let has_attempt_ended = old.is_some_and(Job::is_active) && !new.is_active();
+        // The members of an array and the runs of a schedule have the rows. One for the parent would count twice.
+        let is_parent = new.array.is_some() || new.runs.is_some();
+        let has_ended = new.state.is_final() && !old.is_some_and(|old| old.state.is_final()) && !is_parent;
+        let node = old.filter(|_| has_attempt_ended || has_ended).and_then(|old| self.node_name(old.node?));
+        let attempt = has_attempt_ended.then(|| AttemptRow { job: new.clone(), node: node.clone(), at: self.now() });
+        let job = has_ended.then(|| JobRow { job: new.clone(), node });
+        attempt.map(ArchiveRecord::AttemptEnded).into_iter().chain(job.map(ArchiveRecord::JobEnded))
+    }
+
+    /// The row of the VM's current run, if it has one. With an outcome, the run ends now.
+    fn run_record(&self, vm: &Arc<Vm>, outcome: Option<RunOutcome>) -> Option<ArchiveRecord> {
+        let (started, end) = (vm.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
+        let node = vm.node.and_then(|id| self.node_name(id));
+        Some(ArchiveRecord::VmRun(VmRunRow { vm: vm.clone(), node, started, end }))
+    }
+
+    fn run_outcome(&self, old: &Vm, new: Option<&Vm>) -> RunOutcome {
+        if old.node.and_then(|id| self.nodes.get(id)).is_none_or(|node| node.lease.expired) {
+            return RunOutcome::Lost;
+        }
+        match new.map(|vm| (vm.actual, &vm.error)) {
+            Some((ActualState::Failed, error)) => RunOutcome::Failed(error.clone().unwrap_or_default()),
+            Some((ActualState::Starting | ActualState::Waiting, _)) => RunOutcome::Restarted,
+            _ => RunOutcome::Stopped,
+        }
+    }
+
+    fn node_name(&self, id: NodeId) -> Option<Arc<str>> {
+        self.nodes.get(id).map(|node| node.name.as_str().into())
+    }
+}
+
+/// Emits the rows of an attempt and a job that have ended.
+pub(in crate::engine::state) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, new: &Arc<Job>) {
+    if tx.cx.keeps_history {
+        tx.state.job_records(old, new).for_each(|record| tx.cx.archive(record));
+    }
+}
+
+/// Emits the row of a run that has started, ended or been renamed. `new` is None for a VM that was removed.
+pub(in crate::engine::state) fn archive_vm_change(
+    tx: &mut Transaction<'_>,
+    old: Option<&Arc<Vm>>,
+    new: Option<&Arc<Vm>>,
+) {
+    let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.started?)));
+    let is_same_run = run(old) == run(new);
+    if !tx.cx.keeps_history || is_same_run && old.map(|vm| &vm.name) == new.map(|vm| &vm.name) {
+        return;
+    }
+    let state = &*tx.state;
+    let ended = old.filter(|_| !is_same_run);
+    let ended = ended.and_then(|old| state.run_record(old, Some(state.run_outcome(old, new.map(|vm| &**vm)))));
+    for record in ended.into_iter().chain(new.and_then(|vm| state.run_record(vm, None))) {
+        tx.cx.archive(record);
+    }
+}
+
+/// Starts or stops the public rows after a change of the rules or the settings. VMs that are running get their rows, or
+/// have them ended, because nothing would end them later.
+pub(in crate::engine::state) fn switch_history(tx: &mut Transaction<'_>) {
+    let (state, is_on) = (&*tx.state, tx.state.keeps_history());
+    if std::mem::replace(&mut tx.cx.keeps_history, is_on) == is_on {
+        return;
+    }
+    for record in state.vms.iter().filter_map(|vm| state.run_record(vm, (!is_on).then_some(RunOutcome::Unknown))) {
+        tx.cx.archive(record);
+    }
+}
+
+pub(in crate::engine::state) fn prune_history(cx: &mut Context, before_ms: u64) -> Reply {
+    cx.archive(ArchiveRecord::Prune { before_ms });
+    Reply::Done
+}
