@@ -197,6 +197,7 @@ impl Model {
             | Command::Adapter { .. } => panic!("the model has no jobs; job commands have their own tests"),
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
+            Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
             Command::NodeDown => agent.map(|()| {
