@@ -1,8 +1,8 @@
 //! Test fixture: a state with a clock and an entry counter, driven one command at a time.
 
 use blixard::engine::state::{
-    Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Principal, Reply, Role, State, Vm, VmId,
-    VmReport, VmSpec, VmVerb,
+    ArchiveRecord, Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Principal, Reply, Role,
+    State, Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridTime;
@@ -20,6 +20,7 @@ pub struct Cluster {
     pub state: State,
     pub log: Vec<Entry>,
     pub events: Vec<Event>,
+    pub archive: Vec<ArchiveRecord>,
     pub now_ms: u64,
     last_entry: u64,
 }
@@ -63,7 +64,14 @@ pub fn image(name: &str) -> Command {
 impl Cluster {
     /// A state that is not bootstrapped yet.
     pub fn empty() -> Cluster {
-        Cluster { state: State::new(), log: Vec::new(), events: Vec::new(), now_ms: START_MS, last_entry: 0 }
+        Cluster {
+            state: State::new(),
+            log: Vec::new(),
+            events: Vec::new(),
+            archive: Vec::new(),
+            now_ms: START_MS,
+            last_entry: 0,
+        }
     }
 
     /// One node that is up, the image `tiny`, the admin root, the operators ann and bob, the viewer eve.
@@ -94,9 +102,11 @@ impl Cluster {
     }
 
     pub fn apply(&mut self, entry: Entry) -> Outcome {
-        let (next, outcome, events) = self.state.apply(self.state.seq() + 1, &entry);
+        let (next, outcome, events, archive) = self.state.apply_archiving(self.state.seq() + 1, &entry);
         assert_eq!(next.check(), Ok(()), "after {entry:?}");
+        crate::archive::check_records(&self.state, &next, &events, &archive);
         self.state = next;
+        self.archive.extend(archive);
         self.events.extend(events);
         self.log.push(entry);
         outcome
