@@ -78,6 +78,8 @@ mutants! {
     RaftSyncLate "raft-sync-late" "a write to the Raft log is acknowledged at once, and synced with the next one"
     RaftVoteUnsynced "raft-vote-unsynced" "a Raft vote is granted before it is durable"
     RaftDirUnsynced "raft-dir-unsynced" "the directory is not synced when the Raft log starts a new segment"
+    TofuLockReused "tofu-lock-reused" "a late request takes a workspace's lock again after that lock has ended"
+    TofuLockLost "tofu-lock-lost" "a writer whose lock was broken is accepted if the workspace is unlocked"
 }
 
 #[cfg(feature = "mutants")]

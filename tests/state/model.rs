@@ -196,6 +196,7 @@ impl Model {
             | Command::NodeAdapters { .. }
             | Command::Adapter { .. } => panic!("the model has no jobs; job commands have their own tests"),
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
+            Command::Tofu { .. } => panic!("workspaces have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
             Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),

@@ -2,7 +2,7 @@
 
 use super::archive::emit::switch_history;
 use super::network::apply::create_pool;
-use super::rules::{RULES_MONITORING, RULES_SHARING};
+use super::rules::{RULES_HISTORY, RULES_MONITORING, RULES_SHARING};
 use super::transaction::Transaction;
 use super::{
     ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
@@ -45,6 +45,9 @@ pub(super) fn bootstrap(
     }
     if tx.state.rules() >= RULES_MONITORING {
         tx.cx.touch_members(ObjectKind::Hook);
+    }
+    if tx.state.rules() >= RULES_HISTORY {
+        tx.cx.touch_members(ObjectKind::Workspace);
     }
     tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
     tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;

@@ -28,6 +28,7 @@ use super::scheduler::reschedule::settle_vms;
 use super::secret::apply::{delete_secrets_of, secret_verb};
 use super::secret::keys::{KeyVerb, key_verb};
 use super::settings::set_settings;
+use super::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
 use super::transaction::Transaction;
 use super::vm::apply::{create_vm, vm_report, vm_verb};
 use super::{AccessTarget, Command, Entry, JobId, Operation, Principal, Reply, State};
@@ -48,6 +49,8 @@ pub(super) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Ref
 fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
     let mut replies = Vec::with_capacity(commands.len());
     let stored_inputs = tx.state.jobs.stored_input_count();
+    // First, so that expired uploads do not count against the limits.
+    expire_workspaces(tx);
     for (index, command) in commands.iter().enumerate() {
         let reply = run_idempotent(tx, command).map_err(|refusal| match commands.len() {
             1 => refusal,
@@ -128,7 +131,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::Queue { .. } => administer("jobs/queues"),
         Command::Adapter { .. } => administer("adapters"),
         // The handler checks, because the right depends on the verb and the object.
-        Command::Secret { .. } | Command::Hook { .. } => Ok(()),
+        Command::Secret { .. } | Command::Hook { .. } | Command::Tofu { .. } => Ok(()),
         Command::ClusterKey { verb: KeyVerb::Rotate } => administer("secrets/ctl"),
         Command::ClusterKey { verb: KeyVerb::Add { .. } | KeyVerb::Held { .. } } => tx.require_agent(),
         Command::NodeUp { .. }
@@ -215,6 +218,8 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::HookNew { name, changes, .. } => create_hook(tx, name.as_deref(), changes),
         Command::Hook { hook, verb } => hook_verb(tx, *hook, verb),
 
+        Command::Tofu { name, verb } => tofu_verb(tx, name, verb),
+
         Command::PoolNew { name, network, gateway, reserved, settings } => {
             create_pool(ipam, tx.cx, name, *network, *gateway, reserved, *settings)
         }
@@ -239,6 +244,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
             let reply = users.delete(tx.cx, name)?;
             delete_secrets_of(tx, name);
             delete_hooks_of(tx, name);
+            disown_workspaces(tx, name);
             Ok(reply)
         }
         Command::CertificateRevoke { name, serial } => users.revoke_certificate(tx.cx, name, serial),

@@ -1,5 +1,6 @@
 //! Events: their compact stored form, and their text in `events` files.
 
+use super::tofu::TofuEvent;
 use super::{CloudInitStatus, HealthState, HookId, JobId, NodeId, ObjectKind, VmId};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,7 @@ pub enum Subject {
     Adapter(Arc<str>),
     Secret(Arc<str>),
     Hook(HookId),
+    Workspace(Arc<str>),
 }
 
 /// The type and details of an event. The order of variants is part of the stored format: only append.
@@ -131,6 +133,8 @@ pub enum EventKind {
     KeyChanged,
     /// The health of a VM or a node has changed; carries the reason, which may be empty.
     Health(HealthState, Arc<str>),
+    /// The lock or the state of a workspace has changed.
+    Tofu(Arc<TofuEvent>),
 }
 
 impl EventKind {
@@ -188,6 +192,7 @@ impl EventKind {
             | EventKind::DiskMoved
             | EventKind::DiskGrown
             | EventKind::KeyChanged
+            | EventKind::Tofu(_)
             | EventKind::DiskWrite(_)
             | EventKind::RulesRaised(_)
             | EventKind::CloudInit(_)
@@ -201,6 +206,12 @@ impl EventKind {
             | EventKind::Cancelled
             | EventKind::TimedOut => Cow::Borrowed(self),
         }
+    }
+}
+
+impl From<TofuEvent> for EventKind {
+    fn from(event: TofuEvent) -> EventKind {
+        EventKind::Tofu(Arc::new(event))
     }
 }
 
@@ -225,6 +236,7 @@ impl Subject {
             Subject::Adapter(_) => Some(ObjectKind::Adapter),
             Subject::Secret(_) => Some(ObjectKind::Secret),
             Subject::Hook(_) => Some(ObjectKind::Hook),
+            Subject::Workspace(_) => Some(ObjectKind::Workspace),
         }
     }
 }
@@ -245,6 +257,7 @@ impl fmt::Display for Subject {
             Subject::Adapter(name) => write!(f, "adapters/{name}"),
             Subject::Secret(name) => write!(f, "secrets/{name}"),
             Subject::Hook(id) => write!(f, "hooks/{id}"),
+            Subject::Workspace(name) => write!(f, "tofu/{name}"),
         }
     }
 }
@@ -282,6 +295,7 @@ impl fmt::Display for EventKind {
             EventKind::Unassigned => f.write_str("taken off its node"),
             EventKind::DiskMoved => f.write_str("disk moved"),
             EventKind::KeyChanged => f.write_str("key changed"),
+            EventKind::Tofu(event) => write!(f, "{event}"),
             EventKind::RulesRaised(rules) => write!(f, "rules {rules}"),
             EventKind::CloudInit(status) => write!(f, "cloud-init {status}"),
             EventKind::Cordoned => f.write_str("cordoned"),

@@ -8,6 +8,7 @@ use super::node::invariants::{check_node_indexes, check_nodes};
 use super::queue::invariants::check_queues;
 use super::scheduler::invariants::check_scheduler;
 use super::secret::invariants::check_secrets;
+use super::tofu::invariants::check_workspaces;
 use super::user::invariants::{check_user_indexes, check_users};
 use super::vm::invariants::{check_address_leases, check_vm_indexes, check_vms};
 use super::{Role, State};
@@ -51,6 +52,7 @@ impl State {
         check_vm_indexes(&self.vms)?;
         check_secrets(&self.secrets)?;
         check_hooks(self)?;
+        check_workspaces(self)?;
         check_scheduler(self)?;
         check_queues(self)?;
         check_job_indexes(self)?;

@@ -19,6 +19,7 @@
 //! | `user` | [`Users`] | roles, confinement, revoked certificates, quotas |
 //! | `secret` | [`Secrets`] | encrypted values, and which nodes have the cluster keys |
 //! | `hook` | [`Hooks`] | webhooks, and the spools of their undelivered events |
+//! | `tofu` | [`Workspaces`] | OpenTofu states: their locks, and the metadata of their versions |
 //! | `network` | [`Ipam`] | the commands and services of address pools, published ports |
 //! | `scheduler` | [`Scheduler`] | allocations, placement of VMs and jobs, drains, reservations |
 //!
@@ -72,6 +73,7 @@ mod scheduler;
 pub mod secret;
 mod settings;
 mod stored;
+pub mod tofu;
 mod transaction;
 pub mod uncommitted;
 pub mod user;
@@ -114,6 +116,8 @@ pub use secret::SecretVerb;
 pub use secret::keys::KeyVerb;
 pub use secret::table::Secrets;
 pub use settings::{ClusterSettings, SettingsChanges};
+pub use tofu::table::Workspaces;
+pub use tofu::{TofuVerb, Workspace};
 pub use user::access::{AccessTarget, UserAccess};
 pub use user::quota::{Quota, QuotaChanges};
 pub use user::table::Users;
@@ -173,6 +177,10 @@ id!(
     /// A hook's id. Never reused.
     HookId
 );
+id!(
+    /// A workspace's id. Never reused.
+    WorkspaceId
+);
 
 /// The pool that is created at bootstrap. VMs get their addresses from it unless they name another.
 pub const DEFAULT_POOL: &str = "default";
@@ -193,6 +201,7 @@ pub struct State {
     pub users: Users,
     pub secrets: Secrets,
     pub hooks: Hooks,
+    pub workspaces: Workspaces,
     pub ipam: Ipam,
     pub scheduler: Scheduler,
     seq: u64,

@@ -19,6 +19,8 @@ pub enum ObjectKind {
     Adapter,
     Secret,
     Hook,
+    /// OpenTofu workspaces.
+    Workspace,
 }
 
 /// The entry that last changed something, and its time.

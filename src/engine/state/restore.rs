@@ -43,6 +43,7 @@ impl State {
         new.queues.cancel_bulk_ops();
         new.secrets.restore();
         new.hooks.restore(seq, now);
+        new.workspaces.restore(seq, now);
         new.users.restore();
         let last_change = LastChange { seq, at: now };
         for kind in [
@@ -55,6 +56,7 @@ impl State {
             ObjectKind::Adapter,
             ObjectKind::Secret,
             ObjectKind::Hook,
+            ObjectKind::Workspace,
         ] {
             new.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }

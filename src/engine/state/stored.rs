@@ -13,6 +13,7 @@ use super::queue::dispatch::ReadyQueues;
 use super::scheduler::backfill::CapacityReservation;
 use super::scheduler::reschedule::WaitingScan;
 use super::secret::table::Secrets;
+use super::tofu::table::Workspaces;
 use super::vm::affinity::AffinityGroup;
 use super::{
     AdapterRecord, Allocation, ClusterSettings, DirectoryTimes, Image, Invite, Job, JobId, JobInput, Node, NodeId,
@@ -70,6 +71,8 @@ pub(super) struct StoredState {
     secrets: Secrets,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     hooks: Hooks,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    workspaces: Workspaces,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -150,6 +153,7 @@ impl From<StoredState> for State {
             routes: stored.routes,
             secrets: stored.secrets,
             hooks: stored.hooks,
+            workspaces: stored.workspaces,
             idempotency_keys: stored.keys,
         }
     }
@@ -168,6 +172,7 @@ impl From<State> for StoredState {
             routes: state.routes,
             secrets: state.secrets,
             hooks: state.hooks,
+            workspaces: state.workspaces,
             keys: state.idempotency_keys,
             ..StoredState::default()
         };

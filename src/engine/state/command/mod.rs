@@ -323,6 +323,8 @@ pub enum Command {
     NodeHealth { problems: Vec<super::NodeProblem> },
     /// Deletes the rows of the history that ended before this time.
     HistoryPrune { before_ms: u64 },
+    /// Creates, changes or removes the OpenTofu workspace with this name.
+    Tofu { name: String, verb: super::TofuVerb },
 }
 
 impl Command {
@@ -343,7 +345,7 @@ impl Command {
                 | Command::UserDelete { .. }
                 | Command::CertificateRevoke { .. }
                 | Command::Token { verb: super::TokenVerb::Revoke { .. }, .. }
-        )
+        ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())
     }
 
     /// The command's idempotency key (`id=KEY`).
@@ -378,6 +380,7 @@ impl Command {
             | Command::JobInputStore { .. }
             | Command::Secret { .. }
             | Command::Hook { .. }
+            | Command::Tofu { .. }
             | Command::ClusterKey { .. }
             | Command::JobReport { .. }
             | Command::JobsDue
@@ -422,6 +425,7 @@ impl Command {
                 RULES_SHARING
             }
             Command::UserChange { .. } => RULES_POSITIONAL,
+            Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
             Command::NodeHealth { .. } => RULES_MONITORING,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,

@@ -144,6 +144,7 @@ impl fmt::Display for Command {
                 quoted_attr(f, "id", key.as_deref())
             }
             Command::Hook { hook, verb } => write!(f, "hooks/{hook} {verb}"),
+            Command::Tofu { name, verb } => write!(f, "tofu/{} {verb}", quote(name)),
             Command::JobsDue => f.write_str("jobs due"),
             Command::JobRuns { job, runs_ms, done_ms, .. } => {
                 write!(f, "jobs/{job} runs={} done={}", runs_ms.len(), rfc3339(*done_ms))

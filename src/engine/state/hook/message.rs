@@ -42,6 +42,7 @@ impl Content {
         let (name, owner) = match event.subject {
             Subject::Vm(id) => state.vms.get(id).map(|vm| (vm.name.clone(), vm.owner.clone())).unzip(),
             Subject::Job(id) => state.jobs.get(id).map(|job| (None, job.owner.clone())).unzip(),
+            Subject::Workspace(ref name) => (None, state.workspaces.named(name).map(|found| found.owner.clone())),
             _ => (None, None),
         };
         Content::Event { event: event.clone(), name: name.flatten(), owner }

@@ -29,6 +29,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
     ("queue", "created set removed"),
     ("adapter", "created set trouble back"),
     ("secret", "created set key-changed removed"),
+    ("tofu", "created set locked unlocked lock-broken accepting written rolled-back state-deleted damaged removed"),
     ("routes", "set"),
     ("cluster", "set rules key-changed"),
 ];
@@ -99,6 +100,7 @@ fn object_word(subject: &Subject) -> &'static str {
         Subject::Adapter(_) => "adapter",
         Subject::Secret(_) => "secret",
         Subject::Hook(_) => "hook",
+        Subject::Workspace(_) => "tofu",
     }
 }
 
@@ -147,6 +149,7 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::RulesRaised(_) => "rules",
         EventKind::CloudInit(_) => "cloud-init",
         EventKind::KeyChanged => "key-changed",
+        EventKind::Tofu(event) => event.word(),
         EventKind::Health(HealthState::Unknown, _) => "health-unknown",
         EventKind::Health(HealthState::Healthy, _) => "healthy",
         EventKind::Health(HealthState::Degraded, _) => "degraded",

@@ -106,16 +106,19 @@ impl State {
         )))
     }
 
-    /// Refuses to remove the only node that has the key of some secret.
+    /// Refuses to remove the only node that has the key of some secret or OpenTofu state.
     pub(in crate::engine::state) fn check_no_last_key(&self, node: &Node) -> Result<(), Refusal> {
         let is_only_holder = |id: &str| self.key_holders(id).map(|holder| holder.id).eq([node.id]);
         let values = self.secrets.iter().flat_map(|secret| secret.value.iter().chain(&secret.staged));
-        let Some(id) = values.map(|value| value.data_key.key_id.as_str()).find(|id| is_only_holder(id)) else {
+        let data_keys = self.workspaces.versions().map(|(_, version)| &version.data_key);
+        let data_keys = values.map(|value| &value.data_key).chain(data_keys);
+        let Some(id) = data_keys.map(|data_key| data_key.key_id.as_str()).find(|id| is_only_holder(id)) else {
             return Ok(());
         };
         Err(Refusal::busy(format!(
-            "node '{}' is busy: it has the only copy of the cluster key {id}, which secrets need; wait until another \
-             node has fetched it (see secrets/status there), or use 'forget' if this node is permanently gone",
+            "node '{}' is busy: it has the only copy of the cluster key {id}, which secrets or OpenTofu states need; \
+             wait until another node has fetched it (see secrets/status there), or use 'forget' if this node is \
+             permanently gone",
             node.name
         )))
     }

@@ -1,6 +1,6 @@
 //! Access restrictions of users: confinement to a set of VMs, and revoked certificates.
 
-use crate::engine::state::{HookId, ImageId, JobId, SecretId, Users, VmId};
+use crate::engine::state::{HookId, ImageId, JobId, SecretId, Users, VmId, WorkspaceId};
 use crate::text::Refusal;
 use crate::text::attrs::shown;
 use crate::util::clock::HybridTime;
@@ -39,6 +39,7 @@ pub enum AccessTarget {
     Image(ImageId),
     Secret(SecretId),
     Hook(HookId),
+    Workspace(WorkspaceId),
 }
 
 impl Users {
@@ -58,7 +59,7 @@ impl Users {
             (None, _) => true,
             (Some(within), AccessTarget::Vm(id)) => within.contains(&id),
             (Some(_), AccessTarget::Cluster | AccessTarget::Job(_) | AccessTarget::Image(_)) => false,
-            (Some(_), AccessTarget::Secret(_) | AccessTarget::Hook(_)) => false,
+            (Some(_), AccessTarget::Secret(_) | AccessTarget::Hook(_) | AccessTarget::Workspace(_)) => false,
         }
     }
 

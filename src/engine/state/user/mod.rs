@@ -77,6 +77,7 @@ impl State {
             AccessTarget::Image(id) => Some(&self.images.get(id)?.import.as_ref()?.owner),
             AccessTarget::Secret(id) => Some(&self.secrets.get(id)?.owner),
             AccessTarget::Hook(id) => Some(&self.hooks.get(id)?.owner),
+            AccessTarget::Workspace(id) => Some(&self.workspaces.get(id)?.owner),
             AccessTarget::Cluster => None,
         }
     }
