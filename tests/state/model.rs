@@ -190,6 +190,8 @@ impl Model {
             | Command::JobInputStore { .. }
             | Command::JobReport { .. }
             | Command::JobsDue
+            | Command::RecallJob(_)
+            | Command::RecallMembers { .. }
             | Command::JobRuns { .. }
             | Command::Routes { .. }
             | Command::Queue { .. }

@@ -58,7 +58,7 @@ impl State {
     /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
     /// check after each entry, once for all nodes.
     fn is_check_due(&self) -> bool {
-        let objects = self.vms.iter().len() + self.users.iter().len() + self.jobs.iter().len();
+        let objects = self.vms.iter().len() + self.users.iter().len() + self.jobs.count();
         self.seq.is_multiple_of(if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) })
     }
 

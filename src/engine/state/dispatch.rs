@@ -14,6 +14,7 @@ use super::image::apply::{
 };
 use super::job::adapters::{adapter_verb, announce_adapters};
 use super::job::apply::{append_job_input, create_job, job_report, job_verb, resume_drains, store_job_input};
+use super::job::eviction::recall::{recall_job, recall_members};
 use super::job::recurring::create_due_runs;
 use super::network::apply::{create_pool, delete_pool, set_pool};
 use super::node::apply::{NodeUpArgs, node_down, node_up, node_verb, set_node};
@@ -110,6 +111,8 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeSet { .. }
         | Command::ImageForget { .. }
         | Command::ImageSetSize { .. } => Ok(()),
+        // They change nothing that a user can see, and the verb that follows is checked.
+        Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
         Command::VmNew { .. } => create("vms/new"),
         Command::JobNew { .. } => create("jobs/new"),
         Command::ImageImport { .. } => create("images/new"),
@@ -170,6 +173,8 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
 
         Command::JobNew { request, .. } => create_job(tx, request),
         Command::Job { job, verb, conditions } => job_verb(tx, *job, verb, conditions),
+        Command::RecallJob(job) => recall_job(tx, job),
+        Command::RecallMembers { array, members } => recall_members(tx, *array, members),
         Command::JobInput { job, bytes, end } => append_job_input(tx, *job, bytes, *end),
         Command::JobInputStore { job, step } => store_job_input(tx, *job, step),
         Command::JobReport { job, attempt, report } => job_report(tx, *job, *attempt, report),

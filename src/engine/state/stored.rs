@@ -5,6 +5,7 @@
 
 use super::hook::table::Hooks;
 use super::idempotency::IdempotencyKeys;
+use super::job::eviction::EvictedJobs;
 use super::job::quota::{JobQuotaUsage, RetainedInputs};
 use super::job::stored_input::StoredInput;
 use super::node::votes::VoterRecord;
@@ -101,20 +102,22 @@ pub(super) struct StoredJobs {
     pub(super) kept_inputs: RetainedInputs,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub(super) stored_inputs: OrdMap<JobId, StoredInput>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub(super) evicted: EvictedJobs,
 }
 
 /// Maps each field of a sub-state to its place in [`StoredState`]. It is invoked beside the sub-state, whose fields are
 /// private, and does not compile if one is left out. A `derived` field is not stored: the function computes it from
 /// the other fields.
 macro_rules! stored_as {
-    ($name:ident { $($field:ident: $($place:ident).+),+ $(,)? } $(derived { $derived:ident: $derive:path })?) => {
+    ($name:ident { $($field:ident: $($place:ident).+),+ $(,)? } $(derived { $($derived:ident: $derive:path),+ })?) => {
         impl $crate::engine::state::stored::SubState for $name {
             fn take_from(stored: &mut $crate::engine::state::stored::StoredState) -> $name {
                 let loaded = $name {
                     $($field: std::mem::take(&mut stored.$($place).+),)+
-                    $($derived: Default::default(),)?
+                    $($($derived: Default::default(),)+)?
                 };
-                $(let loaded = $name { $derived: $derive(&loaded), ..loaded };)?
+                $(let loaded = $name { $($derived: $derive(&loaded),)+ ..loaded };)?
                 loaded
             }
 

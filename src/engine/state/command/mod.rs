@@ -325,6 +325,10 @@ pub enum Command {
     HistoryPrune { before_ms: u64 },
     /// Creates, changes or removes the OpenTofu workspace with this name.
     Tofu { name: String, verb: super::TofuVerb },
+    /// Brings an evicted job back into the state, given its copy from the archive. It has no effect on any other job.
+    RecallJob(Box<super::Job>),
+    /// Like [`Command::RecallJob`], for members of a resident array. They are packed, so that all fit in one entry.
+    RecallMembers { array: JobId, members: Vec<serde_bytes::ByteBuf> },
 }
 
 impl Command {
@@ -384,6 +388,8 @@ impl Command {
             | Command::ClusterKey { .. }
             | Command::JobReport { .. }
             | Command::JobsDue
+            | Command::RecallJob(_)
+            | Command::RecallMembers { .. }
             | Command::Routes { .. }
             | Command::JobRuns { .. }
             | Command::Queue { .. }
@@ -428,6 +434,7 @@ impl Command {
             Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
             Command::NodeHealth { .. } => RULES_MONITORING,
+            Command::RecallJob(_) | Command::RecallMembers { .. } => RULES_HISTORY,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
             Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,

@@ -145,6 +145,8 @@ impl fmt::Display for Command {
             }
             Command::Hook { hook, verb } => write!(f, "hooks/{hook} {verb}"),
             Command::Tofu { name, verb } => write!(f, "tofu/{} {verb}", quote(name)),
+            Command::RecallJob(job) => write!(f, "jobs/{} recall", job.id),
+            Command::RecallMembers { array, members } => write!(f, "jobs/{array} recall members={}", members.len()),
             Command::JobsDue => f.write_str("jobs due"),
             Command::JobRuns { job, runs_ms, done_ms, .. } => {
                 write!(f, "jobs/{job} runs={} done={}", runs_ms.len(), rfc3339(*done_ms))

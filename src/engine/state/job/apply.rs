@@ -1,9 +1,11 @@
 //! Applies the commands of jobs: creation, verbs, input and reports.
 
 use super::admission::{check_job_environment, insert_job, new_job_id};
-use super::arrays::{change_each_member, create_array, retry_array};
+use super::arrays::{change_each_member, create_array, delete_members, retry_array};
+use super::eviction::recall::not_recalled;
+use super::eviction::remove_evicted_job;
 use super::input::TAIL_BYTES_MAX;
-use super::lifecycle::{apply_job_change, store_job};
+use super::lifecycle::{apply_job_change, charge_job_changes, store_job};
 use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
@@ -12,8 +14,8 @@ use crate::engine::state::rules::RULES_STORED_INPUT;
 use crate::engine::state::scheduler::capacity::capacity_freed;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{
-    AccessTarget, Conditions, EventKind, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport, JobRequest,
-    JobStopReason, JobVerb, NodeId, Operation, Reply,
+    AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
+    JobRequest, JobStopReason, JobVerb, NodeId, Operation, Reply, VmId,
 };
 use crate::text::Refusal;
 use crate::util::mutants::{Mutant, injected};
@@ -55,11 +57,14 @@ pub(in crate::engine::state) fn job_verb(
     verb: &JobVerb,
     conditions: &Conditions,
 ) -> Result<Reply, Refusal> {
+    if let Some(job) = tx.state.jobs.evicted(id) {
+        return evicted_job_verb(tx, &job, verb, conditions);
+    }
     let mut job = tx.state.jobs.existing(id)?;
-    tx.check_permission(AccessTarget::Job(id), Operation::Control, format_args!("job {id}"))?;
+    check_control(tx, id)?;
     conditions.check_version(format_args!("job {id}"), job.version)?;
     if *verb == JobVerb::Retry {
-        check_target_vm_access(tx, &job)?;
+        check_target_vm_access(tx, job.spec.vm)?;
     }
     let change = match verb {
         JobVerb::Go => tx.state.jobs.close_input(&job),
@@ -69,21 +74,51 @@ pub(in crate::engine::state) fn job_verb(
         JobVerb::Retry => retry_job(tx, &mut job)?,
         JobVerb::Delete => {
             let change = tx.state.jobs.deletion_of(&job)?;
-            change_each_member(tx, &job, |tx, job| tx.state.jobs.deletion_of(job))?;
+            delete_members(tx, id, job.member_count())?;
             change
         }
     };
     Ok(apply_job_change(tx, job, change))
 }
 
+fn evicted_job_verb(
+    tx: &mut Transaction<'_>,
+    job: &EvictedJob,
+    verb: &JobVerb,
+    conditions: &Conditions,
+) -> Result<Reply, Refusal> {
+    check_control(tx, job.id)?;
+    conditions.check_version(format_args!("job {}", job.id), job.version)?;
+    match verb {
+        JobVerb::Go => Ok(Reply::Unchanged),
+        JobVerb::Cancel => {
+            let members = tx.state.jobs.member_ids(job.id, job.member_count).len();
+            charge_job_changes(tx, members).map(|()| Reply::Unchanged)
+        }
+        JobVerb::Retry => Err(not_recalled(job.id)),
+        JobVerb::Delete => {
+            delete_members(tx, job.id, job.member_count)?;
+            remove_evicted_job(tx, job.id);
+            Ok(Reply::Done)
+        }
+    }
+}
+
+fn check_control(tx: &Transaction<'_>, id: JobId) -> Result<(), Refusal> {
+    tx.check_permission(AccessTarget::Job(id), Operation::Control, format_args!("job {id}"))
+}
+
 /// The job, if the user may write its input, and the tail of that input.
 fn job_with_input(tx: &Transaction<'_>, id: JobId) -> Result<(Job, JobInput), Refusal> {
-    let job = tx.state.jobs.existing(id)?;
-    tx.check_permission(AccessTarget::Job(id), Operation::Control, format_args!("job {id}"))?;
-    check_target_vm_access(tx, &job)?;
-    if job.state.is_final() {
+    let (vm, job) = match tx.state.jobs.evicted(id) {
+        Some(stub) => (stub.vm, None),
+        None => tx.state.jobs.existing(id).map(|job| (job.spec.vm, Some(job)))?,
+    };
+    check_control(tx, id)?;
+    check_target_vm_access(tx, vm)?;
+    let Some(job) = job.filter(|job| !job.state.is_final()) else {
         return Err(Refusal::busy(format!("job {id} cannot accept input (busy): it has finished")));
-    }
+    };
     if job.stop_reason == Some(JobStopReason::InputFailed) {
         return Err(Refusal::busy(format!("job {id} cannot accept input (busy): an earlier write has failed it")));
     }
@@ -215,8 +250,8 @@ fn input_changed(id: JobId) -> Refusal {
 }
 
 /// Controlling a job that runs inside an existing VM also controls that VM, so the user must still have that right.
-fn check_target_vm_access(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
-    match job.spec.vm.filter(|vm| tx.state.vms.get(*vm).is_some()) {
+fn check_target_vm_access(tx: &Transaction<'_>, vm: Option<VmId>) -> Result<(), Refusal> {
+    match vm.filter(|vm| tx.state.vms.get(*vm).is_some()) {
         Some(vm) => tx.check_permission(AccessTarget::Vm(vm), Operation::Control, format_args!("vms/{vm}")),
         None => Ok(()),
     }
@@ -228,14 +263,28 @@ pub(in crate::engine::state) fn job_report(
     attempt: u64,
     report: &JobReport,
 ) -> Result<Reply, Refusal> {
+    if let Some(job) = tx.state.jobs.evicted(id) {
+        return check_reporter(tx, id, attempt, (job.node, job.attempt)).map(|()| Reply::Unchanged);
+    }
     let mut job = tx.state.jobs.existing(id)?;
-    if job.node != Some(tx.cx.node) && !injected(Mutant::JobAttempt) {
-        return Err(Refusal::denied(format!("no permission: job {id} is not on node {}", tx.cx.node)));
-    }
-    if attempt != job.attempt && !injected(Mutant::JobAttempt) {
-        let message = format!("job {id} is at attempt {}, but the report is about attempt {attempt}", job.attempt);
-        return Err(Refusal::stale(message));
-    }
+    check_reporter(tx, id, attempt, (job.node, job.attempt))?;
     let change = job.report(report, tx.cx.now, tx.cx.seq);
     Ok(apply_job_change(tx, job, change))
+}
+
+/// Checks that a report is about the job's current attempt, and from its node.
+fn check_reporter(
+    tx: &Transaction<'_>,
+    id: JobId,
+    attempt: u64,
+    (node, current): (Option<NodeId>, u64),
+) -> Result<(), Refusal> {
+    if node != Some(tx.cx.node) && !injected(Mutant::JobAttempt) {
+        return Err(Refusal::denied(format!("no permission: job {id} is not on node {}", tx.cx.node)));
+    }
+    if attempt != current && !injected(Mutant::JobAttempt) {
+        let message = format!("job {id} is at attempt {current}, but the report is about attempt {attempt}");
+        return Err(Refusal::stale(message));
+    }
+    Ok(())
 }

@@ -6,7 +6,9 @@
 
 use super::JobChange;
 use super::admission::{insert_job, new_job_id};
-use super::lifecycle::{change_each_job, charge_job_changes, store_job};
+use super::eviction::recall::not_recalled;
+use super::eviction::remove_evicted_job;
+use super::lifecycle::{apply_job_change, change_each_job, charge_job_changes, store_job};
 use super::retry::retry_without_parent;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{EventKind, InputMode, Job, JobId, JobSpec, JobState, Jobs, Reply};
@@ -48,10 +50,14 @@ impl ArrayCounts {
 }
 
 impl Job {
+    /// The size of the array whose parent it is, or 0.
+    pub(super) fn member_count(&self) -> u32 {
+        self.array.map_or(0, |members| members.count)
+    }
+
     /// The IDs of an array's members; empty for any other job.
     pub fn members(&self) -> impl Iterator<Item = JobId> + use<> {
-        let count = self.array.map_or(0, |members| u64::from(members.count));
-        (self.id.0 + 1..=self.id.0 + count).map(JobId)
+        (self.id.0 + 1..=self.id.0 + u64::from(self.member_count())).map(JobId)
     }
 
     /// The parent of an array member. Its ID directly precedes the first member's.
@@ -114,8 +120,13 @@ impl JobSpec {
 }
 
 impl Jobs {
-    /// The members that have not been deleted, in ID order.
-    fn existing_members(&self, array: &Job) -> Vec<Arc<Job>> {
+    /// The IDs of the members that have not been deleted, given the parent's ID and the array's size.
+    pub(super) fn member_ids(&self, array: JobId, count: u32) -> Vec<JobId> {
+        (array.0 + 1..=array.0 + u64::from(count)).map(JobId).filter(|id| self.state_of(*id).is_some()).collect()
+    }
+
+    /// The resident members, in ID order.
+    fn resident_members(&self, array: &Job) -> Vec<Arc<Job>> {
         let parent = |job: &&Arc<Job>| job.array_parent() == Some(array.id);
         array.members().filter_map(|id| self.get(id)).filter(parent).cloned().collect()
     }
@@ -147,14 +158,30 @@ pub(super) fn create_array(tx: &mut Transaction<'_>, job: Job, count: u32) -> Re
     Ok(Reply::Created(parent.0))
 }
 
-/// Applies a change to every member, skipping those that reject it.
+/// Applies a change to every resident member, skipping those that reject it.
 pub(super) fn change_each_member(
     tx: &mut Transaction<'_>,
     array: &Job,
     change: impl Fn(&mut Transaction<'_>, &mut Job) -> Result<JobChange, Refusal>,
 ) -> Result<Reply, Refusal> {
-    let ids = tx.state.jobs.existing_members(array).iter().map(|job| job.id).collect();
+    let ids = tx.state.jobs.member_ids(array.id, array.member_count());
     change_each_job(tx, ids, change)
+}
+
+/// Deletes every member that may be deleted, given the parent's ID and the array's size.
+pub(super) fn delete_members(tx: &mut Transaction<'_>, array: JobId, count: u32) -> Result<(), Refusal> {
+    let ids = tx.state.jobs.member_ids(array, count);
+    charge_job_changes(tx, ids.len())?;
+    for id in ids {
+        let Some(job) = tx.state.jobs.get(id).map(|job| Job::clone(job)) else {
+            remove_evicted_job(tx, id);
+            continue;
+        };
+        if let Ok(change) = tx.state.jobs.deletion_of(&job) {
+            apply_job_change(tx, job, change);
+        }
+    }
+    Ok(())
 }
 
 /// Retries every unsuccessful member and makes the parent pending again. Deleted members keep their counted
@@ -165,14 +192,17 @@ pub(super) fn retry_array(tx: &mut Transaction<'_>, array: &mut Job) -> Result<J
         return array.retry(0, tx.cx.now);
     }
     tx.state.jobs.check_dependents_notified(array.id)?;
+    if let Some(member) = tx.state.jobs.needed_for_retry(array.id).first() {
+        return Err(not_recalled(*member));
+    }
     // Checked for all members together, so that the array is not retried in part.
-    let retried = tx.state.jobs.existing_members(array).iter().filter(|job| job.state.may_be_retried()).count();
+    let retried = tx.state.jobs.resident_members(array).iter().filter(|job| job.state.may_be_retried()).count();
     tx.state.check_may_queue(&array.owner, &array.spec, retried as u64)?;
     let mut members = array.array.unwrap_or_default();
     let ended = |job: &&Arc<Job>| job.state.is_final();
-    tx.state.jobs.existing_members(array).iter().filter(ended).for_each(|job| members.remove_outcome(job.state));
+    tx.state.jobs.resident_members(array).iter().filter(ended).for_each(|job| members.remove_outcome(job.state));
     change_each_member(tx, array, retry_without_parent)?;
-    let existing = tx.state.jobs.existing_members(array);
+    let existing = tx.state.jobs.resident_members(array);
     existing.iter().filter(ended).for_each(|job| members.add_outcome(job.state));
     let unfinished: Vec<JobId> = existing.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
     if unfinished.is_empty() {

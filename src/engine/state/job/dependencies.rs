@@ -3,7 +3,6 @@
 use super::JobChange;
 use crate::engine::state::{DependencyCondition, Job, JobId, JobSpec, JobState, Jobs};
 use crate::text::Refusal;
-use std::sync::Arc;
 
 impl Jobs {
     /// Registers a new job's dependencies. Returns the number of unfinished ones, plus one if any did not succeed, and
@@ -11,7 +10,7 @@ impl Jobs {
     pub(super) fn register_dependencies(&mut self, id: JobId, spec: &JobSpec) -> Result<(u32, Option<JobId>), Refusal> {
         let (mut unmet, mut failed) = (0, None);
         for dependency in &spec.after {
-            match self.dependency(*dependency, spec.when)?.state {
+            match self.dependency(*dependency, spec.when)? {
                 JobState::Succeeded => {}
                 state if state.is_final() => failed = failed.or(Some(*dependency)),
                 _ => {
@@ -23,17 +22,16 @@ impl Jobs {
         Ok((unmet + u32::from(failed.is_some()), failed))
     }
 
-    /// Looks up and validates a dependency.
-    pub(super) fn dependency(&self, id: JobId, when: DependencyCondition) -> Result<&Arc<Job>, Refusal> {
+    /// Validates a dependency and returns its state.
+    pub(super) fn dependency(&self, id: JobId, when: DependencyCondition) -> Result<JobState, Refusal> {
         let missing = || Refusal::not_found(format!("job {id} was not found, so it cannot be used in after="));
-        let job = self.get(id).ok_or_else(missing)?;
-        if job.spec.schedule.is_some() && when == DependencyCondition::AllOk {
+        if self.get(id).is_some_and(|job| job.spec.schedule.is_some()) && when == DependencyCondition::AllOk {
             return Err(Refusal::invalid(format!(
                 "invalid after={id}: that job is a schedule, which never succeeds; name one of its runs, or use \
                  when=any-end"
             )));
         }
-        Ok(job)
+        self.state_of(id).ok_or_else(missing)
     }
 
     /// The jobs that wait for this one.

@@ -6,7 +6,7 @@ use crate::engine::state::{EventKind, Job, Jobs};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// The most input that one job has in the state. Before the rules for stored input, it limits the whole input.
 pub const TAIL_BYTES_MAX: u64 = 1 << 20;
@@ -21,6 +21,13 @@ pub struct JobInput {
 }
 
 impl JobInput {
+    /// An input without bytes, for an evicted job, which stores none.
+    pub(super) fn empty(closed: bool) -> &'static JobInput {
+        static OPEN: LazyLock<JobInput> = LazyLock::new(JobInput::default);
+        static CLOSED: LazyLock<JobInput> = LazyLock::new(|| JobInput { closed: true, ..JobInput::default() });
+        if closed { &CLOSED } else { &OPEN }
+    }
+
     /// The length in bytes.
     pub fn len(&self) -> u64 {
         self.bytes

@@ -73,13 +73,22 @@ pub(in crate::engine::state) fn check_job_indexes(state: &State) -> Result<(), S
             "the schedule index matches the jobs",
         ),
         (jobs.counts == JobCounts::of(jobs), "the counts by node, adapter, queue and owner match the jobs"),
+        (jobs.evictable == jobs.find_evictable(), "the index of evictable jobs matches the jobs"),
+        (jobs.evicted.is_consistent(), "the indexes of evicted jobs match their stubs"),
+        (
+            jobs.evicted_after(JobId(0)).all(|(id, job)| {
+                let is_unreferenced = jobs.get(id).is_none() && jobs.dependents_of(id).next().is_none();
+                job.state.is_final() && jobs.ever_existed(id) && is_unreferenced
+            }),
+            "an evicted job has ended, is not resident and has no dependents",
+        ),
         (jobs.dependents.iter().all(is_valid_dependency), "the dependency index matches the jobs"),
         (
             jobs.notifying.iter().all(|id| state.jobs.get(*id).is_some_and(|job| job.state.is_final())),
             "only finished jobs have dependents left to notify",
         ),
         (
-            jobs.inputs.iter().all(|(id, input)| jobs.all.contains_key(id) && input.is_length_consistent()),
+            jobs.inputs.iter().all(|(id, input)| jobs.state_of(*id).is_some() && input.is_length_consistent()),
             "every input belongs to a job and has the recorded length",
         ),
         (

@@ -1,6 +1,7 @@
 //! Carries out job transitions: stores and removes jobs, informs the queues and the scheduler, and fires timers.
 
 use super::JobChange;
+use super::eviction::remove_evicted_job;
 use crate::engine::state::archive::emit::archive_job_change;
 use crate::engine::state::scheduler::capacity::account_for_job;
 use crate::engine::state::scheduler::parking::park_if_unsuited;
@@ -99,13 +100,22 @@ pub(in crate::engine::state) fn mark_jobs_lost(tx: &mut Transaction<'_>, node: N
 pub(in crate::engine::state) fn fire_job_timers(tx: &mut Transaction<'_>) {
     let now = tx.cx.now;
     let jobs = &tx.state.jobs;
-    let due_ids = jobs.due.iter().take_while(|(ms, _)| *ms <= now.millis()).map(|(_, id)| *id);
+    let is_due = |(ms, _): &(u64, JobId)| *ms <= now.millis();
+    let due = jobs.due.iter().copied().take_while(is_due);
     // A job does not expire until its dependents are notified, nor in the entry that finished it, so its final
     // state is observable even with keep=0s.
     let has_just_ended = |id| jobs.get(id).is_some_and(|job| job.state.is_final() && job.changed_seq == tx.cx.seq);
     let is_retained = |id: &JobId| jobs.notifying.contains(id) || has_just_ended(*id);
-    let due_ids: Vec<JobId> = due_ids.filter(|id| !is_retained(id)).take(JOB_BATCH_MAX).collect();
-    for id in due_ids {
+    let due: Vec<(u64, JobId)> = due.filter(|(_, id)| !is_retained(id)).take(JOB_BATCH_MAX).collect();
+    let mut due = due.into_iter().peekable();
+    for _ in 0..JOB_BATCH_MAX {
+        // Evicted jobs expire in their turn.
+        let expired = tx.state.jobs.evicted.next_expiry().filter(is_due);
+        let Some((_, id)) = due.next_if(|timer| expired.is_none_or(|expired| *timer < expired)) else {
+            let Some((_, id)) = expired else { return };
+            remove_evicted_job(tx, id);
+            continue;
+        };
         let Some(mut job) = tx.state.jobs.get(id).map(|job| Job::clone(job)) else { continue };
         let change = job.on_timer(now);
         apply_job_change(tx, job, change);

@@ -35,6 +35,7 @@ pub mod arrays;
 mod attempt;
 pub mod cron;
 mod dependencies;
+pub(super) mod eviction;
 pub(super) mod input;
 pub(super) mod invariants;
 pub(super) mod lifecycle;

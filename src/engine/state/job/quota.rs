@@ -4,7 +4,7 @@
 //! shared-memory packet switches", 1998, with alpha = 1): no user may hold more than remains free. One user gets at
 //! most half, two get a third each, and a newcomer always finds some capacity.
 
-use crate::engine::state::{Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
+use crate::engine::state::{EvictedJob, Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
 use crate::text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,10 @@ impl JobQuotaUsage {
     /// The usage of `count` jobs with this spec, excluding input.
     pub(super) fn of(spec: &JobSpec, count: u64) -> JobQuotaUsage {
         JobQuotaUsage { jobs: count, spec_bytes: spec.quota_bytes().saturating_mul(count), input_bytes: 0 }
+    }
+
+    pub(super) fn of_evicted(job: &EvictedJob) -> JobQuotaUsage {
+        JobQuotaUsage { jobs: 1, spec_bytes: job.spec_bytes, input_bytes: 0 }
     }
 
     pub(super) fn input(bytes: u64) -> JobQuotaUsage {
@@ -131,10 +135,10 @@ impl Jobs {
         if self.stored_inputs.contains_key(&id) {
             self.stored_inputs.remove(&id);
         }
-        let (Some(input), Some(job)) = (self.inputs.remove(&id), self.all.get(&id).cloned()) else { return };
+        let Some(input) = self.inputs.remove(&id) else { return };
         if self.retained_inputs.jobs.remove(&id).is_some() {
             self.retained_inputs.bytes = self.retained_inputs.bytes.saturating_sub(input.len());
-        } else {
+        } else if let Some(job) = self.all.get(&id).cloned() {
             self.release_quota(&job.owner, JobQuotaUsage::input(input.len()));
         }
     }
@@ -142,20 +146,22 @@ impl Jobs {
     /// Recomputes the per-user usage, the total usage and the retained inputs from the jobs.
     pub(super) fn recompute_usage(&self) -> (OrdMap<Arc<str>, JobQuotaUsage>, JobQuotaUsage, RetainedInputs) {
         let (mut per_user, mut all, mut retained) =
-            (BTreeMap::<&Arc<str>, JobQuotaUsage>::new(), JobQuotaUsage::default(), RetainedInputs::default());
-        for job in self.all.values() {
-            let input = self.inputs.get(&job.id).map_or(0, JobInput::len);
-            let is_retained = job.state.is_final() && input > 0;
+            (BTreeMap::<Arc<str>, JobQuotaUsage>::new(), JobQuotaUsage::default(), RetainedInputs::default());
+        let resident = self.iter().map(|job| (job.id, job.state, JobQuotaUsage::of(&job.spec, 1), job.owner.clone()));
+        let evicted = self.evicted_after(JobId(0));
+        let evicted = evicted.map(|(id, job)| (id, job.state, JobQuotaUsage::of_evicted(&job), job.owner));
+        for (id, state, job_usage, owner) in resident.chain(evicted) {
+            let input = self.inputs.get(&id).map_or(0, JobInput::len);
+            let is_retained = state.is_final() && input > 0;
             if is_retained {
-                retained.jobs.insert(job.id);
+                retained.jobs.insert(id);
                 retained.bytes += input;
             }
-            let job_usage =
-                JobQuotaUsage::of(&job.spec, 1).plus(JobQuotaUsage::input(if is_retained { 0 } else { input }));
-            let usage = per_user.entry(&job.owner).or_default();
+            let job_usage = job_usage.plus(JobQuotaUsage::input(if is_retained { 0 } else { input }));
+            let usage = per_user.entry(owner).or_default();
             (*usage, all) = (usage.plus(job_usage), all.plus(job_usage));
         }
-        (per_user.into_iter().map(|(owner, usage)| (owner.clone(), usage)).collect(), all, retained)
+        (per_user.into_iter().collect(), all, retained)
     }
 
     /// Checks that the user's quota allows this job, including all members if it is an array.

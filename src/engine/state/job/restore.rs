@@ -8,8 +8,9 @@ use std::sync::Arc;
 impl Jobs {
     /// Cancels the unfinished jobs, because their outcome is unknown. Recurring jobs continue.
     pub(in crate::engine::state) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime) {
-        let Jobs { all, last_id, inputs, dead, .. } = std::mem::take(self);
-        *self = Jobs { all: all.clone(), last_id, inputs, dead, ..Jobs::default() };
+        let Jobs { all, last_id, inputs, dead, mut evicted, .. } = std::mem::take(self);
+        evicted.change_all(|job| job.reset_after_restore(seq, now));
+        *self = Jobs { all: all.clone(), last_id, inputs, dead, evicted, ..Jobs::default() };
         let mut cancelled: Vec<JobId> = Vec::new();
         for job in all.values() {
             let mut job = Job::clone(job);
@@ -32,6 +33,6 @@ impl Jobs {
             }
         }
         (self.usage_by_user, self.total_usage, self.retained_inputs) = self.recompute_usage();
-        self.counts = JobCounts::of(self);
+        (self.evictable, self.counts) = (self.find_evictable(), JobCounts::of(self));
     }
 }

@@ -32,11 +32,9 @@ pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> R
     let (unfinished, ended): (Vec<JobId>, Vec<JobId>) = job.spec.after.iter().partition(is_unfinished);
     // The outcome of a dependency that ran is ignored, because the user who retries knows it. A cancelled chain
     // must be retried in order, however.
-    let never_started = |id: &&JobId| {
-        tx.state
-            .jobs
-            .get(**id)
-            .is_some_and(|job| job.state == JobState::Cancelled && job.attempt == 0 && job.array.is_none())
+    let never_started = |id: &&JobId| match tx.state.jobs.get(**id) {
+        Some(job) => job.state == JobState::Cancelled && job.attempt == 0 && job.array.is_none(),
+        None => tx.state.jobs.evicted(**id).is_some_and(|job| job.state == JobState::Cancelled && job.attempt == 0),
     };
     if let Some(first) = ended.iter().find(never_started)
         && job.spec.when == DependencyCondition::AllOk

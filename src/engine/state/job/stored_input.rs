@@ -155,7 +155,7 @@ impl Jobs {
         let (mut own, mut all) = (part.bytes, part.bytes);
         for (id, stored) in self.stored_inputs() {
             all += stored.bytes();
-            own += if self.get(id).is_some_and(|other| other.owner == job.owner) { stored.bytes() } else { 0 };
+            own += if self.owner_of(id) == Some(&*job.owner) { stored.bytes() } else { 0 };
         }
         if exceeds_quota(own, all, STORED_BYTES_MAX) {
             return Err(Refusal::no_space(format!(

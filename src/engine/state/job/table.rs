@@ -1,5 +1,6 @@
 //! The jobs of the cluster and their indexes.
 
+use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
 use crate::engine::state::context::Context;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 /// All jobs, with their input, indexes and quotas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Jobs {
+    /// The resident jobs.
     pub(super) all: OrdMap<JobId, Arc<Job>>,
     pub(super) last_id: u64,
     pub(super) inputs: OrdMap<JobId, JobInput>,
@@ -36,6 +38,9 @@ pub struct Jobs {
     pub(super) usage_by_user: OrdMap<Arc<str>, JobQuotaUsage>,
     pub(super) total_usage: JobQuotaUsage,
     pub(super) retained_inputs: RetainedInputs,
+    pub(super) evicted: EvictedJobs,
+    /// The resident jobs that may be evicted, oldest first: (entry of the last change, job).
+    pub(super) evictable: OrdSet<(u64, JobId)>,
     pub(super) counts: JobCounts,
 }
 
@@ -87,11 +92,28 @@ stored_as!(Jobs {
     usage_by_user: jobs.shares,
     total_usage: jobs.all_shares,
     retained_inputs: jobs.kept_inputs,
-} derived { counts: JobCounts::of });
+    evicted: jobs.evicted,
+} derived { evictable: Jobs::find_evictable, counts: JobCounts::of });
 
 impl Jobs {
+    /// A resident job. See [`Jobs::evicted`] for the others.
     pub fn get(&self, id: JobId) -> Option<&Arc<Job>> {
         self.all.get(&id)
+    }
+
+    /// The state of a job, resident or evicted.
+    pub fn state_of(&self, id: JobId) -> Option<JobState> {
+        self.get(id).map(|job| job.state).or_else(|| self.evicted(id).map(|job| job.state))
+    }
+
+    /// The owner of a job, resident or evicted.
+    pub fn owner_of(&self, id: JobId) -> Option<&str> {
+        self.get(id).map(|job| &*job.owner).or_else(|| self.evicted.owner(id))
+    }
+
+    /// The number of jobs, resident or evicted.
+    pub fn count(&self) -> usize {
+        self.all.len() + self.evicted.len()
     }
 
     /// True if a job with this ID exists or once existed.
@@ -99,18 +121,18 @@ impl Jobs {
         (1..=self.last_id).contains(&id.0)
     }
 
-    /// All jobs, in ID order.
+    /// The resident jobs, in ID order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Job>> + DoubleEndedIterator {
         self.all.values()
     }
 
-    /// The jobs with an ID greater than `after`, in ID order.
+    /// The resident jobs with an ID greater than `after`, in ID order.
     pub fn after(&self, after: JobId) -> impl Iterator<Item = &Arc<Job>> {
         self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, job)| job)
     }
 
-    /// The jobs that differ from `older`, as (before, after) in no particular order. The cost is proportional to the
-    /// changes.
+    /// The resident jobs that differ from `older`, as (before, after) in no particular order. The cost is proportional
+    /// to the changes.
     pub fn changed_since<'a>(&'a self, older: &'a Jobs) -> impl Iterator<Item = Change<'a, Arc<Job>>> {
         differences(&older.all, &self.all)
     }
@@ -123,7 +145,8 @@ impl Jobs {
 
     /// The tail of the job's input. None if the job takes no input, or its input has been deleted.
     pub fn input(&self, id: JobId) -> Option<&JobInput> {
-        self.inputs.get(&id)
+        let of_stub = || self.evicted(id)?.empty_input.map(JobInput::empty);
+        self.inputs.get(&id).or_else(|| if self.all.contains_key(&id) { None } else { of_stub() })
     }
 
     /// The queue's dead-letter jobs, newest first.
@@ -133,7 +156,7 @@ impl Jobs {
     }
 
     pub fn count_in(&self, state: JobState) -> usize {
-        self.counts.by_state.get(state as usize).copied().unwrap_or(0)
+        self.counts.by_state.get(state as usize).copied().unwrap_or(0) + self.evicted.count_in(state)
     }
 
     /// The number of attempts running with an adapter.
@@ -162,7 +185,15 @@ impl Jobs {
 
     /// The job with the earliest timer. Many may be due together, and one entry handles only some of them.
     pub fn next_due(&self) -> Option<JobId> {
-        self.due.get_min().map(|(_, id)| *id)
+        self.first_timer().map(|(_, id)| id)
+    }
+
+    fn first_timer(&self) -> Option<(u64, JobId)> {
+        self.due.get_min().copied().into_iter().chain(self.evicted.next_expiry()).min()
+    }
+
+    pub(super) fn find_evictable(&self) -> OrdSet<(u64, JobId)> {
+        self.iter().filter(|job| job.is_evictable()).map(|job| (job.changed_seq, job.id)).collect()
     }
 
     pub(super) fn existing(&self, id: JobId) -> Result<Job, Refusal> {
@@ -194,7 +225,7 @@ impl Jobs {
     pub(in crate::engine::state) fn next_due_ms(&self, now: HybridTime) -> Option<u64> {
         // One entry notifies a limited number of dependents; the rest need another entry at once.
         let notifying = (!self.notifying.is_empty()).then(|| now.millis());
-        self.due.get_min().map(|(ms, _)| *ms).into_iter().chain(notifying).min()
+        self.first_timer().map(|(ms, _)| ms).into_iter().chain(notifying).min()
     }
 }
 
@@ -246,7 +277,7 @@ impl Jobs {
         old
     }
 
-    /// Replaces a job in a preview, without a new version or an event.
+    /// Stores a recalled job, or a job in a preview, without a new version or an event.
     pub(in crate::engine::state) fn replace(&mut self, job: Job) {
         let new = Arc::new(job);
         let old = self.all.insert(new.id, new.clone());
@@ -258,7 +289,7 @@ impl Jobs {
         JobId(self.last_id)
     }
 
-    fn index(&mut self, old: Option<&Job>, new: Option<&Job>) {
+    pub(super) fn index(&mut self, old: Option<&Job>, new: Option<&Job>) {
         let due = |job: &Job| Some((job.due_ms()?, job.id));
         update_index(&mut self.due, old.and_then(due), new.and_then(due));
         let scheduled = |job: &Job| Some((job.scheduled_ms()?, job.id));
@@ -267,6 +298,8 @@ impl Jobs {
         update_index(&mut self.placed, old.and_then(placed), new.and_then(placed));
         let dead = |job: &Job| job.is_dead_letter().then(|| (Arc::from(&*job.spec.queue), job.id));
         update_index(&mut self.dead, old.and_then(dead), new.and_then(dead));
+        let evictable = |job: &Job| job.is_evictable().then_some((job.changed_seq, job.id));
+        update_index(&mut self.evictable, old.and_then(evictable), new.and_then(evictable));
         self.counts.update(old, new);
     }
 }

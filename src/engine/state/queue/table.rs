@@ -136,7 +136,7 @@ impl Queues {
     pub(in crate::engine::state) fn index_job(&mut self, old: Option<&Job>, new: Option<&Job>, now_ms: u64) {
         match (old, new) {
             (None, Some(new)) => self.adjust_job_count(&new.spec.queue, |count| count.saturating_add(1)),
-            (Some(old), None) => self.adjust_job_count(&old.spec.queue, |count| count.saturating_sub(1)),
+            (Some(old), None) => self.uncount_job(&old.spec.queue),
             _ => {}
         }
         let Some(id) = old.or(new).map(|job| job.id.0) else { return };
@@ -157,6 +157,11 @@ impl Queues {
                 self.ready.ended(id, now_ms);
             }
         }
+    }
+
+    /// Follows the removal of one of the queue's jobs.
+    pub(in crate::engine::state) fn uncount_job(&mut self, queue_name: &str) {
+        self.adjust_job_count(queue_name, |count| count.saturating_sub(1));
     }
 
     /// Adjusts the queue's job count.

@@ -1,9 +1,10 @@
-//! Job scheduling at the end of each entry: timers, dependents, bulk operations, and then the assignment of ready jobs
-//! to nodes. Each phase handles a bounded batch and leaves the rest to a later entry.
+//! Job scheduling at the end of each entry: timers, dependents, bulk operations, the assignment of ready jobs to nodes,
+//! and eviction. Each phase handles a bounded batch and leaves the rest to a later entry.
 
 use super::job_placement::{JobPlacement, is_over_quota, place_job};
 use super::parking::{PARKING_BATCH_JOBS, park, recheck_parked, should_park};
 use super::reservation::{consume_reservation, is_starved, reserve_for_jobs, revalidate_reservation};
+use crate::engine::state::job::eviction::evict_jobs;
 use crate::engine::state::job::lifecycle::{JOB_BATCH_MAX, fire_job_timers, notify_dependents, store_job};
 use crate::engine::state::queue::bulk::continue_bulk_ops;
 use crate::engine::state::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
@@ -26,6 +27,10 @@ pub(in crate::engine::state) fn settle_jobs(tx: &mut Transaction<'_>) {
     assign_ready(tx);
     if tx.state.queues.has_bulk_ops() || tx.state.queues.ready().is_rechecking() {
         tx.state.scheduler.wait_until_ms = Some(rescan_at_ms(tx));
+    }
+    evict_jobs(tx);
+    if tx.state.next_to_evict().is_some() {
+        tx.state.scheduler.wait_until_ms = tx.state.scheduler.wait_until_ms.into_iter().chain([rescan_at_ms(tx)]).min();
     }
 }
 

@@ -73,7 +73,7 @@ impl State {
     pub fn owner_of(&self, target: AccessTarget) -> Option<&str> {
         match target {
             AccessTarget::Vm(id) => Some(&self.vms.get(id)?.owner),
-            AccessTarget::Job(id) => Some(&self.jobs.get(id)?.owner),
+            AccessTarget::Job(id) => self.jobs.owner_of(id),
             AccessTarget::Image(id) => Some(&self.images.get(id)?.import.as_ref()?.owner),
             AccessTarget::Secret(id) => Some(&self.secrets.get(id)?.owner),
             AccessTarget::Hook(id) => Some(&self.hooks.get(id)?.owner),
