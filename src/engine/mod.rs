@@ -25,4 +25,4 @@ pub use storage::audit::AuditLines;
 pub use storage::data_dir::{DataDir, lock_data_dir};
 pub use storage::data_dir_error::DataDirError;
 pub use storage::format_stamp::FormatStamp;
-pub use storage::replica::{SupportedFormats, first_snapshot};
+pub use storage::replica::{SupportedFormats, first_snapshot, snapshot_rules};

@@ -162,6 +162,14 @@ pub trait FormatCheck: std::fmt::Debug + Send + Sync {
     fn check_snapshot(&self, head: &Snapshot) -> Result<(), String>;
 }
 
+/// Obtains the data that belongs to a snapshot but is not in it. A member installs and acknowledges a snapshot from the
+/// leader only after its gate has admitted it.
+#[async_trait]
+pub trait SnapshotGate: std::fmt::Debug + Send + Sync {
+    /// May take as long as it makes progress. After an error, the leader sends a snapshot again.
+    async fn admit(&self, snapshot: Snapshot) -> Result<(), String>;
+}
+
 /// How much of a snapshot is enough to identify its format.
 pub const SNAPSHOT_HEAD_BYTES: u64 = 64;
 

@@ -188,6 +188,16 @@ impl State {
         }
     }
 
+    /// The rules of an encoded state, at a fraction of the cost of [`State::decode`]. The hash is not checked.
+    pub fn decode_rules(bytes: &[u8]) -> Result<u8, DecodeError> {
+        let (format, rest) = split_format(bytes)?;
+        State::check_format(format, ENTRY_FORMAT)?;
+        match Encoding::of_state(format) {
+            Encoding::Positional => Ok(RULES_POSITIONAL),
+            named => named.read::<RulesOnly>(rest.get(HASH_BYTES..).unwrap_or_default()).map(|only| only.rules),
+        }
+    }
+
     /// Writes the state in [`State::format`], without the format byte and the hash.
     pub fn write_body(&self, into: impl Write) -> io::Result<()> {
         Encoding::of_state(self.format()).write(self, into)

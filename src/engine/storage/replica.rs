@@ -232,6 +232,12 @@ impl Replica {
     }
 }
 
+/// The rules of the state in a snapshot.
+pub fn snapshot_rules(snapshot: &Snapshot) -> Result<u8, String> {
+    let (_chain, _digest, state) = split_snapshot(snapshot).map_err(|error| error.to_string())?;
+    State::decode_rules(state).map_err(|error| unreadable_snapshot(snapshot, error).to_string())
+}
+
 /// The chain, the digest and the encoded state.
 fn split_snapshot(snapshot: &Snapshot) -> Result<(ChainHash, ChainHash, &[u8]), ReplayError> {
     let damaged = |reason: &str| unreadable_snapshot(snapshot, DecodeError::Damaged(reason.to_owned()));

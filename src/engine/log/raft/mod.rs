@@ -7,8 +7,8 @@
 //!   All files are on a [`disk`]: the host's ([`host_disk`]) or the simulator's.
 //! - Records get their sequence numbers when they are committed ([`seq_index`], [`state_machine`]), and are sent for
 //!   speculative apply before that ([`precommit_feed`]).
-//! - Cluster: RPCs between members ([`network`], [`wire`]), routing to the leader ([`leader_routing`]) and membership
-//!   ([`members`]).
+//! - Cluster: RPCs between members ([`network`], [`wire`], [`snapshot_receiver`]), routing to the leader
+//!   ([`leader_routing`]) and membership ([`members`]).
 //!   Elections also succeed on slow disks ([`slow_votes`]).
 //! - Safeguards: the watermark that detects lost records ([`watermark`]) and the disk space reserve ([`space`]).
 
@@ -28,6 +28,7 @@ mod secret;
 mod segments;
 mod seq_index;
 mod slow_votes;
+mod snapshot_receiver;
 mod snapshots;
 mod space;
 mod start;
@@ -47,7 +48,7 @@ pub use start::{LOG_FILE_NAMES, OfflineLog, create_from_snapshot, log_exists, re
 
 use super::committed::{self, CommitReceiver, QUEUED_APPENDS_MAX};
 use super::forward::{LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin};
-use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, Watermark};
+use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, SnapshotGate, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
 use disk::DiskPath;
@@ -122,6 +123,8 @@ pub struct RaftOptions {
     pub raft_log_keep: u64,
     /// Refuses a log with an unsupported snapshot or record before Raft starts and writes to it.
     pub formats: Option<Arc<dyn FormatCheck>>,
+    /// Must admit a snapshot from the leader before it is installed.
+    pub snapshot_gate: Option<Arc<dyn SnapshotGate>>,
     /// The file system that holds the log's directory.
     pub disk: Arc<dyn Disk>,
 }
@@ -140,6 +143,7 @@ impl Default for RaftOptions {
             heartbeat: HEARTBEAT,
             raft_log_keep: RAFT_LOG_KEEP,
             formats: None,
+            snapshot_gate: None,
             disk: Arc::new(HostDisk),
         }
     }
@@ -225,7 +229,7 @@ impl RaftLog {
                     return Err(damaged(&dir, error.to_string()));
                 }
             };
-        member.rpc_handler.open(secret, member.raft_id, raft.clone());
+        member.rpc_handler.open(secret, member.raft_id, raft.clone(), options.snapshot_gate.clone());
         let log = RaftLog {
             raft,
             own_id: member.raft_id,

@@ -7,12 +7,13 @@
 
 use super::disk::DiskPath;
 use super::slow_votes::{ElectionPause, VOTE_TIMEOUT, VoteTally, conclude_election};
-use super::snapshots::{self, PackedSnapshot, SnapshotSource};
+use super::snapshot_receiver::{INSTALL_TIMEOUT, SnapshotReceiver};
+use super::snapshots::{self, SnapshotSource};
 use super::state_machine::RaftSequencer;
 use super::types::{RaftTypes, Vote};
 use super::wire::{RaftRequest, RaftResponse};
+use crate::engine::log::SnapshotGate;
 use crate::engine::log::forward::MemberTransport;
-use crate::util::blocking;
 use crate::util::task::TaskKind;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -23,7 +24,7 @@ use openraft::raft::{
 use openraft::storage::Snapshot;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, Raft};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -36,13 +37,9 @@ pub(super) const SECRET_BYTES: usize = 32;
 pub const MESSAGE_BYTES_MAX: u32 = 8 << 20;
 /// Bytes of a snapshot in one message.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// The largest compressed snapshot accepted from another node.
-const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 /// How long the other node may take to make entries durable. openraft's default is one heartbeat interval, which a disk
 /// can exceed.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long installing a snapshot may take.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles Raft RPCs from other members. It is created before the log is opened, because opening needs to receive RPCs.
 #[derive(Clone, Default)]
@@ -55,21 +52,25 @@ struct RaftRpcServer {
     secret: [u8; SECRET_BYTES],
     own_id: u64,
     raft: Raft<RaftTypes, RaftSequencer>,
-    /// The arrival time of the last snapshot chunk, and the data received so far. The time is None if no transfer or
-    /// install is in progress.
-    chunks: Mutex<(Option<Instant>, Vec<u8>)>,
+    snapshots: SnapshotReceiver,
     leader_contact: LeaderContact,
     election_pause: ElectionPause,
     vote_tally: VoteTally,
 }
 
 impl RaftRpcHandler {
-    pub(super) fn open(&self, secret: [u8; SECRET_BYTES], own_id: u64, raft: Raft<RaftTypes, RaftSequencer>) {
+    pub(super) fn open(
+        &self,
+        secret: [u8; SECRET_BYTES],
+        own_id: u64,
+        raft: Raft<RaftTypes, RaftSequencer>,
+        gate: Option<Arc<dyn SnapshotGate>>,
+    ) {
         let _first = self.0.set(RaftRpcServer {
             secret,
             own_id,
             raft,
-            chunks: Mutex::default(),
+            snapshots: SnapshotReceiver::new(gate),
             leader_contact: self.1.clone(),
             election_pause: ElectionPause::default(),
             vote_tally: VoteTally::default(),
@@ -84,8 +85,17 @@ impl RaftRpcHandler {
 
     /// See [`Log::is_receiving_snapshot`](crate::engine::log::Log::is_receiving_snapshot).
     pub(super) fn is_receiving_snapshot(&self) -> bool {
-        let arrived = |server: &RaftRpcServer| server.chunks.lock().unwrap_or_else(PoisonError::into_inner).0;
-        self.0.get().and_then(arrived).is_some_and(|arrived| arrived.elapsed() <= INSTALL_TIMEOUT)
+        self.0.get().is_some_and(|server| server.snapshots.is_active())
+    }
+
+    /// The secret that the members share, which proves membership to other services too. None until the log is open.
+    pub fn secret(&self) -> Option<[u8; SECRET_BYTES]> {
+        self.0.get().map(|server| server.secret)
+    }
+
+    /// Whether this is the members' secret. False until the log is open.
+    pub fn is_secret(&self, secret: &[u8; SECRET_BYTES]) -> bool {
+        self.0.get().is_some_and(|server| server.is_secret(secret))
     }
 
     /// Waits for the first contact from a leader.
@@ -100,9 +110,7 @@ impl RaftRpcHandler {
         let server = self.0.get()?;
         let (secret, rest) = message.split_first_chunk::<SECRET_BYTES>()?;
         let (recipient, rest) = rest.split_first_chunk::<8>()?;
-        // Compare in constant time.
-        let differs = secret.iter().zip(server.secret).fold(0, |differs, (one, other)| differs | (one ^ other));
-        if differs != 0 || u64::from_le_bytes(*recipient) != server.own_id {
+        if !server.is_secret(secret) || u64::from_le_bytes(*recipient) != server.own_id {
             return None;
         }
         let message = postcard::from_bytes(rest).ok()?;
@@ -112,17 +120,14 @@ impl RaftRpcHandler {
 }
 
 impl RaftRpcServer {
-    /// Discards a partial snapshot whose sender has stopped sending.
-    fn discard_stale_chunks(&self) {
-        let (arrived, chunks) = &mut *self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
-        if arrived.is_some_and(|arrived| arrived.elapsed() > INSTALL_TIMEOUT) {
-            (*arrived, *chunks) = (None, Vec::new());
-        }
+    /// Compares in constant time.
+    fn is_secret(&self, secret: &[u8; SECRET_BYTES]) -> bool {
+        secret.iter().zip(self.secret).fold(0, |differs, (one, other)| differs | (one ^ other)) == 0
     }
 
     async fn execute(&self, message: RaftRequest) -> Result<RaftResponse, String> {
         let raft = &self.raft;
-        self.discard_stale_chunks();
+        self.snapshots.discard_stale();
         Ok(match message {
             RaftRequest::Append(request) => {
                 let response = raft.append_entries(request.into()).await.map_err(error_message)?;
@@ -148,28 +153,15 @@ impl RaftRpcServer {
                 RaftResponse::Transfer(response.map_err(Into::into))
             }
             RaftRequest::SnapshotChunk(offset, bytes) => {
-                let (arrived, chunks) = &mut *self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
-                // An empty chunk is only a reachability probe.
-                if !bytes.is_empty() {
-                    *arrived = Some(Instant::now());
-                }
-                if offset == 0 {
-                    chunks.clear();
-                }
-                if chunks.len() as u64 != offset || chunks.len() + bytes.len() > SNAPSHOT_BYTES_MAX {
-                    *chunks = Vec::new();
-                    return Err("a snapshot chunk does not follow the previous one".to_owned());
-                }
-                chunks.extend(bytes);
+                self.snapshots.add_chunk(offset, bytes)?;
                 RaftResponse::ChunkReceived
             }
             RaftRequest::Install(vote) => {
-                let chunks = std::mem::take(&mut self.chunks.lock().unwrap_or_else(PoisonError::into_inner).1);
-                let packed = blocking::run(move || PackedSnapshot::parse(chunks.into())).await?;
-                let packed = packed.map_err(error_message)?;
+                let vote = Vote::from(vote);
+                let Some(packed) = self.snapshots.admitted(vote).await? else { return Ok(RaftResponse::AtGate) };
                 let snapshot = super::state_machine::to_openraft_snapshot(SnapshotSource::Received(packed));
-                let installed = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(error_message)?;
-                self.chunks.lock().unwrap_or_else(PoisonError::into_inner).0 = None;
+                let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(error_message)?;
+                self.snapshots.finish();
                 RaftResponse::Installed(installed.vote.into())
             }
         })
@@ -274,9 +266,13 @@ impl RaftClient {
             self.call(&RaftRequest::SnapshotChunk(offset, chunk.to_vec()), APPEND_TIMEOUT).await?;
             offset += chunk.len() as u64;
         }
-        match self.call(&RaftRequest::Install(vote.into()), INSTALL_TIMEOUT).await? {
-            RaftResponse::Installed(vote) => Ok(SnapshotResponse::new(vote.into())),
-            _ => Err(unexpected_response()),
+        // The gate has its own deadlines, and reports a failure as a refusal.
+        loop {
+            match self.call(&RaftRequest::Install(vote.into()), INSTALL_TIMEOUT).await? {
+                RaftResponse::AtGate => {}
+                RaftResponse::Installed(vote) => return Ok(SnapshotResponse::new(vote.into())),
+                _ => return Err(unexpected_response()),
+            }
         }
     }
 }

@@ -34,6 +34,8 @@ pub(super) enum RaftResponse {
     Installed(Vote),
     /// The request failed with this error.
     Refused(String),
+    /// The snapshot is waiting at the recipient's gate: repeat `Install`.
+    AtGate,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -351,5 +353,6 @@ mod tests {
         assert_bytes(&RaftResponse::ChunkReceived, "03");
         assert_pinned(leader, RaftResponse::Installed, "04 ac020201");
         assert_bytes(&RaftResponse::Refused("no".to_owned()), "05 026e6f");
+        assert_bytes(&RaftResponse::AtGate, "06");
     }
 }
