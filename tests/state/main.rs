@@ -41,6 +41,7 @@ mod stored_input;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;
+mod tofu;
 mod tracer;
 mod transitions;
 mod user_quotas;
