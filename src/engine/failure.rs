@@ -11,6 +11,9 @@ pub enum EngineFailure {
     /// The log was written by an incompatible release.
     #[error("{0}")]
     Version(String),
+    /// The history database is lost and no other node has it, or an incompatible release wrote it.
+    #[error("{0}")]
+    Archive(String),
     #[error("{0}")]
     Other(String),
 }

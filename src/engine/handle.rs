@@ -15,6 +15,7 @@ use super::failure::EngineFailure;
 use super::log::feed::{FeedResponse, ReplicationFeed};
 use super::log::{AppendError, CommitReceiver, Health, Log, LogError, Watermark};
 use super::state::{Command, ConsistencyChecksum, ENTRY_FORMAT, NodeId, Principal, Reply, State};
+use super::storage::archive::{Archive, ArchiveOptions};
 use super::storage::audit;
 use super::storage::audit::{AuditLines, AuditReader};
 use super::storage::backup;
@@ -54,6 +55,18 @@ pub struct EngineOptions {
     pub snapshot_at_close: bool,
     /// The file that keeps the recent events across a clean stop.
     pub saved_events: Option<std::path::PathBuf>,
+    pub archive: EngineArchive,
+}
+
+/// The archive that an engine feeds.
+#[derive(Debug, Clone)]
+pub enum EngineArchive {
+    /// A new one in memory, which lacks the records before the log's snapshot.
+    InMemory,
+    /// The engine closes it.
+    Given(Archive),
+    /// As on a worker.
+    None,
 }
 
 impl Default for EngineOptions {
@@ -69,6 +82,7 @@ impl Default for EngineOptions {
             stamp: None,
             snapshot_at_close: false,
             saved_events: None,
+            archive: EngineArchive::InMemory,
         }
     }
 }
@@ -99,6 +113,7 @@ struct EngineShared {
     quorum_loss: Arc<QuorumLossDetector>,
     commit_metrics: CommitMetrics,
     audit_reader: AuditReader,
+    archive: Option<Archive>,
     options: EngineOptions,
     /// The replication feed for nodes that follow the log.
     feed: ReplicationFeed,
@@ -117,6 +132,8 @@ struct EngineTasks {
     applier: Task<()>,
     snapshots: Task<()>,
     audit_writer: Task<()>,
+    /// Fails the engine if the archive fails.
+    _archive_watch: Option<Task<()>>,
     final_snapshot: FinalSnapshot,
 }
 
@@ -155,9 +172,20 @@ impl Engine {
             .start()
             .map_err(|error| LogError::Failed(format!("cannot start the audit trail's thread: {error}")))?;
         let audit_writer = supervise("audit trail", writing, failure_sender.clone());
-        let Recovered { replica, view, snapshot, replayed, rules_raised, check } =
-            recover(&*log, (&mut recorder, &audit_reader), node, options.entry_format, options.saved_events.as_deref())
-                .await?;
+        let archive = match &options.archive {
+            EngineArchive::InMemory => Some(Archive::start(ArchiveOptions::default())),
+            EngineArchive::Given(archive) => Some(archive.clone()),
+            EngineArchive::None => None,
+        };
+        let Recovered { replica, view, snapshot, replayed, rules_raised, check } = recover(
+            &log,
+            (&mut recorder, &audit_reader),
+            archive.as_ref(),
+            node,
+            options.entry_format,
+            options.saved_events.as_deref(),
+        )
+        .await?;
         let mut stamp = options.stamp.clone();
         if let Some(stamp) = &mut stamp {
             stamp.raise(replica.state.rules()).map_err(|error| LogError::Failed(error.to_string()))?;
@@ -193,6 +221,7 @@ impl Engine {
             view: view.clone(),
             waiters,
             snapshots,
+            archive: archive.clone(),
             batch_applier,
             speculative: SpeculativeApply::default(),
             replay_check: check,
@@ -205,9 +234,10 @@ impl Engine {
             applier: supervise("applier", applier.run(committed), failure_sender.clone()),
             snapshots: supervise(
                 "snapshots",
-                write_snapshots(snapshot_requests, log.clone(), recorder),
-                failure_sender,
+                write_snapshots(snapshot_requests, log.clone(), recorder, archive.clone()),
+                failure_sender.clone(),
             ),
+            _archive_watch: archive.clone().map(|archive| supervise("archive", archive.ended(), failure_sender)),
             audit_writer,
             final_snapshot,
         };
@@ -223,6 +253,7 @@ impl Engine {
             quorum_loss,
             commit_metrics: CommitMetrics::default(),
             audit_reader,
+            archive,
             options,
             feed,
             backup_slots,
@@ -255,6 +286,9 @@ impl Engine {
         }
         let state = self.state();
         check_boot(&state, node, boot)?;
+        if let Some(archive) = &shared.archive {
+            archive.settle().await.map_err(|cause| self.to_log_error(cause))?;
+        }
         shared.clock.resume(state.now());
         if let Some(newest) = state.nodes.newest_timestamp(node) {
             shared.clock.resume(newest);
@@ -294,6 +328,11 @@ impl Engine {
     /// The newest state. It is immutable, and holding it does not block writers.
     pub fn state(&self) -> Arc<State> {
         self.shared.view.state()
+    }
+
+    /// The history database. None on a worker.
+    pub fn archive(&self) -> Option<&Archive> {
+        self.shared.archive.as_ref()
     }
 
     /// The state for readers of the tree: [`Engine::state`], plus the exits passed to [`Engine::show_exit`].
@@ -379,6 +418,7 @@ impl Engine {
                 advice: "it will be rebuilt from the other nodes".to_owned(),
             },
             EngineFailure::Version(detail) => LogError::Version { path: self.shared.log.path(), detail },
+            EngineFailure::Archive(message) => LogError::Archive(message),
             other => LogError::Failed(other.to_string()),
         }
     }
@@ -491,7 +531,7 @@ impl Engine {
         // they get one.
         self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).take();
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(EngineTasks { appender, applier, snapshots, audit_writer, final_snapshot }) = tasks else {
+        let Some(EngineTasks { appender, applier, snapshots, audit_writer, final_snapshot, .. }) = tasks else {
             return stop_transport.await;
         };
         if tokio::time::timeout(CLOSE_TIMEOUT, appender).await.is_err() {
@@ -503,6 +543,11 @@ impl Engine {
         drop(applier);
         self.stop_snapshots(snapshots, final_snapshot).await;
         self.save_events().await;
+        if let Some(archive) = &self.shared.archive
+            && tokio::time::timeout(CLOSE_TIMEOUT, archive.close()).await.is_err()
+        {
+            tracing::warn!("closing before the history database was flushed; the next start adds the missing rows");
+        }
         // The writer finishes its queue and exits once all recorders are dropped.
         if tokio::time::timeout(CLOSE_TIMEOUT, audit_writer).await.is_err() {
             tracing::warn!("closing before the audit trail was flushed; the next start adds the missing lines");

@@ -19,7 +19,7 @@ pub use commit::metrics::CommitMetrics;
 pub use commit::recovery::{OfflineState, replay_offline_log};
 pub use commit::view::Events;
 pub use failure::EngineFailure;
-pub use handle::{Engine, EngineOptions};
+pub use handle::{Engine, EngineArchive, EngineOptions};
 pub use local::{GuestAccess, LocalHost, LocalJobs, LocalNode, LocalVms, PortCheck};
 pub use storage::audit::AuditLines;
 pub use storage::data_dir::{DataDir, lock_data_dir};

@@ -143,7 +143,7 @@ async fn run(
         Err(ServeError::Log(LogError::Damaged { detail, .. })) if has_peers(config) => {
             return Err(rejoin::abandon_store(&config.data_dir, detail));
         }
-        Err(error @ ServeError::Log(LogError::Version { .. } | LogError::Copied(_))) => {
+        Err(error @ ServeError::Log(LogError::Version { .. } | LogError::Copied(_) | LogError::Archive(_))) => {
             data_dir.undo_start()?;
             return Err(error);
         }

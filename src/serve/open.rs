@@ -10,7 +10,8 @@ use crate::engine::host::{BootClock, HostClock};
 use crate::engine::log::{CommitReceiver, Log, RaftLog, RaftMember, RaftOptions, WorkerLog};
 use crate::engine::state::rules::RULES_POSITIONAL;
 use crate::engine::state::{Command, NodeId, Principal};
-use crate::engine::{DataDir, Engine, EngineOptions, SupportedFormats};
+use crate::engine::storage::archive::{Archive, ArchiveOptions, OnLoss, SqliteStore};
+use crate::engine::{DataDir, Engine, EngineArchive, EngineOptions, SupportedFormats};
 use crate::ninep::client::ClientOptions;
 use crate::text::name;
 use crate::util::clock::{HybridClock, system_millis};
@@ -35,6 +36,7 @@ pub(super) async fn as_member(
     peer_service: &PeerService,
     start: &StartOptions,
 ) -> Result<OpenedEngine, ServeError> {
+    let archive = start_archive(data_dir, start);
     let others = member.peers.iter().map(|peer| peer.raft).collect();
     let raft_member = RaftMember {
         raft_id: member.raft,
@@ -52,7 +54,8 @@ pub(super) async fn as_member(
     };
     let (log, committed) = RaftLog::open(&data_dir.path().join("log"), &raft_member, log_options).await?;
     let log = Arc::new(log);
-    let engine = start_engine(config, data_dir, member, start, log.clone(), committed).await?;
+    let engine =
+        start_engine(config, data_dir, member, start, (log.clone(), committed), EngineArchive::Given(archive)).await?;
     if engine.state().cluster().is_none() {
         let init = Command::Init {
             cluster: member.cluster.clone(),
@@ -67,6 +70,15 @@ pub(super) async fn as_member(
         Member { formed: true, ..member.clone() }.write(data_dir.path())?;
     }
     Ok(OpenedEngine { engine, log: log.clone(), store: Some(log) })
+}
+
+/// Starts a member's archive. One that is left from an earlier membership or store is used if it matches the log.
+fn start_archive(data_dir: &DataDir, start: &StartOptions) -> Archive {
+    Archive::start(ArchiveOptions {
+        store: Arc::new(SqliteStore::new(data_dir.path())),
+        source: None,
+        on_loss: if start.accept_loss { OnLoss::AcceptAtStart } else { OnLoss::Refuse },
+    })
 }
 
 /// Opens a worker's log, which follows a member's replication feed.
@@ -89,7 +101,7 @@ pub(super) async fn as_worker(
     // Start this before the engine, which waits on opening until it has caught up with the members.
     supervisor.start("follow", RestartPolicy::VITAL, follow).map_err(ServeError::Failed)?;
     let log: Arc<dyn Log> = Arc::new(log);
-    let engine = start_engine(config, data_dir, member, start, log.clone(), committed).await?;
+    let engine = start_engine(config, data_dir, member, start, (log.clone(), committed), EngineArchive::None).await?;
     Ok(OpenedEngine { engine, log, store: None })
 }
 
@@ -98,8 +110,8 @@ async fn start_engine(
     data_dir: &DataDir,
     member: &Member,
     start: &StartOptions,
-    log: Arc<dyn Log>,
-    committed: CommitReceiver,
+    (log, committed): (Arc<dyn Log>, CommitReceiver),
+    archive: EngineArchive,
 ) -> Result<Engine, ServeError> {
     let clock = HybridClock::new(system_millis, config.limits.drift_max_ms);
     let clock = Arc::new(clock.with_monotonic(|| HostClock.now_ns() / 1_000_000));
@@ -109,6 +121,7 @@ async fn start_engine(
         stamp: Some(data_dir.stamp()),
         snapshot_at_close: true,
         saved_events: Some(data_dir.path().join("events")),
+        archive,
         ..EngineOptions::default()
     };
     Ok(Engine::open_with(log, committed, clock, NodeId(member.node), data_dir.boot(), options).await?)

@@ -3,9 +3,10 @@
 //! The effects of each batch happen in this order:
 //!
 //! 1. Write the durable watermark, so that a later loss of records is detected.
-//! 2. Publish the view to readers, and wake the watchers.
-//! 3. Reply to the submitters.
-//! 4. Do the background work: audit lines and snapshots.
+//! 2. Queue the archive's records, so that a reader who sees the new state also waits for them.
+//! 3. Publish the view to readers, and wake the watchers.
+//! 4. Reply to the submitters.
+//! 5. Do the background work: audit lines and snapshots.
 
 use super::divergence::DivergenceDetector;
 use super::pending::{Waiters, outcome_unknown};
@@ -16,6 +17,7 @@ use super::view::View;
 use crate::engine::failure::EngineFailure;
 use crate::engine::log::{CommitReceiver, Log, Record};
 use crate::engine::state::{EntryId, rules};
+use crate::engine::storage::archive::Archive;
 use crate::engine::storage::format_stamp::FormatStamp;
 use crate::engine::storage::replica::{ReplayError, Replica, consistency_checksum};
 use std::sync::Arc;
@@ -38,6 +40,8 @@ pub(crate) struct Applier {
     pub(crate) view: Arc<View>,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) snapshots: SnapshotScheduler,
+    /// None on a worker.
+    pub(crate) archive: Option<Archive>,
     pub(crate) batch_applier: BatchApplier,
     pub(crate) speculative: SpeculativeApply,
     /// Checks that replay reproduces the records and results that the previous run acknowledged. `None` once replay has
@@ -146,6 +150,9 @@ impl Applier {
         self.replica = replica;
         self.replay_check.take_if(|check| check.end() <= self.replica.seq);
         self.record_progress()?;
+        if let Some(archive) = &self.archive {
+            archive.resume(&self.replica);
+        }
         let Replica { state, seq, digest, .. } = &self.replica;
         self.view.publish_snapshot(state.clone(), *digest, *seq);
         self.view.notify_watchers(*seq);
@@ -214,7 +221,7 @@ impl Applier {
     }
 
     async fn publish(&mut self, records: &[Record], batch: AppliedBatch) -> Result<(), EngineFailure> {
-        let AppliedBatch { replica, checkpoints, events, results, audit_lines } = batch;
+        let AppliedBatch { replica, checkpoints, events, results, audit_lines, archive_steps } = batch;
         let mut newest = self.snapshots.lock_newest().await;
         self.replica = replica;
         for checkpoint in &checkpoints {
@@ -226,6 +233,9 @@ impl Applier {
             self.snapshots.request();
         }
         let Replica { state, seq, digest, .. } = &self.replica;
+        if let Some(archive) = &self.archive {
+            archive.push(archive_steps, state, self.replay_check.is_none());
+        }
         self.view.publish(state.clone(), *digest, events);
         self.view.notify_watchers(*seq);
         let newest_own = results.last().map(|(n, _)| *n);
@@ -239,6 +249,10 @@ impl Applier {
         if self.replay_check.is_none() {
             *newest = Some(self.replica.clone());
             self.snapshots.snapshot_if_due(&self.replica);
+        }
+        drop(newest);
+        if let Some(archive) = &self.archive {
+            archive.wait_for_room().await;
         }
         Ok(())
     }

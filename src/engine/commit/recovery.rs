@@ -9,6 +9,7 @@ use crate::engine::log::raft;
 use crate::engine::log::raft::OfflineLog;
 use crate::engine::log::{Log, LogError, Record, Snapshot};
 use crate::engine::state::{ENTRY_FORMAT, NodeId, State, rules};
+use crate::engine::storage::archive::{Archive, Step};
 use crate::engine::storage::audit::{AuditReader, AuditRecorder};
 use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::engine::storage::saved_events::SavedEvents;
@@ -78,10 +79,11 @@ pub(crate) struct Recovered {
     pub(crate) check: Option<ReplayCheck>,
 }
 
-/// Rebuilds the state and its view from the log, and adds missing lines to the audit trail.
+/// Rebuilds the state and its view from the log, and adds what the audit trail and the archive lack.
 pub(crate) async fn recover(
-    log: &dyn Log,
+    log: &Arc<dyn Log>,
     (audit, trail): (&mut AuditRecorder, &AuditReader),
+    archive: Option<&Archive>,
     node: NodeId,
     entry_format: u8,
     saved_events: Option<&Path>,
@@ -94,6 +96,9 @@ pub(crate) async fn recover(
     let mut snapshot = newest.as_ref().map(seq_and_size);
     let mut replica = newest.map_or_else(|| Ok(Replica::new()), |newest| from_snapshot(&newest))?;
     audit.rewrite_damage_after(replica.seq).await.map_err(LogError::Failed)?;
+    if let Some(archive) = archive {
+        archive.attach(log, &replica).await;
+    }
     let view = Arc::new(View::new(replica.state.clone(), replica.digest, replica.seq));
     if let Some(saved) = saved_events.and_then(|path| SavedEvents::read(path, &replica.digest)) {
         view.restore_events(saved);
@@ -108,6 +113,9 @@ pub(crate) async fn recover(
                 Some(newer) => {
                     replica = from_snapshot(&newer)?;
                     snapshot = Some(seq_and_size(&newer));
+                    if let Some(archive) = archive {
+                        archive.resume(&replica);
+                    }
                     view.publish_snapshot(replica.state.clone(), replica.digest, replica.seq);
                     (replayed, rules_raised) = ((0, 0), false);
                     check = ReplayCheck::new(log.watermark_at_open(), replica.seq, Some(node));
@@ -131,6 +139,10 @@ pub(crate) async fn recover(
         steps.iter_mut().for_each(|step| events.append(&mut step.events));
         rules_raised |= rules::has_rules_raise(&events);
         audit.record(audit.format_steps(&steps)).await.map_err(LogError::Failed)?;
+        if let Some(archive) = archive {
+            archive.push(steps.iter_mut().map(Step::take).collect(), &replica.state, check.is_none());
+            archive.wait_for_room().await;
+        }
         view.publish(replica.state.clone(), replica.digest, events);
     }
     match check.as_ref().map(ReplayCheck::end) {

@@ -5,6 +5,7 @@
 //! the state's size.
 
 use crate::engine::log::{AppendError, Log, Record, Role};
+use crate::engine::storage::archive::Archive;
 use crate::engine::storage::audit::AuditRecorder;
 use crate::engine::storage::replica::Replica;
 use crate::util::blocking;
@@ -152,6 +153,7 @@ pub(crate) async fn write_snapshots(
     mut queue: SnapshotQueue,
     log: Arc<dyn Log>,
     audit: AuditRecorder,
+    archive: Option<Archive>,
 ) -> Result<(), String> {
     let mut previous = queue.previous;
     while let Some(replica) = queue.states.recv().await {
@@ -166,6 +168,13 @@ pub(crate) async fn write_snapshots(
         }
         // A restart replays only from the snapshot, so the audit lines of earlier entries must be durable first.
         audit.sync().await?;
+        // So must their archive records. While the archive is out of service, the log may have the only copy.
+        if let Some(archive) = &archive
+            && let Err(error) = archive.sync(&replica).await
+        {
+            tracing::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due");
+            continue;
+        }
         // Encoding a large state would block the async runtime for too long.
         let snapshot = blocking::run(move || replica.snapshot()).await?;
         queue.size.store(snapshot.bytes.len() as u64, Ordering::Relaxed);

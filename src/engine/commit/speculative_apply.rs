@@ -7,6 +7,7 @@
 use super::pending::Applied;
 use crate::engine::log::{ChainHash, Record};
 use crate::engine::state::{Command, ConsistencyChecksum, Event, NodeId};
+use crate::engine::storage::archive::Step;
 use crate::engine::storage::audit::{AuditBatch, AuditRecorder};
 use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::util::mutants::{Mutant, injected};
@@ -46,6 +47,7 @@ pub(crate) struct AppliedBatch {
     /// Results for local submitters, by entry number.
     pub(crate) results: Vec<(u64, Applied)>,
     pub(crate) audit_lines: Option<AuditBatch>,
+    pub(crate) archive_steps: Vec<Step>,
 }
 
 impl BatchApplier {
@@ -60,10 +62,12 @@ impl BatchApplier {
             events: Vec::new(),
             results: Vec::new(),
             audit_lines,
+            archive_steps: Vec::with_capacity(steps.len()),
         };
         for mut step in steps {
             batch.events.append(&mut step.events);
             batch.checkpoints.push(RecordCheckpoint::of(&step));
+            batch.archive_steps.push(Step::take(&mut step));
             let id = step.entry.id;
             if id.node == self.node && id.boot == self.boot && !step.is_duplicate {
                 batch.results.push((id.n, (step.seq, step.outcome)));

@@ -89,6 +89,9 @@ pub enum LogError {
     /// This data directory is a stale copy: the node has since run elsewhere, or from a newer copy.
     #[error("{0}")]
     Copied(String),
+    /// The history database that belongs to the log cannot be used.
+    #[error("{0}")]
+    Archive(String),
     /// A disk error, or Raft has shut down.
     #[error("the log is unusable: {0}")]
     Failed(String),

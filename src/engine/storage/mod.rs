@@ -1,5 +1,6 @@
 //! Files in the data directory.
 
+pub mod archive;
 pub(super) mod audit;
 pub mod backup;
 pub mod blobs;

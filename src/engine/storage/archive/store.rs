@@ -1,0 +1,77 @@
+//! The interface to the archive's storage.
+
+use super::file::ArchiveFile;
+use super::query::{Query, Rows};
+use crate::engine::log::ChainHash;
+use crate::engine::state::{ArchiveRecord, Job, JobId};
+use crate::text::Refusal;
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The records of one entry.
+pub type Records = Arc<[ArchiveRecord]>;
+
+/// The last entry whose records a store has. The default is that of an empty store. It is stored positionally.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub seq: u64,
+    /// The replica's digest after that entry, which exposes a store that was built from another log.
+    pub digest: ChainHash,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    #[error("{0}")]
+    Damaged(String),
+    /// A newer release wrote the store.
+    #[error("{0}")]
+    Version(String),
+    /// The operation may succeed later, as on a full disk.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The request is at fault, not the store.
+    #[error("{0}")]
+    Refused(Refusal),
+}
+
+impl From<io::Error> for StoreError {
+    fn from(error: io::Error) -> StoreError {
+        StoreError::Unavailable(error.to_string())
+    }
+}
+
+/// Durable storage for archive records. One task opens, writes, exports and replaces it; reads come from any task.
+#[async_trait]
+pub trait ArchiveStore: std::fmt::Debug + Send + Sync + 'static {
+    /// Its location, for messages.
+    fn location(&self) -> String;
+    /// Opens or reopens the store, or creates an empty one if there is none.
+    async fn open(&self) -> Result<Position, StoreError>;
+    /// Writes the records and the new position, atomically and durably.
+    async fn write(&self, records: Vec<Records>, position: Position) -> Result<(), StoreError>;
+    /// Copies the store, whose position is `seq`.
+    async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError>;
+    /// Checks the structure and the checksums of an export.
+    async fn verify(&self, copy: &ArchiveFile) -> Result<(), StoreError>;
+    /// An unused path for a copy that is to be received.
+    async fn staging_path(&self) -> Result<PathBuf, StoreError>;
+    /// Replaces the contents with a copy, which is verified first, or with nothing. The store is then open.
+    /// `keep_old` keeps the old contents aside for inspection.
+    async fn replace(&self, copy: Option<ArchiveFile>, keep_old: bool) -> Result<Position, StoreError>;
+    async fn close(&self);
+
+    /// Those of the jobs that the store has, in the order given.
+    async fn jobs(&self, ids: Vec<JobId>) -> Result<Vec<Job>, StoreError>;
+    async fn part(&self, blob: u64, index: u32) -> Result<Option<Bytes>, StoreError>;
+    async fn query(&self, _query: Query) -> Result<Rows, StoreError> {
+        Err(StoreError::Refused(Refusal::not_permitted("permission denied: this node keeps no history tables")))
+    }
+    /// The space that the public tables and their indexes use.
+    async fn public_bytes(&self) -> Result<u64, StoreError>;
+    /// The size on disk. Never waits.
+    fn bytes(&self) -> u64;
+}
