@@ -10,6 +10,7 @@ mod cluster;
 mod counts;
 mod disks;
 mod entries;
+mod eviction;
 mod health;
 mod hooks;
 mod image_imports;

@@ -88,6 +88,6 @@ pub(super) fn remove_evicted_job(tx: &mut Transaction<'_>, id: JobId) {
     tx.state.jobs.remove_input(id);
     tx.state.jobs.release_quota(&job.owner, JobQuotaUsage::of_evicted(&job));
     tx.state.queues.uncount_job(&job.queue);
-    tx.cx.event(Subject::Job(id), EventKind::Removed);
+    tx.cx.owned_event(Subject::Job(id), EventKind::Removed, Some(job.owner), None);
     tx.cx.archive(ArchiveRecord::DropJob(id));
 }
