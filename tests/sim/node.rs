@@ -349,7 +349,7 @@ fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> Daem
             world.violation(format!("node {} reports that it has diverged: {reason}", index + 1));
             DaemonExit::Stale(reason.clone())
         }
-        EngineFailure::Version(reason) | EngineFailure::Other(reason) => {
+        EngineFailure::Version(reason) | EngineFailure::Archive(reason) | EngineFailure::Other(reason) => {
             world.violation(format!("node {} failed: {reason}", index + 1));
             DaemonExit::Restart(reason.clone())
         }
