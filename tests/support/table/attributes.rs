@@ -70,7 +70,18 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
             ("isolate-host", "no"),
         ],
     ),
-    ("ctl", "set ", &[("network-services", "yes"), ("private", "yes"), ("restrict-low-ports", "yes")]),
+    (
+        "ctl",
+        "set ",
+        &[
+            ("network-services", "yes"),
+            ("private", "yes"),
+            ("restrict-low-ports", "yes"),
+            ("history-keep", "30d"),
+            ("history-size", "1G"),
+            ("resident-jobs", "500"),
+        ],
+    ),
     (
         "jobs/new",
         "cmd=true ",
