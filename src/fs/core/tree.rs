@@ -1,7 +1,7 @@
 //! The interface between a file tree and the frontends that serve it: qid paths, stats and handles.
 //!
-//! The tree does not depend on which frontend calls it, and a frontend knows nothing of what a file means. Only read,
-//! write and remove may block, and they are cancelled by dropping the returned future. All other operations return
+//! The tree does not depend on which frontend calls it, and a frontend knows nothing of what a file means. Only the
+//! operations that return a [`Completion`] may block, and they are cancelled by dropping its future. All others return
 //! immediately.
 
 use crate::text::{Code, Refusal};
@@ -160,6 +160,16 @@ impl<T> Completion<T> {
             Completion::Later(wait) => wait.await,
         }
     }
+
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U + Send + 'static) -> Completion<U>
+    where
+        T: 'static,
+    {
+        match self {
+            Completion::Now(result) => Completion::Now(result.map(convert)),
+            Completion::Later(wait) => Completion::Later(Box::pin(async move { wait.await.map(convert) })),
+        }
+    }
 }
 
 /// An open file. Each open has its own handle. Calls may be concurrent, and the handle serializes them where necessary.
@@ -312,7 +322,13 @@ pub trait Tree: Send + Sync + 'static {
     /// A file's name in its directory; `/` for the root.
     fn name(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;
 
+    /// The size is 0 for a file whose contents would have to be loaded first.
     fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal>;
+
+    /// Like `stat`, but waits for such a file to be loaded. tar and rsync read no more than the size.
+    fn exact_stat(&self, caller: &Caller, qid_path: QidPath) -> Completion<Stat> {
+        Completion::Now(self.stat(caller, qid_path))
+    }
 
     /// Only the qid fields. This can be cheaper than `stat`, whose size may require rendering a text.
     fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {

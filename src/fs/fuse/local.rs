@@ -63,12 +63,15 @@ impl LocalTree {
 impl Mountable for LocalTree {
     fn lookup(&self, uid: u32, directory: u64, name: &str) -> Completion<LookupEntry> {
         let caller = self.caller(uid);
-        let stat = self.0.walk(&caller, QidPath(directory), name).and_then(|qid_path| self.0.stat(&caller, qid_path));
-        Completion::Now(stat.map(|stat| LookupEntry { attributes: attributes(&stat), cacheable: stat.cacheable }))
+        let stat = match self.0.walk(&caller, QidPath(directory), name) {
+            Ok(qid_path) => self.0.exact_stat(&caller, qid_path),
+            Err(refusal) => Completion::Now(Err(refusal)),
+        };
+        stat.map(|stat| LookupEntry { attributes: attributes(&stat), cacheable: stat.cacheable })
     }
 
     fn attributes(&self, uid: u32, inode: u64) -> Completion<Attributes> {
-        Completion::Now(self.stat(&self.caller(uid), inode))
+        self.0.exact_stat(&self.caller(uid), QidPath(inode)).map(|stat| attributes(&stat))
     }
 
     /// The kernel may open a directory without a lookup, and reads it only if the open succeeds, so access is checked

@@ -3,7 +3,7 @@
 use super::error::{RequestError, frontend_error, unchanged_attributes};
 use super::responder::{Responder, qid};
 use super::session::NinepSession;
-use crate::fs::core::tree::{CreateKind, FileKind, QidInfo, Stat};
+use crate::fs::core::tree::{Completion, CreateKind, FileKind, QidInfo, Stat};
 use crate::ninep::linux::{self, Attributes, getattr, setattr};
 use crate::ninep::{IO_HEADER_BYTES, Reply};
 use crate::text::Code;
@@ -17,19 +17,17 @@ const MODE_BITS: u32 = 0o7777;
 impl NinepSession {
     pub(super) fn getattr(&mut self, fid: u32, mask: u64, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         let fid = self.fids.get(fid)?;
-        let stat = self.tree.stat(&fid.caller, fid.qid_path)?;
-        let mut known = getattr::BASIC | getattr::DATA_VERSION;
-        if stat.kind == FileKind::Stream {
-            known |= getattr::STREAM;
-            if self.tree.sizing(&fid.caller, fid.qid_path).is_some() {
-                known |= getattr::MEASURABLE;
+        match self.tree.exact_stat(&fid.caller, fid.qid_path) {
+            Completion::Now(stat) => {
+                let stat = stat?;
+                let is_measurable =
+                    stat.kind == FileKind::Stream && self.tree.sizing(&fid.caller, fid.qid_path).is_some();
+                send_attributes(&stat, mask, is_measurable, responder)
+            }
+            Completion::Later(stat) => {
+                self.defer_stat(responder.tag, stat, move |stat, to| send_attributes(stat, mask, false, to))
             }
         }
-        if stat.cacheable {
-            known |= getattr::STABLE_NAME;
-        }
-        let valid = mask & known;
-        responder.send(&Reply::Getattr { valid, qid: qid(QidInfo::of(&stat)), attributes: attributes(&stat) })
     }
 
     /// Passes a truncation, as done by `>`, to the tree and ignores the times sent with it. Rejects all other changes.
@@ -90,6 +88,20 @@ impl NinepSession {
         }
         responder.send(&Reply::Readlink { target: &target })
     }
+}
+
+fn send_attributes(stat: &Stat, mask: u64, is_measurable: bool, to: &mut Responder<'_>) -> Result<(), RequestError> {
+    let mut known = getattr::BASIC | getattr::DATA_VERSION;
+    if stat.kind == FileKind::Stream {
+        known |= getattr::STREAM;
+    }
+    if is_measurable {
+        known |= getattr::MEASURABLE;
+    }
+    if stat.cacheable {
+        known |= getattr::STABLE_NAME;
+    }
+    to.send(&Reply::Getattr { valid: mask & known, qid: qid(QidInfo::of(stat)), attributes: attributes(stat) })
 }
 
 fn attributes(stat: &Stat) -> Attributes {

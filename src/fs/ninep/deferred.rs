@@ -4,10 +4,11 @@ use super::error::RequestError;
 use super::pending::{CompletedRequest, RequestFuture, RequestKind, RequestResult};
 use super::responder::Responder;
 use super::session::NinepSession;
+use crate::fs::core::tree::Stat;
 use crate::ninep::frame::FrameWriter;
 use crate::ninep::{Malformed, Reply};
 use crate::text::{Code, Refusal};
-use futures::future::Aborted;
+use futures::future::{Aborted, BoxFuture};
 use std::task::{Context, Poll};
 
 impl NinepSession {
@@ -30,6 +31,21 @@ impl NinepSession {
         }
         self.pending.add(tag, kind, fid, work);
         Ok(())
+    }
+
+    /// Defers a Tgetattr or a Tstat until the file's size is known.
+    pub(super) fn defer_stat(
+        &mut self,
+        tag: u16,
+        stat: BoxFuture<'static, Result<Stat, Refusal>>,
+        send: impl FnOnce(&Stat, &mut Responder<'_>) -> Result<(), RequestError> + Send + 'static,
+    ) -> Result<(), RequestError> {
+        self.check_can_defer(RequestKind::Stat)?;
+        let work: RequestFuture = Box::pin(async move {
+            let stat = stat.await?;
+            Ok(RequestResult::Stat(Box::new(move |responder: &mut Responder<'_>| send(&stat, responder))))
+        });
+        self.defer(tag, RequestKind::Stat, None, work)
     }
 
     /// Checks that the limits allow this request to be deferred, in case it blocks.
@@ -60,6 +76,7 @@ impl NinepSession {
             (_, Ok(Ok(RequestResult::Wrote(count)))) => responder.send_write(count),
             (RequestKind::Unlinkat, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Unlinkat {}),
             (_, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Remove {}),
+            (_, Ok(Ok(RequestResult::Stat(send)))) => send(&mut responder),
         };
         result.or_else(|failure| self.send_error(failure, &mut responder))?;
         completed.flushes.into_iter().try_for_each(|flush| {

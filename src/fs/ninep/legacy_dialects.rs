@@ -6,7 +6,7 @@ use super::responder::{Responder, qid};
 use super::session::NinepSession;
 use super::walk::check_name;
 use crate::fs::core::tree;
-use crate::fs::core::tree::{CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
+use crate::fs::core::tree::{Completion, CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
 use crate::ninep::field::Field;
 use crate::ninep::stat::{CountedStat, mode, open};
 use crate::ninep::{Dialect, Extended, NumericId, Reply, Stat};
@@ -45,8 +45,15 @@ impl NinepSession {
 
     pub(super) fn stat(&mut self, number: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         let fid = self.fids.get(number)?;
-        let stat = self.tree.stat(&fid.caller, fid.qid_path)?;
         let name = self.name_of(fid)?;
+        let stat = match self.tree.exact_stat(&fid.caller, fid.qid_path) {
+            Completion::Now(stat) => stat?,
+            Completion::Later(stat) => {
+                return self.defer_stat(responder.tag, stat, move |stat, responder| {
+                    responder.send(&Reply::Stat { stat: CountedStat(stat_record(stat, &name, "")) })
+                });
+            }
+        };
         let target = link_target(&*self.tree, fid, &stat)?;
         responder.send(&Reply::Stat { stat: CountedStat(stat_record(&stat, &name, &target)) })
     }

@@ -1,6 +1,8 @@
 //! The pending requests of one 9P session. Each is a future keyed by its tag, and is cancelled by dropping it.
 
+use super::error::RequestError;
 use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
+use super::responder::Responder;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, Aborted, BoxFuture};
@@ -15,7 +17,10 @@ pub(super) enum RequestResult {
     /// The number of bytes written.
     Wrote(usize),
     Removed,
+    Stat(SendReply),
 }
+
+pub(super) type SendReply = Box<dyn FnOnce(&mut Responder<'_>) -> Result<(), RequestError> + Send>;
 
 pub(super) type RequestFuture = BoxFuture<'static, Result<RequestResult, Refusal>>;
 
@@ -32,6 +37,7 @@ pub(super) enum RequestKind {
     },
     Remove,
     Unlinkat,
+    Stat,
 }
 
 /// A request that has finished or was cancelled.
