@@ -243,7 +243,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("vms-unhealthy", state.vms.count_in_health(HealthState::Unhealthy))
         .optional_line("simulated-nodes", simulated_nodes(state))
         .line("images", state.images.iter().len())
-        .line("jobs", state.jobs.iter().len())
+        .line("jobs", state.jobs.count())
         .line("rules", state.rules())
         .line("network-services", yes_no::print(state.settings().network_services))
         .line("private", yes_no::print(state.settings().private))

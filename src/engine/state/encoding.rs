@@ -10,7 +10,7 @@
 //! canonical: equal values give equal bytes.
 
 use super::rules::{RULES_HISTORY, RULES_POSITIONAL};
-use super::{Command, Entry, State};
+use super::{Command, Entry, Job, State};
 use crate::util::mutants::{Mutant, injected};
 use crate::util::no_size_hints::NoSizeHints;
 use serde::de::DeserializeOwned;
@@ -142,6 +142,17 @@ impl Entry {
     /// Checks the first byte of an entry for a node that supports the rules up to `newest`.
     pub fn check_format(format: u8, newest: u8) -> Result<(), DecodeError> {
         check_format(format, ENTRY_FORMAT_MIN, newest)
+    }
+}
+
+impl Job {
+    /// The form in which a member sends evicted jobs to a worker.
+    pub fn encode_all(jobs: &[Job]) -> Vec<u8> {
+        Encoding::Named.append(Vec::new(), &jobs)
+    }
+
+    pub fn decode_all(bytes: &[u8]) -> Result<Vec<Job>, DecodeError> {
+        Encoding::Named.read(bytes)
     }
 }
 

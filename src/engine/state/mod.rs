@@ -93,7 +93,7 @@ pub use image::{DiskFormat, DiskImage, Firmware, Image};
 pub use index::Change;
 pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
 pub use job::arrays::ArrayCounts;
-pub use job::eviction::EvictedJob;
+pub use job::eviction::{EvictedJob, JobSummary};
 pub use job::input::{JobInput, TAIL_BYTES_MAX};
 pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
 pub use job::table::Jobs;

@@ -1,6 +1,7 @@
 //! The handles of files whose writes become commands: ctl files and clone files.
 
-use super::handles::{OpenContext, submit, with_line_number};
+use super::evicted::recall;
+use super::handles::{OpenContext, with_line_number};
 use super::reply_buffer::ReplyBuffer;
 use super::table::CloneFile;
 use super::text_files::TextHandle;
@@ -75,7 +76,7 @@ impl Handle for CtlHandle {
             for extension in open.server.extensions() {
                 open.record_error(extension.before_submit(&commands).await)?;
             }
-            submit(&open, commands).await?;
+            recall::submit(&open, commands).await?;
             run_actions(&open)
         }))
     }

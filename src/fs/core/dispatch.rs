@@ -45,6 +45,10 @@ impl Tree for Server {
         stat::stat(self, caller, qid_path)
     }
 
+    fn exact_stat(&self, caller: &Caller, qid_path: QidPath) -> Completion<Stat> {
+        stat::exact_stat(self, caller, qid_path)
+    }
+
     fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
         stat::qid_info(self, caller, qid_path)
     }

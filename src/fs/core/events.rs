@@ -1,5 +1,6 @@
 //! Event streams: the `events` files of the cluster, of each kind and of each object, and the audit trail `/log`.
 
+use super::evicted;
 use super::log_index::{self, Trail};
 use super::streams::{StreamChunk, StreamHandle, StreamPosition};
 use super::table::RequestContext;
@@ -116,9 +117,12 @@ pub(crate) fn open_all_jobs(request: &RequestContext<'_>, mode: OpenMode) -> Res
 
 /// `/jobs/ID/events`: the job's history, then live events until it is removed.
 pub(crate) fn open_job(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let id = JobId(request.object);
-    let history = request.state.jobs.get(id).into_iter().flat_map(|job| job.events());
-    Ok(events(request, mode, EventFilter::Job(id), history))
+    evicted::open_with_job(request, mode, |request, mode| {
+        let id = JobId(request.object);
+        let history = request.state.jobs.get(id).into_iter().flat_map(|job| job.events());
+        // A job that had to be loaded may be newer than the open, and the stream delivers those events.
+        Ok(events(request, mode, EventFilter::Job(id), history.filter(|event| event.seq <= request.state.seq())))
+    })
 }
 
 /// `/secrets/events`.

@@ -58,13 +58,16 @@ impl OpenContext {
 pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     let by = Principal::User(open.caller.user.clone());
-    let outcome = open.server.engine().submit(by, commands).await.map_err(|refusal| {
-        match refusal.index.and_then(|index| numbers.get(index)) {
-            Some(number) => with_line_number(refusal, *number, numbers.len()),
-            None => refusal,
-        }
-    });
-    open.record_error(outcome)
+    let outcome = open.server.engine().submit(by, commands).await;
+    open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))
+}
+
+/// Adds the line of the refused command to an error, given the line numbers of all commands.
+pub(super) fn name_refused_line(refusal: Refusal, numbers: &[usize]) -> Refusal {
+    match refusal.index.and_then(|index| numbers.get(index)) {
+        Some(number) => with_line_number(refusal, *number, numbers.len()),
+        None => refusal,
+    }
 }
 
 /// Adds the line number to an error if the write had several lines.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// Listings of more objects than this take milliseconds to render, and are paged.
 const PAGING_THRESHOLD: usize = 5_000;
 /// Objects per page.
-const PAGE_OBJECTS: usize = 256;
+pub(super) const PAGE_OBJECTS: usize = 256;
 
 /// Yields the id and rendering of each object with an id above the given one, in id order.
 type RowsAfter<T> = for<'a> fn(&'a State, Reader<'a>, u64) -> Box<dyn Iterator<Item = (u64, T)> + 'a>;
@@ -120,8 +120,14 @@ impl PagedListing {
         }
     }
 
-    /// Reads `count` bytes at `offset`; fewer only at the end.
-    pub(crate) fn read(&mut self, offset: u64, count: usize) -> Bytes {
+    /// Reads `count` bytes at `offset`; fewer only at the end. `view` gives the state from which the page after an id
+    /// is rendered. If it fails, repeating the read continues with that page.
+    pub(crate) fn read<E>(
+        &mut self,
+        offset: u64,
+        count: usize,
+        view: impl Fn(&Arc<State>, u64) -> Result<Arc<State>, E>,
+    ) -> Result<Bytes, E> {
         while offset < self.window_start()
             && let Some(earlier) = self.cursors.pop()
         {
@@ -132,10 +138,11 @@ impl PagedListing {
             let skipped = usize::try_from(offset.saturating_sub(self.window_start())).unwrap_or(usize::MAX);
             self.window.advance(skipped.min(self.window.len()));
             if self.window.len() >= count || self.next.is_end {
-                return Bytes::copy_from_slice(self.window.get(..count).unwrap_or(&self.window));
+                return Ok(Bytes::copy_from_slice(self.window.get(..count).unwrap_or(&self.window)));
             }
+            let view = view(&self.state, self.next.after)?;
             self.cursors.push(self.next.clone());
-            let page = self.listing.page(&self.state, &self.caller, &mut self.next, PAGE_OBJECTS);
+            let page = self.listing.page(&view, &self.caller, &mut self.next, PAGE_OBJECTS);
             self.window.extend_from_slice(page.as_bytes());
         }
     }
@@ -170,10 +177,15 @@ mod tests {
         PagedListing::new(listing, Arc::new(State::new()), Caller::default())
     }
 
+    fn read(pages: &mut PagedListing, offset: u64, count: usize) -> Bytes {
+        pages.read(offset, count, |state, _| Ok::<_, ()>(state.clone())).unwrap()
+    }
+
     #[test]
     fn paged_text_matches_whole_text_except_for_padding() {
         for listing in &SAMPLES {
-            let (paged, whole) = (pages(listing).read(0, usize::MAX), listing.whole(&State::new(), &Caller::default()));
+            let (paged, whole) =
+                (read(&mut pages(listing), 0, usize::MAX), listing.whole(&State::new(), &Caller::default()));
             let words = |text: &str| text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
             assert_eq!(words(str::from_utf8(&paged).unwrap()), words(&whole));
         }
@@ -185,8 +197,8 @@ mod tests {
     fn pages_are_rendered_lazily_and_dropped_once_passed() {
         static ENDLESS: Listing = json::<{ u64::MAX }>();
         let mut pages = pages(&ENDLESS);
-        assert_eq!(pages.read(0, 6), "[1,\n2,");
-        assert_eq!(pages.read(1 << 20, 100).len(), 100);
+        assert_eq!(read(&mut pages, 0, 6), "[1,\n2,");
+        assert_eq!(read(&mut pages, 1 << 20, 100).len(), 100);
         assert!(pages.window.capacity() < 64 << 10, "{}", pages.window.capacity());
     }
 
@@ -196,9 +208,10 @@ mod tests {
             which in 0..SAMPLES.len(),
             reads in proptest::collection::vec((0_u64..15_000, 0_usize..4_000), 1..8),
         ) {
-            let (all, mut pages) = (pages(&SAMPLES[which]).read(0, usize::MAX), pages(&SAMPLES[which]));
+            let (all, mut pages) = (read(&mut pages(&SAMPLES[which]), 0, usize::MAX), pages(&SAMPLES[which]));
             for (offset, count) in reads {
-                prop_assert_eq!(pages.read(offset, count), crate::fs::core::handles::slice(&all, offset, count));
+                let expected = crate::fs::core::handles::slice(&all, offset, count);
+                prop_assert_eq!(read(&mut pages, offset, count), expected);
             }
         }
     }

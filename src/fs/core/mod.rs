@@ -8,6 +8,7 @@ mod command_files;
 mod dispatch;
 pub(super) mod error_replay;
 pub(super) mod events;
+pub(super) mod evicted;
 pub(super) mod exclusive;
 pub(super) mod handles;
 pub(super) mod listing;

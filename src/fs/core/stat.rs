@@ -1,10 +1,12 @@
 //! File attributes: type, mode, owner, size and version.
 
+use super::evicted::Missing;
 use super::qid::QidParts;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, FileDef, ObjectMeta, RequestContext};
-use super::tree::{Caller, FileKind, QidInfo, QidPath, Sizing, Stat};
+use super::text_files::NoText;
+use super::tree::{Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
 use super::{permissions, text_files};
 use crate::engine::state::{LastChange, State};
 use crate::fs::access::confinement::{self, is_visible};
@@ -13,16 +15,35 @@ use crate::fs::forward;
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::hash::{DefaultHasher, Hasher};
+use std::sync::Arc;
 
 /// A stat that ignores the contents and, for a file, its table row.
 type BaseStat = (Stat, Option<&'static FileDef>);
 
+/// A stat and, if it lacks the size, the jobs that are needed for that.
+type QuickStat = (Stat, Option<Missing>);
+
 pub(super) fn stat(server: &Server, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal> {
-    let state = server.state();
-    let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
-    match base_stat(server, &state, caller, qid_path)? {
+    stat_in(server, &server.state(), caller, qid_path).map(|(stat, _)| stat)
+}
+
+pub(super) fn exact_stat(server: &Server, caller: &Caller, qid_path: QidPath) -> Completion<Stat> {
+    let missing = match stat_in(server, &server.state(), caller, qid_path) {
+        Ok((_, Some(missing))) => missing,
+        complete => return Completion::Now(complete.map(|(stat, _)| stat)),
+    };
+    let (server, caller) = (server.clone(), caller.clone());
+    Completion::Later(Box::pin(async move {
+        let loaded = missing.load(&server).await.inspect_err(|refusal| server.record_error_for(&caller, refusal))?;
+        stat_in(&server, &loaded.view, &caller, qid_path).map(|(stat, _)| stat)
+    }))
+}
+
+fn stat_in(server: &Server, state: &Arc<State>, caller: &Caller, qid_path: QidPath) -> Result<QuickStat, Refusal> {
+    let request = RequestContext::new(server, state, caller, QidParts::unpack(qid_path));
+    match base_stat(server, state, caller, qid_path)? {
         (stat, Some(file)) => file_stat(&request, qid_path, file, stat),
-        (stat, None) => Ok(stat),
+        (stat, None) => Ok((stat, None)),
     }
 }
 
@@ -34,7 +55,7 @@ pub(super) fn qid_info(server: &Server, caller: &Caller, qid_path: QidPath) -> R
     match file.content {
         FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
             let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
-            Ok(QidInfo::of(&file_stat(&request, qid_path, file, stat)?))
+            Ok(QidInfo::of(&file_stat(&request, qid_path, file, stat)?.0))
         }
         _ => Ok(QidInfo { kind: file.kind(), ..QidInfo::of(&stat) }),
     }
@@ -136,7 +157,7 @@ fn file_stat(
     qid_path: QidPath,
     file: &'static FileDef,
     versioned: Stat,
-) -> Result<Stat, Refusal> {
+) -> Result<QuickStat, Refusal> {
     let finite = |text: &Bytes| (FileKind::File, text.len() as u64);
     let ((kind, size), version) = match &file.content {
         FileContent::New(_)
@@ -153,16 +174,22 @@ fn file_stat(
         // `ls -l` must not wait for a hundred thousand objects to be rendered and then discarded.
         FileContent::Listing(listing) if listing.is_long(request.state) => ((FileKind::File, 0), versioned.version),
         FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_) => {
-            (finite(&text_files::text_of(request, qid_path, file)?), versioned.version)
+            match text_files::text_of(request, qid_path, file) {
+                Ok(text) => (finite(&text), versioned.version),
+                Err(NoText::Refused(refusal)) => return Err(refusal),
+                Err(NoText::Missing(missing)) => {
+                    return Ok((Stat { kind: FileKind::File, nlink: 1, ..versioned }, Some(missing)));
+                }
+            }
         }
         FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
-            let text = text_files::text_of(request, qid_path, file)?;
+            let text = text_files::render(file, request)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&text);
             (finite(&text), qid_version(hasher.finish()))
         }
     };
-    Ok(Stat { kind, size, version, nlink: 1, ..versioned })
+    Ok((Stat { kind, size, version, nlink: 1, ..versioned }, None))
 }
 
 fn uid_of(state: &State, user: Option<&str>) -> u32 {

@@ -1,5 +1,6 @@
 //! Files that hold a finite text: rendering, through the cache where possible, and their handle.
 
+use super::evicted::{Loaded, Missing, Span};
 use super::handles::{OpenContext, not_open_for, slice};
 use super::listing::PagedListing;
 use super::permissions;
@@ -18,11 +19,12 @@ use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// A finite text, rendered at the first read from the state at the open. A later read at offset 0 renders it again if
 /// it may have changed.
+#[derive(Clone)]
 pub(super) struct TextHandle {
     pub(super) open: OpenContext,
     qid_path: QidPath,
     file: &'static FileDef,
-    text: Mutex<RenderedText>,
+    text: Arc<Mutex<RenderedText>>,
     /// The quota charged for the text; `None` for an admin.
     quota: Option<Arc<QuotaGuard>>,
 }
@@ -38,6 +40,18 @@ enum RenderedText {
     Paged(Box<PagedListing>),
 }
 
+/// Why a text was not rendered.
+pub(super) enum NoText {
+    Refused(Refusal),
+    Missing(Missing),
+}
+
+impl From<Refusal> for NoText {
+    fn from(refusal: Refusal) -> NoText {
+        NoText::Refused(refusal)
+    }
+}
+
 impl TextHandle {
     pub(super) fn new(
         request: &RequestContext<'_>,
@@ -45,12 +59,12 @@ impl TextHandle {
         file: &'static FileDef,
         quota: Option<Arc<QuotaGuard>>,
     ) -> TextHandle {
-        let text = Mutex::new(RenderedText::Unrendered(request.state.clone()));
+        let text = Arc::new(Mutex::new(RenderedText::Unrendered(request.state.clone())));
         TextHandle { open: OpenContext::of(request), qid_path, file, text, quota }
     }
 
     /// Renders the text from this state.
-    fn render_from(&self, state: Arc<State>) -> Result<RenderedText, Refusal> {
+    fn render_from(&self, state: Arc<State>) -> Result<RenderedText, NoText> {
         if let FileContent::Listing(listing) = self.file.content
             && listing.is_long(&state)
         {
@@ -67,7 +81,7 @@ impl TextHandle {
     }
 
     /// The replacement for the current text, if a read at `offset` calls for one.
-    fn refreshed(&self, rendered: &RenderedText, offset: u64) -> Result<Option<RenderedText>, Refusal> {
+    fn refreshed(&self, rendered: &RenderedText, offset: u64) -> Result<Option<RenderedText>, NoText> {
         let now = || self.open.server.state();
         let is_current =
             |version: TextVersion| Some(version) == text_version(&self.open.request(&now()), self.qid_path, self.file);
@@ -87,17 +101,46 @@ impl TextHandle {
         }
     }
 
-    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+    /// One attempt at a read. `loaded` has the jobs that the previous attempt was missing.
+    fn try_read(&self, offset: u64, count: usize, loaded: Option<&Loaded>) -> Result<Bytes, NoText> {
         let mut rendered = self.text.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(newer) = self.refreshed(&rendered, offset)? {
+        let newer = match loaded {
+            None => self.refreshed(&rendered, offset)?,
+            Some(Loaded { span: Span::Page(_), .. }) => None,
+            Some(Loaded { view, .. }) => Some(self.render_from(view.clone())?),
+        };
+        if let Some(newer) = newer {
             *rendered = newer;
         }
+        let page_view = |state: &Arc<State>, after: u64| match loaded {
+            Some(loaded) if loaded.span == Span::Page(after) => Ok(loaded.view.clone()),
+            _ => require(state, self.qid_path, Span::Page(after)).map(|()| state.clone()),
+        };
         loop {
             match &mut *rendered {
                 RenderedText::Unrendered(state) => *rendered = self.render_from(state.clone())?,
                 RenderedText::Whole(_, text) => return Ok(slice(text, offset, count)),
-                RenderedText::Paged(pages) => return Ok(run_blocking(|| pages.read(offset, count))),
+                RenderedText::Paged(pages) => return run_blocking(|| pages.read(offset, count, page_view)),
             }
+        }
+    }
+
+    fn read_at(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        match self.try_read(offset, count, None) {
+            Ok(data) => Completion::Now(Ok(data)),
+            Err(NoText::Refused(refusal)) => Completion::Now(Err(refusal)),
+            Err(NoText::Missing(jobs)) => Completion::Later(Box::pin(self.clone().load_and_read(jobs, offset, count))),
+        }
+    }
+
+    async fn load_and_read(self, mut missing: Missing, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+        loop {
+            let loaded = self.open.record_error(missing.load(&self.open.server).await)?;
+            missing = match self.try_read(offset, count, Some(&loaded)) {
+                Ok(data) => return Ok(data),
+                Err(NoText::Refused(refusal)) => return Err(refusal),
+                Err(NoText::Missing(next_page)) => next_page,
+            };
         }
     }
 }
@@ -106,14 +149,14 @@ impl Handle for TextHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         // Other nodes serve a node-local text as a stream, and forward its requests.
         let is_node_local = matches!(self.file.content, FileContent::NodeLocal(_));
-        Completion::Now(match if is_node_local { StreamRequest::decode(offset) } else { StreamRequest::Next } {
+        match if is_node_local { StreamRequest::decode(offset) } else { StreamRequest::Next } {
             StreamRequest::Next => self.read_at(offset, count),
             StreamRequest::At(offset) => self.read_at(offset, count),
             StreamRequest::Size | StreamRequest::SizeEstimate => {
-                let text = text_of(&self.open.request(&self.open.server.state()), self.qid_path, self.file);
-                text.map(|text| StreamRequest::size_reply(text.len() as u64))
+                let text = render(self.file, &self.open.request(&self.open.server.state()));
+                Completion::Now(text.map(|text| StreamRequest::size_reply(text.len() as u64)))
             }
-        })
+        }
     }
 
     fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
@@ -126,15 +169,27 @@ pub(super) fn text_of(
     request: &RequestContext<'_>,
     qid_path: QidPath,
     file: &'static FileDef,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, NoText> {
     // An unversioned text is rendered each time.
-    let Some((view, seq)) = text_version(request, qid_path, file) else { return render(file, request) };
-    if let Some(text) = request.server.text_cache().get((qid_path, view), seq) {
+    let (version, cache) = (text_version(request, qid_path, file), request.server.text_cache());
+    if let Some(text) = version.and_then(|(view, seq)| cache.get((qid_path, view), seq)) {
         return Ok(text);
     }
+    match file.content {
+        FileContent::Text(_) => require(request.state, qid_path, Span::One(request.object))?,
+        FileContent::Listing(_) => require(request.state, qid_path, Span::All)?,
+        _ => {}
+    }
     let text = render(file, request)?;
-    request.server.text_cache().insert((qid_path, view), seq, &text);
+    if let Some((view, seq)) = version {
+        cache.insert((qid_path, view), seq, &text);
+    }
     Ok(text)
+}
+
+/// Checks that the objects of the span are in memory.
+fn require(state: &Arc<State>, file: QidPath, span: Span) -> Result<(), NoText> {
+    Missing::of_file(state, file, span).map_or(Ok(()), |missing| Err(NoText::Missing(missing)))
 }
 
 /// The version of a text. `None` if the text depends on more than its objects and the caller's view.
@@ -155,8 +210,8 @@ fn text_version(request: &RequestContext<'_>, qid_path: QidPath, file: &FileDef)
     (seq != UNCOMMITTED_SEQ && !is_personal).then_some((view, seq))
 }
 
-/// Renders a finite file.
-fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
+/// Renders a finite file whose objects are in memory.
+pub(super) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
         FileContent::Text(text) | FileContent::Live(text) | FileContent::NodeLocal(text) => {
             let is_redacted = file.readers.whole > Clearance::Anonymous && request.reader().is_anonymous();

@@ -164,6 +164,7 @@ impl<T> Completion<T> {
     pub fn map<U>(self, convert: impl FnOnce(T) -> U + Send + 'static) -> Completion<U>
     where
         T: 'static,
+        U: 'static,
     {
         match self {
             Completion::Now(result) => Completion::Now(result.map(convert)),

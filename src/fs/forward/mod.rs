@@ -4,6 +4,7 @@
 //! A request from another node is never forwarded again: two nodes that each consider the other the owner would loop
 //! forever.
 
+pub(super) mod members;
 pub(super) mod peer_pool;
 
 use super::core::handles::OpenContext;

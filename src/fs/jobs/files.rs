@@ -27,7 +27,7 @@ struct JobArchiveHandle {
 }
 
 pub(crate) fn get(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    request.state.jobs.get(JobId(request.object)).ok_or_else(gone)?;
+    request.state.jobs.summary(JobId(request.object)).ok_or_else(gone)?;
     Ok(Arc::new(JobArchiveHandle { open: OpenContext::of(request), mode, source: Arc::default() }))
 }
 
@@ -38,7 +38,7 @@ async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<Archiv
     let (state, job) = loop {
         changes.borrow_and_update();
         let state = open.server.state();
-        let job = state.jobs.get(id).cloned().ok_or_else(gone)?;
+        let job = state.jobs.summary(id).ok_or_else(gone)?;
         if job.state.is_final() {
             break (state, job);
         }

@@ -2,6 +2,7 @@
 
 pub(super) mod adapters;
 mod attrs;
+mod evicted;
 pub(super) mod explain;
 mod files;
 mod input;
@@ -19,7 +20,7 @@ use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::engine::adapters::OutputStream;
-use crate::engine::state::{Command, Conditions, JobId, JobVerb, ObjectKind, Operation};
+use crate::engine::state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Operation};
 use crate::text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -64,6 +65,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(routes::open, Some(Operation::Read)),
         readers: Readers::USERS,
         help: "write `explain` and attributes, then read where such a job would be routed",
+    },
+    FileDef {
+        number: 7,
+        name: "evicted",
+        content: FileContent::AdminOnly(evicted::open, true),
+        readers: Readers::ADMINS,
+        help: "internal: gives workers the ended jobs that have left memory",
     },
 ];
 
@@ -180,15 +188,10 @@ pub(super) static KIND: KindTable = KindTable {
     numbered: true,
     find: |_, _| None,
     object: |state, id| {
-        let job = state.jobs.get(JobId(id))?;
-        Some(ObjectMeta {
-            name: None,
-            owner: Some(job.owner.to_string()),
-            changed: job.changed,
-            changed_seq: job.changed_seq,
-        })
+        let JobSummary { changed, changed_seq, .. } = state.jobs.summary(JobId(id))?;
+        Some(ObjectMeta { name: None, owner: state.jobs.owner_of(JobId(id)).map(str::to_owned), changed, changed_seq })
     },
-    after: |state, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, None))),
+    after: |state, after| Box::new(state.jobs.ids_after(JobId(after)).map(|id| (id.0, None))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Job,
     delete: |_, id| {

@@ -9,7 +9,7 @@ use crate::fs::core::tree::gone;
 use crate::text::{Refusal, attrs::quote, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
-/// The job that the request refers to.
+/// The job that the request refers to. The core has loaded it if it is evicted and the file is a `Text`.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
     request.state.jobs.get(JobId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
 }
@@ -153,6 +153,9 @@ pub(crate) fn result(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 /// The `why` file. Its text also depends on the nodes and on other jobs.
 pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    if request.state.jobs.state_of(JobId(request.object)).is_some_and(JobState::is_final) {
+        return Ok(String::new());
+    }
     let (job, state) = (job(request)?, request.state);
     Ok(match job.state {
         JobState::Ready => state.explain_job(job),
@@ -241,14 +244,14 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
-    count: |state| state.jobs.iter().len(),
+    count: |state| state.jobs.count(),
     format: ListingFormat::Json(|state, reader, after| {
         Box::new(state.jobs.after(JobId(after)).map(move |job| (job.id.0, json_of(state, reader, job))))
     }),
 };
 
 pub(crate) static LIST: Listing = Listing {
-    count: |state| state.jobs.iter().len(),
+    count: |state| state.jobs.count(),
     format: ListingFormat::Columns(
         &["id", "state", "attempt", "node", "owner", "created", "command"],
         |state, _, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, row(state, job)))),

@@ -1,7 +1,7 @@
 //! `jobs/ID/wait`, `out` and `err`.
 
 use crate::engine::adapters::{JobOutput, OutputStream};
-use crate::engine::state::{Job, JobId, JobState};
+use crate::engine::state::{JobId, JobState, JobSummary};
 use crate::fs::core::exclusive::Checkout;
 use crate::fs::core::handles::{OpenContext, not_open_for};
 use crate::fs::core::streams;
@@ -16,9 +16,9 @@ use tokio::sync::OnceCell;
 
 /// `jobs/ID/wait`: returns one line once the job has ended or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    streams::one_line(request, mode, |state, id| match state.jobs.get(JobId(id)) {
+    streams::one_line(request, mode, |state, id| match state.jobs.state_of(JobId(id)) {
         None => Some(streams::DELETED.to_owned()),
-        Some(job) => job.state.is_final().then(|| job.state.to_string()),
+        Some(state) => state.is_final().then(|| state.to_string()),
     })
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn output(
     mode: OpenMode,
     which: OutputStream,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    request.state.jobs.get(JobId(request.object)).ok_or_else(gone)?;
+    request.state.jobs.summary(JobId(request.object)).ok_or_else(gone)?;
     let (source, open) = (OnceCell::new(), OpenContext::of(request));
     Ok(Arc::new(JobOutputHandle(Arc::new(OutputReader { open, mode, which, source }))))
 }
@@ -47,10 +47,10 @@ enum OutputSource {
 }
 
 /// Whether an attempt of the job has started, according to the replicated state.
-fn has_started(job: &Job) -> bool {
+fn has_started(job: &JobSummary) -> bool {
     match job.state {
         JobState::Assigned => false,
-        JobState::Pending | JobState::Ready => job.exit.is_some(),
+        JobState::Pending | JobState::Ready => job.has_exit,
         _ => true,
     }
 }
@@ -71,12 +71,12 @@ impl OutputReader {
         self.source.get_or_try_init(|| self.open_source()).await.map(Some)
     }
 
-    fn job(&self) -> Result<Arc<Job>, Refusal> {
-        self.open.server.state().jobs.get(JobId(self.open.object)).cloned().ok_or_else(gone)
+    fn job(&self) -> Result<JobSummary, Refusal> {
+        self.open.server.state().jobs.summary(JobId(self.open.object)).ok_or_else(gone)
     }
 
     /// Waits for an attempt to start and returns the job.
-    async fn wait_for_start(&self) -> Result<Arc<Job>, Refusal> {
+    async fn wait_for_start(&self) -> Result<JobSummary, Refusal> {
         let server = &self.open.server;
         let mut changes = server.engine().changes();
         loop {

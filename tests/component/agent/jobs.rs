@@ -4,8 +4,8 @@ use super::fixture::{Fixture, advance, root};
 use blixard::engine::adapters::OutputStream;
 use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
-    Command, Conditions, Event, EventKind, InputMode, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost,
-    Principal, Reply, Subject,
+    Command, Conditions, Event, EventKind, InputMode, Job, JobId, JobReport, JobSpec, JobState, JobVerb, NodeId,
+    OnLost, Principal, Reply, SettingsChanges, Subject,
 };
 use blixard::engine::{Events, LocalJobs};
 use std::sync::Arc;
@@ -32,6 +32,12 @@ impl Fixture {
 
     async fn write_stdin(&self, job: JobId, bytes: &[u8], end: bool) {
         self.engine.submit(root(), vec![Command::JobInput { job, bytes: bytes.to_vec(), end }]).await.unwrap();
+    }
+
+    async fn evict_ended_jobs(&self) {
+        let changes = SettingsChanges { resident_jobs: Some(0), ..SettingsChanges::default() };
+        self.engine.submit(root(), vec![Command::SettingsSet { changes }]).await.unwrap();
+        assert_eq!(self.engine.state().jobs.iter().len(), 0);
     }
 
     fn get_job(&self, job: JobId) -> Arc<Job> {
@@ -82,6 +88,42 @@ async fn job_runs_once_and_keeps_its_output_until_deleted() {
     advance(Duration::from_secs(1)).await;
     assert_eq!(fixture.stored_attempts(id), Vec::<String>::new());
     assert_eq!(fixture.read_output(&job, OutputStream::Out).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn evicted_job_keeps_its_output_until_it_expires() {
+    let mut fixture = Fixture::new().await;
+    let mut jobs = Vec::new();
+    for keep_ms in [60_000, 120_000] {
+        let id = fixture.new_job(JobSpec { keep_ms, ..spec("echo kept") }).await;
+        jobs.push(fixture.wait_for_job(id, JobState::Succeeded).await);
+    }
+    fixture.evict_ended_jobs().await;
+    fixture.crash_agent().await;
+    fixture.start_agent().await;
+    for (seconds, kept) in [(1, [true, true]), (60, [false, true]), (60, [false, false])] {
+        advance(Duration::from_secs(seconds)).await;
+        for (job, is_kept) in jobs.iter().zip(kept) {
+            let output = fixture.read_output(job, OutputStream::Out).await;
+            assert_eq!(output.as_deref(), is_kept.then_some("kept\n"), "job {}", job.id);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_attempt_is_stopped_although_its_job_has_been_evicted() {
+    let mut fixture = Fixture::new().await;
+    let job = fixture.new_job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 1h") }).await;
+    fixture.wait_for_job(job, JobState::Running).await;
+    fixture.crash_agent().await;
+    let lost = Command::JobReport { job, attempt: 1, report: JobReport::Lost { message: "lost".to_owned() } };
+    fixture.engine.submit(Principal::Agent, vec![lost]).await.unwrap();
+    fixture.evict_ended_jobs().await;
+    assert!(!fixture.jobs.running().is_empty());
+    fixture.start_agent().await;
+    advance(Duration::from_secs(11)).await;
+    assert!(fixture.jobs.running().is_empty());
+    assert_eq!(fixture.stored_attempts(job), ["1"]);
 }
 
 #[tokio::test(start_paused = true)]

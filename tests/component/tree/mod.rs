@@ -3,6 +3,7 @@
 mod backup;
 mod conformance;
 mod directories;
+mod evicted;
 mod exec;
 mod harness;
 mod health;

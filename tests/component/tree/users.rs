@@ -112,6 +112,7 @@ const TABLE: &str = "
 /jobs/events        rw  rw  rw  rw  -
 /jobs/list          r   r   r   r   -
 /jobs/ctl           rw  rw  rw  rw  -
+/jobs/evicted       rw  0   0   0   -
 /jobs/routes        rw  r   r   r   -
 /jobs/json          r   r   r   r   -
 /jobs/queues        l   l   l   l   -

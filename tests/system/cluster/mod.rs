@@ -6,6 +6,7 @@ mod clients;
 mod clocks;
 mod consistency;
 mod disk_faults;
+mod evicted_jobs;
 mod faults;
 mod fencing;
 mod formation;

@@ -75,28 +75,31 @@ impl JobActor {
 
     async fn reconcile(&self) -> Result<PassOutcome, String> {
         let state = self.shared.engine.state();
-        let job = state.jobs.get(self.id).cloned();
-        let keep = self.shared.attempt_to_keep(job.as_ref());
+        let (summary, resident) = (state.jobs.summary(self.id), state.jobs.get(self.id).cloned());
         drop(state);
-        remove_attempts(&self.shared.adapters, self.id, keep).await?;
-        match job {
-            Some(job) if self.shared.is_active_here(&job) => self.run_attempt(&job).await,
-            Some(job) if self.shared.is_lost_here(&job) => self.stop_lost_attempt(&job).await,
+        remove_attempts(&self.shared.adapters, self.id, self.shared.attempt_to_keep(summary)).await?;
+        match (summary, resident) {
+            (Some(summary), Some(job)) if self.shared.is_active_here(summary) => self.run_attempt(&job).await,
+            (Some(summary), job) if self.shared.is_lost_here(summary) => {
+                // An evicted job's own grace period is in the archive, which must not delay this.
+                let grace_ms = job.map_or_else(|| JobSpec::default().grace_ms, |job| job.spec.grace_ms);
+                self.stop_lost_attempt(summary.attempt, grace_ms).await
+            }
             _ => Ok(PassOutcome::Done),
         }
     }
 
     /// Stops an attempt that was declared lost, and keeps its output.
-    async fn stop_lost_attempt(&self, job: &Job) -> Result<PassOutcome, String> {
+    async fn stop_lost_attempt(&self, number: u64, grace_ms: u64) -> Result<PassOutcome, String> {
         if injected(Mutant::JobGoesOn) {
             return Ok(PassOutcome::Done);
         }
-        let attempt = match self.shared.adapters.adopt(self.id.0, job.attempt).await {
+        let attempt = match self.shared.adapters.adopt(self.id.0, number).await {
             Ok(Some(launched)) => launched.attempt,
             Ok(None) | Err(AdapterError::Unavailable(_)) => return Ok(PassOutcome::Done),
             Err(error) => return Err(error.to_string()),
         };
-        attempt.cancel(job.spec.grace_ms).await.map_err(|error| error.to_string())?;
+        attempt.cancel(grace_ms).await.map_err(|error| error.to_string())?;
         tokio::select! {
             exit = attempt.ended() => exit.map(|_exit| PassOutcome::Done).map_err(|error| error.to_string()),
             () = self.changed.notified() => Ok(PassOutcome::Recheck),
@@ -138,7 +141,8 @@ impl JobActor {
         let secrets = job_secrets(self.shared.key_store.as_deref(), job).await;
         // The job may have been cancelled or moved during that wait, or while the adapter was searching for it.
         let current = self.shared.engine.state().jobs.get(self.id).cloned();
-        let Some(job) = current.filter(|now| self.shared.is_active_here(now) && now.attempt == job.attempt) else {
+        let Some(job) = current.filter(|now| self.shared.is_active_here(now.summary()) && now.attempt == job.attempt)
+        else {
             return Ok(PassOutcome::Recheck);
         };
         let job = &*job;
@@ -270,7 +274,7 @@ impl JobActor {
             injected(Mutant::JobCancelForgotten) && self.shared.engine.state().jobs.get(self.id).is_some_and(is_ending);
         loop {
             let current = self.shared.engine.state().jobs.get(self.id).cloned();
-            match current.filter(|job| self.shared.is_active_here(job) && job.attempt == number) {
+            match current.filter(|job| self.shared.is_active_here(job.summary()) && job.attempt == number) {
                 None => return Ok(()),
                 Some(job) if job.stop_reason.is_some() && !cancelled => {
                     attempt.cancel(job.spec.grace_ms).await.map_err(|error| error.to_string())?;

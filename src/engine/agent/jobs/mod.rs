@@ -15,7 +15,9 @@ use super::{AgentError, AgentOptions};
 use crate::engine::adapters::registry::AdapterAvailability;
 use crate::engine::adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
 use crate::engine::hypervisor::qemu::EXEC_SLOTS;
-use crate::engine::state::{Command, JOBS_PER_VM_MAX, Job, JobId, JobReport, JobState, NodeId, Principal, State, VmId};
+use crate::engine::state::{
+    Command, JOBS_PER_VM_MAX, JobId, JobReport, JobState, JobSummary, NodeId, Principal, State, VmId,
+};
 use crate::engine::{ChunkReader, Engine};
 use crate::text::{Code, Refusal};
 use crate::util::backoff::Backoff;
@@ -99,17 +101,17 @@ impl JobsShared {
     }
 
     /// Must the job be started, supervised or stopped here?
-    fn is_active_here(&self, job: &Job) -> bool {
+    fn is_active_here(&self, job: JobSummary) -> bool {
         job.is_active() && job.node == Some(self.node)
     }
 
     /// Was the job's last attempt placed here and declared lost? Any other outcome means that this node saw it exit.
-    fn is_lost_here(&self, job: &Job) -> bool {
-        !job.is_active() && job.node == Some(self.node) && job.exit.is_none()
+    fn is_lost_here(&self, job: JobSummary) -> bool {
+        !job.is_active() && job.node == Some(self.node) && !job.has_exit
     }
 
     /// The attempt whose files this host should keep: the job's last, if it was placed here.
-    fn attempt_to_keep(&self, job: Option<&Arc<Job>>) -> Option<u64> {
+    fn attempt_to_keep(&self, job: Option<JobSummary>) -> Option<u64> {
         job.filter(|job| job.node == Some(self.node)).map(|job| job.attempt)
     }
 
@@ -189,7 +191,7 @@ impl JobRunner {
         let mut ids = self.0.adapters.jobs();
         ids.extend(state.jobs.on_node(self.0.node).map(|job| job.id.0));
         for id in ids {
-            let job = state.jobs.get(JobId(id));
+            let job = state.jobs.summary(JobId(id));
             // Files of a job that is not in the state must go: after log entries are lost, another job will reuse its
             // number.
             let should_check = job.is_some() || !injected(Mutant::JobFilesStay);
@@ -299,7 +301,7 @@ async fn watch_jobs(shared: &Arc<JobsShared>, stop: &CancellationToken) -> Resul
         report_adapters(shared, &state).await;
         // `known` outlives a restart of this task, which would otherwise miss the jobs deleted meanwhile.
         let known = shared.known().clone();
-        for (before, now) in state.jobs.changed_since(&known.jobs) {
+        for (before, now) in state.jobs.summaries_changed_since(&known.jobs) {
             // Several changes may be coalesced: another attempt may also have run and finished here.
             let previously_kept = shared.attempt_to_keep(before);
             let needs_cleanup = previously_kept.is_some() && shared.attempt_to_keep(now) != previously_kept;
@@ -346,7 +348,7 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
                 // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
                 // one.
                 let mut actors = shared.actors();
-                let active = shared.engine.state().jobs.get(id).is_some_and(|job| shared.is_active_here(job));
+                let active = shared.engine.state().jobs.summary(id).is_some_and(|job| shared.is_active_here(job));
                 let woken = changed.notified().now_or_never().is_some();
                 if stop.is_cancelled() || !(active || woken || next == PassOutcome::Recheck) {
                     actors.remove(&id);
@@ -391,11 +393,11 @@ async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: Strin
 }
 
 async fn kill_and_report_lost(shared: &JobsShared, id: JobId, failure: &str) -> Result<(), String> {
-    let job = shared.engine.state().jobs.get(id).cloned();
+    let job = shared.engine.state().jobs.summary(id);
     // An attempt that was declared lost may still be running, since stopping it is what failed. Remove it, with its
     // output.
-    let keep = shared.attempt_to_keep(job.as_ref().filter(|job| !shared.is_lost_here(job)));
-    let Some(job) = job.filter(|job| shared.is_active_here(job)) else {
+    let keep = shared.attempt_to_keep(job.filter(|job| !shared.is_lost_here(*job)));
+    let Some(job) = job.filter(|job| shared.is_active_here(*job)) else {
         return remove_attempts(&shared.adapters, id, keep).await;
     };
     let submit = async |report| match shared.report(id, job.attempt, vec![report]).await {

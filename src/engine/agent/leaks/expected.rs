@@ -6,7 +6,7 @@ use crate::engine::agent::network;
 use crate::engine::agent::vm::disk::DISK;
 use crate::engine::host::net::{Names, inventory};
 use crate::engine::hypervisor::qemu::CONTROL_SOCKETS;
-use crate::engine::state::{ActualState, JobState, NodeId, State, Vm, VmId};
+use crate::engine::state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -115,6 +115,9 @@ fn add_jobs(expected: &mut Expected, state: &State, node: NodeId) {
             let name = format!("jobs/{}-{}-{adapter}", job.id, job.attempt);
             expected.require(Kind::Directory, name, &format!("job {} is running", job.id));
         }
+    }
+    for (id, job) in state.jobs.evicted_after(JobId(0)).filter(|(_, job)| job.node == Some(node)) {
+        expected.allow_owner(&[Kind::Directory], Owner::Attempt(id.0, job.attempt));
     }
 }
 

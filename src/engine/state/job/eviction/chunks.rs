@@ -54,6 +54,7 @@ struct Row {
     member_count: u32,
     spec_bytes: u64,
     empty_input: Option<bool>,
+    has_exit: bool,
 }
 
 impl Chunk {
@@ -80,6 +81,7 @@ impl Chunk {
             member_count: job.member_count,
             spec_bytes: job.spec_bytes,
             empty_input: job.empty_input,
+            has_exit: job.has_exit,
         });
         let rows = rows.fold(Vec::new(), |bytes, row| append(bytes, &row));
         // Copied, because an allocator may shrink a buffer without freeing anything.
@@ -111,6 +113,7 @@ impl Chunk {
             member_count: row.member_count,
             spec_bytes: row.spec_bytes,
             empty_input: row.empty_input,
+            has_exit: row.has_exit,
         })
     }
 
@@ -134,11 +137,12 @@ impl EvictedJobs {
         chunks.flat_map(|(_, chunk)| chunk.jobs()).skip_while(move |job| job.id <= after)
     }
 
-    /// The jobs of `older` that this table lacks. The cost is proportional to the changes.
+    /// The jobs of `older` that this table lacks in that version. The cost is proportional to the changes.
     pub(super) fn removed_since<'a>(&'a self, older: &'a EvictedJobs) -> impl Iterator<Item = EvictedJob> {
         differences(&older.chunks, &self.chunks).flat_map(|(old, new)| {
-            let kept: Vec<JobId> = new.into_iter().flat_map(|chunk| chunk.rows()).map(|row| row.id).collect();
-            old.into_iter().flat_map(|chunk| chunk.jobs()).filter(move |job| !kept.contains(&job.id))
+            let rows = new.into_iter().flat_map(|chunk| chunk.rows());
+            let kept: Vec<(JobId, u64)> = rows.map(|row| (row.id, row.version)).collect();
+            old.into_iter().flat_map(|chunk| chunk.jobs()).filter(move |job| !kept.contains(&(job.id, job.version)))
         })
     }
 
@@ -161,6 +165,14 @@ impl EvictedJobs {
 
     pub(super) fn remove(&mut self, id: JobId) -> Option<EvictedJob> {
         self.change(id.0 / CHUNK_IDS, |jobs| jobs.iter().position(|job| job.id == id).map(|at| jobs.remove(at)))
+    }
+
+    /// Repacks a chunk once for all its adjacent IDs.
+    pub(super) fn remove_all(&mut self, ids: &[JobId]) {
+        for ids in ids.chunk_by(|a, b| a.0 / CHUNK_IDS == b.0 / CHUNK_IDS) {
+            let Some(first) = ids.first() else { continue };
+            self.change(first.0 / CHUNK_IDS, |jobs| jobs.retain(|job| !ids.contains(&job.id)));
+        }
     }
 
     pub(in crate::engine::state) fn change_all(&mut self, change: impl Fn(&mut EvictedJob)) {
@@ -248,13 +260,14 @@ mod tests {
             member_count: 9,
             spec_bytes: 10,
             empty_input: Some(false),
+            has_exit: true,
         }
     }
 
     /// The layout tests see only a byte string.
     #[test]
     fn the_packed_form_is_frozen() {
-        assert_eq!(*Chunk::pack(&[stub(33, 8)]).rows, [33, 5, 0, 1, 1, 2, 1, 3, 4, 5, 6, 7, 8, 9, 10, 1, 0]);
+        assert_eq!(*Chunk::pack(&[stub(33, 8)]).rows, [33, 5, 0, 1, 1, 2, 1, 3, 4, 5, 6, 7, 8, 9, 10, 1, 0, 1]);
     }
 
     proptest! {

@@ -5,10 +5,12 @@
 //! entry. A job that `apply` may need without such a submitter stays in memory.
 
 mod chunks;
+mod lookup;
 pub(in crate::engine::state) mod recall;
 mod stub;
 
 pub(in crate::engine::state) use chunks::EvictedJobs;
+pub use lookup::JobSummary;
 pub use stub::EvictedJob;
 
 use super::quota::JobQuotaUsage;

@@ -18,6 +18,8 @@ pub struct EvictedJob {
     pub changed: HybridTime,
     pub changed_seq: u64,
     pub keep_ms: u64,
+    /// Without an exit the last attempt may have been lost, and its node has yet to stop it.
+    pub has_exit: bool,
     /// The size of the array whose parent it is, or 0.
     pub(in crate::engine::state::job) member_count: u32,
     /// What its spec counts against its owner's quota.
@@ -40,6 +42,7 @@ impl EvictedJob {
             changed: job.changed,
             changed_seq: job.changed_seq,
             keep_ms: job.spec.keep_ms,
+            has_exit: job.exit.is_some(),
             member_count: job.member_count(),
             spec_bytes: job.spec.quota_bytes(),
             empty_input,

@@ -1,0 +1,58 @@
+//! `retry` of an evicted job: `apply` cannot read the archive, so the entry carries the job.
+
+use super::fetch::{self, BATCH_JOBS_MAX};
+use crate::engine::state::{Command, JobId, JobVerb, Principal, Reply};
+use crate::fs::core::handles::{self, OpenContext, name_refused_line};
+use crate::fs::core::server::Server;
+use crate::text::{Code, Refusal};
+
+/// A further attempt is needed only if the job is evicted, or runs again, between the read and the commit.
+const ATTEMPTS_MAX: usize = 4;
+
+/// Like [`handles::submit`], for the verbs of a ctl file.
+pub(in crate::fs::core) async fn submit(
+    open: &OpenContext,
+    lines: Vec<(usize, Command)>,
+) -> Result<Vec<Reply>, Refusal> {
+    let retried = lines.iter().find_map(|(_, command)| match command {
+        Command::Job { job, verb: JobVerb::Retry, .. } => Some(*job),
+        _ => None,
+    });
+    match retried {
+        Some(job) => open.record_error(submit_with_recall(open, job, lines).await),
+        None => handles::submit(open, lines).await,
+    }
+}
+
+async fn submit_with_recall(
+    open: &OpenContext,
+    job: JobId,
+    lines: Vec<(usize, Command)>,
+) -> Result<Vec<Reply>, Refusal> {
+    let (numbers, verbs): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
+    let mut attempts = 1;
+    loop {
+        let recall = recall_command(&open.server, job).await?;
+        let added = usize::from(recall.is_some());
+        let commands = recall.into_iter().chain(verbs.iter().cloned()).collect();
+        match open.server.engine().submit(Principal::User(open.caller.user.clone()), commands).await {
+            Ok(replies) => return Ok(replies.into_iter().skip(added).collect()),
+            // With an index it comes from `apply`, and not from a lack of quorum.
+            Err(Refusal { code: Code::Again, index: Some(_), .. }) if attempts < ATTEMPTS_MAX => attempts += 1,
+            Err(refusal) => {
+                let index = refusal.index.and_then(|index| index.checked_sub(added));
+                return Err(name_refused_line(Refusal { index, ..refusal }, &numbers));
+            }
+        }
+    }
+}
+
+/// The command that must precede `retry`, if the job or members of its array are evicted.
+async fn recall_command(server: &Server, job: JobId) -> Result<Option<Command>, Refusal> {
+    let state = server.engine().state();
+    let mut archived = Vec::new();
+    for ids in state.jobs.needed_for_retry(job).chunks(BATCH_JOBS_MAX) {
+        archived.extend(fetch::jobs(server, ids).await?);
+    }
+    Ok(state.jobs.recall_command(job, archived))
+}

@@ -1,0 +1,42 @@
+//! A worker's requests for data that only members have. They are its own, so it checks the user's rights itself.
+
+use super::peer_pool::PeerKey;
+use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole};
+use crate::fs::core::server::Server;
+use crate::ninep::client::ClientError;
+use crate::ninep::linux::open as flags;
+use crate::text::Refusal;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long one member may take before the next is asked.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Writes a request to a file of a member, and reads the response. Fails with EAGAIN if no member responds.
+pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: &str) -> Result<Vec<u8>, Refusal> {
+    let state = server.state();
+    let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
+    members.sort_by_key(|node| !node.is_live());
+    let mut failures = Vec::new();
+    for node in members {
+        let Ok(dial) = format!("tls!{}", node.address).parse() else { continue };
+        let key = PeerKey { dial, user: ANONYMOUS_USER.to_owned(), removed: state.nodes.removed_ids().collect() };
+        match timeout(MEMBER_TIMEOUT, ask(server, &key, path, request)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(reason)) => failures.push(format!("{}: {reason}", node.name)),
+            Err(_elapsed) => {
+                server.peer_pool().forget(&key);
+                failures.push(format!("{}: timed out", node.name));
+            }
+        }
+    }
+    Err(Refusal::again(format!("this worker cannot read {path} on any member ({}); try again", failures.join("; "))))
+}
+
+async fn ask(server: &Server, member: &PeerKey, path: &str, request: &str) -> Result<Vec<u8>, String> {
+    let opened = server.peer_pool().open(member, server.identity(), path, flags::READ_WRITE).await;
+    let (_connection, file) = opened.map_err(|error| error.to_string())?;
+    let text = |error: ClientError| error.to_string();
+    file.write(0, request.as_bytes()).await.map_err(text)?;
+    file.read_all().await.map_err(text)
+}
