@@ -10,15 +10,8 @@ const WAITING: usize = 100_000;
 const FINISHED: usize = 1_000_000;
 const JOBS_PER_WRITE: usize = 1_000;
 
-/// A line of proc_pid_status(5).
-fn mib(daemon: &Daemon, key: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.process.0.id())).unwrap();
-    let kib = status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()).unwrap();
-    kib.parse::<u64>().unwrap() >> 10
-}
-
 fn show(daemon: &Daemon, count: usize, label: &str) {
-    println!("a node with {count} {label} jobs: {} MiB, peak {} MiB", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
+    println!("a node with {count} {label} jobs: {} MiB, peak {} MiB", daemon.mib("VmRSS:"), daemon.mib("VmHWM:"));
     for (name, heading) in [("list", 1), ("json", 0)] {
         let (start, path) = (Instant::now(), daemon.dir.path().join("n/jobs").join(name));
         // Use the buffer size of cat(1).
@@ -26,7 +19,7 @@ fn show(daemon: &Daemon, count: usize, label: &str) {
         file.fill_buf().unwrap();
         let first = start.elapsed();
         assert_eq!(file.by_ref().split(b'\n').map(Result::unwrap).count(), count + heading);
-        let (all, resident) = (start.elapsed(), mib(daemon, "VmRSS:"));
+        let (all, resident) = (start.elapsed(), daemon.mib("VmRSS:"));
         println!("  jobs/{name}: first line after {first:.1?}, all after {all:.1?}; {resident} MiB while open");
     }
 }
@@ -38,7 +31,7 @@ pub async fn lists() {
     let write = async |path: &str, text: &str| {
         client.open(path, open::WRITE_ONLY).await.unwrap().write(0, text.as_bytes()).await.unwrap();
     };
-    println!("a node without jobs: {} MiB", mib(&daemon, "VmRSS:"));
+    println!("a node without jobs: {} MiB", daemon.mib("VmRSS:"));
     write("jobs/queues/new", "name=default").await;
     write("jobs/queues/default/ctl", "pause").await;
     for created in (WAITING..=FINISHED).step_by(WAITING) {

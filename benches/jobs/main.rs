@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod backlog;
+mod daemon;
 mod lists;
 mod queue;
 mod starts;
@@ -19,9 +20,9 @@ use blixard::engine::state::{
 };
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
-use blixard::text::Dial;
 use blixard::util::clock::HybridTime;
-use std::process::{Child, Command, Stdio};
+use daemon::{ChildGuard, Daemon};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 /// The same allocator as in the shipped binary, because its size classes affect memory use.
@@ -35,64 +36,6 @@ const NOOP_JOBS: usize = 1_000;
 
 fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
-}
-
-/// A child process that is terminated on drop.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
-        let _ = self.0.wait();
-    }
-}
-
-/// A private single-node cluster.
-struct Daemon {
-    process: ChildGuard,
-    dir: tempfile::TempDir,
-}
-
-impl Daemon {
-    fn start(hypervisor: &str) -> Daemon {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name).display().to_string();
-        std::fs::create_dir(dir.path().join("n")).unwrap();
-        let images = std::env::var("BLIXARD_IMAGES").unwrap_or_else(|_| path("images"));
-        std::fs::create_dir_all(&images).unwrap();
-        let program = env!("CARGO_BIN_EXE_blixard");
-        let init = Command::new(program).args(["cluster", "init", "bench", "--data", &path("data")]).output().unwrap();
-        assert!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
-        let flags = ["--data", &path("data"), "--mount", &path("n"), "--images", &images].map(str::to_owned);
-        let mut child = Command::new(program)
-            .arg("serve")
-            .args(flags)
-            .args(["--hypervisor", hypervisor])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let mut ready = String::new();
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.take().unwrap()), &mut ready).unwrap();
-        assert!(ready.starts_with("ready "), "{ready}");
-        Daemon { process: ChildGuard(child), dir }
-    }
-
-    /// Raises the node's capacity so that every client can have a job running. The benchmark measures the queue, not
-    /// the CPU count.
-    async fn raise_capacity(&self) {
-        let client = self.client().await;
-        let nodes = client.read_all("nodes/list").await.unwrap();
-        let nodes = String::from_utf8(nodes).unwrap();
-        let name = nodes.lines().nth(1).and_then(|line| line.split_whitespace().next()).unwrap().to_owned();
-        let ctl = client.open(&format!("nodes/{name}/ctl"), open::WRITE_ONLY).await.unwrap();
-        ctl.write(0, b"set cpu-ratio=10000% memory-ratio=1000%\n").await.unwrap();
-    }
-
-    async fn client(&self) -> Client {
-        let dial: Dial = format!("unix!{}", self.dir.path().join("data/sock").display()).parse().unwrap();
-        Client::connect(&dial).await.unwrap()
-    }
 }
 
 fn seconds_of(command: &mut Command) -> Option<f64> {
