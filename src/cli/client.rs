@@ -151,6 +151,9 @@ pub(super) enum ClientCommand {
     /// Set, list and delete secrets for jobs
     #[command(subcommand)]
     Secret(secret::SecretCommand),
+    /// List OpenTofu and Terraform workspaces, and compare the versions of a state
+    #[command(subcommand)]
+    Tofu(super::tofu::TofuCommand),
     /// Issue, list and revoke tokens for HTTP
     #[command(subcommand)]
     Token(super::token::TokenCommand),
@@ -201,6 +204,7 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Run(run) => return jobs::run(client, run).await,
         ClientCommand::Image(command) => image::run(client, command).await,
         ClientCommand::Secret(command) => secret::run(client, command).await,
+        ClientCommand::Tofu(command) => super::tofu::run(client, command).await,
         ClientCommand::Token(command) => super::token::run(client, command).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,
         ClientCommand::Exec(args) => return guest_access::exec(client, args).await,

@@ -57,6 +57,8 @@ pub(super) enum Failure {
     Vm(String),
     #[error("{0}")]
     Secret(String),
+    #[error("{0}")]
+    Tofu(String),
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
 }

@@ -23,6 +23,7 @@ mod secret;
 mod spec_file;
 mod status_file;
 mod tiny;
+mod tofu;
 mod token;
 mod unknown_node;
 mod users;

@@ -54,7 +54,7 @@ pub fn unknown(kind: &str, word: &str, known: &[&str]) -> Refusal {
 
 /// Replaces control characters in untrusted text with spaces. They could forge a new line or control the reader's
 /// terminal.
-fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
+pub(crate) fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
     if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
 }
 

@@ -201,6 +201,11 @@ pub fn joins_chunks(name: &str) -> bool {
     name == "routes"
 }
 
+/// Whether the writable file of this name takes one document, and answers an empty write with whether it was saved.
+pub fn takes_document(name: &str) -> bool {
+    name == "state"
+}
+
 /// The result of an open.
 pub struct OpenedFile {
     pub handle: Arc<dyn Handle>,

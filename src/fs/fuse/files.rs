@@ -1,6 +1,7 @@
 //! Open files, and their table, keyed by the FUSE file handle that the kernel passes with each read and write.
 
 use super::chunked_text::ChunkedText;
+use super::document::Document;
 use super::mountable::BLOCK_BYTES;
 use super::poll::PollableFile;
 use crate::fs::access::fair_slots::FairSlots;
@@ -19,8 +20,10 @@ pub(super) enum OpenFile {
     /// A stream that poll(2) reports as always readable.
     Stream(Arc<dyn Handle>),
     BlockingStream(Arc<PollableFile>),
-    /// The only kind of file whose close can fail.
+    /// Its close can fail.
     ChunkedText(Arc<ChunkedText>),
+    /// Its close can fail.
+    Document(Arc<Document>),
 }
 
 impl OpenFile {
@@ -30,6 +33,7 @@ impl OpenFile {
             OpenFile::Stream(handle) => handle.read(offset, stream_read_count(size)),
             OpenFile::BlockingStream(file) => file.read(offset, stream_read_count(size), nonblock),
             OpenFile::ChunkedText(text) => text.handle.read(offset, size as usize),
+            OpenFile::Document(document) => document.handle.read(offset, size as usize),
         }
     }
 
@@ -38,6 +42,7 @@ impl OpenFile {
             OpenFile::Finite(handle) | OpenFile::Stream(handle) => handle.write(offset, data),
             OpenFile::BlockingStream(file) => file.write(offset, data),
             OpenFile::ChunkedText(text) => text.write(offset, data),
+            OpenFile::Document(document) => document.write(offset, data),
         }
     }
 }

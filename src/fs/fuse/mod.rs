@@ -7,6 +7,7 @@
 
 mod blocked;
 mod chunked_text;
+mod document;
 mod files;
 mod local;
 mod mountable;

@@ -1,13 +1,14 @@
 //! Decides how a file is opened and presented to the kernel: whether its reads block, and whether it can seek.
 
 use super::chunked_text::ChunkedText;
+use super::document::Document;
 use super::files::OpenFile;
 use super::mountable::Mountable;
 use super::poll::PollableFile;
 use super::program::Program;
 use super::seekable::SeekableStream;
 use super::sizes::{FullReads, MeasuredStream};
-use crate::fs::core::tree::{BlockingKind, OpenMode, OpenedFile, Sizing, joins_chunks};
+use crate::fs::core::tree::{BlockingKind, OpenMode, OpenedFile, Sizing, joins_chunks, takes_document};
 use fuser::{FopenFlags, OpenFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub(super) struct OpenPlan {
     sizing: Option<Sizing>,
     program: Program,
     writes_chunks: bool,
+    writes_document: bool,
 }
 
 /// A file that has been opened for the kernel.
@@ -48,7 +50,8 @@ impl OpenPlan {
         let is_walker = !mode.write && open_flags(flags).contains(OFlags::NOFOLLOW);
         let must_not_block = matches!(program, Program::Viewer | Program::Follower | Program::RecursiveCopy);
         mode.nonblock |= blocking.is_some() && (is_walker || must_not_block);
-        OpenPlan { mode, uid, pid, blocking, sizing, program, writes_chunks: mode.write && joins_chunks(&name) }
+        let (writes_chunks, writes_document) = (mode.write && joins_chunks(&name), mode.write && takes_document(&name));
+        OpenPlan { mode, uid, pid, blocking, sizing, program, writes_chunks, writes_document }
     }
 
     /// The kernel serializes the reads and writes of a seekable file, so a blocked read would hold up a write. Programs
@@ -62,6 +65,10 @@ impl OpenPlan {
         let OpenedFile { handle, stream, .. } = opened;
         if self.writes_chunks {
             let file = OpenFile::ChunkedText(Arc::new(ChunkedText::new(handle)));
+            return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
+        }
+        if self.writes_document {
+            let file = OpenFile::Document(Arc::new(Document::new(handle)));
             return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
         }
         let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH;

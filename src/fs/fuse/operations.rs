@@ -84,10 +84,13 @@ impl FuseFrontend {
         self.responder.respond(request, RequestKind::Other, refused, reply, |_, never| match never {});
     }
 
-    /// Fails with EMSGSIZE if the tree has accepted a write to this file but not saved it.
-    fn confirm_saved(&self, fh: FileHandle, reply: ReplyEmpty) {
+    /// Fails if the tree has accepted a write to this file but not saved it.
+    fn confirm_saved(&self, request: &Request, fh: FileHandle, reply: ReplyEmpty) {
         match self.files.get(fh.0) {
             Some(OpenFile::ChunkedText(text)) if text.is_incomplete() => reply.error(Errno::EMSGSIZE),
+            Some(OpenFile::Document(document)) => contain(|| {
+                self.responder.respond(request, RequestKind::Other, document.confirm(), reply, |reply, _| reply.ok());
+            }),
             _ => reply.ok(),
         }
     }
@@ -309,7 +312,7 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let readable = match self.files.get(fh.0) {
                 Some(OpenFile::BlockingStream(file)) => events.intersects(READABLE) && file.poll_readable(poller),
-                Some(OpenFile::Finite(_) | OpenFile::Stream(_) | OpenFile::ChunkedText(_)) => true,
+                Some(_) => true,
                 None => return reply.error(Errno::EBADF),
             };
             reply.poll(if readable { READABLE | WRITABLE } else { WRITABLE });
@@ -317,12 +320,12 @@ impl Filesystem for FuseFrontend {
     }
 
     /// Files that have nothing to report at close are opened with FOPEN_NOFLUSH, which Linux honours from 5.16 on.
-    fn flush(&self, _: &Request, _: INodeNo, fh: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        self.confirm_saved(fh, reply);
+    fn flush(&self, request: &Request, _: INodeNo, fh: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        self.confirm_saved(request, fh, reply);
     }
 
-    fn fsync(&self, _: &Request, _: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.confirm_saved(fh, reply);
+    fn fsync(&self, request: &Request, _: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.confirm_saved(request, fh, reply);
     }
 
     fn release(
