@@ -3,9 +3,7 @@
 use super::failure::{Failure, at};
 use crate::ninep::client::Client;
 
-pub(super) fn status_value<'s>(status: &'s str, key: &str) -> Option<&'s str> {
-    status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
-}
+pub(super) use crate::text::kv::value as status_value;
 
 /// The status of the node that the client is connected to.
 pub(super) async fn own_node_status(client: &Client) -> Result<String, Failure> {

@@ -22,6 +22,7 @@ pub mod reference;
 pub mod remote;
 mod root;
 mod secrets;
+mod tofu;
 mod users;
 mod vms;
 
@@ -48,6 +49,7 @@ impl Server {
             Arc::new(ExplainCache::default()),
             Arc::new(LogIndexCache::default()),
             Arc::new(metrics::ScrapeSlots::default()),
+            Arc::new(tofu::LargeStates::default()),
         ];
         Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)
     }

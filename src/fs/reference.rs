@@ -4,6 +4,7 @@ use super::access::privacy::Clearance;
 use super::core::qid::kind;
 use super::core::table::{Directory, FileContent, FileDef};
 use super::{jobs, nodes, root, vms};
+use crate::engine::state::tofu::WorkspaceSpec;
 use crate::engine::state::{JobSpec, Operation, State, VmSpec};
 use crate::text::attr_table::AttributeDoc;
 
@@ -59,6 +60,7 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
     let attributes = match path.as_str() {
         "/vms/new" => VmSpec::ATTRIBUTES.docs(),
         "/jobs/new" => JobSpec::ATTRIBUTES.docs(),
+        "/tofu/new" => WorkspaceSpec::ATTRIBUTES.docs(),
         _ => Vec::new(),
     };
     FileDoc {
@@ -89,7 +91,10 @@ fn holders(right: Operation, file: &FileDef, directory: &Directory) -> &'static 
             Clearance::Admin => "admin",
         },
         (Operation::Create, _) => "operator",
-        (Operation::Control, Some(kind::VMS | kind::JOBS | kind::IMAGES | kind::SECRETS | kind::HOOKS)) => "owner",
+        (
+            Operation::Control,
+            Some(kind::VMS | kind::JOBS | kind::IMAGES | kind::SECRETS | kind::HOOKS | kind::TOFU),
+        ) => "owner",
         (Operation::Control | Operation::Administer, _) => "admin",
     }
 }

@@ -7,6 +7,11 @@ use std::fmt::{Display, Write};
 /// The initial capacity, enough for a typical text.
 const INITIAL_CAPACITY_BYTES: usize = 512;
 
+/// The value of a key in such a text.
+pub fn value<'t>(text: &'t str, key: &str) -> Option<&'t str> {
+    text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+}
+
 /// A builder for `key value` lines.
 #[derive(Debug, Clone, Default)]
 pub struct KeyValues(String);

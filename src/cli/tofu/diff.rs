@@ -96,7 +96,8 @@ mod tests {
     #[test]
     fn changes_are_listed_by_address() {
         let old = inventory("hunter2", json!([{"index_key": 0}, {"index_key": 1}]));
-        let new = inventory("hunter3", json!([{"index_key": "a"}, {"index_key": 1, "deposed": "f0"}, {"index_key": 1}]));
+        let new =
+            inventory("hunter3", json!([{"index_key": "a"}, {"index_key": 1, "deposed": "f0"}, {"index_key": 1}]));
         let expected = "changed module.db.data.key.a\nchanged output.password\nadded   vm.web[\"a\"]\n\
                         removed vm.web[0]\nadded   vm.web[1] (deposed f0)\n";
         assert_eq!(old.changes_to(&new), expected);

@@ -49,7 +49,7 @@ pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
 pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
 pub use options::{AgentOptions, CreateJoinToken, SetLogFilter};
-pub use secrets::{FetchKeys, KeyStore, envelope};
+pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
 pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};
 pub(crate) use vm::seed::find_guest_agent;

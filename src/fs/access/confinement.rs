@@ -1,7 +1,9 @@
 //! Visibility rules for confined users. Such a user sees only the permitted objects, the directories that lead to them,
 //! and the per-user files. Everything else is hidden, on every frontend.
 
-use crate::engine::state::{ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, SecretId, State, VmId};
+use crate::engine::state::{
+    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, SecretId, State, VmId, WorkspaceId,
+};
 use crate::fs::core::qid::{QidParts, ROOT, kind, public_file};
 use crate::fs::core::tree::{Caller, QidPath, gone};
 use crate::text::Refusal;
@@ -15,6 +17,7 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
         QidParts { kind: kind::IMAGES, object, .. } => AccessTarget::Image(ImageId(object)),
         QidParts { kind: kind::SECRETS, object, .. } => AccessTarget::Secret(SecretId(object)),
         QidParts { kind: kind::HOOKS, object, .. } => AccessTarget::Hook(HookId(object)),
+        QidParts { kind: kind::TOFU, object, .. } => AccessTarget::Workspace(WorkspaceId(object)),
         _ => AccessTarget::Cluster,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::server::Server;
 use super::table::RequestContext;
-use super::tree::{Caller, StreamRequest};
+use super::tree::{Caller, Completion, Handle, StreamRequest};
 use crate::engine::state::{Command, Principal, Reply, State};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
@@ -51,6 +51,19 @@ impl OpenContext {
             (StreamRequest::Size, Err(refusal)) if refusal.code == Code::Unsupported => result,
             _ => self.record_error(result),
         }
+    }
+}
+
+/// A read-only file whose text was rendered at the open.
+pub(crate) struct FixedText(pub(crate) Bytes);
+
+impl Handle for FixedText {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        Completion::Now(Ok(slice(&self.0, offset, count)))
+    }
+
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }
 

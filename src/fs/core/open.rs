@@ -8,7 +8,7 @@ use super::qid::QidParts;
 use super::replaceable::ReplaceableHandle;
 use super::resolve::Resolved;
 use super::server::Server;
-use super::table::{FileContent, FileDef, RequestContext};
+use super::table::{BlobFile, FileContent, FileDef, RequestContext};
 use super::text_files::TextHandle;
 use super::tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use crate::engine::state::{AccessTarget, Operation};
@@ -43,8 +43,8 @@ pub(super) fn truncate(server: &Server, caller: &Caller, qid_path: QidPath, size
         return Err(Refusal::new(Code::IsDirectory, "invalid truncation: this is a directory"));
     };
     check_write(server, &state, caller, file, qid_path)?;
-    if let FileContent::Blob(blob) = file.content {
-        (blob.truncate)(&RequestContext::new(server, &state, caller, QidParts::unpack(qid_path)), size);
+    if let FileContent::Blob(BlobFile { truncate: Some(truncate), .. }) = file.content {
+        truncate(&RequestContext::new(server, &state, caller, QidParts::unpack(qid_path)), size);
     }
     Ok(())
 }

@@ -4,9 +4,10 @@
 use super::qid::QidParts;
 use super::resolve::Resolved;
 use super::server::Server;
-use super::table::{FileContent, FileDef};
+use super::table::{BlobFile, FileContent, FileDef};
 use super::tree::{Caller, Credential, OpenMode, QidPath};
-use crate::engine::state::{ANONYMOUS_USER, Operation, State, UserId};
+use crate::engine::state::tofu::WorkspaceAccess;
+use crate::engine::state::{ANONYMOUS_USER, AccessTarget, Operation, State, UserId};
 use crate::fs::access::confinement::{access_target, check_visible};
 use crate::fs::access::privacy::{Clearance, Reader, is_node};
 use crate::text::{Code, Refusal};
@@ -163,6 +164,7 @@ fn read_refusal(caller: &Caller, file: &FileDef) -> Refusal {
     let user = &caller.user;
     let reason = match file.readers.least {
         _ if matches!(file.content, FileContent::WriteOnly(_)) => "it can only be written".to_owned(),
+        Clearance::User if file.read_right().is_some() => format!("its owner has not named user '{user}' in users="),
         Clearance::Anonymous | Clearance::User => format!("the cluster is private, and user '{user}' has no account"),
         Clearance::Owner => format!("it needs the right to control the object, which user '{user}' lacks"),
         Clearance::Admin => format!("it is for admins and nodes, and user '{user}' is neither"),
@@ -186,6 +188,7 @@ pub(super) fn check_write(
         | FileContent::Live(_)
         | FileContent::NodeLocal(_)
         | FileContent::AdminOnly(_, false)
+        | FileContent::Blob(BlobFile { truncate: None, .. })
         | FileContent::Stream(_, None) => {
             format!("no permission: '{}' is read-only", file.name)
         }
@@ -207,7 +210,8 @@ fn has_read_right(state: &State, caller: &Caller, file: &FileDef, qid_path: QidP
     if matches!(file.content, FileContent::WriteOnly(_)) {
         return false;
     }
-    file.read_right().is_none_or(|right| is_node(caller) || state.may(&caller.user, access_target(qid_path), right))
+    file.read_right()
+        .is_none_or(|right| is_node(caller) || has_right(state, caller, qid_path, right, WorkspaceAccess::Read))
 }
 
 fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
@@ -216,5 +220,15 @@ fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) 
         return may_read(state, caller, file, qid_path);
     }
     let right = file.write_right(QidParts::unpack(qid_path).is_in_object());
-    right.is_some_and(|right| state.may(&caller.user, access_target(qid_path), right))
+    right.is_some_and(|right| has_right(state, caller, qid_path, right, WorkspaceAccess::Write))
+}
+
+/// Only a workspace can be shared with other users, so `shared` stands in for the right there.
+fn has_right(state: &State, caller: &Caller, qid_path: QidPath, right: Operation, shared: WorkspaceAccess) -> bool {
+    match access_target(qid_path) {
+        AccessTarget::Workspace(id) => {
+            state.workspaces.get(id).is_some_and(|workspace| state.may_use_workspace(&caller.user, workspace, shared))
+        }
+        target => state.may(&caller.user, target, right),
+    }
 }

@@ -28,6 +28,7 @@ pub(crate) mod kind {
     pub(crate) const ADAPTERS: u8 = 8;
     pub(crate) const SECRETS: u8 = 9;
     pub(crate) const HOOKS: u8 = 10;
+    pub(crate) const TOFU: u8 = 11;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

@@ -103,7 +103,7 @@ impl FileDef {
     pub(crate) fn write_right(&self, in_object: bool) -> Option<Operation> {
         match &self.content {
             FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
-            FileContent::AdminOnly(_, false) => None,
+            FileContent::AdminOnly(_, false) | FileContent::Blob(BlobFile { truncate: None, .. }) => None,
             FileContent::Restricted(_) => Some(Operation::Control),
             FileContent::AdminOnly(_, true) => Some(Operation::Administer),
             FileContent::Ctl(_) if in_object => Some(Operation::Control),
@@ -163,8 +163,8 @@ pub(crate) struct ReplaceableFile {
 pub(crate) struct BlobFile {
     pub(crate) open: OpenFn,
     pub(crate) size: fn(&RequestContext<'_>) -> u64,
-    /// Called for truncate(2) by a user who may write the file.
-    pub(crate) truncate: fn(&RequestContext<'_>, u64),
+    /// Called for truncate(2) by a user who may write the file. `None` makes the file read-only.
+    pub(crate) truncate: Option<fn(&RequestContext<'_>, u64)>,
 }
 
 /// The definition of a kind's `new` file.

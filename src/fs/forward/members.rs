@@ -11,9 +11,28 @@ use tokio::time::timeout;
 
 /// How long one member may take before the next is asked.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+const LARGE_FILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes a request to a file of a member, and reads the response. Fails with EAGAIN if no member responds.
 pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: &str) -> Result<Vec<u8>, Refusal> {
+    on_any_member(server, path, MEMBER_TIMEOUT, |member| ask(server, member, path, request)).await
+}
+
+/// Reads a file of up to 64 MiB on a member that has applied everything committed. Fails like [`ask_any_member`].
+pub(in crate::fs) async fn read_on_any_member(server: &Server, path: &str) -> Result<Vec<u8>, Refusal> {
+    let read_current = |member: PeerKey| async move {
+        read(server, &member, "sync").await?;
+        read(server, &member, path).await
+    };
+    on_any_member(server, path, LARGE_FILE_TIMEOUT, read_current).await
+}
+
+async fn on_any_member<Response: Future<Output = Result<Vec<u8>, String>>>(
+    server: &Server,
+    path: &str,
+    limit: Duration,
+    attempt: impl Fn(PeerKey) -> Response,
+) -> Result<Vec<u8>, Refusal> {
     let state = server.state();
     let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
     members.sort_by_key(|node| !node.is_live());
@@ -21,7 +40,7 @@ pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: 
     for node in members {
         let Ok(dial) = format!("tls!{}", node.address).parse() else { continue };
         let key = PeerKey { dial, user: ANONYMOUS_USER.to_owned(), removed: state.nodes.removed_ids().collect() };
-        match timeout(MEMBER_TIMEOUT, ask(server, &key, path, request)).await {
+        match timeout(limit, attempt(key.clone())).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(reason)) => failures.push(format!("{}: {reason}", node.name)),
             Err(_elapsed) => {
@@ -33,10 +52,16 @@ pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: 
     Err(Refusal::again(format!("this worker cannot read {path} on any member ({}); try again", failures.join("; "))))
 }
 
-async fn ask(server: &Server, member: &PeerKey, path: &str, request: &str) -> Result<Vec<u8>, String> {
-    let opened = server.peer_pool().open(member, server.identity(), path, flags::READ_WRITE).await;
+async fn ask(server: &Server, member: PeerKey, path: &str, request: &str) -> Result<Vec<u8>, String> {
+    let opened = server.peer_pool().open(&member, server.identity(), path, flags::READ_WRITE).await;
     let (_connection, file) = opened.map_err(|error| error.to_string())?;
     let text = |error: ClientError| error.to_string();
     file.write(0, request.as_bytes()).await.map_err(text)?;
     file.read_all().await.map_err(text)
+}
+
+async fn read(server: &Server, member: &PeerKey, path: &str) -> Result<Vec<u8>, String> {
+    let opened = server.peer_pool().open(member, server.identity(), path, flags::READ_ONLY).await;
+    let (_connection, file) = opened.map_err(|error| error.to_string())?;
+    file.read_all().await.map_err(|error| error.to_string())
 }

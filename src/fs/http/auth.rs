@@ -110,6 +110,7 @@ impl Peer {
 
 /// The authenticated caller of a request. A handler that takes it runs only with a valid token, and for a write only if
 /// no other site's page has sent it.
+#[derive(Clone)]
 pub(super) struct Access {
     pub(super) tree: Arc<dyn Tree>,
     pub(super) caller: Caller,

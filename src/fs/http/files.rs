@@ -76,6 +76,11 @@ pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonbloc
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
+pub(super) fn open(access: &Access, path: &str, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (file, _name) = resolve(&*access.tree, &access.caller, path)?;
+    Ok(access.tree.open(&access.caller, file.qid_path, mode)?.handle)
+}
+
 /// Walks a path, following links. Also returns its last name.
 fn resolve<'p>(tree: &dyn Tree, caller: &Caller, path: &'p str) -> Result<(QidInfo, &'p str), Refusal> {
     let mut found = (QidInfo { qid_path: QidPath::ROOT, kind: FileKind::Directory, version: 0 }, "");
@@ -103,7 +108,7 @@ fn content_type(name: &str) -> &'static str {
 }
 
 /// Reads an open file to its end, or until the caller's token ends.
-fn contents(access: Access, handle: Arc<dyn Handle>) -> Chunks {
+pub(super) fn contents(access: Access, handle: Arc<dyn Handle>) -> Chunks {
     let next = |(access, handle, offset): (Access, Arc<dyn Handle>, u64)| async move {
         let data = match handle.read(offset, CHUNK_BYTES) {
             Completion::Now(data) => data?,
@@ -139,7 +144,11 @@ fn list(access: Access, directory: QidPath) -> Chunks {
 
 /// An error of the first read becomes the status. A later one aborts the response, so that the client cannot take a
 /// part for the whole.
-async fn respond(mut chunks: Chunks, content_type: &'static str, is_blocking: bool) -> Result<Response, Refusal> {
+pub(super) async fn respond(
+    mut chunks: Chunks,
+    content_type: &'static str,
+    is_blocking: bool,
+) -> Result<Response, Refusal> {
     // A read that times out stays in the stream, so no data is lost.
     let first = if is_blocking { timeout(FIRST_READ_DELAY, chunks.next()).await } else { Ok(chunks.next().await) };
     let whole = |data: Bytes| ([(CONTENT_TYPE, content_type)], data).into_response();

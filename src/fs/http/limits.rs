@@ -17,6 +17,9 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// The time from the headers to the end of the body.
     pub body_timeout: Duration,
+    /// The body that is an OpenTofu state, and the time for it.
+    pub state_bytes_max: usize,
+    pub state_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -28,6 +31,10 @@ impl Default for Limits {
             body_bytes_max: 1 << 20,
             header_timeout: Duration::from_secs(30),
             body_timeout: Duration::from_secs(30),
+            // The tree's limit.
+            state_bytes_max: 64 << 20,
+            // Enough for the largest state at 2 Mbit/s.
+            state_timeout: Duration::from_secs(300),
         }
     }
 }

@@ -1,15 +1,18 @@
 //! The HTTP frontend: serves the tree, its metrics and a health check over HTTP/1.1, to users with a token.
 //!
 //! `listener` accepts connections and enforces the [`Limits`]. `routes` maps each request to a handler, which gets its
-//! caller from `auth` and works on the tree through `files`. `response` turns refusals into statuses.
+//! caller from `auth` and works on the tree through `files`. `response` turns refusals into statuses. `tofu`
+//! is the state backend for OpenTofu and Terraform.
 
 mod auth;
 mod cross_site;
 mod files;
 mod limits;
 mod listener;
+mod request_body;
 mod response;
 mod routes;
+mod tofu;
 
 pub use limits::Limits;
 pub use listener::{Server, ServerOptions};

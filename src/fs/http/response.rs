@@ -18,6 +18,14 @@ impl HttpError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> HttpError {
         HttpError { status, message: message.into() }
     }
+
+    pub(super) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(super) fn with_status(self, status: StatusCode) -> HttpError {
+        HttpError { status, ..self }
+    }
 }
 
 impl From<Refusal> for HttpError {

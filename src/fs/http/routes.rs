@@ -3,21 +3,20 @@
 use super::auth::{Access, DIALECT};
 use super::files::{self, ReadOptions};
 use super::limits::Limits;
+use super::request_body::receive;
 use super::response::{HttpError, add_security_headers};
+use super::tofu;
 use crate::fs::core::tree::{Credential, OpenMode, QidPath, Tree};
-use crate::text::{Refusal, attrs::shown, size};
+use crate::text::{Refusal, attrs::shown};
 use axum::Router;
-use axum::body::{Body, HttpBody};
-use axum::extract::{Path, State};
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::map_response;
 use axum::response::Response;
-use axum::routing::get;
-use futures::StreamExt;
+use axum::routing::{any, get};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::timeout;
 
 /// Prometheus's text exposition format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -38,6 +37,9 @@ pub(super) fn router(tree: Arc<dyn Tree>, limits: Limits) -> Router {
         .route("/tree/", get(read).post(write))
         .route("/tree/{*path}", get(read).post(write))
         .method_not_allowed_fallback(unknown_method)
+        .route("/tofu", any(state_backend))
+        .route("/tofu/", any(state_backend))
+        .route("/tofu/{*path}", any(state_backend))
         .fallback(unknown_path)
         .layer(map_response(add_security_headers))
         .with_state(RouteState { tree, limits })
@@ -79,6 +81,14 @@ async fn write(
     Ok(files::write(access, &path, data, nonblock).await?)
 }
 
+async fn state_backend(
+    State(RouteState { limits, .. }): State<RouteState>,
+    access: Access,
+    request: Request,
+) -> Result<Response, HttpError> {
+    tofu::serve(access, limits, request).await
+}
+
 fn is_nonblocking(uri: &Uri) -> Result<bool, Refusal> {
     match uri.query().unwrap_or_default() {
         "" => Ok(false),
@@ -87,35 +97,11 @@ fn is_nonblocking(uri: &Uri) -> Result<bool, Refusal> {
     }
 }
 
-/// Receives a whole body, so that an interrupted request writes nothing.
-async fn receive(body: Body, bytes_max: usize, limit: Duration) -> Result<Vec<u8>, HttpError> {
-    let too_large = || {
-        let message = format!("the body is too long: the limit is {}", size::print(bytes_max as u64));
-        HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
-    };
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(too_large());
-    }
-    let collect = async {
-        let (mut chunks, mut data) = (body.into_data_stream(), Vec::new());
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| Refusal::invalid(format!("invalid body: {error}")))?;
-            if data.len() + chunk.len() > bytes_max {
-                return Err(too_large());
-            }
-            data.extend_from_slice(&chunk);
-        }
-        Ok(data)
-    };
-    let timed_out = |_elapsed| HttpError::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the body");
-    timeout(limit, collect).await.map_err(timed_out)?
-}
-
 async fn unknown_method() -> HttpError {
     let message = "invalid method: GET reads, and POST writes a file below /tree/";
     HttpError::new(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
 async fn unknown_path() -> HttpError {
-    HttpError::new(StatusCode::NOT_FOUND, "not found: the paths are /healthz, /metrics and /tree/PATH")
+    HttpError::new(StatusCode::NOT_FOUND, "not found: the paths are /healthz, /metrics, /tofu/NAME and /tree/PATH")
 }

@@ -14,7 +14,7 @@ use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 
-pub(super) static DATA: BlobFile = BlobFile { open, size, truncate };
+pub(super) static DATA: BlobFile = BlobFile { open, size, truncate: Some(truncate) };
 
 /// The largest read, which is also the largest 9P message.
 const READ_BYTES_MAX: u64 = 1 << 20;

@@ -63,11 +63,15 @@ pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal
     let holders: Vec<&str> =
         keys.current().into_iter().flat_map(|id| state.key_holders(id)).map(|node| node.name.as_str()).collect();
     let used_keys = || state.secrets.iter().filter_map(|secret| key_id(secret));
-    let to_move = used_keys().filter(|id| Some(*id) != keys.current() && !state.is_key_lost(id)).count();
+    let must_move = |id: &&str| Some(*id) != keys.current() && !state.is_key_lost(id);
+    let to_move = used_keys().filter(must_move).count();
+    let state_keys = state.workspaces.versions().map(|(_, version)| version.data_key.key_id.as_str());
+    let states_to_move = state_keys.filter(must_move).count();
     let rotation = match state.usable_key() {
         _ if keys.wants_new() => "creating the key".to_owned(),
         Some(id) if !state.is_key_replicated(id) => "waiting for a second node to fetch the key".to_owned(),
         Some(_) if to_move > 0 => format!("moving {to_move} secrets to the key"),
+        Some(_) if states_to_move > 0 => format!("moving {states_to_move} OpenTofu states to the key"),
         _ => "none".to_owned(),
     };
     let text = KeyValues::new()

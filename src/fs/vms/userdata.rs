@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Truncation is ignored: a write at offset 0 replaces the whole text.
-pub(super) static USERDATA: BlobFile = BlobFile { open, size, truncate: |_, _| {} };
+pub(super) static USERDATA: BlobFile = BlobFile { open, size, truncate: Some(|_, _| {}) };
 
 /// How long an operation waits for an earlier writer to close the file and for its commit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,6 +4,8 @@ mod delivery;
 pub mod envelope;
 mod key_store;
 mod reconciler;
+mod state_envelope;
 
 pub(super) use delivery::{job_secrets, open_secret};
 pub use key_store::{FetchKeys, KeyStore};
+pub use state_envelope::StateKey;

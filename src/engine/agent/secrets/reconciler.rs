@@ -3,8 +3,9 @@
 
 use super::envelope;
 use super::key_store::KeyStore;
-use crate::engine::keyring::KeyRing;
-use crate::engine::state::{Command, NodeId, ObjectKind, Principal, State};
+use super::state_envelope::StateKey;
+use crate::engine::keyring::{Key, KeyRing};
+use crate::engine::state::{Command, NodeId, ObjectKind, Principal, Reply, State, TofuVerb};
 use crate::text::Refusal;
 use crate::util::backoff::Backoff;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ impl KeyStore {
             if !commands.is_empty() {
                 self.engine.submit(Principal::Agent, commands).await?;
             }
+            self.rewrap_states(&ring).await?;
         }
         let is_available = |id: &&str| state.key_holders(id).any(|node| node.is_live());
         match state.secrets.keys.ids().filter(is_available).find(|id| ring.get(id).is_none()) {
@@ -82,18 +84,46 @@ impl KeyStore {
             None => Ok(()),
         }
     }
+
+    /// Rewraps all OpenTofu states in one pass, because changes of workspaces are too frequent to cause passes.
+    async fn rewrap_states(&self, ring: &KeyRing) -> Result<(), Refusal> {
+        loop {
+            let commands = state_rewraps(&self.engine.state(), ring);
+            if commands.is_empty() || !self.engine.submit(Principal::Agent, commands).await?.contains(&Reply::Done) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The current key and its id, once data may be moved to it.
+fn target_key<'k>(state: &'k State, ring: &'k KeyRing) -> Option<(&'k str, &'k Key)> {
+    let id = state.usable_key().filter(|id| state.is_key_replicated(id))?;
+    Some((id, ring.get(id)?))
 }
 
 /// The next batch of commands that move values to the current key.
 fn rewraps(state: &State, ring: &KeyRing) -> Vec<Command> {
-    let current = state.usable_key().filter(|id| state.is_key_replicated(id));
-    let Some((id, key)) = current.and_then(|id| Some((id, ring.get(id)?))) else { return Vec::new() };
+    let Some((id, key)) = target_key(state, ring) else { return Vec::new() };
     let commands = state.secrets.iter().filter_map(|secret| {
         let value = secret.value.as_ref()?;
         ring.get(&value.data_key.key_id).filter(|_| value.data_key.key_id != id)?;
         let verb = envelope::rewrap(ring, key, secret, value);
         let verb = verb.inspect_err(|error| tracing::warn!(secret = %secret.name, %error, "cannot rewrap a value"));
         Some(Command::Secret { name: secret.name.clone(), verb: verb.ok()? })
+    });
+    commands.take(BATCH_MAX).collect()
+}
+
+/// Like [`rewraps`], for the versions of OpenTofu states.
+fn state_rewraps(state: &State, ring: &KeyRing) -> Vec<Command> {
+    let Some((id, key)) = target_key(state, ring) else { return Vec::new() };
+    let commands = state.workspaces.versions().filter_map(|(workspace, version)| {
+        ring.get(&version.data_key.key_id).filter(|_| version.data_key.key_id != id)?;
+        let name = workspace.name.to_string();
+        let data_key = StateKey::of(ring, &name, version).and_then(|data_key| data_key.wrapped_by(key));
+        let data_key = data_key.inspect_err(|error| tracing::warn!(workspace = %name, %error, "cannot rewrap a state"));
+        Some(Command::Tofu { name, verb: TofuVerb::Rewrap { version: version.number, data_key: data_key.ok()? } })
     });
     commands.take(BATCH_MAX).collect()
 }

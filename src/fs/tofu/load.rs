@@ -1,0 +1,120 @@
+//! Loading a version: fetch its parts, decrypt, decompress and verify it. No byte is returned before all are verified.
+
+use super::lookup::command;
+use super::memory::Reservation;
+use super::versions::unique_name;
+use crate::engine::agent::StateKey;
+use crate::engine::state::Principal;
+use crate::engine::state::tofu::{TofuVerb, Version};
+use crate::engine::storage::archive::Archive;
+use crate::fs::core::handles::OpenContext;
+use crate::fs::forward::members::read_on_any_member;
+use crate::text::Refusal;
+use crate::util::blocking;
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+/// A state in memory.
+#[derive(Default)]
+pub(super) struct Loaded {
+    pub(super) document: Bytes,
+    _reservation: Reservation,
+}
+
+pub(super) async fn load(open: &OpenContext, workspace: &str, version: &Version) -> Result<Loaded, Refusal> {
+    let mut reservation = Reservation::default();
+    reservation.cover(open, version.summary.size_bytes as usize).await?;
+    let document = match open.server.engine().archive() {
+        Some(archive) => load_local(open, archive, workspace, version).await?,
+        None => load_remote(open, workspace, version).await?,
+    };
+    Ok(Loaded { document: document.into(), _reservation: reservation })
+}
+
+async fn load_local(
+    open: &OpenContext,
+    archive: &Archive,
+    workspace: &str,
+    version: &Version,
+) -> Result<Vec<u8>, Refusal> {
+    let key = data_key(open, workspace, version).await?;
+    let mut parts = Vec::new();
+    for index in 0..version.parts {
+        match archive.part(version.blob, index).await? {
+            Some(part) => parts.push(part),
+            None => {
+                check_still_kept(open, workspace, version).await?;
+                return Err(report_damage(open, archive, workspace, version, "a part is missing").await);
+            }
+        }
+    }
+    let expected = version.clone();
+    match blocking::run(move || unpack(&key, parts, &expected)).await.map_err(Refusal::fault)? {
+        Ok(document) => Ok(document),
+        Err(reason) => Err(report_damage(open, archive, workspace, version, reason).await),
+    }
+}
+
+async fn data_key(open: &OpenContext, workspace: &str, version: &Version) -> Result<StateKey, Refusal> {
+    let keys = open.server.key_store().ok_or_else(|| Refusal::fault("this node has no key store"))?;
+    let id = &version.data_key.key_id;
+    let ring = keys.ring_with(id).await?;
+    if ring.get(id).is_none() {
+        return Err(Refusal::fault(format!(
+            "the state cannot be decrypted: no node has the cluster key {id}; restore it from an export of the keys"
+        )));
+    }
+    Ok(StateKey::of(&ring, workspace, version)?)
+}
+
+fn unpack(key: &StateKey, parts: Vec<Bytes>, version: &Version) -> Result<Vec<u8>, &'static str> {
+    let mut compressed = Vec::with_capacity(version.stored_bytes as usize);
+    for (index, part) in (0..).zip(parts) {
+        compressed.extend_from_slice(&key.open(index, &part).map_err(|_| "a part fails authentication")?);
+    }
+    let document = zstd::bulk::decompress(&compressed, version.summary.size_bytes as usize);
+    document.ok().filter(|document| is_content_of(version, document)).ok_or("its content does not match its SHA-256")
+}
+
+fn is_content_of(version: &Version, document: &[u8]) -> bool {
+    <[u8; 32]>::from(Sha256::digest(document)) == version.summary.sha256
+}
+
+/// Tells a version that was dropped during the read from one that is damaged.
+async fn check_still_kept(open: &OpenContext, workspace: &str, version: &Version) -> Result<(), Refusal> {
+    open.server.engine().sync().await?;
+    let state = open.server.engine().state();
+    let kept = state.workspaces.named(workspace).and_then(|workspace| workspace.versions.get(version.number));
+    kept.filter(|kept| kept.blob == version.blob).map(drop).ok_or_else(dropped)
+}
+
+fn dropped() -> Refusal {
+    Refusal::again("busy: the version was dropped while it was being read; try again")
+}
+
+/// Starts a repair, emits an event, and returns the reader's error.
+async fn report_damage(
+    open: &OpenContext,
+    archive: &Archive,
+    workspace: &str,
+    version: &Version,
+    reason: &str,
+) -> Refusal {
+    let message = format!("this node's copy of tofu/{workspace}/history/{} is damaged: {reason}", unique_name(version));
+    archive.report_damage(message.clone());
+    let event = command(workspace, TofuVerb::Damaged { version: version.number });
+    if let Err(refusal) = open.server.engine().submit(Principal::Agent, vec![event]).await {
+        tracing::warn!(%refusal, "cannot emit the event for a damaged state");
+    }
+    Refusal::fault(format!("{message}; read it on another node, or restore a backup"))
+}
+
+/// Reads the version from a member, because a worker has no archive.
+async fn load_remote(open: &OpenContext, workspace: &str, version: &Version) -> Result<Vec<u8>, Refusal> {
+    let path = format!("tofu/{workspace}/history/{}/state", unique_name(version));
+    let document = read_on_any_member(&open.server, &path).await?;
+    let expected = version.clone();
+    let verified = blocking::run(move || is_content_of(&expected, &document).then_some(document));
+    // The workspace has been removed and created again.
+    verified.await.map_err(Refusal::fault)?.ok_or_else(dropped)
+}

@@ -1,0 +1,153 @@
+//! `/tofu`: workspaces, each with an OpenTofu or Terraform state, its lock and its history.
+//!
+//! `writer` receives a state and `save` sends it through the log; `load` reads it back from the archive. The HTTP
+//! backend (`fs::http`) uses only these files.
+
+mod document;
+mod load;
+mod lookup;
+mod memory;
+mod render;
+mod save;
+mod state_file;
+mod verbs;
+mod versions;
+mod writer;
+
+pub(super) use memory::LargeStates;
+
+use super::access::privacy::Readers;
+use super::core::handles::FixedText;
+use super::core::qid::kind;
+use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
+use crate::engine::state::tofu::TofuVerb;
+use crate::engine::state::{ObjectKind, Operation, WorkspaceId};
+use std::sync::Arc;
+
+/// A read-only text for those who may read the workspace's state.
+macro_rules! restricted_text {
+    ($render:path) => {
+        FileContent::Blob(&BlobFile {
+            open: |request, _| Ok(Arc::new(FixedText($render(request)?))),
+            size: |request| $render(request).map_or(0, |text| text.len() as u64),
+            truncate: None,
+        })
+    };
+}
+
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "list",
+        content: FileContent::Live(render::list),
+        readers: Readers::USERS,
+        help: "one line per OpenTofu or Terraform workspace",
+    },
+    FileDef {
+        number: 2,
+        name: "new",
+        content: FileContent::New(&CloneFile { right: Operation::Create, command: verbs::new, usage: verbs::usage }),
+        readers: Readers::ANYONE,
+        help: "write name=NAME to create a workspace",
+    },
+];
+
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "ctl",
+        content: FileContent::Ctl(verbs::VERBS),
+        readers: Readers::ANYONE,
+        help: "control verbs; read it to list them",
+    },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Live(render::status),
+        readers: Readers::ANYONE.whole_for(Readers::USERS),
+        help: "its owner, serial, lineage and attributes, as `key value` lines",
+    },
+    FileDef {
+        number: 3,
+        name: "state",
+        content: FileContent::Blob(&state_file::CURRENT),
+        readers: Readers::USERS,
+        help: "the current state; to replace it, write a state, after a line lock=ID if any",
+    },
+    FileDef {
+        number: 4,
+        name: "lock",
+        content: restricted_text!(render::lock),
+        readers: Readers::USERS,
+        help: "the lock's id, holder and age; empty if the workspace is not locked",
+    },
+    FileDef {
+        number: 5,
+        name: "lock.json",
+        content: restricted_text!(render::lock_info),
+        readers: Readers::USERS,
+        help: "the holder's LockInfo, as its client sent it",
+    },
+];
+
+static HISTORY: Subdirectory = Subdirectory {
+    number: 16,
+    name: "history",
+    files: HISTORY_FILES,
+    member_label: "SERIAL",
+    member_files: VERSION_FILES,
+    members: versions::members,
+    find: versions::find,
+    member_name: versions::member_name,
+};
+
+static HISTORY_FILES: &[FileDef] = &[FileDef {
+    number: 17,
+    name: "list",
+    content: FileContent::Live(render::history),
+    readers: Readers::USERS,
+    help: "one line per stored version, oldest first",
+}];
+
+static VERSION_FILES: &[FileDef] = &[
+    FileDef {
+        number: 18,
+        name: "status",
+        content: restricted_text!(render::version_status),
+        readers: Readers::USERS,
+        help: "who wrote the version and when, its size and its hashes",
+    },
+    FileDef {
+        number: 19,
+        name: "state",
+        content: FileContent::Blob(&state_file::STORED),
+        readers: Readers::USERS,
+        help: "the state, as it was written",
+    },
+];
+
+pub(super) static KIND: KindTable = KindTable {
+    number: kind::TOFU,
+    name: "tofu",
+    parent: None,
+    files: FILES,
+    object_files: OBJECT_FILES,
+    subdirectories: &[&HISTORY],
+    numbered: false,
+    find: |state, name| state.workspaces.named(name).map(|workspace| workspace.id.0),
+    object: |state, id| {
+        let workspace = state.workspaces.get(WorkspaceId(id))?;
+        Some(ObjectMeta {
+            name: Some(workspace.name.to_string()),
+            owner: Some(workspace.owner.to_string()),
+            changed: workspace.changed,
+            changed_seq: workspace.changed_seq,
+        })
+    },
+    after: |state, after| {
+        Box::new(state.workspaces.after(WorkspaceId(after)).map(|workspace| (workspace.id.0, Some(&*workspace.name))))
+    },
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    entity: ObjectKind::Workspace,
+    delete: |state, id| Some(lookup::command(&state.workspaces.get(WorkspaceId(id))?.name, TofuVerb::Remove)),
+};

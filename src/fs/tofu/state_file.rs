@@ -1,0 +1,88 @@
+//! The `state` of a workspace, and that of each version in its history.
+
+use super::load::{Loaded, load};
+use super::lookup::workspace;
+use super::versions::version;
+use super::writer::Writer;
+use crate::engine::state::tofu::Version;
+use crate::fs::core::handles::{OpenContext, slice};
+use crate::fs::core::table::{BlobFile, RequestContext};
+use crate::fs::core::tree::{Completion, Handle, OpenMode};
+use crate::text::Refusal;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::{Mutex, OnceCell};
+
+pub(super) static CURRENT: BlobFile = BlobFile { open, size, truncate: Some(|_, _| {}) };
+pub(super) static STORED: BlobFile = BlobFile { open, size, truncate: None };
+
+/// The version that the file shows. `None` if the workspace has no state.
+fn shown_version(request: &RequestContext<'_>) -> Result<Option<Arc<Version>>, Refusal> {
+    match request.member {
+        0 => Ok(workspace(request)?.versions.current().cloned()),
+        _ => version(request).cloned().map(Some),
+    }
+}
+
+fn size(request: &RequestContext<'_>) -> u64 {
+    shown_version(request).ok().flatten().map_or(0, |version| version.summary.size_bytes)
+}
+
+fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if mode.append {
+        return Err(Refusal::invalid("invalid open: a state cannot be appended to; replace it with > instead of >>"));
+    }
+    let (open, name) = (OpenContext::of(request), workspace(request)?.name.clone());
+    let writer = Mutex::new(Writer::new(open.clone(), name.clone()));
+    Ok(Arc::new(StateHandle(Arc::new(OpenState { open, name, loaded: OnceCell::new(), writer }))))
+}
+
+struct StateHandle(Arc<OpenState>);
+
+struct OpenState {
+    open: OpenContext,
+    name: Arc<str>,
+    /// The state at the first read.
+    loaded: OnceCell<Loaded>,
+    writer: Mutex<Writer>,
+}
+
+impl OpenState {
+    async fn load(&self) -> Result<Loaded, Refusal> {
+        let engine = self.open.server.engine();
+        // A version in the history never changes, so it can be read without a quorum.
+        if self.open.member == 0 {
+            engine.sync().await?;
+        }
+        let version = shown_version(&self.open.request(&engine.state()))?;
+        match version {
+            Some(version) => load(&self.open, &self.name, &version).await,
+            None => Ok(Loaded::default()),
+        }
+    }
+}
+
+impl Handle for StateHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        if let Some(loaded) = self.0.loaded.get() {
+            return Completion::Now(Ok(slice(&loaded.document, offset, count)));
+        }
+        let file = self.0.clone();
+        Completion::Later(Box::pin(async move {
+            let loaded = file.loaded.get_or_try_init(|| file.load()).await;
+            file.open.record_error(loaded).map(|loaded| slice(&loaded.document, offset, count))
+        }))
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        let file = self.0.clone();
+        Completion::Later(Box::pin(async move {
+            let written = file.writer.lock().await.write(offset, &data).await;
+            file.open.record_error(written).map(|()| data.len())
+        }))
+    }
+
+    fn is_confidential(&self) -> bool {
+        true
+    }
+}
