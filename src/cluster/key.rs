@@ -4,6 +4,7 @@ use crate::engine::agent::envelope;
 use crate::engine::keyring::{KeyFileError, KeyRing};
 use crate::engine::state::State;
 use clap::Subcommand;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -57,8 +58,26 @@ pub(super) fn keys_for_restore(key_file: Option<&Path>, source: &Path) -> Result
     Ok(ring)
 }
 
-/// Names the secrets that these keys do not open. Empty if there are none.
-pub(super) fn locked_secrets_warning(state: &State, ring: &KeyRing) -> String {
+/// Names the secrets and the OpenTofu states that these keys do not open. Empty if there are none.
+pub(super) fn missing_keys_warning(state: &State, ring: &KeyRing) -> String {
+    locked_secrets_warning(state, ring) + &locked_states_warning(state, ring)
+}
+
+fn locked_states_warning(state: &State, ring: &KeyRing) -> String {
+    let versions = state.workspaces.versions().filter(|(_, version)| ring.get(&version.data_key.key_id).is_none());
+    let locked: BTreeSet<&str> = versions.map(|(workspace, _)| &*workspace.name).collect();
+    if locked.is_empty() {
+        return String::new();
+    }
+    format!(
+        "warning: the OpenTofu states of these workspaces cannot be read without the cluster key: {}\n\
+         give --key FILE with the output of 'blixard cluster key export', or append that output to ca/cluster.key in \
+         the data directory later\n",
+        Vec::from_iter(locked).join(", ")
+    )
+}
+
+fn locked_secrets_warning(state: &State, ring: &KeyRing) -> String {
     let locked: Vec<String> = state
         .secrets
         .iter()

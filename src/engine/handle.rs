@@ -14,6 +14,7 @@ use super::commit::view::{Events, View};
 use super::failure::EngineFailure;
 use super::log::feed::{FeedResponse, ReplicationFeed};
 use super::log::{AppendError, CommitReceiver, Health, Log, LogError, Watermark};
+use super::state::rules::RULES_HISTORY;
 use super::state::{Command, ConsistencyChecksum, ENTRY_FORMAT, NodeId, Principal, Reply, State};
 use super::storage::archive::{Archive, ArchiveOptions};
 use super::storage::audit;
@@ -32,7 +33,7 @@ use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 static ENGINE: TaskKind = TaskKind::new("engine");
 
@@ -119,6 +120,8 @@ struct EngineShared {
     feed: ReplicationFeed,
     /// Limits the number of concurrent backup readers.
     backup_slots: Arc<Semaphore>,
+    /// Limits the copies of the history database that backups hold.
+    backup_copy_slots: Arc<Semaphore>,
     /// Asks the applier for a snapshot.
     snapshot_requested: Arc<Notify>,
     failed: watch::Receiver<Option<EngineFailure>>,
@@ -257,6 +260,7 @@ impl Engine {
             options,
             feed,
             backup_slots,
+            backup_copy_slots: Arc::new(Semaphore::new(BACKUPS_MAX)),
             snapshot_requested,
             failed,
             tasks,
@@ -508,15 +512,30 @@ impl Engine {
         self.shared.snapshot_requested.notify_one();
     }
 
+    /// The newest state and, under the rules that have one, a copy of the history database at exactly that state.
+    pub async fn backup_source(&self) -> Result<(Arc<State>, Option<backup::DatabaseCopy>), Refusal> {
+        let state = self.state();
+        if state.rules() < RULES_HISTORY {
+            return Ok((state, None));
+        }
+        let upgraded = || Refusal::again("busy: the cluster has just been upgraded; open 'backup' again");
+        let archive = self.archive().ok_or_else(upgraded)?;
+        let _slot = backup_slot(&self.shared.backup_copy_slots)?;
+        let (state, file) = archive.export().await.map_err(|refusal| {
+            Refusal::new(refusal.code, format!("cannot make a complete backup on this node: {}", refusal.message))
+        })?;
+        Ok((state, Some(backup::DatabaseCopy { file, _slot })))
+    }
+
     /// Streams a backup of a state; without `read_part`, one that lacks stored job input. Fails with EBUSY if too many
     /// are being read.
-    pub fn backup_of(&self, state: Arc<State>, read_part: Option<backup::PartReader>) -> Result<ChunkReader, Refusal> {
-        let slot = self.shared.backup_slots.clone().try_acquire_owned().map_err(|_none| {
-            Refusal::busy(format!(
-                "busy: the limit of {BACKUPS_MAX} concurrent backups from this node is reached: try again"
-            ))
-        })?;
-        Ok(backup::stream(state, read_part, slot))
+    pub fn backup_of(
+        &self,
+        state: Arc<State>,
+        database: Option<Arc<backup::DatabaseCopy>>,
+        read_part: Option<backup::PartReader>,
+    ) -> Result<ChunkReader, Refusal> {
+        Ok(backup::stream(state, database, read_part, backup_slot(&self.shared.backup_slots)?))
     }
 
     /// Stops accepting submissions, drains the queue, and closes the log, all in bounded time.
@@ -578,6 +597,14 @@ impl Engine {
             tracing::warn!("closing without a final snapshot; the next start replays the log");
         }
     }
+}
+
+fn backup_slot(slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
+    slots.clone().try_acquire_owned().map_err(|_none| {
+        Refusal::busy(format!(
+            "busy: the limit of {BACKUPS_MAX} concurrent backups from this node is reached: try again"
+        ))
+    })
 }
 
 /// Rejects a reused start number, whose entries would be mistaken for duplicates of old ones.

@@ -1,12 +1,15 @@
-//! `/backup`: the whole state at one sequence number, for admins. It is a stream, generated as it is read.
+//! `/backup`: the whole state and the history database at one sequence number, for admins. It is a stream, generated
+//! as it is read.
 
 use super::core::handles::{OpenContext, not_open_for};
 use super::core::server::Server;
 use super::core::table::RequestContext;
 use super::core::tree::{Completion, Handle, OpenMode, StreamRequest};
-use crate::engine::ChunkReader;
+use super::forward;
+use crate::engine::state::rules::RULES_HISTORY;
 use crate::engine::state::{AccessTarget, Operation, State};
-use crate::engine::storage::backup::{PartReader, inputs_bytes};
+use crate::engine::storage::backup::{DatabaseCopy, PartReader, database_bytes, inputs_bytes};
+use crate::engine::{ChunkReader, Engine};
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -24,53 +27,100 @@ struct BackupHandle {
 /// The backup of one open.
 struct Backup {
     state: Arc<State>,
+    /// Passed on to the reader, so that it is deleted as soon as it has been sent.
+    database: Option<Arc<DatabaseCopy>>,
+    /// What the database adds to the size.
+    database_bytes: u64,
     size: Option<u64>,
     reader: Option<ChunkReader>,
 }
 
 impl Backup {
-    async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
+    /// The backup in this slot, which is started if there is none.
+    async fn started<'b>(slot: &'b mut Option<Backup>, engine: &Engine) -> Result<&'b mut Backup, Refusal> {
+        match slot {
+            Some(backup) => Ok(backup),
+            None => {
+                // Not the state that readers see, which may show exits that are not in the log.
+                let (state, database) = engine.backup_source().await?;
+                let database_bytes = database.as_ref().map_or(0, |copy| database_bytes(copy.file.bytes));
+                let database = database.map(Arc::new);
+                Ok(slot.insert(Backup { state, database, database_bytes, size: None, reader: None }))
+            }
+        }
+    }
+
+    async fn read(&mut self, server: &Server, count: usize) -> Result<Bytes, Refusal> {
         let reader = match &mut self.reader {
             Some(reader) => reader,
-            none => none.insert(start(&open.server, self.state.clone())?),
+            none => none.insert(start(server, self.state.clone(), self.database.clone())?),
         };
+        self.database = None;
         reader.read(count).await.map_err(Refusal::again)
     }
 
-    async fn size(&mut self, open: &OpenContext) -> Result<u64, Refusal> {
+    async fn size(&mut self, engine: &Engine) -> Result<u64, Refusal> {
         let size = match self.size {
             Some(size) => size,
-            None => self.count_bytes(open, u64::MAX).await?,
+            None => self.database_bytes + count_bytes(engine, self.state.clone(), u64::MAX).await?,
         };
         self.size = Some(size);
         Ok(size)
     }
-
-    /// Generates the state's encoding and discards it, until its end or `limit`. Job input is counted without reading
-    /// it.
-    async fn count_bytes(&self, open: &OpenContext, limit: u64) -> Result<u64, Refusal> {
-        let (mut reader, mut size) = (open.server.engine().backup_of(self.state.clone(), None)?, 0);
-        while size < limit {
-            match reader.read(usize::MAX).await.map_err(Refusal::again)?.len() {
-                0 => break,
-                length => size += length as u64,
-            }
-        }
-        Ok(size + inputs_bytes(&self.state))
-    }
 }
 
-pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+/// Generates the state's encoding and discards it, until its end or `limit`. Job input is counted without reading it.
+async fn count_bytes(engine: &Engine, state: Arc<State>, limit: u64) -> Result<u64, Refusal> {
+    let (mut reader, mut size) = (engine.backup_of(state.clone(), None, None)?, 0);
+    while size < limit {
+        match reader.read(usize::MAX).await.map_err(Refusal::again)?.len() {
+            0 => break,
+            length => size += length as u64,
+        }
+    }
+    Ok(size + inputs_bytes(&state))
+}
+
+/// The approximate size, without copying the database.
+async fn estimate(engine: &Engine) -> Result<u64, Refusal> {
+    let state = engine.state();
+    let archive = engine.archive().filter(|_| state.rules() >= RULES_HISTORY);
+    let database = archive.map_or(0, |archive| database_bytes(archive.status().bytes));
+    Ok(database + count_bytes(engine, state, ESTIMATE_BYTES_MAX).await?)
+}
+
+pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if request.server.engine().archive().is_none() && request.state.rules() >= RULES_HISTORY {
+        // Without a timeout, because the member first copies its database.
+        return forward::open_on_member(request, "backup".to_owned(), mode, None);
+    }
     Ok(Arc::new(BackupHandle { open: OpenContext::of(request), backup: Arc::default() }))
 }
 
-fn start(server: &Server, state: Arc<State>) -> Result<ChunkReader, Refusal> {
+fn start(server: &Server, state: Arc<State>, database: Option<Arc<DatabaseCopy>>) -> Result<ChunkReader, Refusal> {
     let (parts, runtime) = (server.clone(), tokio::runtime::Handle::current());
     let read_part: PartReader = Box::new(move |job, held| {
         let read = runtime.block_on(parts.input_store()?.read_part(job, held));
         read.inspect_err(|refusal| tracing::warn!(%refusal, "the backup lacks the input of a job")).ok()
     });
-    server.engine().backup_of(state, Some(read_part))
+    server.engine().backup_of(state, database, Some(read_part))
+}
+
+async fn serve(
+    slot: &mut Option<Backup>,
+    server: &Server,
+    request: StreamRequest,
+    count: usize,
+) -> Result<Bytes, Refusal> {
+    let engine = server.engine();
+    let size = match request {
+        StreamRequest::Next | StreamRequest::At(_) => {
+            return Backup::started(slot, engine).await?.read(server, count).await;
+        }
+        StreamRequest::Size => Backup::started(slot, engine).await?.size(engine).await?,
+        StreamRequest::SizeEstimate => estimate(engine).await?,
+    };
+    Ok(StreamRequest::size_reply(size))
 }
 
 impl Handle for BackupHandle {
@@ -83,19 +133,7 @@ impl Handle for BackupHandle {
         }
         Completion::Later(Box::pin(async move {
             let mut backup = backup.lock().await;
-            let backup = backup.get_or_insert_with(|| Backup {
-                // Not the state that readers see, which may show exits that are not in the log.
-                state: open.server.engine().state(),
-                size: None,
-                reader: None,
-            });
-            let read = match request {
-                StreamRequest::Next | StreamRequest::At(_) => backup.read(&open, count).await,
-                StreamRequest::Size => backup.size(&open).await.map(StreamRequest::size_reply),
-                StreamRequest::SizeEstimate => {
-                    backup.count_bytes(&open, ESTIMATE_BYTES_MAX).await.map(StreamRequest::size_reply)
-                }
-            };
+            let read = serve(&mut backup, &open.server, request, count).await;
             open.record_read_error(request, read)
         }))
     }

@@ -1,11 +1,13 @@
 //! The TLS listener for other nodes and for users. It performs the handshake, checks the client's certificate against
 //! the requested service, and dispatches the connection.
 
+use super::archive::{self, ArchiveOffer, ArchiveRequest};
 use super::rpc::{PeerRequest, PeerResponse, RPC_TIMEOUT, read, write};
 use super::{Service, connect, leader_client};
 use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
 use crate::ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
 use crate::ninep::tls::{HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
+use crate::text::Refusal;
 use crate::util::task::{TaskKind, TaskSet};
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
@@ -44,6 +46,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn leader_bytes_max(&self) -> u32;
     /// Handles a membership RPC. `caller` is None for a join request.
     fn handle_rpc(&self, request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse>;
+    /// Handles a request about the history database.
+    fn handle_archive(&self, request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>>;
 }
 
 /// Accepts and serves connections until `stop`.
@@ -100,10 +104,12 @@ async fn serve_connection(
     if matches!(service, Some(Service::Raft | Service::Leader)) {
         connect::set_short_user_timeout(stream.get_ref().0);
     }
-    // Close a node's Raft and leader connections when it is removed. The 9P server revokes its own sessions, and an RPC
-    // caller must be able to learn of its removal.
+    // Close a member's connections when it is removed. The 9P server revokes its own sessions, and an RPC caller must
+    // be able to learn of its removal.
     let removal = match (&cert_info, service) {
-        (Some(cert_info), Some(Service::Raft | Service::Leader)) => handler.wait_for_removal(cert_info.clone()),
+        (Some(cert_info), Some(Service::Raft | Service::Leader | Service::Archive)) => {
+            handler.wait_for_removal(cert_info.clone())
+        }
         _ => Box::pin(std::future::pending()),
     };
     tokio::select! {
@@ -139,6 +145,7 @@ async fn dispatch(
                 Service::Rpc => serve_rpc(stream, Some(cert_info), handler).await,
                 Service::Leader => serve_leader_requests(stream, cert_info, handler).await,
                 Service::Raft => serve_raft(stream, handler).await,
+                Service::Archive => archive::serve(stream, |request| handler.handle_archive(request)).await,
                 Service::Ninep | Service::Join => Ok(()),
             }
         }

@@ -6,7 +6,9 @@
 //! - [`rpc`]: membership RPCs outside the log
 //! - [`leader_client`]: requests to the Raft leader
 //! - [`raft_transport`]: the transport for Raft's own messages
+//! - [`archive`]: copies of the history database
 
+pub mod archive;
 pub mod connect;
 pub mod leader_client;
 pub mod listener;
@@ -35,10 +37,13 @@ pub enum Service {
     Rpc,
     /// One join RPC from a node that has no certificate yet.
     Join,
+    /// One request between members about the history database; see [`archive`].
+    Archive,
 }
 
 impl Service {
-    pub const ALL: [Service; 5] = [Service::Ninep, Service::Raft, Service::Leader, Service::Rpc, Service::Join];
+    pub const ALL: [Service; 6] =
+        [Service::Ninep, Service::Raft, Service::Leader, Service::Rpc, Service::Join, Service::Archive];
 
     /// The ALPN protocol name.
     pub fn protocol(self) -> &'static [u8] {
@@ -48,6 +53,7 @@ impl Service {
             Service::Leader => b"blixard-lead",
             Service::Rpc => b"blixard-ask",
             Service::Join => b"blixard-join",
+            Service::Archive => b"blixard-archive",
         }
     }
 

@@ -2,14 +2,17 @@
 //! membership with the state, one change at a time.
 
 use super::address_change::{self, AddressOverrides, AnnounceOutcome};
+use super::archive_transfer::ArchiveClient;
 use super::error::NodeExitReason;
 use super::peer_service::peers_of;
 use crate::cluster::member_file::Member;
 use crate::engine::log::{Log, MemberChange, RaftLog, RaftMembership, Role};
+use crate::engine::state::rules::RULES_HISTORY;
 use crate::engine::state::{NodeId, ObjectKind, Principal, RaftChange, RaftId, RaftMembers, RaftStep, State};
 use crate::engine::{ChangeWatch, Engine};
 use crate::ninep::identity::Identity;
 use crate::peers::Peer;
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -37,6 +40,7 @@ pub(super) struct MembershipSync {
     pub(super) member: Member,
     pub(super) identity: Arc<Identity>,
     pub(super) peers: watch::Sender<Vec<Peer>>,
+    pub(super) archives: Arc<ArchiveClient>,
     pub(super) address_overrides: Arc<AddressOverrides>,
     /// The sequence number of the entry that last added or removed a node.
     pub(super) membership_seq: watch::Sender<u64>,
@@ -144,6 +148,10 @@ impl MembershipSync {
                 return false;
             }
         }
+        if !self.keeps_archive(members, change).await {
+            tracing::warn!(?change, "the Raft membership change waits until the history database has been copied");
+            return false;
+        }
         tracing::info!(?change, "changing the Raft membership");
         let result = match change {
             RaftChange::Remove(raft) => store.change_members(MemberChange::Remove(raft.0)).await,
@@ -154,6 +162,29 @@ impl MembershipSync {
             tracing::warn!(?change, %error, "cannot change the Raft membership; retrying");
         }
         result.is_ok()
+    }
+
+    /// Whether the voters still have the history database after this change. A member that has caught up had it then,
+    /// but may have lost it since. A node that is removed from Raft has left the cluster, and can supply nothing.
+    async fn keeps_archive(&self, members: &RaftMembers, change: RaftChange) -> bool {
+        if self.engine.state().rules() < RULES_HISTORY {
+            return true;
+        }
+        match change {
+            RaftChange::Promote(learner) => self.has_archive(learner).await,
+            RaftChange::Demote(voter) => {
+                let others = members.voters.iter().filter(|other| **other != voter);
+                join_all(others.map(|other| self.has_archive(*other))).await.contains(&true)
+            }
+            RaftChange::Remove(_) => true,
+        }
+    }
+
+    async fn has_archive(&self, member: RaftId) -> bool {
+        match member.0 == self.member.raft {
+            true => self.engine.archive().is_some_and(|archive| archive.status().condition.fault().is_none()),
+            false => self.archives.is_usable_on(member.0).await,
+        }
     }
 
     /// After a period without entries, checks whether this node is stuck or has been removed.

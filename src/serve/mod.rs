@@ -6,6 +6,7 @@
 //! The daemon is crash-only: when a component fails, the process exits with an error, and the next start recovers.
 
 mod address_change;
+mod archive_transfer;
 mod cert_renewal;
 mod cluster_keys;
 mod decommission;

@@ -265,6 +265,7 @@ impl NodeRuntime<'_> {
             member: self.member.clone(),
             identity: peer_service.identity.clone(),
             peers: peer_service.peers.clone(),
+            archives: peer_service.archive_client(),
             address_overrides: peer_service.address_overrides(),
             membership_seq: peer_service.membership_seq(),
             exit_reason: self.exit_reason.clone(),

@@ -1,5 +1,6 @@
 //! Opens the node's log and the engine on top of it: a Raft log on a member, a replication feed on a worker.
 
+use super::archive_transfer::ArchiveGate;
 use super::peer_service::PeerService;
 use super::worker::WorkerUpstream;
 use super::{ServeError, StartOptions};
@@ -36,7 +37,7 @@ pub(super) async fn as_member(
     peer_service: &PeerService,
     start: &StartOptions,
 ) -> Result<OpenedEngine, ServeError> {
-    let archive = start_archive(data_dir, start);
+    let archive = start_archive(data_dir, peer_service, start);
     let others = member.peers.iter().map(|peer| peer.raft).collect();
     let raft_member = RaftMember {
         raft_id: member.raft,
@@ -50,6 +51,7 @@ pub(super) async fn as_member(
         heartbeat: Duration::from_millis(config.limits.heartbeat_ms),
         raft_log_keep: config.limits.log_keep,
         formats: Some(Arc::new(SupportedFormats(start.entry_format))),
+        snapshot_gate: Some(Arc::new(ArchiveGate(archive.clone()))),
         ..RaftOptions::default()
     };
     let (log, committed) = RaftLog::open(&data_dir.path().join("log"), &raft_member, log_options).await?;
@@ -73,12 +75,14 @@ pub(super) async fn as_member(
 }
 
 /// Starts a member's archive. One that is left from an earlier membership or store is used if it matches the log.
-fn start_archive(data_dir: &DataDir, start: &StartOptions) -> Archive {
-    Archive::start(ArchiveOptions {
+fn start_archive(data_dir: &DataDir, peer_service: &PeerService, start: &StartOptions) -> Archive {
+    let archive = Archive::start(ArchiveOptions {
         store: Arc::new(SqliteStore::new(data_dir.path())),
-        source: None,
+        source: Some(peer_service.archive_client()),
         on_loss: if start.accept_loss { OnLoss::AcceptAtStart } else { OnLoss::Refuse },
-    })
+    });
+    peer_service.serve_archive(archive.clone());
+    archive
 }
 
 /// Opens a worker's log, which follows a member's replication feed.

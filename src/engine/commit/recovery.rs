@@ -9,7 +9,7 @@ use crate::engine::log::raft;
 use crate::engine::log::raft::OfflineLog;
 use crate::engine::log::{Log, LogError, Record, Snapshot};
 use crate::engine::state::{ENTRY_FORMAT, NodeId, State, rules};
-use crate::engine::storage::archive::{Archive, Step};
+use crate::engine::storage::archive::{Archive, Records, Step};
 use crate::engine::storage::audit::{AuditReader, AuditRecorder};
 use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::engine::storage::saved_events::SavedEvents;
@@ -35,6 +35,10 @@ pub struct OfflineState {
     pub last: (u64, u64),
     /// What was kept and dropped, if loss was accepted.
     pub loss: Option<String>,
+    /// The archive records of the replayed entries, by sequence number.
+    pub archive_records: Vec<(u64, Records)>,
+    /// They complete an archive that has at least this entry.
+    pub archive_floor: u64,
 }
 
 /// Replays the log in `dir`, which no node may be using.
@@ -48,10 +52,14 @@ pub async fn replay_offline_log(dir: &Path, accept_loss: bool) -> Result<Offline
     let mut replica = snapshot.map_or_else(|| Ok(Replica::new()), from_snapshot)?;
     let new: Vec<Record> = records.into_iter().filter(|record| record.seq > replica.seq).collect();
     let mut check = ReplayCheck::new(watermark, replica.seq, None);
+    let archive_floor = if replica.state.rules() < rules::RULES_HISTORY { 0 } else { replica.seq };
+    let mut archive_records = Vec::new();
     for batch in new.chunks(APPLY_BATCH_MAX) {
-        replay(&mut replica, batch, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
+        let steps = replay(&mut replica, batch, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
+        let emitting = steps.into_iter().filter(|step| !step.archive.is_empty());
+        archive_records.extend(emitting.map(|step| (step.seq, Records::from(step.archive))));
     }
-    Ok(OfflineState { state: replica.state, last, loss })
+    Ok(OfflineState { state: replica.state, last, loss, archive_records, archive_floor })
 }
 
 fn replay(

@@ -16,8 +16,17 @@
 //! A part that cannot be read is replaced by zeros, so the size depends only on the state. A restore knows parts by
 //! their hashes, and finds that one missing.
 //!
+//! From the rules that have a history database, a copy of it at the state's sequence number comes first of all:
+//!
+//! ```text
+//! magic[8] seq[8] length[8] database[length] sha256[32]
+//! ```
+//!
+//! This hash covers only the database, which is not compressed so that the size of a backup is known early.
+//!
 //! A backup is streamed: holding a version of the state is free, and only a few chunks are in memory at a time.
 
+use super::archive::ArchiveFile;
 use crate::engine::log::STATE_BYTES_MAX;
 use crate::engine::state::job::stored_input::{HeldPart, PART_BYTES_MAX};
 use crate::engine::state::{DecodeError, ENTRY_FORMAT, JobId, State};
@@ -34,15 +43,21 @@ use tokio::sync::OwnedSemaphorePermit;
 const MAGIC: &[u8; 8] = b"blxback1";
 /// The signature of a backup that starts with parts of job input.
 const MAGIC_WITH_INPUTS: &[u8; 8] = b"blxback2";
+/// The signature of a backup that starts with the history database.
+const MAGIC_WITH_DATABASE: &[u8; 8] = b"blxback3";
+/// Where the history database starts in such a backup.
+pub const DATABASE_OFFSET: u64 = (MAGIC_WITH_DATABASE.len() + 2 * size_of::<u64>()) as u64;
 const MAGIC_OF_ANY_VERSION: &[u8] = b"blxback";
 const HASH_BYTES: usize = 32;
-/// The most backups read from one node concurrently. Each needs a thread and a few MiB.
+/// The most backups read from one node concurrently. Each needs a thread, a few MiB, and a copy of the
+/// history database on disk.
 pub(crate) const BACKUPS_MAX: usize = 4;
 /// zstd's default. Higher levels gain little on this data.
 const COMPRESSION_LEVEL: i32 = 3;
 /// The size limit for the header, which holds two names.
 const HEAD_BYTES_MAX: usize = 1024;
-/// The largest backup that can be restored, without the parts of job input. The restoring process holds it in memory.
+/// The largest backup that can be restored, without job input and the history database. The restoring process holds it
+/// in memory.
 pub const BACKUP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// A backup's header.
@@ -71,6 +86,30 @@ impl BackupHeader {
             release: env!("CARGO_PKG_VERSION").to_owned(),
         })
     }
+}
+
+/// A copy of the history database that waits to be streamed.
+#[derive(Debug)]
+pub struct DatabaseCopy {
+    pub(crate) file: ArchiveFile,
+    /// Limits the disk space that copies take.
+    pub(crate) _slot: OwnedSemaphorePermit,
+}
+
+/// The history database in a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DatabaseHeader {
+    pub seq: u64,
+    pub bytes: u64,
+    pub sha256: [u8; HASH_BYTES],
+}
+
+/// A backup that has been verified.
+#[derive(Debug)]
+pub struct BackupContents {
+    pub header: BackupHeader,
+    pub state: State,
+    pub database: Option<DatabaseHeader>,
 }
 
 /// Why a backup cannot be restored.
@@ -171,6 +210,28 @@ fn write_inputs(state: &State, mut read_part: PartReader, mut out: impl Write) -
     out.write_all(&hash)
 }
 
+/// The number of bytes that a history database of this size adds to a backup.
+pub fn database_bytes(bytes: u64) -> u64 {
+    DATABASE_OFFSET + bytes + HASH_BYTES as u64
+}
+
+fn write_database(copy: &ArchiveFile, out: &mut impl Write) -> io::Result<()> {
+    out.write_all(MAGIC_WITH_DATABASE)?;
+    out.write_all(&copy.seq.to_be_bytes())?;
+    out.write_all(&copy.bytes.to_be_bytes())?;
+    if copy_hashing(copy.reader()?, &mut *out)? != (copy.bytes, copy.sha256) {
+        return Err(io::Error::other("the copy of the history database has changed on this node's disk"));
+    }
+    out.write_all(&copy.sha256)
+}
+
+/// Returns the size and the hash of the bytes.
+fn copy_hashing(from: impl Read, to: impl Write) -> io::Result<(u64, [u8; HASH_BYTES])> {
+    let mut hashing = HashingWriter { inner: to, hash: Sha256::new() };
+    let bytes = io::copy(&mut io::BufReader::with_capacity(CHUNK_BYTES, from), &mut hashing)?;
+    Ok((bytes, hashing.hash.finalize().into()))
+}
+
 /// Writes a backup of only this state. Fails on an I/O error, or if the cluster has not been bootstrapped.
 pub fn write(state: &State, inner: impl Write) -> io::Result<()> {
     let header = postcard::to_stdvec(&BackupHeader::of(state)?).map_err(io::Error::other)?;
@@ -192,26 +253,67 @@ pub fn write(state: &State, inner: impl Write) -> io::Result<()> {
 
 /// Reads and verifies a whole backup.
 pub fn read(from: impl Read) -> Result<(BackupHeader, State), BackupError> {
-    read_with_inputs(from, |_part| Ok(()))
+    read_contents(from, io::sink(), |_part| Ok(())).map(|contents| (contents.header, contents.state))
 }
 
-/// Like [`read`], and passes each part of job input to `visit`, before the backup is known to be intact.
-pub fn read_with_inputs(
+/// Like [`read`]. It writes the history database to `database_into` and passes each part of job input to `visit`, both
+/// before the backup is known to be intact.
+pub fn read_contents(
     mut from: impl Read,
+    database_into: impl Write,
     visit: impl FnMut(Bytes) -> io::Result<()>,
-) -> Result<(BackupHeader, State), BackupError> {
-    let mut magic = Vec::new();
-    from.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-    if magic != MAGIC_WITH_INPUTS {
-        return read_state(magic.as_slice().chain(from));
-    }
+) -> Result<BackupContents, BackupError> {
+    let magic = read_magic(&mut from)?;
+    let has_prefix = magic == MAGIC_WITH_DATABASE || magic == MAGIC_WITH_INPUTS;
     let truncated = || BackupError::Damaged("it is truncated".to_owned());
-    let read = read_parts(&mut from, visit).and_then(|()| read_state(from));
-    read.map_err(|error| match error {
+    read_sections(magic, from, database_into, visit).map_err(|error| match error {
         BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => truncated(),
-        BackupError::Foreign => truncated(),
+        BackupError::Foreign if has_prefix => truncated(),
         error => error,
     })
+}
+
+fn read_magic(from: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut magic = Vec::new();
+    from.take(MAGIC.len() as u64).read_to_end(&mut magic).map(|_count| magic)
+}
+
+fn read_sections(
+    mut magic: Vec<u8>,
+    mut from: impl Read,
+    database_into: impl Write,
+    visit: impl FnMut(Bytes) -> io::Result<()>,
+) -> Result<BackupContents, BackupError> {
+    let mut database = None;
+    if magic == MAGIC_WITH_DATABASE {
+        database = Some(read_database(&mut from, database_into)?);
+        magic = read_magic(&mut from)?;
+    }
+    if magic == MAGIC_WITH_INPUTS {
+        read_parts(&mut from, visit)?;
+        magic = read_magic(&mut from)?;
+    }
+    let (header, state) = read_state(magic.as_slice().chain(from))?;
+    if database.is_some_and(|database| database.seq != header.seq) {
+        return Err(BackupError::Damaged("its history database does not match its state".to_owned()));
+    }
+    Ok(BackupContents { header, state, database })
+}
+
+/// Reads the history database that follows the signature, and its hash.
+fn read_database(from: &mut impl Read, into: impl Write) -> Result<DatabaseHeader, BackupError> {
+    let (seq, bytes) = (u64::from_be_bytes(read_array(from)?), u64::from_be_bytes(read_array(from)?));
+    let found = copy_hashing(from.by_ref().take(bytes), into)?;
+    let sha256 = read_array(from)?;
+    if found != (bytes, sha256) {
+        return Err(BackupError::Damaged("the history database in it was altered".to_owned()));
+    }
+    Ok(DatabaseHeader { seq, bytes, sha256 })
+}
+
+fn read_array<const BYTES: usize>(from: &mut impl Read) -> io::Result<[u8; BYTES]> {
+    let mut array = [0; BYTES];
+    from.read_exact(&mut array).map(|()| array)
 }
 
 /// Reads the parts that follow the signature, and their hash.
@@ -219,8 +321,7 @@ fn read_parts(from: &mut impl Read, mut visit: impl FnMut(Bytes) -> io::Result<(
     let altered = || BackupError::Damaged("the job input in it was altered".to_owned());
     let mut hash = Sha256::new_with_prefix(MAGIC_WITH_INPUTS);
     loop {
-        let mut length = [0; 4];
-        from.read_exact(&mut length)?;
+        let length: [u8; 4] = read_array(from)?;
         hash.update(length);
         let mut part = match u32::from_be_bytes(length) {
             0 => break,
@@ -231,8 +332,7 @@ fn read_parts(from: &mut impl Read, mut visit: impl FnMut(Bytes) -> io::Result<(
         hash.update(&part);
         visit(part.into())?;
     }
-    let mut expected = [0; HASH_BYTES];
-    from.read_exact(&mut expected)?;
+    let expected: [u8; HASH_BYTES] = read_array(from)?;
     if hash.finalize().as_slice() == expected { Ok(()) } else { Err(altered()) }
 }
 
@@ -283,8 +383,16 @@ fn read_state(from: impl Read) -> Result<(BackupHeader, State), BackupError> {
 }
 
 /// Streams a backup of this state from a blocking thread, which stops when the reader is dropped.
-pub(crate) fn stream(state: Arc<State>, read_part: Option<PartReader>, permit: OwnedSemaphorePermit) -> ChunkReader {
+pub(crate) fn stream(
+    state: Arc<State>,
+    database: Option<Arc<DatabaseCopy>>,
+    read_part: Option<PartReader>,
+    permit: OwnedSemaphorePermit,
+) -> ChunkReader {
     ChunkReader::spawn(permit, move |out| {
+        if let Some(database) = database {
+            write_database(&database.file, out)?;
+        }
         if let Some(read_part) = read_part {
             write_inputs(&state, read_part, &mut *out)?;
         }

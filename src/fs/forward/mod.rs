@@ -11,7 +11,7 @@ use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
 use super::core::tree::{AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::{Image, Node, NodeId, VmId};
+use crate::engine::state::{Image, Node, NodeId, NodeRole, VmId};
 use crate::ninep::client::{ClientError, ClientFile};
 use crate::ninep::linux::open as flags;
 use crate::text::{Code, Refusal};
@@ -125,6 +125,19 @@ pub(super) fn open_slow_node_file(
     }
     let other = || format!("the request for node '{}' reached a different node; try again", node.name);
     open_at(request, node, format!("nodes/{}/{file}", node.name), mode, read_timeout, other).map(Some)
+}
+
+/// Opens a path on a member, for a worker, which has no history database. A live and healthy member is preferred.
+pub(super) fn open_on_member(
+    request: &RequestContext<'_>,
+    path: String,
+    mode: OpenMode,
+    read_timeout: ReadTimeout,
+) -> Result<Arc<dyn Handle>, Refusal> {
+    let members = request.state.nodes.iter().filter(|node| node.role != NodeRole::Worker);
+    let member = members.max_by_key(|node| (node.is_live(), node.problems.is_empty()));
+    let member = member.ok_or_else(|| Refusal::new(Code::HostDown, "no member of the cluster is known"))?;
+    open_at(request, member, path, mode, read_timeout, || "the request was forwarded to a worker; try again".to_owned())
 }
 
 /// Opens a path on another node. `misrouted` builds the error for a request that was already forwarded to this node.

@@ -6,14 +6,17 @@ use crate::engine::log::raft::MESSAGE_BYTES_MAX;
 use crate::engine::state::NodeId;
 use crate::ninep::tls::ServerStream;
 use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
+use crate::peers::archive::{ArchiveOffer, ArchiveRequest};
 use crate::peers::listener::PeerHandler;
 use crate::peers::rpc::{PeerRequest, PeerResponse};
 use crate::serve::forward_policy::check_forwarded;
+use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Handles incoming peer connections. Until the log is open, it serves only Raft messages.
+/// Handles incoming peer connections. Until the log is open, it serves only Raft messages and the history
+/// database.
 #[derive(Clone)]
 pub(super) struct PeerDispatcher(pub(super) Arc<ServiceState>);
 
@@ -89,6 +92,14 @@ impl PeerHandler for PeerDispatcher {
                 Some(ninep_acceptor) => ninep_acceptor.serve(stream, cert_info, from).await,
                 None => tracing::warn!(%from, "a connection was refused: the node is starting and has no tree yet"),
             }
+        })
+    }
+
+    fn handle_archive(&self, request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>> {
+        let dispatcher = self.clone();
+        Box::pin(async move {
+            let none = || Refusal::again("busy: this node is starting, or is a worker");
+            dispatcher.0.archive_server.get().ok_or_else(none)?.handle(request).await
         })
     }
 

@@ -8,6 +8,7 @@ mod rpc;
 
 use super::ServeError;
 use super::address_change::AddressOverrides;
+use super::archive_transfer::{ArchiveClient, ArchiveServer};
 use super::tasks::start_once;
 use crate::cluster::ca;
 use crate::cluster::member_file::Member;
@@ -15,6 +16,7 @@ use crate::engine::Engine;
 use crate::engine::log::forward::MemberTransport;
 use crate::engine::log::{RaftLog, RaftRpcHandler};
 use crate::engine::state::{Node, NodeRole, State};
+use crate::engine::storage::archive::Archive;
 use crate::fs::ninep::NinepDispatcher;
 use crate::ninep::identity::Identity;
 use crate::ninep::tls::PeerAcceptor;
@@ -55,6 +57,7 @@ struct ServiceState {
     revoked_nodes: RevokedNodes,
     /// The sequence number of the entry that last added or removed a node.
     membership_seq: watch::Sender<u64>,
+    archive_server: OnceLock<ArchiveServer>,
     opened: OnceLock<OpenLog>,
     ninep_acceptor: OnceLock<NinepDispatcher>,
 }
@@ -84,6 +87,7 @@ impl PeerService {
             address_overrides: Arc::default(),
             revoked_nodes: identity.revoked_nodes().clone(),
             membership_seq: watch::Sender::new(0),
+            archive_server: OnceLock::new(),
             opened: OnceLock::new(),
             ninep_acceptor: OnceLock::new(),
         });
@@ -121,6 +125,16 @@ impl PeerService {
     /// Creates a client for requests to the leader.
     pub(super) fn leader_client(&self) -> LeaderClient {
         LeaderClient::new(self.identity.clone(), self.peers.subscribe())
+    }
+
+    /// Creates a client for the other members' history databases.
+    pub(super) fn archive_client(&self) -> Arc<ArchiveClient> {
+        Arc::new(ArchiveClient::new(self.identity.clone(), self.peers.subscribe(), self.raft_handler()))
+    }
+
+    /// Lets the other members fetch this node's history database.
+    pub(super) fn serve_archive(&self, archive: Archive) {
+        let _first = self.state.archive_server.set(ArchiveServer::new(archive, self.raft_handler()));
     }
 
     /// Enables the requests that need an open log.

@@ -6,6 +6,7 @@ use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
 use blixard::ninep::tls::{self, HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
+use blixard::peers::archive::{ArchiveOffer, ArchiveRequest};
 use blixard::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass, RESPONSE_TIMEOUT};
 use blixard::peers::listener;
 use blixard::peers::listener::{JOINS_MAX, PeerHandler};
@@ -72,6 +73,10 @@ impl PeerHandler for Echo {
 
     fn raft_bytes_max(&self) -> u32 {
         REQUEST_BYTES_MAX
+    }
+
+    fn handle_archive(&self, _request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>> {
+        Box::pin(std::future::ready(Ok(ArchiveOffer::Usable)))
     }
 
     fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {

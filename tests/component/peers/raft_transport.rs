@@ -5,6 +5,7 @@ use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
 use blixard::ninep::tls::{PeerAcceptor, ServerStream};
+use blixard::peers::archive::{ArchiveOffer, ArchiveRequest};
 use blixard::peers::listener;
 use blixard::peers::listener::PeerHandler;
 use blixard::peers::raft_transport::RaftTransport;
@@ -58,6 +59,10 @@ impl PeerHandler for Echo {
 
     fn leader_bytes_max(&self) -> u32 {
         0
+    }
+
+    fn handle_archive(&self, _request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>> {
+        Box::pin(std::future::ready(Ok(ArchiveOffer::Usable)))
     }
 
     fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {

@@ -42,7 +42,7 @@ async fn backup_is_the_state_at_its_first_read() {
     assert!(resolve(handle.read(0, 10)).await.unwrap().is_empty(), "end of file");
     let mut whole = Vec::new();
     backup::write(&state, &mut whole).unwrap();
-    assert_eq!(whole, bytes);
+    assert!(bytes.starts_with(b"blxback3") && bytes.ends_with(&whole), "the database precedes the state");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,13 +117,15 @@ async fn damaged_or_foreign_backups_are_rejected() {
     let cluster = populated().await;
     let mut bytes = Vec::new();
     backup::write(&cluster.engine.state(), &mut bytes).unwrap();
-    for at in 0..bytes.len() {
-        for flip in [0x01, 0x80] {
-            let mut altered = bytes.clone();
-            altered[at] ^= flip;
-            assert!(read_back(&altered).is_err(), "byte {at}");
+    for bytes in [&bytes, &read_all(&*open(&cluster)).await.unwrap().to_vec()] {
+        for at in 0..bytes.len() {
+            for flip in [0x01, 0x80] {
+                let mut altered = bytes.clone();
+                altered[at] ^= flip;
+                assert!(read_back(&altered).is_err(), "byte {at}");
+            }
+            assert!(read_back(&bytes[..at]).is_err(), "cut at {at}");
         }
-        assert!(read_back(&bytes[..at]).is_err(), "cut at {at}");
     }
     let longer = [&bytes[..], b"\n"].concat();
     assert!(matches!(read_back(&longer), Err(BackupError::Damaged(_))));

@@ -111,8 +111,7 @@ for copy in $T/tar $T/rsync; do
     same "$(cat $copy/jobs/$job/err)" bad
     grep -q "jobs/new" $copy/log
     cmp -n $(stat -c %s $copy/log) $copy/log <(blixard cat log)
-    # A backup ends with the SHA-256 of the rest.
-    same $(head -c -32 $copy/backup | sha256sum | cut -c 1-64) $(tail -c 32 $copy/backup | od -An -vtx1 | tr -d ' \n')
+    blixard restore $copy/backup --check > /dev/null
 done
 same $(stat -c %s jobs/$job/out) $(seq 100000 | wc -c)
 other=$(blixard new vms image=tiny memory=64M disk=8M)

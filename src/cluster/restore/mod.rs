@@ -3,27 +3,34 @@
 //! The CA and the Raft members' secret are new, so nodes of the old cluster cannot connect by mistake. An unusable
 //! backup is rejected before anything is written.
 
+mod database;
+
 use super::bootstrap::{ClusterError, InitArgs, bootstrap_ca, check_no_cluster, hosts_of};
 use super::ca::CaError;
-use super::key::{keys_for_restore, locked_secrets_warning};
+use super::key::{keys_for_restore, missing_keys_warning};
 use super::member_file;
 use super::member_file::{Member, MemberError};
 use crate::engine::keyring::{KeyFileError, KeyRing};
-use crate::engine::log::{LogError, raft};
+use crate::engine::log::{ChainHash, LogError, Snapshot, raft};
 use crate::engine::state::job::stored_input::StoredInput;
 use crate::engine::state::restore::FirstNode;
+use crate::engine::state::rules::RULES_HISTORY;
 use crate::engine::state::{ActualState, InputPart, Role, State};
+use crate::engine::storage::archive::{Position, StoreError};
 use crate::engine::storage::backup::{BackupError, BackupHeader};
 use crate::engine::storage::blobs::hex;
 use crate::engine::storage::{backup, inputs};
-use crate::engine::{DataDir, DataDirError, OfflineState, first_snapshot, lock_data_dir, replay_offline_log};
+use crate::engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, replay_offline_log};
 use crate::text::{Refusal, time::rfc3339};
 use crate::util::clock::system_millis;
 use bytes::Bytes;
 use clap::Args;
+use database::SourceDatabase;
+use rustix::fs::{Mode, OFlags};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 /// The arguments of `blixard restore`.
@@ -34,13 +41,13 @@ pub struct RestoreArgs {
     /// The new node's data directory, name and address
     #[command(flatten)]
     first: InitArgs,
-    /// If the data directory's log is damaged, restore what is left. This modifies the directory, so keep a copy
+    /// If the data directory's log or history is damaged, restore what is left. This modifies it, so keep a copy
     #[arg(long)]
     accept_loss: bool,
     /// Only verify the backup and summarize its contents
     #[arg(long, conflicts_with_all = ["node", "advertise"])]
     check: bool,
-    /// The output of 'blixard cluster key export', which opens the secrets; a data directory has its own key
+    /// The output of 'blixard cluster key export', which opens secrets and states; a data directory has its own key
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
 }
@@ -67,6 +74,13 @@ pub enum RestoreError {
     Log(#[from] LogError),
     #[error(transparent)]
     Key(#[from] KeyFileError),
+    #[error(
+        "the history database in this data directory is unusable: {0}; use another member's directory or a backup, or \
+         give --accept-loss to restore without the history, ended jobs and OpenTofu states that it has lost"
+    )]
+    DatabaseLost(String),
+    #[error("cannot restore the history database: {0}")]
+    Database(#[from] StoreError),
     /// The restored state violates an invariant.
     #[error("cannot create a cluster from this backup: {0}")]
     State(String),
@@ -82,12 +96,16 @@ pub fn run(
 ) -> Result<String, RestoreError> {
     let RestoreArgs { file, first, accept_loss, check, key } = arguments;
     let keys = keys_for_restore(key.as_deref(), file)?;
-    let mut hashes = BTreeSet::new();
-    let (head, state, last) = read_source(file, *accept_loss, &mut hashes)?;
-    let warning = missing_input_warning(&state, &hashes) + &locked_secrets_warning(&state, &keys);
+    let RestoreSource { head, state, mut database, hashes, last } = match file.is_dir() {
+        true => block_on(read_data_dir(file, *accept_loss))??,
+        false => read_backup(file).map_err(|source| RestoreError::Backup { path: file.clone(), source })?,
+    };
+    let warning = missing_input_warning(&state, &hashes) + &missing_keys_warning(&state, &keys);
     if *check {
         let last = last.map(|(term, index)| format!(", as of Raft term {term} and entry {index}"));
-        return Ok(format!("{}{}\n{warning}", describe_backup(&head, &state), last.unwrap_or_default()));
+        let history = database.bytes().map(|bytes| format!(", {} KiB of history", bytes.div_ceil(1024)));
+        let (history, last) = (history.unwrap_or_default(), last.unwrap_or_default());
+        return Ok(format!("{}{history}{last}\n{warning}", describe_backup(&head, &state)));
     }
     let refused = |message: String| RestoreError::Refused(Refusal::invalid(message));
     let (data_dir, name) = configured(first).map_err(refused)?;
@@ -95,7 +113,8 @@ pub fn run(
     let address = address.unwrap_or_default();
     let now_ms = system_millis().map_err(|error| refused(error.to_string()))?;
     let first = FirstNode { name: &name, address: &address, release: env!("CARGO_PKG_VERSION"), now_ms };
-    let state = state.restored(&first).map_err(RestoreError::Refused)?;
+    let (original, state) = (&state, state.restored(&first).map_err(RestoreError::Refused)?);
+    database.records.push(original.records_of_restore(&state).into());
     state.check().map_err(RestoreError::State)?;
     if !(hashes.is_empty() || file.is_file() || file.is_dir()) {
         return Err(refused(
@@ -115,7 +134,7 @@ pub fn run(
         removed: state.nodes.removed_ids().collect(),
         peers: Vec::new(),
     };
-    write_data_dir(&data_dir, &member, &state, &keys, (file, &hashes))?;
+    write_data_dir(&data_dir, &member, &state, &keys, database, (file, &hashes))?;
     let hooks = if state.hooks.is_empty() { "" } else { PAUSED_HOOKS_WARNING };
     Ok(warning + hooks + &report(&head, &state, &data_dir, &name))
 }
@@ -123,14 +142,50 @@ pub fn run(
 const PAUSED_HOOKS_WARNING: &str =
     "warning: all hooks are paused, in case this cluster is a copy; write resume to hooks/ID/ctl for each\n";
 
-/// The backup's header and state. For a data directory, also the term and index of the last Raft entry.
-type RestoreSource = (BackupHeader, State, Option<(u64, u64)>);
+/// The verified contents of a backup or a data directory.
+struct RestoreSource {
+    head: BackupHeader,
+    state: State,
+    database: SourceDatabase,
+    /// The hashes of the intact parts of job input.
+    hashes: BTreeSet<String>,
+    /// For a data directory, the term and index of the last Raft entry.
+    last: Option<(u64, u64)>,
+}
 
-/// Adds the hashes of the intact parts of job input to `hashes`.
-fn read_source(from: &Path, accept_loss: bool, hashes: &mut BTreeSet<String>) -> Result<RestoreSource, RestoreError> {
-    let damaged = |source| RestoreError::Backup { path: from.to_owned(), source };
+fn read_backup(from: &Path) -> Result<RestoreSource, BackupError> {
+    let mut hashes = BTreeSet::new();
+    let note = |part: Bytes| {
+        hashes.insert(hex(&Sha256::digest(part)));
+        Ok(())
+    };
+    let opened = File::open(from)?;
+    // The database is read again once everything is verified, which a pipe allows only through a temporary file.
+    let (contents, mut database_file, offset) = if opened.metadata()?.is_file() {
+        (backup::read_contents(&opened, std::io::sink(), note)?, opened, backup::DATABASE_OFFSET)
+    } else {
+        let spool = unnamed_file()?;
+        (backup::read_contents(&opened, &spool, note)?, spool, 0)
+    };
+    database_file.seek(SeekFrom::Start(offset))?;
+    let database = match contents.database {
+        Some(header) => SourceDatabase::in_file(header, database_file),
+        None if contents.state.rules() < RULES_HISTORY => SourceDatabase::default(),
+        None => return Err(BackupError::Damaged("it lacks the history database".to_owned())),
+    };
+    Ok(RestoreSource { head: contents.header, state: contents.state, database, hashes, last: None })
+}
+
+fn unnamed_file() -> std::io::Result<File> {
+    let (dir, flags) = (std::env::temp_dir(), OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC);
+    let opened = rustix::fs::open(&dir, flags, Mode::RUSR | Mode::WUSR);
+    let failed = |error| format!("cannot create a file in {}: {error}; save the backup to a file", dir.display());
+    opened.map(File::from).map_err(|error| std::io::Error::other(failed(error)))
+}
+
+async fn read_data_dir(from: &Path, accept_loss: bool) -> Result<RestoreSource, RestoreError> {
     let log = from.join("log");
-    if from.is_dir() && !raft::log_exists(&log) {
+    if !raft::log_exists(&log) {
         let message = format!(
             "not found: there is no log in {}: specify a backup file, or the data directory of a node that was not a \
              worker",
@@ -138,25 +193,31 @@ fn read_source(from: &Path, accept_loss: bool, hashes: &mut BTreeSet<String>) ->
         );
         return Err(RestoreError::Refused(Refusal::not_found(message)));
     }
-    if !from.is_dir() {
-        let opened = File::open(from).map_err(|error| damaged(error.into()))?;
-        let note = |part: Bytes| {
-            hashes.insert(hex(&Sha256::digest(part)));
-            Ok(())
-        };
-        return backup::read_with_inputs(opened, note).map(|(head, state)| (head, state, None)).map_err(damaged);
-    }
     // Lock the directory, so that no node uses it meanwhile.
     let _lock = lock_data_dir(from)?;
-    let failed = |error| RestoreError::Io("cannot read the data directory", error);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let OfflineState { state, last, loss } = runtime.block_on(replay_offline_log(&log, accept_loss))?;
-    if let Some(loss) = loss {
-        // The directory has been changed, so say this even if the restore fails later.
-        let _printed = std::io::Write::write_all(&mut std::io::stderr(), format!("{loss}\n").as_bytes());
+    let replayed = replay_offline_log(&log, accept_loss).await?;
+    // The directory has been changed, so say this even if the restore fails later.
+    replayed.loss.iter().for_each(|loss| warn(loss));
+    let (database, loss) = SourceDatabase::in_data_dir(from, &replayed).await;
+    match loss {
+        Some(loss) if accept_loss => warn(&format!("warning: the history database is not complete: {loss}")),
+        Some(loss) => return Err(RestoreError::DatabaseLost(loss)),
+        None => {}
     }
-    hashes.extend(parts_in_dir(from, &state).map(|(part, _data)| part.sha256.clone()));
-    Ok((BackupHeader::of(&state).map_err(failed)?, State::clone(&state), Some(last)))
+    let state = State::clone(&replayed.state);
+    let head = BackupHeader::of(&state).map_err(|error| RestoreError::Io("cannot read the data directory", error))?;
+    let hashes = parts_in_dir(from, &state).map(|(part, _data)| part.sha256.clone()).collect();
+    Ok(RestoreSource { head, state, database, hashes, last: Some(replayed.last) })
+}
+
+fn warn(message: &str) {
+    let _printed = writeln!(std::io::stderr(), "{message}");
+}
+
+/// Runs one step that needs a runtime.
+fn block_on<T>(step: impl Future<Output = T>) -> Result<T, RestoreError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    Ok(runtime.map_err(|error| RestoreError::Io("cannot create the runtime", error))?.block_on(step))
 }
 
 /// The parts of job input that are intact in a data directory.
@@ -185,7 +246,7 @@ fn restore_inputs(data_dir: &Path, state: &State, from: &Path) -> Result<(), Res
     if from.is_dir() {
         return parts_in_dir(from, state).try_for_each(|(_, data)| put(data)).map_err(failed);
     }
-    let read = backup::read_with_inputs(File::open(from).map_err(failed)?, put);
+    let read = backup::read_contents(File::open(from).map_err(failed)?, std::io::sink(), put);
     read.map(drop).map_err(|source| RestoreError::Backup { path: from.to_owned(), source })
 }
 
@@ -195,6 +256,7 @@ fn write_data_dir(
     member: &Member,
     state: &State,
     keys: &KeyRing,
+    database: SourceDatabase,
     (from, hashes): (&Path, &BTreeSet<String>),
 ) -> Result<(), RestoreError> {
     let dir = DataDir::open(data_dir)?;
@@ -204,7 +266,9 @@ fn write_data_dir(
     if !hashes.is_empty() {
         restore_inputs(data_dir, state, from)?;
     }
-    let result = bootstrap(data_dir, &log, member, state, keys);
+    let (snapshot, chain) = first_snapshot(state);
+    block_on(database.install(data_dir, Position { seq: snapshot.seq, digest: chain }))??;
+    let result = bootstrap(data_dir, &log, member, (&snapshot, chain), keys);
     if result.is_err()
         && let Err(error) = std::fs::remove_dir_all(&log)
         && error.kind() != std::io::ErrorKind::NotFound
@@ -214,7 +278,13 @@ fn write_data_dir(
     result
 }
 
-fn bootstrap(data_dir: &Path, log: &Path, member: &Member, state: &State, keys: &KeyRing) -> Result<(), RestoreError> {
+fn bootstrap(
+    data_dir: &Path,
+    log: &Path,
+    member: &Member,
+    (snapshot, chain): (&Snapshot, ChainHash),
+    keys: &KeyRing,
+) -> Result<(), RestoreError> {
     let hosts = hosts_of(&member.address)?;
     // The old cluster's CA may be compromised, so the new cluster gets its own.
     member_file::set_aside_entry(data_dir, "ca")?;
@@ -222,8 +292,7 @@ fn bootstrap(data_dir: &Path, log: &Path, member: &Member, state: &State, keys: 
     if !keys.is_empty() {
         keys.write(&KeyRing::path(data_dir))?;
     }
-    let (snapshot, chain) = first_snapshot(state);
-    raft::create_from_snapshot(log, member.raft, &snapshot, chain)?;
+    raft::create_from_snapshot(log, member.raft, snapshot, chain)?;
     // Write the member file last: without it the directory belongs to no cluster.
     Ok(member.write(data_dir)?)
 }

@@ -1,0 +1,77 @@
+//! The history database in a restore: finds it in the source, and installs it at the restored state.
+
+use crate::engine::OfflineState;
+use crate::engine::state::rules::RULES_HISTORY;
+use crate::engine::storage::archive::{ArchiveFile, ArchiveStore, Position, Records, SqliteStore, StoreError};
+use crate::engine::storage::backup::DatabaseHeader;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// What the source has of the database. The default is nothing, as before the rules that introduced it.
+#[derive(Default)]
+pub(super) struct SourceDatabase {
+    copy: Option<(DatabaseHeader, Box<dyn Read + Send>)>,
+    /// The records that follow the copy.
+    pub(super) records: Vec<Records>,
+}
+
+impl SourceDatabase {
+    /// `file` is positioned at the database's first byte.
+    pub(super) fn in_file(header: DatabaseHeader, file: File) -> SourceDatabase {
+        SourceDatabase { copy: Some((header, Box::new(file))), records: Vec::new() }
+    }
+
+    /// The database of a stopped node, and the records that only its log has. The error, if any, means that the
+    /// result lacks records.
+    pub(super) async fn in_data_dir(data_dir: &Path, replayed: &OfflineState) -> (SourceDatabase, Option<String>) {
+        if replayed.state.rules() < RULES_HISTORY {
+            return (SourceDatabase::default(), None);
+        }
+        let store = SqliteStore::new(data_dir);
+        let exported = export(&store).await;
+        store.close().await;
+        let seq = exported.as_ref().map_or(0, |(header, _)| header.seq);
+        let floor = replayed.archive_floor;
+        let loss = (seq < floor).then(|| match &exported {
+            Err(error) => error.to_string(),
+            Ok(_) if seq == 0 => "it is missing".to_owned(),
+            Ok(_) => format!("it ends at entry {seq}, and the log starts after entry {floor}"),
+        });
+        let later = replayed.archive_records.iter().filter(|(entry, _)| *entry > seq);
+        (SourceDatabase { copy: exported.ok(), records: later.map(|(_, records)| records.clone()).collect() }, loss)
+    }
+
+    pub(super) fn bytes(&self) -> Option<u64> {
+        self.copy.as_ref().map(|(header, _)| header.bytes)
+    }
+
+    /// Makes it the database of this data directory. One that is already there is set aside.
+    pub(super) async fn install(self, data_dir: &Path, position: Position) -> Result<(), StoreError> {
+        let store = SqliteStore::new(data_dir);
+        let copy = match self.copy {
+            Some((header, contents)) => Some(stage(&store, header, contents).await?),
+            None => None,
+        };
+        store.replace(copy, true).await?;
+        let written = store.write(self.records, position).await;
+        store.close().await;
+        written
+    }
+}
+
+async fn export(store: &SqliteStore) -> Result<(DatabaseHeader, Box<dyn Read + Send>), StoreError> {
+    let position = store.open().await?;
+    let copy = store.export(position.seq).await?;
+    store.verify(&copy).await?;
+    Ok((DatabaseHeader { seq: copy.seq, bytes: copy.bytes, sha256: copy.sha256 }, copy.reader()?))
+}
+
+async fn stage(store: &SqliteStore, header: DatabaseHeader, contents: impl Read) -> Result<ArchiveFile, StoreError> {
+    let path = store.staging_path().await?;
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+    let copy = ArchiveFile::new(path, header.seq, header.bytes, header.sha256);
+    io::copy(&mut contents.take(header.bytes), &mut file)?;
+    Ok(copy)
+}
