@@ -1,5 +1,6 @@
 //! Cluster tests: several real daemons, each in its own network namespace, replicating through Raft.
 
+mod archive;
 mod certificates;
 mod chaos;
 mod clients;
