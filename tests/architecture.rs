@@ -53,7 +53,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::manual", &["cli"]),
     (
         "cli::dispatch",
-        &["cli", "cluster", "config", "engine::adapters", "engine::host::fence", "ninep::identity", "serve"],
+        &[
+            "cli",
+            "cluster",
+            "config",
+            "engine::adapters",
+            "engine::host::fence",
+            "engine::storage::archive",
+            "ninep::identity",
+            "serve",
+        ],
     ),
     ("main", &["cli"]),
     ("lib", &[]),

@@ -89,6 +89,9 @@ pub(super) enum Command {
     /// Fork a shim for each job that the node requests on stdin (internal)
     #[command(hide = true)]
     Shim,
+    /// Run the query of the history that the node sends on stdin (internal)
+    #[command(hide = true)]
+    RunQuery,
     /// Run a job in its own VM: boot the VM and run the command in it (internal)
     #[command(hide = true)]
     Machine {

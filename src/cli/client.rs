@@ -2,7 +2,7 @@
 
 use super::failure::{Failure, at, explain, read_error_log};
 use super::files::{self, WaitTimeout};
-use super::{context, guest_access, image, jobs, secret, vms};
+use super::{context, guest_access, history, image, jobs, secret, vms};
 use crate::ninep::client::{Client, ClientOptions, NodeList};
 use clap::{Args, Subcommand};
 use std::io::{self, Write};
@@ -148,6 +148,10 @@ pub(super) enum ClientCommand {
         #[arg(required = true)]
         jobs: Vec<u64>,
     },
+    /// Query the history of jobs, VM runs and events with SQL
+    Sql(history::Sql),
+    /// Print each user's CPU and memory hours
+    Usage(history::Usage),
     /// Set, list and delete secrets for jobs
     #[command(subcommand)]
     Secret(secret::SecretCommand),
@@ -206,6 +210,8 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Secret(command) => secret::run(client, command).await,
         ClientCommand::Tofu(command) => super::tofu::run(client, command).await,
         ClientCommand::Token(command) => super::token::run(client, command).await,
+        ClientCommand::Sql(args) => history::sql(client, args).await,
+        ClientCommand::Usage(args) => history::usage(client, args).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,
         ClientCommand::Exec(args) => return guest_access::exec(client, args).await,
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,

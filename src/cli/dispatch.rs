@@ -10,6 +10,7 @@ use crate::config::{self, Config};
 use crate::engine::adapters::process::shim;
 use crate::engine::adapters::vm::runner;
 use crate::engine::host::fence;
+use crate::engine::storage::archive;
 use crate::ninep::identity::Identity;
 use crate::serve;
 use crate::text::Refusal;
@@ -23,6 +24,7 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
         Command::Fence(fence_args) => return fence::run(&fence_args.into()),
         Command::Doctor(doctor_args) => super::doctor::run(doctor_args),
         Command::Shim => return shim::run(),
+        Command::RunQuery => return archive::query_main(),
         Command::Machine { command, .. } => return runner::run(&command),
         Command::Serve { flags, accept_loss, join, advertise } => {
             let start = serve::StartOptions { accept_loss, join, advertise, ..serve::StartOptions::default() };

@@ -156,7 +156,7 @@ pub(super) async fn write(
 }
 
 /// Reads standard input, up to one byte more than the largest 9P message. Longer input is refused anyway.
-fn read_stdin() -> Result<Vec<u8>, Failure> {
+pub(super) fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     io::stdin().lock().take(u64::from(MSIZE_MAX) + 1).read_to_end(&mut text).map_err(Failure::Input)?;
     Ok(text)

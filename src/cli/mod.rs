@@ -10,6 +10,7 @@ mod doctor;
 mod failure;
 mod files;
 mod guest_access;
+mod history;
 mod image;
 mod jobs;
 mod json;

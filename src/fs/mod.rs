@@ -10,6 +10,7 @@ mod backup;
 pub mod core;
 mod forward;
 pub mod fuse;
+mod history;
 mod hooks;
 pub mod http;
 mod images;
@@ -48,6 +49,7 @@ impl Server {
             Arc::new(Drafts::default()),
             Arc::new(ExplainCache::default()),
             Arc::new(LogIndexCache::default()),
+            Arc::new(history::QuerySlots::default()),
             Arc::new(metrics::ScrapeSlots::default()),
             Arc::new(tofu::LargeStates::default()),
         ];

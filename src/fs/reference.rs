@@ -15,6 +15,7 @@ const OTHER_USAGE: &[(&str, &str)] = &[
     ("/nodes/new", nodes::NEW_USAGE),
     ("/users/NAME/tokens", super::users::tokens::USAGE),
     ("/jobs/ctl", jobs::CTL_USAGE),
+    ("/history/query", super::history::USAGE),
 ];
 
 /// The description of a file.

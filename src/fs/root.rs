@@ -5,7 +5,7 @@ use super::core::qid::public_file;
 use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
-use super::{backup, hooks, images, ipam, jobs, metrics, nodes, secrets, tofu, users, vms};
+use super::{backup, history, hooks, images, ipam, jobs, metrics, nodes, secrets, tofu, users, vms};
 use crate::engine::log::Role;
 use crate::engine::state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Operation, RaftId, STATE_FORMAT, SettingsChanges,
@@ -26,6 +26,7 @@ pub(super) static LAYOUT: Layout = Layout {
         &secrets::KIND,
         &hooks::KIND,
         &tofu::KIND,
+        &history::KIND,
     ],
 };
 

@@ -13,6 +13,7 @@ pub mod name;
 pub mod percent;
 pub mod refusal;
 pub mod size;
+pub mod sql;
 pub mod ssh_key;
 pub mod time;
 pub mod typography;

@@ -29,6 +29,7 @@ pub(crate) mod kind {
     pub(crate) const SECRETS: u8 = 9;
     pub(crate) const HOOKS: u8 = 10;
     pub(crate) const TOFU: u8 = 11;
+    pub(crate) const HISTORY: u8 = 12;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

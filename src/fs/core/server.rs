@@ -198,7 +198,7 @@ impl Server {
         &self.0.peer_pool
     }
 
-    pub(super) fn open_quota(&self) -> &OpenQuota {
+    pub(in crate::fs) fn open_quota(&self) -> &OpenQuota {
         &self.0.open_quota
     }
 

@@ -141,7 +141,7 @@ pub(super) fn open_on_member(
 }
 
 /// Opens a path on another node. `misrouted` builds the error for a request that was already forwarded to this node.
-fn open_at(
+pub(super) fn open_at(
     request: &RequestContext<'_>,
     node: &Node,
     path: String,

@@ -67,7 +67,7 @@ pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonbloc
     access.session().record_received(data.len());
     let length = opened.handle.write(0, data.into()).resolve().await?;
     if has_reply {
-        return respond(contents(access, opened.handle), TEXT_TYPE, is_blocking(file, name)).await;
+        return respond(contents(access, opened.handle), reply_type(name), is_blocking(file, name)).await;
     }
     // An empty write commits a secret's value and reports the outcome, which the close could not.
     if opened.handle.is_confidential() {
@@ -103,6 +103,14 @@ fn content_type(name: &str) -> &'static str {
     match name {
         "json" => "application/json",
         "backup" | "data" | "disk" | "get" => "application/octet-stream",
+        _ => TEXT_TYPE,
+    }
+}
+
+fn reply_type(name: &str) -> &'static str {
+    match name {
+        "query.csv" => "text/csv; charset=utf-8",
+        "query.json" => "application/json",
         _ => TEXT_TYPE,
     }
 }

@@ -148,7 +148,9 @@ async fn mode_bits_match_the_actual_access() {
     // A viewer or unknown user can only write stream positions and queries.
     for uid in [1002, 4_000_000_000] {
         assert!(
-            writable(uid).iter().all(|path| ["events", "log"].contains(&name(path)) || *path == "/jobs/ctl"),
+            writable(uid).iter().all(|path| ["events", "log"].contains(&name(path))
+                || *path == "/jobs/ctl"
+                || path.starts_with("/history/query")),
             "{uid}: {:?}",
             writable(uid)
         );

@@ -6,7 +6,7 @@ use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::Console;
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
-use blixard::engine::{ChunkReader, Engine, GuestAccess, LocalJobs, LocalNode, LocalVms};
+use blixard::engine::{ChunkReader, Engine, EngineOptions, GuestAccess, LocalJobs, LocalNode, LocalVms};
 use blixard::fs::Server;
 use blixard::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
@@ -140,9 +140,13 @@ impl Cluster {
     }
 
     pub async fn with_rules(rules: u8) -> Cluster {
+        Cluster::with_options(rules, EngineOptions::default()).await
+    }
+
+    pub async fn with_options(rules: u8, options: EngineOptions) -> Cluster {
         let (log, committed) = MemoryLog::open();
         let clock = Arc::new(HybridClock::system());
-        let engine = Engine::open(Arc::new(log), committed, clock, NodeId(1), 1).await.unwrap();
+        let engine = Engine::open_with(Arc::new(log), committed, clock, NodeId(1), 1, options).await.unwrap();
         let init = Command::Init {
             cluster: "test".into(),
             node: "alpha".into(),

@@ -7,6 +7,7 @@ mod evicted;
 mod exec;
 mod harness;
 mod health;
+mod history;
 mod hooks;
 mod http;
 mod jobs;

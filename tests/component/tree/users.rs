@@ -126,6 +126,9 @@ const TABLE: &str = "
 /jobs/1/in          rw  rw  r   r   -
 /jobs/1/events      rw  rw  rw  rw  -
 /jobs/1/*           r   r   r   r   -
+/history            l   l   l   l   -
+/history/schema     r   r   r   r   -
+/history/*          rw  rw  rw  rw  -
 /adapters           l   l   l   l   -
 /adapters/list      r   r   r   r   -
 /adapters/*         l   l   l   l   -

@@ -35,12 +35,18 @@ fn worker_runs_vms_and_survives_the_member_it_follows() {
     await_convergence(&nodes);
     assert_eq!(nodes[3].value(&format!("vms/{first}/status"), "node").unwrap(), name);
 
+    // A member runs the worker's queries, and its error messages arrive too.
+    let mistake = nodes[3].command(&["sql", "select nme from jobs"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&mistake.stderr).contains("no such column: nme"), "{mistake:?}");
+    let first_run = format!("select node from vm_runs where vm = {first}");
+
     // Kill and restart each member in turn. One of them feeds the worker.
     for index in 0..3 {
         nodes[index].kill();
         let third = run(&nodes, 3);
         nodes[3].write(&format!("vms/{third}/ctl"), "kill\n").unwrap();
         assert_eq!(nodes[3].read(&format!("vms/{third}/wait")), "stopped\n");
+        assert_eq!(nodes[3].blixard(&["sql", &first_run]), format!("node\n{name}\n"));
         nodes[index].start(&[]);
         await_convergence(&nodes);
     }

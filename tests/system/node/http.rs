@@ -12,21 +12,21 @@ const PRELUDE: &str = r#"curl() { command curl -qsS --noproxy '*' --max-time 30 
 get() { curl -H "Authorization: Bearer $T" -w '%{http_code}\n' "$URL$1" "${@:2}"; }
 "#;
 
-fn arguments(more: &[&str]) -> Vec<String> {
+pub(super) fn arguments(more: &[&str]) -> Vec<String> {
     let images = images();
     let common = ["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--http", "127.0.0.1:0"];
     common.iter().chain(more).map(|argument| (*argument).to_owned()).collect()
 }
 
 /// Runs a script, and returns its stdout and stderr.
-fn run(node: &Node, token: &str, script: &str) -> String {
+pub(super) fn run(node: &Node, token: &str, script: &str) -> String {
     let log = node.log_text();
     let url = log.rsplit_once("serving HTTP at ").unwrap().1.split_whitespace().next().unwrap();
     let output = node.shell_with("bash", &format!("{PRELUDE}{script}"), &[("URL", url), ("T", token)]);
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-fn issue(node: &Node, user: &str, role: &str) -> String {
+pub(super) fn issue(node: &Node, user: &str, role: &str) -> String {
     let script = format!("blixard new users name={user} role={role} >/dev/null; blixard token issue {user}");
     let token = run(node, "", &script);
     assert!(token.starts_with("blx_") && token.lines().count() == 1, "only the token is printed: {token}");

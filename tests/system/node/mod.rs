@@ -18,6 +18,7 @@ mod fuse;
 mod fuse_poll;
 mod guest;
 mod health;
+mod history;
 mod http;
 mod image_import;
 mod jobs;

@@ -23,7 +23,7 @@ pub struct Position {
     pub digest: ChainHash,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum StoreError {
     #[error("{0}")]
     Damaged(String),

@@ -7,10 +7,15 @@
 mod database;
 mod directory;
 mod errors;
+mod guarded;
 mod private;
 mod rows;
 
+pub use guarded::query_main;
+pub use rows::SCHEMA;
+
 use super::file::ArchiveFile;
+use super::query::{Query, Rows};
 use super::store::{ArchiveStore, Position, Records, StoreError};
 use crate::engine::state::{Job, JobId};
 use crate::util::blocking;
@@ -37,6 +42,7 @@ pub struct SqliteStore {
     directory: Arc<Directory>,
     /// None while closed.
     hiqlite: RwLock<Option<Hiqlite>>,
+    query_program: PathBuf,
 }
 
 impl std::fmt::Debug for SqliteStore {
@@ -76,7 +82,15 @@ impl DeterministicSqliteOperation for Operation {
 impl SqliteStore {
     /// The store of a data directory. Nothing is read or created until it is opened.
     pub fn new(data_dir: &Path) -> SqliteStore {
-        SqliteStore { directory: Arc::new(Directory::new(data_dir)), hiqlite: RwLock::new(None) }
+        // This path leads to the running release even after its file has been replaced.
+        let query_program = "/proc/self/exe".into();
+        SqliteStore { directory: Arc::new(Directory::new(data_dir)), hiqlite: RwLock::new(None), query_program }
+    }
+
+    /// Names the `blixard` executable that runs queries, for a process that is another program.
+    #[must_use]
+    pub fn with_query_program(self, query_program: PathBuf) -> SqliteStore {
+        SqliteStore { query_program, ..self }
     }
 
     /// The SQLite file.
@@ -247,6 +261,10 @@ impl ArchiveStore for SqliteStore {
 
     async fn part(&self, blob: u64, index: u32) -> Result<Option<Bytes>, StoreError> {
         self.read(move |connection| private::part(connection, blob, index)).await
+    }
+
+    async fn query(&self, query: Query) -> Result<Rows, StoreError> {
+        guarded::run(&self.query_program, &self.database_path(), query).await
     }
 
     async fn public_bytes(&self) -> Result<u64, StoreError> {

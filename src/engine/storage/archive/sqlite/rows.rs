@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use rusqlite::{Connection, Params, Transaction, params};
 
 /// The public tables. `history/schema` shows this text.
-pub(super) const SCHEMA: &str = include_str!("schema.sql");
+pub const SCHEMA: &str = include_str!("schema.sql");
 
 /// How much of a job's command line is kept. A whole one may be larger than a thousand rows.
 const COMMAND_BYTES_MAX: usize = 1_024;

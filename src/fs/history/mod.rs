@@ -1,0 +1,68 @@
+//! `/history`: SQL queries over ended jobs, their attempts, VM runs and events.
+
+mod forwarding;
+mod query;
+mod render;
+mod slots;
+
+pub(super) use query::USAGE;
+pub(super) use slots::QuerySlots;
+
+use super::access::privacy::Readers;
+use super::core::qid::kind;
+use super::core::table::{FileContent, FileDef, KindTable};
+use crate::engine::state::{ObjectKind, Operation};
+use crate::engine::storage::archive;
+use render::Format;
+
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "schema",
+        content: FileContent::Text(|_| Ok(archive::SCHEMA.to_owned())),
+        readers: Readers::ANYONE,
+        help: "the tables and columns that a query can read",
+    },
+    FileDef {
+        number: 2,
+        name: Format::Columns.file_name(),
+        content: FileContent::Stream(
+            |request, mode| query::open(request, mode, Format::Columns),
+            Some(Operation::Read),
+        ),
+        readers: Readers::USERS,
+        help: "write a SELECT statement, then read its rows from the same open",
+    },
+    FileDef {
+        number: 3,
+        name: Format::Csv.file_name(),
+        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Operation::Read)),
+        readers: Readers::USERS,
+        help: "like query, with the rows as CSV",
+    },
+    FileDef {
+        number: 4,
+        name: Format::Json.file_name(),
+        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Json), Some(Operation::Read)),
+        readers: Readers::USERS,
+        help: "like query, with the rows as a JSON array",
+    },
+];
+
+/// A directory with files and no objects.
+pub(super) static KIND: KindTable = KindTable {
+    number: kind::HISTORY,
+    name: "history",
+    parent: None,
+    files: FILES,
+    object_files: &[],
+    subdirectories: &[],
+    numbered: false,
+    find: |_, _| None,
+    object: |_, _| None,
+    after: |_, _| Box::new(std::iter::empty()),
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    // Only the files' times depend on this, and most rows come from jobs.
+    entity: ObjectKind::Job,
+    delete: |_, _| None,
+};
