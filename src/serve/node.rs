@@ -178,6 +178,9 @@ impl NodeRuntime<'_> {
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());
         let send_hooks = move |stop| agent::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
         supervisor.start("hooks", RestartPolicy::VITAL, send_hooks).map_err(ServeError::Failed)?;
+        let pruned_engine = engine.clone();
+        let prune_history = move |stop| agent::prune_history(pruned_engine.clone(), stop);
+        supervisor.start("history-retention", RestartPolicy::VITAL, prune_history).map_err(ServeError::Failed)?;
         let reconcile_keys = move |stop| keys.clone().run(stop);
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
         let tree: Arc<dyn Tree> = Arc::new(server.clone());

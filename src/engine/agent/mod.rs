@@ -6,6 +6,7 @@
 //! - Inputs: stores, copies and removes job input that is too large for the state.
 //! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
 //! - Hooks: posts events to webhooks, while this node is the leader.
+//! - Retention: deletes the oldest rows of the history, while this node is the leader.
 //! - Images: imports, fetches and registers the images of this host.
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
@@ -35,6 +36,7 @@ mod metrics;
 mod network;
 mod options;
 mod report;
+mod retention;
 mod secrets;
 mod stats;
 mod vm;
@@ -49,6 +51,7 @@ pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
 pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
 pub use options::{AgentOptions, CreateJoinToken, SetLogFilter};
+pub use retention::prune_history;
 pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
 pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};

@@ -142,6 +142,13 @@ pub struct Health {
     pub fatal_error: Option<String>,
 }
 
+impl Health {
+    /// Whether this node is the leader and has a quorum, so that it does the work that one node does for all.
+    pub fn is_leading(&self) -> bool {
+        self.role == Role::Leader && self.quorum
+    }
+}
+
 /// A running XXH3-128 hash over all records up to some point, or over the decisions on them. It only detects accidents:
 /// a party that can append records has no need to forge any.
 pub type ChainHash = [u8; 16];

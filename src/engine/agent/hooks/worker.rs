@@ -7,7 +7,6 @@ use super::retry::{RetryState, SendError};
 use crate::engine::Engine;
 use crate::engine::agent::report::report;
 use crate::engine::agent::secrets::{KeyStore, open_secret};
-use crate::engine::log::Role;
 use crate::engine::state::hook::{Failure, FailureAction, Hook, HookVerb, Message};
 use crate::engine::state::{Command, HookId, SecretId, State};
 use std::time::Duration;
@@ -21,8 +20,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether this node is the one that sends. A leader that has lost its majority may already have a successor.
 pub(super) fn is_sender(engine: &Engine) -> bool {
-    let health = engine.health();
-    health.role == Role::Leader && health.quorum
+    engine.health().is_leading()
 }
 
 /// Sends until the hook is deleted or this node is no longer the sender. Fails if the engine has ended.

@@ -5,7 +5,7 @@ use super::file::{ArchiveFile, ArchiveSource};
 use super::memory::MemoryStore;
 use super::query::{Query, Rows};
 use super::status::{ArchiveCondition, ArchiveStatus};
-use super::store::{ArchiveStore, StoreError};
+use super::store::{ArchiveStore, OldestRows, StoreError};
 use super::writer::{Export, ExportRequest, OnLoss, Writer};
 use crate::engine::failure::EngineFailure;
 use crate::engine::log::Log;
@@ -95,6 +95,11 @@ impl Archive {
     /// Runs a user's query. Dropping the future interrupts it.
     pub async fn query(&self, query: Query) -> Result<Rows, Refusal> {
         self.read(self.shared.store.query(query)).await
+    }
+
+    /// The times of the oldest `count` rows of the public tables. None if no row has ended.
+    pub async fn oldest_rows(&self, count: u64) -> Result<Option<OldestRows>, Refusal> {
+        self.read(self.shared.store.oldest_rows(count)).await
     }
 
     /// The space that the public tables use. It scans the others, so check [`ArchiveStatus::bytes`] first.

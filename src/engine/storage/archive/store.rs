@@ -23,6 +23,14 @@ pub struct Position {
     pub digest: ChainHash,
 }
 
+/// The end times of the oldest public rows, in milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OldestRows {
+    pub first_ms: u64,
+    /// The earliest time up to which some table has the requested number of rows. None if all have fewer.
+    pub last_ms: Option<u64>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum StoreError {
     #[error("{0}")]
@@ -69,6 +77,10 @@ pub trait ArchiveStore: std::fmt::Debug + Send + Sync + 'static {
     async fn part(&self, blob: u64, index: u32) -> Result<Option<Bytes>, StoreError>;
     async fn query(&self, _query: Query) -> Result<Rows, StoreError> {
         Err(StoreError::Refused(Refusal::not_permitted("permission denied: this node keeps no history tables")))
+    }
+    /// The times of the oldest `count` rows of the public tables. None if no row has ended.
+    async fn oldest_rows(&self, _count: u64) -> Result<Option<OldestRows>, StoreError> {
+        Ok(None)
     }
     /// The space that the public tables and their indexes use.
     async fn public_bytes(&self) -> Result<u64, StoreError>;

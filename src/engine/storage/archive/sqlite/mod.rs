@@ -16,7 +16,7 @@ pub use rows::SCHEMA;
 
 use super::file::ArchiveFile;
 use super::query::{Query, Rows};
-use super::store::{ArchiveStore, Position, Records, StoreError};
+use super::store::{ArchiveStore, OldestRows, Position, Records, StoreError};
 use crate::engine::state::{Job, JobId};
 use crate::util::blocking;
 use async_trait::async_trait;
@@ -265,6 +265,10 @@ impl ArchiveStore for SqliteStore {
 
     async fn query(&self, query: Query) -> Result<Rows, StoreError> {
         guarded::run(&self.query_program, &self.database_path(), query).await
+    }
+
+    async fn oldest_rows(&self, count: u64) -> Result<Option<OldestRows>, StoreError> {
+        self.read(move |connection| Ok(rows::oldest(connection, count)?)).await
     }
 
     async fn public_bytes(&self) -> Result<u64, StoreError> {

@@ -3,6 +3,7 @@
 use crate::engine::state::archive::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunRow};
 use crate::engine::state::hook::pattern::EventType;
 use crate::engine::state::{ArchiveRecord, EventKind, ExitKind, Job, Subject};
+use crate::engine::storage::archive::store::OldestRows;
 use jiff::Timestamp;
 use rusqlite::{Connection, Params, Transaction, params};
 
@@ -174,6 +175,21 @@ fn prune(db: &Connection, before_ms: u64) -> rusqlite::Result<()> {
             (SELECT rowid FROM events WHERE time >= ?1 ORDER BY rowid LIMIT 1), (SELECT max(rowid) + 1 FROM events))",
     ];
     statements.into_iter().try_for_each(|sql| execute(db, sql, [&before]))
+}
+
+/// The times of the oldest `count` rows. None if no row has ended.
+pub(super) fn oldest(db: &Connection, count: u64) -> rusqlite::Result<Option<OldestRows>> {
+    let sql = "SELECT CAST(round(unixepoch(min(time), 'subsec') * 1000) AS INTEGER) FROM (
+        SELECT (SELECT ended FROM jobs ORDER BY ended LIMIT 1 OFFSET ?1) AS time
+        UNION ALL SELECT (SELECT ended FROM attempts ORDER BY ended LIMIT 1 OFFSET ?1)
+        UNION ALL SELECT (SELECT ended FROM vm_runs WHERE ended NOT NULL ORDER BY ended LIMIT 1 OFFSET ?1)
+        UNION ALL SELECT (SELECT time FROM events ORDER BY rowid LIMIT 1 OFFSET ?1))";
+    let mut select = db.prepare_cached(sql)?;
+    let mut time_at = |offset: u64| {
+        select.query_row([integer(offset)], |row| row.get::<_, Option<i64>>(0)).map(|ms| ms.map(i64::unsigned_abs))
+    };
+    let (first_ms, last_ms) = (time_at(0)?, time_at(count.saturating_sub(1))?);
+    Ok(first_ms.map(|first_ms| OldestRows { first_ms, last_ms }))
 }
 
 fn execute(db: &Connection, sql: &str, values: impl Params) -> rusqlite::Result<()> {
