@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use blixard::engine::Engine;
-use blixard::engine::log::{AppendError, Health, Log, LogError, MemoryLog, Record, Snapshot, Watermark};
+use blixard::engine::log::{AppendError, CommitReceiver, Health, Log, LogError, MemoryLog, Record, Snapshot, Watermark};
 use blixard::engine::state::{Command, ENTRY_FORMAT, NodeId, Principal, Role};
 use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridClock;
@@ -13,10 +13,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A log whose appends wait for a quorum, and fail with `error` if there is none in time.
-struct QuorumLog {
+pub struct QuorumLog {
     inner: MemoryLog,
     quorum: watch::Sender<bool>,
     error: AppendError,
+}
+
+impl QuorumLog {
+    pub fn open(quorum: watch::Sender<bool>, error: AppendError) -> (QuorumLog, CommitReceiver) {
+        let (inner, committed) = MemoryLog::open();
+        (QuorumLog { inner, quorum, error }, committed)
+    }
 }
 
 #[async_trait]
@@ -50,6 +57,9 @@ impl Log for QuorumLog {
         None
     }
     async fn newest(&self) -> Result<u64, AppendError> {
+        if !*self.quorum.borrow() {
+            return Err(self.error.clone());
+        }
         self.inner.newest().await
     }
     fn health(&self) -> Health {
@@ -62,9 +72,9 @@ impl Log for QuorumLog {
 }
 
 async fn cluster(error: AppendError) -> (Engine, watch::Sender<bool>) {
-    let ((inner, committed), quorum) = (MemoryLog::open(), watch::Sender::new(true));
-    let log = Arc::new(QuorumLog { inner, quorum: quorum.clone(), error });
-    let engine = Engine::open(log, committed, Arc::new(HybridClock::system()), NodeId(1), 1).await.unwrap();
+    let quorum = watch::Sender::new(true);
+    let (log, committed) = QuorumLog::open(quorum.clone(), error);
+    let engine = Engine::open(Arc::new(log), committed, Arc::new(HybridClock::system()), NodeId(1), 1).await.unwrap();
     let (cluster, node, admin) = ("test".into(), "alpha".into(), "root".into());
     let init = Command::Init { cluster, node, admin, admin_uid: 0, rules: Some(ENTRY_FORMAT) };
     engine.submit(Principal::Agent, vec![init]).await.unwrap();

@@ -128,6 +128,7 @@ impl LocalNode for FakeHost {
 
 /// A cluster of one node with root (uid 0, admin), ann (uid 1001, operator), vic (uid 1002, viewer), an image, and its
 /// tree.
+#[derive(Clone)]
 pub struct Cluster {
     pub engine: Engine,
     pub server: Server,
@@ -147,6 +148,11 @@ impl Cluster {
         let (log, committed) = MemoryLog::open();
         let clock = Arc::new(HybridClock::system());
         let engine = Engine::open_with(Arc::new(log), committed, clock, NodeId(1), 1, options).await.unwrap();
+        Cluster::on(engine, rules).await
+    }
+
+    /// The same, on an engine with an empty log.
+    pub async fn on(engine: Engine, rules: u8) -> Cluster {
         let init = Command::Init {
             cluster: "test".into(),
             node: "alpha".into(),

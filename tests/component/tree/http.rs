@@ -14,17 +14,20 @@ use tokio_util::task::AbortOnDropHandle;
 
 const BRIEF: Duration = Duration::from_millis(500);
 
-struct Fixture {
+pub struct Fixture {
     cluster: Cluster,
     address: String,
     /// A token of root.
-    token: String,
+    pub token: String,
     _tasks: AbortOnDropHandle<()>,
 }
 
 impl Fixture {
     async fn new(limits: Limits) -> Fixture {
-        let cluster = Cluster::new().await;
+        Fixture::on(Cluster::new().await, limits).await
+    }
+
+    pub async fn on(cluster: Cluster, limits: Limits) -> Fixture {
         let options = ServerOptions { tls: None, sessions: cluster.server.sessions().clone(), limits };
         let tree = cluster.server.clone();
         let server = Server::bind(Arc::new(tree.clone()), "127.0.0.1:0".parse().unwrap(), options).await.unwrap();
@@ -36,14 +39,14 @@ impl Fixture {
         Fixture { cluster, address, token, _tasks: AbortOnDropHandle::new(tasks) }
     }
 
-    async fn send(&self, text: &str) -> TcpStream {
+    pub async fn send(&self, text: &str) -> TcpStream {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         stream.write_all(text.as_bytes()).await.unwrap();
         stream
     }
 
     /// Sends a request as root, and returns the whole response. `rest` has the further headers and the body.
-    async fn exchange(&self, line: &str, rest: &str) -> String {
+    pub async fn exchange(&self, line: &str, rest: &str) -> String {
         let text = format!("{}Connection: close\r\n{rest}", head(line, &self.token));
         read_to_close(&mut self.send(&text).await).await
     }
@@ -56,15 +59,15 @@ impl Fixture {
     }
 }
 
-fn head(line: &str, token: &str) -> String {
+pub fn head(line: &str, token: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: node:5680\r\nAuthorization: Bearer {token}\r\n")
 }
 
-fn with_body(body: &str) -> String {
+pub fn with_body(body: &str) -> String {
     format!("Content-Length: {}\r\n\r\n{body}", body.len())
 }
 
-fn status(response: &str) -> &str {
+pub fn status(response: &str) -> &str {
     response.split(' ').nth(1).unwrap_or(response)
 }
 
@@ -76,7 +79,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     String::from_utf8(text).unwrap()
 }
 
-async fn read_to_close(stream: &mut TcpStream) -> String {
+pub async fn read_to_close(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     // A close with unread input is a reset.
     let _reset = with_timeout("the close", stream.read_to_end(&mut text)).await;

@@ -18,6 +18,7 @@ mod spellings;
 mod streams;
 mod summaries;
 mod texts;
+mod tofu;
 mod tokens;
 mod uncommitted;
 mod users;

@@ -100,6 +100,9 @@ const TABLE: &str = "
 /hooks/1/events     rw  rw  rw  rw  -
 /hooks/1/*          r   r   r   r   -
 /hooks/*            r   r   r   r   -
+/tofu               l   l   l   l   -
+/tofu/list          r   r   r   r   -
+/tofu/new           rw  rw  r   r   -
 /users              l   l   l   l   -
 /users/list         r   r   r   r   -
 /users/new          rw  r   r   r   -

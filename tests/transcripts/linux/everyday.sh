@@ -28,6 +28,7 @@ $ find . -name state -o -name new | sort
 ./jobs/queues/new
 ./nodes/new
 ./secrets/new
+./tofu/new
 ./users/new
 ...
 ./vms/new
