@@ -2,7 +2,9 @@
 
 use async_trait::async_trait;
 use blixard::engine::Engine;
-use blixard::engine::log::{AppendError, CommitReceiver, Health, Log, LogError, MemoryLog, Record, Snapshot, Watermark};
+use blixard::engine::log::{
+    AppendError, CommitReceiver, Health, Log, LogError, MemoryLog, Record, Snapshot, Watermark,
+};
 use blixard::engine::state::{Command, ENTRY_FORMAT, NodeId, Principal, Role};
 use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridClock;

@@ -27,6 +27,6 @@ mod quorum;
 mod restore;
 mod rolling;
 mod secrets;
-mod tofu_files;
 mod snapshot_catch_up;
+mod tofu_files;
 mod workers;

@@ -40,7 +40,8 @@ async fn each_request_gets_its_status_and_a_refused_one_changes_nothing() {
     let (tofu, http) = serve().await;
     let [one, two, three] = [1, 2, 3].map(|serial| state(serial, "x", ""));
     let (none, put, put_a) = (|| "\r\n".to_owned(), "POST /tofu/prod", "POST /tofu/prod?ID=a");
-    let chunked = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{}\r\n2\r\n\n\n\r\n0\r\n\r\n", two.len() - 2, two.trim());
+    let chunked =
+        format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{}\r\n2\r\n\n\n\r\n0\r\n\r\n", two.len() - 2, two.trim());
     let ctl = "POST /tree/tofu/prod/ctl";
     // The request, the rest of its headers with its body, the status, and a part of the response's body.
     let steps: &[(&str, String, &str, &str)] = &[
@@ -138,9 +139,13 @@ async fn a_token_is_needed_and_its_user_must_have_access() {
     let ann = request(&tofu.cluster, "ann", "issue").await.unwrap();
     let bob = request(&tofu.cluster, "bob", "issue").await.unwrap();
     let text = state(1, "x", "");
-    for (method, sent, allowed) in
-        [("GET", "", "204"), ("POST", &*text, "200"), ("LOCK", LOCK_A, "200"), ("UNLOCK", "", "200"), ("DELETE", "", "200")]
-    {
+    for (method, sent, allowed) in [
+        ("GET", "", "204"),
+        ("POST", &*text, "200"),
+        ("LOCK", LOCK_A, "200"),
+        ("UNLOCK", "", "200"),
+        ("DELETE", "", "200"),
+    ] {
         for (password, expected) in [("wrong", "401"), (&*bob, "403"), (&*ann, allowed)] {
             let (login, rest) = (STANDARD.encode(format!("any:{password}")), with_body(sent));
             let headers = format!("Host: node\r\nConnection: close\r\nAuthorization: Basic {login}\r\n");
