@@ -127,12 +127,12 @@ pub fn set_aside_entry(data_dir: &Path, file_name: &str) -> Result<(), MemberErr
     std::fs::rename(&path, &aside).map_err(io_error)
 }
 
-/// Sets aside a removed node's audit trail, log, CA and member file, so that the data directory can join a cluster
-/// again.
+/// Sets aside a removed node's audit trail, history database, log, CA and member file, so that the data directory can
+/// join a cluster again.
 ///
 /// The member file goes last, so that a node interrupted here discovers its removal again on the next start.
 pub fn set_aside(data_dir: &Path) -> Result<(), MemberError> {
-    for file_name in ["audit", "log", "ca", MEMBER_FILE] {
+    for file_name in ["audit", "history", "log", "ca", MEMBER_FILE] {
         set_aside_entry(data_dir, file_name)?;
     }
     Ok(())

@@ -5,6 +5,7 @@ use super::{Sample, seconds};
 use crate::engine::local::host_metrics::HostMetrics;
 use crate::engine::log::Role;
 use crate::engine::state::{HealthState, Node, NodePart};
+use crate::engine::storage::archive::{Archive, ArchiveCondition};
 use crate::util::task::TaskCount;
 use std::fmt;
 
@@ -12,6 +13,7 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     let node = sample.state.nodes.get(sample.server.node());
     identity(sample, node, out)?;
     replication(sample, out)?;
+    history(sample, out)?;
     capacity(sample, node, out)?;
     health(sample, node, out)?;
     host(sample, out)?;
@@ -61,6 +63,19 @@ fn replication(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     let ahead_ms = if is_leader { Some(0) } else { sample.host.clock_ahead_ms };
     let offset = ahead_ms.map(|ms| ms as f64 / 1e3);
     out.gauge("blixard_node_clock_offset_seconds", "How far this host's clock is ahead of the leader's.", offset)
+}
+
+/// A worker has no history database, and so no samples.
+fn history(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
+    let status = sample.server.engine().archive().map(Archive::status);
+    let status = status.as_ref();
+    let is_ok = status.map(|status| u64::from(status.condition == ArchiveCondition::Ok));
+    out.gauge("blixard_node_history_ok", "Whether the history database is complete, intact and writable.", is_ok)?;
+    let (bytes, pending) = (status.map(|status| status.bytes), status.map(|status| status.pending_bytes));
+    out.gauge("blixard_node_history_size_bytes", "The size of the history database on disk.", bytes)?;
+    out.gauge("blixard_node_history_pending_bytes", "Records that wait to be written to it.", pending)?;
+    let copies = status.map(|status| status.copies_installed);
+    out.counter("blixard_node_history_fetches", "Copies of it that were fetched from other nodes.", copies)
 }
 
 fn capacity(sample: &Sample, node: Option<&Node>, out: &mut Families<'_>) -> fmt::Result {

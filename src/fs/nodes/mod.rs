@@ -21,6 +21,7 @@ use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{
     Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation,
 };
+use crate::engine::storage::archive::Archive;
 use crate::text::columns::Table;
 use crate::text::kv::KeyValues;
 use crate::text::time::rfc3339;
@@ -271,6 +272,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
             .line("raft-lag", health.lag)
             .line("quorum", if health.quorum { "yes" } else { "no" })
             .optional_line("disk-full", request.server.engine().disk_full_reason());
+        if let Some(archive) = request.server.engine().archive().map(Archive::status) {
+            text = text
+                .line("history", archive.condition.keyword())
+                .line("history-bytes", archive.bytes)
+                .optional_line("history-fault", archive.condition.fault());
+        }
         let expiry = request.server.loaded_identity().map(|identity| identity.expiry());
         text = text
             .optional_line("certificate-expires", expiry.map(|expiry| rfc3339(expiry.certificate_ms)))

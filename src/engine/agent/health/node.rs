@@ -1,10 +1,10 @@
-//! The health of this node: judges its disk, memory, clock, hypervisor and certificate, and reports changes.
+//! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
 use super::HealthOptions;
 use crate::engine::agent::AgentShared;
 use crate::engine::host::stats;
 use crate::engine::log::DISK_RESERVE_BYTES;
-use crate::engine::state::rules::RULES_MONITORING;
+use crate::engine::state::rules::{RULES_HISTORY, RULES_MONITORING};
 use crate::engine::state::{Command, HealthState, NodePart, NodeProblem};
 use crate::engine::storage::blobs;
 use crate::util::blocking;
@@ -64,6 +64,7 @@ fn scan(shared: &AgentShared, options: &HealthOptions) -> Vec<NodeProblem> {
             NodePart::Hypervisor => (!shared.capabilities.can_run_guests())
                 .then(|| (HealthState::Degraded, "this node cannot run VMs; see `missing` in its status".to_owned())),
             NodePart::Certificate => (options.certificate)(),
+            NodePart::History => scan_archive(shared),
         }?;
         Some(NodeProblem { part: *part, state, reason: reason.into() })
     };
@@ -78,6 +79,12 @@ fn scan_disk(shared: &AgentShared) -> Finding {
         Ok(stat) => disk(stat.f_bavail.saturating_mul(stat.f_frsize)),
         Err(error) => Some((HealthState::Unhealthy, format!("the data directory is not accessible: {error}"))),
     }
+}
+
+/// A node without its archive still votes and runs guests, so it is only degraded.
+fn scan_archive(shared: &AgentShared) -> Finding {
+    let archive = shared.engine.archive().filter(|_| shared.engine.state().rules() >= RULES_HISTORY)?;
+    Some((HealthState::Degraded, archive.status().condition.fault()?))
 }
 
 /// The limits are those at which the daemon refuses work, as in `blixard doctor`.

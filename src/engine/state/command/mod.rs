@@ -433,7 +433,9 @@ impl Command {
             Command::UserChange { .. } => RULES_POSITIONAL,
             Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
-            Command::NodeHealth { .. } => RULES_MONITORING,
+            Command::NodeHealth { problems } => {
+                problems.iter().map(super::NodeProblem::since).fold(RULES_MONITORING, u8::max)
+            }
             Command::RecallJob(_) | Command::RecallMembers { .. } => RULES_HISTORY,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,

@@ -2,7 +2,7 @@
 
 use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::engine::state::keyword_enum::words;
-use crate::engine::state::rules::RULES_MONITORING;
+use crate::engine::state::rules::{RULES_HISTORY, RULES_MONITORING};
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{EventKind, HealthState, Node, Reply, State};
 use crate::text::Refusal;
@@ -17,6 +17,7 @@ words!(
         Clock = "clock",
         Hypervisor = "hypervisor",
         Certificate = "certificate",
+        History = "history",
     }
 );
 
@@ -26,6 +27,13 @@ pub struct NodeProblem {
     pub part: NodePart,
     pub state: HealthState,
     pub reason: Arc<str>,
+}
+
+impl NodeProblem {
+    /// The rules that a report of it needs.
+    pub fn since(&self) -> u8 {
+        if self.part == NodePart::History { RULES_HISTORY } else { RULES_MONITORING }
+    }
 }
 
 impl State {

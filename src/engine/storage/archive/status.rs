@@ -27,9 +27,6 @@ pub enum ArchiveCondition {
 }
 
 impl ArchiveCondition {
-    /// Every value of [`ArchiveCondition::keyword`].
-    pub const KEYWORDS: [&str; 4] = ["ok", "stalled", "behind", "damaged"];
-
     pub fn keyword(&self) -> &'static str {
         match self {
             ArchiveCondition::Ok => "ok",
