@@ -80,6 +80,9 @@ mutants! {
     RaftDirUnsynced "raft-dir-unsynced" "the directory is not synced when the Raft log starts a new segment"
     TofuLockReused "tofu-lock-reused" "a late request takes a workspace's lock again after that lock has ended"
     TofuLockLost "tofu-lock-lost" "a writer whose lock was broken is accepted if the workspace is unlocked"
+    ArchiveUnsynced "archive-unsynced" "a snapshot is saved before the archive is durable up to it"
+    ArchiveUnfetched "archive-unfetched" "the leader's snapshot is installed before its archive has arrived"
+    ArchiveReadEarly "archive-read-early" "a read of the archive does not wait for the records of applied entries"
 }
 
 #[cfg(feature = "mutants")]

@@ -15,6 +15,8 @@ const EXPIRIES_MIN: u64 = 1;
 /// The same on the real log, whose runs are shorter and have no leases.
 const RAFT_COMMANDS_MIN: u64 = 50;
 const POWER_FAILURES_MIN: u64 = 5;
+/// With OpenTofu clients, the states that were accepted.
+const STATES_MIN: u64 = 10;
 /// One seed in this many is run twice to check determinism.
 const REPEAT_EVERY: u64 = 20;
 /// Each injected bug must be found within this many seeds.
@@ -22,6 +24,7 @@ pub const MUTANT_SEEDS: u64 = 400;
 /// Seeds that once found a bug, which run first. One per line, with a description.
 const REGRESSIONS: &str = include_str!("regressions.txt");
 const RAFT_REGRESSIONS: &str = include_str!("real_log/regressions.txt");
+const TOFU_REGRESSIONS: &str = include_str!("real_log/tofu/regressions.txt");
 /// For injected bugs that few seeds find, a seed that did. One per line, with the bug's name.
 const KNOWN_MUTANT_SEEDS: &str = include_str!("finders.txt");
 
@@ -32,12 +35,27 @@ pub enum Scenario {
     Cluster,
     /// The engine on the real log.
     Raft,
+    /// The same, with OpenTofu clients and the archive.
+    Tofu,
 }
 
 impl Scenario {
     /// The scenario that runs a mutant's code.
     pub fn of(mutant: Mutant) -> Scenario {
-        if mutant.describe().0.starts_with("raft-") { Scenario::Raft } else { Scenario::Cluster }
+        match mutant.describe().0.split('-').next() {
+            Some("raft") => Scenario::Raft,
+            Some("tofu" | "archive") => Scenario::Tofu,
+            _ => Scenario::Cluster,
+        }
+    }
+
+    /// The flag that selects it.
+    pub fn flag(self) -> Option<&'static str> {
+        match self {
+            Scenario::Cluster => None,
+            Scenario::Raft => Some("--raft"),
+            Scenario::Tofu => Some("--tofu"),
+        }
     }
 }
 
@@ -56,17 +74,18 @@ fn parse_report(output: &Output) -> Report {
 }
 
 fn is_active_enough(scenario: Scenario, report: &Report) -> bool {
-    let Counts { commands, faults, expiries, power_failures, .. } = report.counts;
+    let Counts { commands, faults, expiries, power_failures, states, .. } = report.counts;
     match scenario {
         Scenario::Cluster => commands >= COMMANDS_MIN && faults >= FAULTS_MIN && expiries >= EXPIRIES_MIN,
         Scenario::Raft => commands >= RAFT_COMMANDS_MIN && power_failures >= POWER_FAILURES_MIN,
+        Scenario::Tofu => states >= STATES_MIN && power_failures >= POWER_FAILURES_MIN,
     }
 }
 
 fn run_in_child(seed: u64, options: SearchOptions) -> io::Result<Report> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--one", "--seed", &seed.to_string()]);
-    command.args((options.scenario == Scenario::Raft).then_some("--raft"));
+    command.args(options.scenario.flag());
     if let Some(mutant) = options.mutant {
         command.args(["--mutant", mutant.describe().0]);
     }
@@ -130,7 +149,11 @@ fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
 /// The seeds to run first. For an injected bug, these are only the known seeds that the search would reach anyway: they
 /// save time, and a stale one costs just one run.
 fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
-    let regressions = if options.scenario == Scenario::Raft { RAFT_REGRESSIONS } else { REGRESSIONS };
+    let regressions = match options.scenario {
+        Scenario::Cluster => REGRESSIONS,
+        Scenario::Raft => RAFT_REGRESSIONS,
+        Scenario::Tofu => TOFU_REGRESSIONS,
+    };
     let Some(mutant) = options.mutant else { return seeds_in(regressions).map(|(seed, _)| seed).collect() };
     let searched = options.first..options.first.saturating_add(options.seeds);
     let finders =

@@ -74,6 +74,10 @@ pub struct Counts {
     pub leaders: u64,
     pub snapshots_installed: u64,
     pub membership_changes: u64,
+    /// This and the following are counted only with OpenTofu clients.
+    pub locks: u64,
+    pub states: u64,
+    pub archive_copies: u64,
 }
 
 impl Counts {
@@ -103,6 +107,9 @@ impl Counts {
         self.leaders += more.leaders;
         self.snapshots_installed += more.snapshots_installed;
         self.membership_changes += more.membership_changes;
+        self.locks += more.locks;
+        self.states += more.states;
+        self.archive_copies += more.archive_copies;
     }
 }
 

@@ -58,6 +58,10 @@ struct Arguments {
     /// 5 power failures.
     #[arg(long)]
     raft: bool,
+    /// Like --raft, with OpenTofu clients and the history database. A seed then qualifies with 10 accepted states and
+    /// 5 power failures.
+    #[arg(long, conflicts_with = "raft")]
+    tofu: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
@@ -104,7 +108,8 @@ type BoxError = Box<dyn std::error::Error>;
 /// Returns true if there was no violation.
 fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
-    let scenario = if arguments.raft { Scenario::Raft } else { mutant.map_or(Scenario::Cluster, Scenario::of) };
+    let chosen = arguments.raft.then_some(Scenario::Raft).or(arguments.tofu.then_some(Scenario::Tofu));
+    let scenario = chosen.or(mutant.map(Scenario::of)).unwrap_or(Scenario::Cluster);
     if arguments.list_mutants {
         for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
             println!("{name:<20} {description}");
@@ -121,7 +126,7 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     }
     linearizability::self_test()?;
     if arguments.mutants {
-        return check_all_mutants(arguments.first, arguments.raft);
+        return check_all_mutants(arguments.first, chosen);
     }
     let time_limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let seeds = match (arguments.seeds, time_limit, mutant) {
@@ -136,7 +141,7 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     let summary = driver::run_many(options)?;
     match scenario {
         Scenario::Cluster => print_summary(&summary, started.elapsed()),
-        Scenario::Raft => print_raft_summary(&summary, started.elapsed()),
+        Scenario::Raft | Scenario::Tofu => print_raft_summary(scenario, &summary, started.elapsed()),
     }
     if summary.failed.is_empty() && time_limit.is_none() && summary.counted < seeds {
         return Err(format!(
@@ -166,14 +171,14 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
     }));
     let report = match scenario {
         Scenario::Cluster => run::run(seed, tempfile::tempdir()?.path(), arguments.trace),
-        Scenario::Raft => real_log::run(seed, arguments.trace),
+        Scenario::Raft | Scenario::Tofu => real_log::run(seed, scenario, arguments.trace),
     };
     if arguments.one {
         println!("{}", driver::encode_report(&report)?);
-    } else if scenario == Scenario::Raft {
-        print_raft_report(seed, &report);
-    } else {
+    } else if scenario == Scenario::Cluster {
         print_report(seed, &report);
+    } else {
+        print_raft_report(scenario, seed, &report);
     }
     Ok(report.violations.is_empty())
 }
@@ -246,10 +251,13 @@ fn print_summary(summary: &Summary, elapsed: Duration) {
     }
 }
 
-fn describe_raft_counts(counts: &Counts) -> String {
+fn describe_raft_counts(scenario: Scenario, counts: &Counts) -> String {
+    let Counts { locks, states, archive_copies, .. } = counts;
+    let tofu = format!("{locks} locks, {states} states, {archive_copies} archives fetched, ");
+    let tofu = if scenario == Scenario::Tofu { &tofu } else { "" };
     format!(
-        "{} commands, {} reads, {} records, {} faults, {} power failures, {} leaders, {} snapshots installed, {} \
-         membership changes, {} simulated seconds",
+        "{tofu}{} commands, {} reads, {} records, {} faults, {} power failures, {} leaders, {} snapshots installed, \
+         {} membership changes, {} simulated seconds",
         counts.commands,
         counts.reads,
         counts.entries,
@@ -262,25 +270,25 @@ fn describe_raft_counts(counts: &Counts) -> String {
     )
 }
 
-fn print_raft_report(seed: u64, report: &Report) {
-    println!("seed {seed}\ntrace-hash {}\n{}", report.hash, describe_raft_counts(&report.counts));
+fn print_raft_report(scenario: Scenario, seed: u64, report: &Report) {
+    println!("seed {seed}\ntrace-hash {}\n{}", report.hash, describe_raft_counts(scenario, &report.counts));
     for violation in &report.violations {
         println!("violation {violation}");
     }
 }
 
-fn print_raft_summary(summary: &Summary, elapsed: Duration) {
-    let counts = describe_raft_counts(&summary.counts);
+fn print_raft_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
+    let counts = describe_raft_counts(scenario, &summary.counts);
     println!("{} seeds in {} s, {} qualify: {counts}", summary.run, elapsed.as_secs(), summary.counted);
     for (seed, violation) in &summary.failed {
-        println!("failed: ./sim --raft --seed {seed}: {violation}");
+        println!("failed: ./sim {} --seed {seed}: {violation}", scenario.flag().unwrap_or_default());
     }
 }
 
-/// Checks that every injected bug is detected, or with `only_raft` every one in the real log.
-fn check_all_mutants(first: u64, only_raft: bool) -> Result<bool, BoxError> {
+/// Checks that every injected bug is detected, or every one in the given scenario.
+fn check_all_mutants(first: u64, only: Option<Scenario>) -> Result<bool, BoxError> {
     let mut all_found = true;
-    for mutant in Mutant::ALL.iter().filter(|mutant| !only_raft || Scenario::of(**mutant) == Scenario::Raft) {
+    for mutant in Mutant::ALL.iter().filter(|mutant| only.is_none_or(|only| Scenario::of(**mutant) == only)) {
         let options = SearchOptions {
             scenario: Scenario::of(*mutant),
             seeds: driver::MUTANT_SEEDS,

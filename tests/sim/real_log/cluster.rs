@@ -2,6 +2,7 @@
 
 use super::disk::SimDisk;
 use super::oracle::Oracle;
+use super::tofu::Tofu;
 use super::transport::Packets;
 use crate::world::World;
 use std::sync::atomic::AtomicBool;
@@ -23,6 +24,8 @@ pub struct Cluster {
     pub disks: Vec<SimDisk>,
     /// The first node has created the cluster and registered all hosts. Until then it is standalone.
     pub is_bootstrapped: AtomicBool,
+    /// Only in the `--tofu` scenario.
+    pub tofu: Option<Arc<Tofu>>,
     roles: Mutex<Vec<WantedRole>>,
     packets: Mutex<Packets>,
     oracle: Mutex<Oracle>,
@@ -41,12 +44,13 @@ pub fn host_of(raft_id: u64) -> usize {
 }
 
 impl Cluster {
-    pub fn new(world: &Arc<World>) -> Cluster {
+    pub fn new(world: &Arc<World>, with_tofu: bool) -> Cluster {
         let role = |host| if host < world.members { WantedRole::Voter } else { WantedRole::Spare };
         Cluster {
             world: world.clone(),
             disks: (0..world.nodes).map(|host| SimDisk::new(world, host)).collect(),
             is_bootstrapped: AtomicBool::new(false),
+            tofu: with_tofu.then(|| Arc::new(Tofu::new(world))),
             roles: Mutex::new((0..world.nodes).map(role).collect()),
             packets: Mutex::default(),
             oracle: Mutex::new(Oracle::new(world)),

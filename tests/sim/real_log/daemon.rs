@@ -2,12 +2,14 @@
 
 use super::checked_log::CheckedLog;
 use super::cluster::{Cluster, WantedRole, host_of, raft_id};
+use super::tofu::{Backend, SimGate, create_workspace, start_archive};
 use super::transport::SimTransport;
 use blixard::engine::log::{
-    Log, LogError, MemberChange, RaftLog, RaftMember, RaftMembership, RaftOptions, RaftRpcHandler, Role,
+    Log, LogError, MemberChange, RaftLog, RaftMember, RaftMembership, RaftOptions, RaftRpcHandler, Role, SnapshotGate,
 };
 use blixard::engine::state::{self, Command, ENTRY_FORMAT, NodeId, NodeRole, Principal};
-use blixard::engine::{Engine, EngineOptions, SupportedFormats};
+use blixard::engine::storage::archive::Archive;
+use blixard::engine::{Engine, EngineArchive, EngineOptions, SupportedFormats};
 use blixard::text::Refusal;
 use blixard::util::clock::{DRIFT_MAX_MS, HybridClock};
 use std::path::Path;
@@ -26,6 +28,10 @@ pub struct Daemon {
     pub rpc_handler: RaftRpcHandler,
     pub log: OnceLock<Arc<RaftLog>>,
     pub engine: OnceLock<Engine>,
+    /// Only in the `--tofu` scenario.
+    pub archive: OnceLock<Archive>,
+    /// The newest record after which the archive was found complete.
+    pub audited_seq: AtomicU64,
     /// When the newest of its acknowledged commands was submitted.
     pub last_commit_ms: AtomicU64,
     /// Requests a clean stop.
@@ -43,6 +49,8 @@ impl Daemon {
             rpc_handler: RaftRpcHandler::default(),
             log: OnceLock::new(),
             engine: OnceLock::new(),
+            archive: OnceLock::new(),
+            audited_seq: AtomicU64::new(0),
             last_commit_ms: AtomicU64::new(0),
             stop: Notify::new(),
         }
@@ -65,6 +73,7 @@ impl Daemon {
         for _ in 0..CLIENTS {
             tokio::spawn(self.clone().run_client(engine.clone()));
         }
+        self.start_backend(&engine);
         tokio::spawn(reconcile_membership(cluster.clone(), log.clone()));
         tokio::select! {
             reason = engine.failed() => return Err(format!("has failed: {reason}")),
@@ -75,9 +84,19 @@ impl Daemon {
         Ok(())
     }
 
+    fn start_backend(self: &Arc<Self>, engine: &Engine) {
+        let (cluster, host) = (self.transport.cluster.clone(), self.transport.host);
+        let Some((tofu, archive)) = cluster.tofu.clone().zip(self.archive.get().cloned()) else { return };
+        let (backend, daemon) = (Backend { cluster, tofu, host, engine: engine.clone(), archive }, self.clone());
+        tokio::spawn(backend.clone().audit_when_idle(move |seq| daemon.audited_seq.store(seq, Ordering::Relaxed)));
+        tokio::spawn(backend.run());
+    }
+
     async fn open(&self) -> Result<(Arc<RaftLog>, Engine), LogError> {
         let (cluster, host) = (&self.transport.cluster, self.transport.host);
         let world = &cluster.world;
+        let archive = cluster.tofu.as_ref().map(|tofu| start_archive(&tofu.archives[host], &self.transport));
+        let archive = archive.map(|archive| self.archive.get_or_init(|| archive).clone());
         let member = RaftMember {
             raft_id: raft_id(host),
             others: (0..world.nodes).filter(|other| *other != host).map(raft_id).collect(),
@@ -88,6 +107,7 @@ impl Daemon {
             standalone: !cluster.is_bootstrapped.load(Ordering::Relaxed),
             raft_log_keep: world.random().below(30),
             formats: Some(Arc::new(SupportedFormats(ENTRY_FORMAT))),
+            snapshot_gate: archive.clone().map(|archive| Arc::new(SimGate(archive)) as Arc<dyn SnapshotGate>),
             disk: Arc::new(cluster.disks[host].clone()),
             ..RaftOptions::default()
         };
@@ -106,7 +126,8 @@ impl Daemon {
             .with_monotonic(move || steady.hosts[host].boot_us.load(Ordering::Relaxed) / 1_000);
         let snapshot_every_records = world.random().between(10, 120);
         let snapshot_at_close = world.random().percent(50);
-        let options = EngineOptions { snapshot_every_records, snapshot_at_close, ..EngineOptions::default() };
+        let archive = archive.map_or(EngineArchive::InMemory, EngineArchive::Given);
+        let options = EngineOptions { snapshot_every_records, snapshot_at_close, archive, ..EngineOptions::default() };
         let (node, run) = (NodeId(raft_id(host)), self.transport.run);
         Ok((log, Engine::open_with(checked, committed, Arc::new(clock), node, run, options).await?))
     }
@@ -131,6 +152,9 @@ impl Daemon {
             let (address, release) = (format!("{name}!5640"), "simulated".to_owned());
             let join = Command::NodeJoin { secret_sha256, name, address, entry_format: ENTRY_FORMAT, release };
             engine.submit(Principal::Agent, vec![join]).await?;
+        }
+        if self.transport.cluster.tofu.is_some() {
+            create_workspace(world, engine).await?;
         }
         Ok(())
     }

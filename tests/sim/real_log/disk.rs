@@ -172,6 +172,11 @@ impl SimDisk {
         *state = next;
     }
 
+    /// Counts an atomic, durable write to data that is kept elsewhere. Fails if the host has halted.
+    pub fn count_write(&self, operation: std::fmt::Arguments<'_>) -> io::Result<()> {
+        self.modify(operation).map(drop)
+    }
+
     /// Starts a write or a sync. Fails if the host has halted.
     fn modify(&self, operation: std::fmt::Arguments<'_>) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut state = self.state();

@@ -22,11 +22,13 @@ pub enum Fault {
     Delay,
     SlowDisk,
     MembershipChange,
+    /// A host is killed, and loses its archive.
+    ArchiveLoss,
     Heal,
 }
 
 /// Chooses the faults of a run. A fault that is listed twice is twice as likely.
-pub fn choose(random: &mut Random) -> Vec<Fault> {
+pub fn choose(cluster: &Cluster, random: &mut Random) -> Vec<Fault> {
     use Fault::*;
     let optional = [
         Blackout,
@@ -42,7 +44,8 @@ pub fn choose(random: &mut Random) -> Vec<Fault> {
         MembershipChange,
         MembershipChange,
     ];
-    let chosen = optional.into_iter().filter(|_| random.percent(60));
+    let with_archive = cluster.tofu.iter().map(|_| ArchiveLoss);
+    let chosen = optional.into_iter().chain(with_archive).filter(|_| random.percent(60));
     chosen.chain([PowerFailure, PowerFailure, PowerFailure, Heal, Heal, Heal]).collect()
 }
 
@@ -87,17 +90,38 @@ pub fn inject(cluster: &Cluster, hosts: &mut [Host], fault: Fault, random: &mut 
         Fault::Delay => cluster.packets().network.delay_max_ms = random.between(20, 300),
         Fault::SlowDisk => cluster.disks[target].set_latency_max(random.between(50, 800)),
         Fault::MembershipChange => change_role(cluster, random),
+        Fault::ArchiveLoss => {
+            hosts[target].crash(Crash::Kill, downtime_ms)?;
+            erase_archive(cluster, target);
+        }
         Fault::Heal => heal(cluster),
     }
     Ok(())
 }
 
+/// Erases an archive only if another voter's has all its records, as any repair needs.
+fn erase_archive(cluster: &Cluster, host: usize) {
+    let Some(tofu) = &cluster.tofu else { return };
+    let position = |host: usize| tofu.archives[host].store().position().seq;
+    let has_all =
+        |other: &usize| *other != host && !tofu.archives[*other].is_lost() && position(*other) >= position(host);
+    if !tofu.archives[host].is_lost()
+        && position(host) > 0
+        && cluster.hosts_with(&[WantedRole::Voter]).iter().any(has_all)
+    {
+        cluster.world.trace(format_args!("node {} loses its archive", host + 1));
+        tofu.archives[host].erase();
+    }
+}
+
 /// Adds, promotes, demotes or removes a member. The leader carries it out.
 fn change_role(cluster: &Cluster, random: &mut Random) {
     let host = random.index(cluster.world.nodes);
+    // A sole replica could not repair its archive.
+    let voters_min = if cluster.tofu.is_some() { 2 } else { 1 };
     let role = match cluster.role(host) {
         WantedRole::Removed => return,
-        WantedRole::Voter if cluster.hosts_with(&[WantedRole::Voter]).len() == 1 => return,
+        WantedRole::Voter if cluster.hosts_with(&[WantedRole::Voter]).len() == voters_min => return,
         WantedRole::Spare if random.percent(30) => WantedRole::Learner,
         WantedRole::Spare => WantedRole::Voter,
         _ if random.percent(40) => WantedRole::Removed,

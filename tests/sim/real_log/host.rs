@@ -47,7 +47,7 @@ pub struct Host {
     pub frozen_until: u64,
 }
 
-fn paused_runtime(event_interval: u32) -> io::Result<Runtime> {
+pub fn paused_runtime(event_interval: u32) -> io::Result<Runtime> {
     Builder::new_current_thread().enable_time().start_paused(true).event_interval(event_interval).build()
 }
 
@@ -109,8 +109,8 @@ impl Host {
         match (body, &self.process) {
             (Body::Response(response), _) => drop(caller.send(response)),
             (Body::Request(request), Some(Process { daemon, runtime, .. })) => {
-                let (transport, server) =
-                    (daemon.transport.clone(), (daemon.rpc_handler.clone(), daemon.log.get().cloned()));
+                let server = (daemon.rpc_handler.clone(), daemon.log.get().cloned(), daemon.archive.get().cloned());
+                let transport = daemon.transport.clone();
                 runtime.spawn(async move { transport.serve(server, (from, caller), request).await });
             }
             (Body::Request(_), None) => {
@@ -193,9 +193,22 @@ impl Host {
         }
         let copy = Arc::new(self.cluster.disks[self.index].copy());
         match paused_runtime(1)?.block_on(read_offline_on(copy, Path::new(LOG_DIR), false)) {
-            Ok(log) => self.cluster.oracle().check_files(self.index, &log),
+            Ok(log) => {
+                self.cluster.oracle().check_files(self.index, &log);
+                self.check_archive(log.snapshot.as_ref().map_or(0, |snapshot| snapshot.seq));
+            }
             Err(error) => self.cluster.violation_on(self.index, format_args!("cannot reopen its files: {error}")),
         }
         Ok(())
+    }
+
+    /// The log cannot supply the archive's records before its snapshot.
+    fn check_archive(&self, snapshot_seq: u64) {
+        let Some(archive) = self.cluster.tofu.as_ref().map(|tofu| &tofu.archives[self.index]) else { return };
+        let seq = archive.store().position().seq;
+        if seq < snapshot_seq && !archive.is_lost() {
+            let description = format_args!("has a snapshot at record {snapshot_seq}, but its archive ends at {seq}");
+            self.cluster.violation_on(self.index, description);
+        }
     }
 }

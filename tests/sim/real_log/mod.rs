@@ -1,4 +1,5 @@
-//! The `--raft` scenario: the real Raft log and the real engine on simulated disks and a simulated network.
+//! The `--raft` scenario: the real Raft log and the real engine on simulated disks and a simulated network. [`tofu`]
+//! extends it to the `--tofu` scenario.
 
 mod checked_log;
 mod cluster;
@@ -8,8 +9,10 @@ mod faults;
 mod host;
 mod messages;
 mod oracle;
+mod tofu;
 mod transport;
 
+use crate::driver::Scenario;
 use crate::random::Random;
 use crate::run::{self, Counts, Report};
 use crate::world::{World, WorldConfig};
@@ -17,6 +20,7 @@ use cluster::{Cluster, WantedRole, raft_id};
 use host::{Crash, Host};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tofu::Clients;
 
 /// The time limit for each step of the recovery after the last fault. A leader waits 60 s for a snapshot install.
 const SETTLE_TIMEOUT_MS: u64 = 90_000;
@@ -26,14 +30,19 @@ const SPARES: usize = 2;
 type BoxError = Box<dyn std::error::Error>;
 
 /// Runs a seed in this process. The run is deterministic only in a fresh process.
-pub fn run(seed: u64, printed: bool) -> Report {
-    let members = [3, 3, 1, 3, 5, 2, 3][(seed % 7) as usize];
+pub fn run(seed: u64, scenario: Scenario, printed: bool) -> Report {
+    let with_tofu = scenario == Scenario::Tofu;
+    // The cluster key must be on two nodes.
+    let members = [3_usize, 3, 1, 3, 5, 2, 3][(seed % 7) as usize].max(if with_tofu { 2 } else { 1 });
     let world = World::with(seed, [members, 0, SPARES], printed, WorldConfig { memory_bytes: 0, is_large: false });
-    let cluster = Arc::new(Cluster::new(&world));
+    let cluster = Arc::new(Cluster::new(&world, with_tofu));
     run::report_failures(&world, || Simulation::new(&cluster)?.simulate());
     let oracle = cluster.oracle();
     let faults = world.faults.load(Ordering::Relaxed);
-    let counts = Counts { faults, entries: oracle.newest(), simulated_ms: world.now(), ..oracle.counts };
+    let mut counts = Counts { faults, entries: oracle.newest(), simulated_ms: world.now(), ..oracle.counts };
+    if let Some(oracle) = cluster.tofu.as_ref().map(|tofu| tofu.oracle()) {
+        (counts.locks, counts.states) = (oracle.lock_count(), oracle.state_count());
+    }
     Report { hash: world.trace_hash(), counts, violations: world.violations() }
 }
 
@@ -41,12 +50,14 @@ struct Simulation {
     cluster: Arc<Cluster>,
     world: Arc<World>,
     hosts: Vec<Host>,
+    clients: Option<Clients>,
 }
 
 impl Simulation {
     fn new(cluster: &Arc<Cluster>) -> std::io::Result<Simulation> {
         let hosts: Result<_, _> = (0..cluster.world.nodes).map(|index| Host::new(cluster, index)).collect();
-        Ok(Simulation { cluster: cluster.clone(), world: cluster.world.clone(), hosts: hosts? })
+        let clients = cluster.tofu.as_ref().map(|tofu| Clients::start(cluster, tofu)).transpose()?;
+        Ok(Simulation { cluster: cluster.clone(), world: cluster.world.clone(), hosts: hosts?, clients })
     }
 
     fn simulate(&mut self) -> Result<(), BoxError> {
@@ -61,12 +72,15 @@ impl Simulation {
         self.hosts.iter_mut().try_for_each(|host| host.crash(Crash::PowerFailure, 0))?;
         self.run_until("no agreement after the final power failure", Simulation::disagreement)?;
         self.cluster.oracle().check_appends();
+        if self.clients.is_some() {
+            self.run_until("an archive stays unavailable", Simulation::unaudited)?;
+        }
         Ok(())
     }
 
     fn run_with_faults(&mut self) -> Result<(), BoxError> {
         let mut random = Random::new(self.world.random().u64());
-        let enabled = faults::choose(&mut random);
+        let enabled = faults::choose(&self.cluster, &mut random);
         // Some hosts lose power while they create their log.
         for host in &mut self.hosts {
             if random.percent(30) {
@@ -97,6 +111,9 @@ impl Simulation {
             let arrived: Vec<_> = std::iter::from_fn(|| self.cluster.packets().receive(now)).collect();
             arrived.into_iter().for_each(|packet| self.hosts[packet.to].deliver(packet));
             self.hosts[index].advance(dt_ms)?;
+        }
+        if let Some(clients) = &mut self.clients {
+            clients.advance(dt_ms);
         }
         if self.world.violations().is_empty() && !run::has_panicked() { Ok(()) } else { Err(run::Aborted.into()) }
     }
@@ -139,6 +156,15 @@ impl Simulation {
                 is_member && daemon::next_change(&self.cluster, members).is_none()
             });
             (!is_wanted).then(|| format!("node {} has the membership {members:?}", host + 1))
+        })
+    }
+
+    /// Describes a member whose archive has not been checked against the whole log.
+    fn unaudited(&self) -> Option<String> {
+        let newest = self.cluster.oracle().newest();
+        self.members().into_iter().find_map(|host| {
+            let seq = self.hosts[host].daemon().map(|daemon| daemon.audited_seq.load(Ordering::Relaxed));
+            (seq != Some(newest)).then(|| format!("node {} was checked at record {seq:?} of {newest}", host + 1))
         })
     }
 

@@ -7,6 +7,7 @@ use crate::network::Network;
 use async_trait::async_trait;
 use blixard::engine::log::forward::{LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin};
 use blixard::engine::log::{AppendError, RaftLog, RaftRpcHandler};
+use blixard::engine::storage::archive::{Archive, ArchiveFile};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +22,15 @@ const DUPLICATE_DELAY_MAX_MS: u64 = 2_000;
 pub enum Request {
     Raft(Vec<u8>),
     Leader(LeaderRequest),
+    /// A copy of the archive that has at least this entry.
+    Archive(u64),
 }
 
 pub enum Response {
     Raft(Vec<u8>),
     Leader(LeaderResponse),
-    /// The daemon is down, or its log is not open.
+    Archive(ArchiveFile),
+    /// The daemon is down, its log is not open, or it has no such copy.
     Refused,
 }
 
@@ -102,10 +106,15 @@ impl SimTransport {
         tokio::time::timeout(timeout, arrived).await.ok()
     }
 
+    pub async fn fetch_archive(&self, from: usize, at_least: u64) -> Option<ArchiveFile> {
+        let response = self.call(from, Request::Archive(at_least), RESPONSE_TIMEOUT).await?;
+        if let Response::Archive(copy) = response { Some(copy) } else { None }
+    }
+
     /// Handles a request from another host. `log` is None until the log is open.
     pub async fn serve(
         &self,
-        (handler, log): (RaftRpcHandler, Option<Arc<RaftLog>>),
+        (handler, log, archive): (RaftRpcHandler, Option<Arc<RaftLog>>, Option<Archive>),
         (from, caller): (usize, oneshot::Sender<Response>),
         request: Request,
     ) {
@@ -117,6 +126,10 @@ impl SimTransport {
                 Response::Leader(log.handle_request(request).await)
             }
             (Request::Leader(_), _) => Response::Refused,
+            (Request::Archive(at_least), _) => match archive {
+                Some(archive) => archive.copy(at_least).await.map_or(Response::Refused, Response::Archive),
+                None => Response::Refused,
+            },
         };
         if !self.is_halted() {
             send(&self.cluster, Packet { from: self.host, to: from, body: Body::Response(response), caller }, 0);

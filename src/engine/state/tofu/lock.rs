@@ -23,7 +23,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// How many former holders are remembered. A request is in flight for seconds, and a tenure is a run of OpenTofu.
-const FORMER_MAX: usize = 32;
+const FORMER_MAX: usize = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {

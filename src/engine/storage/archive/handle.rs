@@ -13,6 +13,7 @@ use crate::engine::state::rules::RULES_HISTORY;
 use crate::engine::state::{Job, JobId, State};
 use crate::engine::storage::replica::Replica;
 use crate::text::Refusal;
+use crate::util::mutants::{Mutant, injected};
 use crate::util::task::{Task, TaskKind};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -151,6 +152,7 @@ impl Archive {
         self.shared.feed.send_modify(|feed| feed.copy_to = feed.copy_to.max(seq));
         self.wait(|feed| match &feed.repair_error {
             _ if feed.store == StoreState::Open && feed.stored.seq >= seq => Some(Ok(())),
+            _ if injected(Mutant::ArchiveUnfetched) => Some(Ok(())),
             Some(error) if feed.failed_repairs > failures => {
                 Some(Err(Refusal::again(format!("busy: cannot fetch the history database: {error}"))))
             }
@@ -169,7 +171,7 @@ impl Archive {
     async fn catch_up(&self) -> Result<(), Refusal> {
         let mut seq = 0;
         self.shared.feed.send_if_modified(|feed| {
-            seq = feed.applied.seq;
+            seq = if injected(Mutant::ArchiveReadEarly) { 0 } else { feed.applied.seq };
             let must_wait = !feed.is_readable(seq);
             if must_wait {
                 feed.flush_to = seq;
@@ -289,7 +291,7 @@ impl Archive {
     /// Waits until the store is durable up to this replica, so that the log before it can be deleted.
     pub(crate) async fn sync(&self, replica: &Replica) -> Result<(), Refusal> {
         let seq = replica.seq;
-        if replica.state.rules() < RULES_HISTORY {
+        if replica.state.rules() < RULES_HISTORY || injected(Mutant::ArchiveUnsynced) {
             return Ok(());
         }
         self.shared.feed.send_modify(|feed| feed.flush_to = feed.flush_to.max(seq));
