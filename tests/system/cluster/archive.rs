@@ -2,7 +2,7 @@
 //! survives a backup and a restore.
 
 use super::jobs::{JobCleanup, final_state};
-use super::lab::{Lab, NAMES, Node, await_voters, cluster, cluster_with_config};
+use super::lab::{Lab, NAMES, Node, await_voters, cluster, cluster_with_hypervisor};
 use crate::support::wait::{Lazy, wait_for};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +10,6 @@ use std::process::{Command, Stdio};
 const STATE: &str = r#"{"version":4,"terraform_version":"1.9.0","serial":1,"lineage":"a","resources":[]}"#;
 const JOB_ROWS: &str = "select * from jobs order by id";
 const INSTALLED: &str = "installed a copy of the history database";
-const SHORT_LOG: &str = "[limits]\nlog_keep = 1\n";
 
 fn database(node: &Node) -> PathBuf {
     node.data().join("history/current/external_state_machine/db/external.sqlite")
@@ -30,13 +29,23 @@ fn submit_jobs(node: &Node, count: usize) -> Vec<String> {
     (0..count).map(|n| node.new_object("jobs/new", &format!("cmd='exit {}' in=none", n % 2)).unwrap()).collect()
 }
 
-/// Discards the start of the node's log, so that its database cannot be rebuilt from it.
-fn compact_log(node: &Node) {
-    wait_for("log compaction", || {
-        node.write("ctl", "set history-keep=80d\n").unwrap();
-        node.write("ctl", "snapshot\n").unwrap();
-        node.request(&format!("nodes/{}/work", NAMES[node.index]), "from=1\n").starts_with("snapshot ")
-    });
+/// Three voters. The cluster is restored from a backup, so its log does not start at the first entry: a new member
+/// needs a snapshot, and a lost database cannot be rebuilt.
+fn cluster_with_partial_log(lab: &Lab) -> Vec<Node> {
+    let mut nodes = cluster_with_hypervisor("qemu", lab, 1);
+    let (first, old) = (&mut nodes[0], lab.dir().join("old"));
+    first.stop();
+    std::fs::rename(first.data(), &old).unwrap();
+    first.blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[0], "--advertise", &first.address()]);
+    first.start(&[]);
+    for index in 1..3 {
+        let mut node = Node::new(lab, index);
+        node.hypervisor = "qemu";
+        node.join(&nodes[0]);
+        nodes.push(node);
+    }
+    await_voters(&nodes, 3);
+    nodes
 }
 
 /// Flips one bit of the only OpenTofu state in a stopped node's database file.
@@ -58,7 +67,7 @@ fn staged_files(node: &Node) -> usize {
 fn members_have_the_same_rows_after_kills_a_late_join_and_lost_files() {
     let lab = Lab::new(4);
     let _cleanup = JobCleanup::new(&lab);
-    let mut nodes = cluster_with_config(SHORT_LOG, "qemu", &lab, 3);
+    let mut nodes = cluster_with_partial_log(&lab);
     let mut jobs = Vec::new();
     for victim in 0..3 {
         jobs.extend(submit_jobs(&nodes[(victim + 1) % 3], 4));
@@ -70,7 +79,7 @@ fn members_have_the_same_rows_after_kills_a_late_join_and_lost_files() {
     let rows = query(&nodes[0], JOB_ROWS).unwrap();
     assert_eq!(rows.lines().count(), 1 + jobs.len(), "{rows}");
 
-    nodes.iter().for_each(compact_log);
+    nodes.iter().for_each(|node| node.write("ctl", "snapshot\n").unwrap());
     let mut late = Node::new(&lab, 3);
     late.join(&nodes[0]);
     assert!(late.log_text().contains(INSTALLED), "the database arrives before the node starts");
@@ -154,7 +163,7 @@ fn restore(node: &mut Node, source: &Path, key: &str, stdin: Stdio) {
 fn backups_and_data_directories_restore_rows_evicted_jobs_and_states() {
     let lab = Lab::new(3);
     let _cleanup = JobCleanup::new(&lab);
-    let mut nodes = cluster_with_config(SHORT_LOG, "qemu", &lab, 1);
+    let mut nodes = cluster_with_hypervisor("qemu", &lab, 1);
     nodes[0].write("ctl", "set resident-jobs=0\n").unwrap();
     let jobs = submit_jobs(&nodes[0], 3);
     jobs.iter().for_each(|job| drop(final_state(&nodes[0], job)));
@@ -191,7 +200,7 @@ fn backups_and_data_directories_restore_rows_evicted_jobs_and_states() {
     assert_eq!(evicted, 3);
     let earlier = std::fs::read(database(&node)).unwrap();
     node.start(&[]);
-    node.new_object("vms/new", "name=late image=tiny").unwrap();
+    node.write("tofu/new", "name=late\n").unwrap();
     node.kill();
     std::fs::write(database(&node), earlier).unwrap();
     let _may_not_exist = std::fs::remove_file(database(&node).with_extension("sqlite-wal"));
@@ -199,7 +208,7 @@ fn backups_and_data_directories_restore_rows_evicted_jobs_and_states() {
     std::fs::rename(node.data(), &old).unwrap();
     restore(&mut node, &old, &key, Stdio::null());
     check(&node);
-    assert_eq!(query(&node, "select event from events where name = 'late'").unwrap(), "event\ncreated");
+    assert_eq!(query(&node, "select event from events where object = 'tofu/late'").unwrap(), "event\ncreated");
 
     // A sole node has no peer to repair it, and a backup must not hide the damage.
     node.stop();
