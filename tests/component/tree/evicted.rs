@@ -34,10 +34,11 @@ impl Cluster {
     async fn evict(&self, count: usize) {
         self.write("ctl", "set resident-jobs=0").await.unwrap();
         // One entry evicts a limited number.
-        for _ in 0..=count / 1_000 {
+        let (evicted, mut before) = (|| self.engine.state().jobs.evicted_count(), None);
+        while before.replace(evicted()) != Some(evicted()) {
             self.report(Command::JobsDue).await;
         }
-        assert_eq!(self.engine.state().jobs.evicted_count(), count);
+        assert_eq!(evicted(), count);
     }
 
     /// A cached text would be served without the database.
@@ -173,7 +174,9 @@ async fn retry_starts_over_if_the_job_is_evicted_before_the_commit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn long_listings_and_whole_arrays_are_read_in_batches() {
     let mut cluster = Cluster::new().await;
-    cluster.write("jobs/new", &"cmd=true count=1000 at=1h\n".repeat(5)).await.unwrap();
+    for _ in 0..5 {
+        cluster.write("jobs/new", "cmd=true count=1000 at=1h").await.unwrap();
+    }
     // The parent of a cancelled array stays in memory, as does the whole third array.
     for parent in [1, 1_002, 3_004, 4_005] {
         cluster.write(&format!("jobs/{parent}/ctl"), "cancel").await.unwrap();

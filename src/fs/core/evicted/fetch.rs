@@ -76,7 +76,9 @@ async fn local_jobs(engine: &Engine, mut wanted: Vec<JobId>) -> Result<Vec<Job>,
         catch_up(engine, archive.status().position).await?;
     }
     let first = wanted.first().map(JobId::to_string).unwrap_or_default();
-    Err(Refusal::fault(format!("cannot read job {first}: it is missing from this node's history database")))
+    Err(Refusal::fault(format!(
+        "cannot read job {first}: it is missing from this node's history database; use another node, or delete the job"
+    )))
 }
 
 async fn catch_up(engine: &Engine, seq: u64) -> Result<(), Refusal> {

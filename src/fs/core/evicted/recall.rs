@@ -34,11 +34,15 @@ async fn submit_with_recall(
     loop {
         let recall = recall_command(&open.server, job).await?;
         let added = usize::from(recall.is_some());
+        // A lack of quorum is EAGAIN too. It names no command, but neither does the refusal of a single one.
+        let has_lost_race = |refusal: &Refusal| {
+            let needs_recall = || !open.server.engine().state().jobs.needed_for_retry(job).is_empty();
+            refusal.code == Code::Again && (refusal.index.is_some() || (added == 0 && needs_recall()))
+        };
         let commands = recall.into_iter().chain(verbs.iter().cloned()).collect();
         match open.server.engine().submit(Principal::User(open.caller.user.clone()), commands).await {
             Ok(replies) => return Ok(replies.into_iter().skip(added).collect()),
-            // With an index it comes from `apply`, and not from a lack of quorum.
-            Err(Refusal { code: Code::Again, index: Some(_), .. }) if attempts < ATTEMPTS_MAX => attempts += 1,
+            Err(refusal) if attempts < ATTEMPTS_MAX && has_lost_race(&refusal) => attempts += 1,
             Err(refusal) => {
                 let index = refusal.index.and_then(|index| index.checked_sub(added));
                 return Err(name_refused_line(Refusal { index, ..refusal }, &numbers));
