@@ -264,6 +264,8 @@ impl ArchiveStore for SqliteStore {
     }
 
     async fn query(&self, query: Query) -> Result<Rows, StoreError> {
+        // The query opens the files by name, so they must not be replaced meanwhile.
+        let _open = self.opened().await?;
         guarded::run(&self.query_program, &self.database_path(), query).await
     }
 
