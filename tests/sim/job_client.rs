@@ -123,7 +123,7 @@ impl JobClient {
 
     fn recent(&self) -> Vec<u64> {
         let reference = self.world.reference();
-        reference.state.jobs.iter().rev().take(RECENT).map(|job| job.id.0).collect()
+        reference.whole.jobs.iter().rev().take(RECENT).map(|job| job.id.0).collect()
     }
 
     async fn new_job(&mut self) {

@@ -4,6 +4,7 @@
 use crate::adapter::FaultyAdapter;
 use crate::clients::SimClient;
 use crate::disks::{self, HostDisks};
+use crate::eviction::start_archive;
 use crate::hypervisor::SimHypervisor;
 use crate::job_client::JobClient;
 use crate::log::SimLog;
@@ -17,7 +18,7 @@ use blixard::engine::agent::{Agent, AgentOptions};
 use blixard::engine::host::{BootClock, HostParts};
 use blixard::engine::log::{Log, LogError, WorkerLog, committed};
 use blixard::engine::state::{Command, DecodeError, ENTRY_FORMAT, NodeId, Principal};
-use blixard::engine::{self, Engine, EngineFailure};
+use blixard::engine::{self, Engine, EngineArchive, EngineFailure};
 use blixard::fs::Server;
 use blixard::text::Refusal;
 use blixard::util::clock::{DRIFT_MAX_MS, HybridClock};
@@ -283,7 +284,9 @@ async fn run_daemon(
         true => engine::EngineOptions::default(),
         false => {
             let snapshot_every_records = world.random().between(30, 300);
-            engine::EngineOptions { snapshot_every_records, ..engine::EngineOptions::default() }
+            let archive = world.config.resident_jobs.map(|_| start_archive(&world, index));
+            let archive = archive.map_or(EngineArchive::InMemory, EngineArchive::Given);
+            engine::EngineOptions { snapshot_every_records, archive, ..engine::EngineOptions::default() }
         }
     };
     if let Some((upstream, from, feed_publisher)) = follows {

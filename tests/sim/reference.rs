@@ -2,6 +2,7 @@
 //! that every node must reach.
 
 use crate::attempts::token_in;
+use crate::eviction::ArchivedJobs;
 use crate::job_oracle::JobOracle;
 use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
@@ -25,6 +26,9 @@ pub struct Effect {
 #[derive(Default)]
 pub struct Reference {
     pub state: State,
+    /// The same, with the evicted jobs put back.
+    pub whole: State,
+    archived: ArchivedJobs,
     /// The states at sampled entries.
     states: BTreeMap<u64, State>,
     applied: BTreeMap<NodeId, (u64, u64)>,
@@ -95,8 +99,14 @@ impl Reference {
     fn apply_entry(&mut self, world: &World, entry: &Entry) {
         let before = self.state.clone();
         let seq = before.seq() + 1;
-        let (after, outcome, events) = before.apply(seq, entry);
+        let (after, outcome, events, records) = before.apply_archiving(seq, entry);
         self.events.extend(events);
+        self.archived.write(records);
+        let whole = self.archived.put_back(&after).unwrap_or_else(|| {
+            world.violation(format!("entry {seq}: the archived jobs do not match the stubs"));
+            after.clone()
+        });
+        let whole_before = std::mem::replace(&mut self.whole, whole);
         self.state = after;
         let result = match &outcome {
             Ok(_) => "taken".to_owned(),
@@ -120,10 +130,10 @@ impl Reference {
         if seq.is_multiple_of(COMPARE_INTERVAL) {
             self.states.insert(seq, self.state.clone());
         }
-        for violations in self.placements.check_entry(&before, &self.state, entry) {
+        for violations in self.placements.check_entry(&whole_before, &self.whole, entry) {
             world.violation(format!("entry {seq}: {violations}"));
         }
-        for violations in self.check_jobs(world, &before, entry, &outcome) {
+        for violations in self.check_jobs(world, &whole_before, entry, &outcome) {
             world.violation(format!("entry {seq}: {violations}"));
         }
         if outcome.is_ok() && before.cluster().is_some() && before.nodes.get(entry.id.node).is_none() {
@@ -139,7 +149,7 @@ impl Reference {
 
     /// Runs the job, queue and schedule oracles on one entry.
     fn check_jobs(&mut self, world: &World, before: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
-        let (after, replies) = (&self.state, outcome.as_deref().ok());
+        let (after, replies) = (&self.whole, outcome.as_deref().ok());
         let mut violations = self.queues.check_entry(before, after, entry, outcome);
         violations.extend(self.jobs.check_entry(before, after, entry, replies, &self.queues, &world.attempts()));
         violations.extend(self.schedules.check_entry((before, after), entry, replies, &self.jobs, &self.queues));

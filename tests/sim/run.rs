@@ -11,7 +11,7 @@ use crate::tree_client::ANN;
 use crate::world::World;
 use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
-    VmSpec,
+    SettingsChanges, VmSpec,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -359,7 +359,9 @@ impl Simulation {
         }
         // A second user, so that not all jobs belong to root.
         let ann = Command::UserNew { name: "ann".to_owned(), role: Role::Operator, uid: Some(ANN) };
-        self.submit(&root, vec![ann])?;
+        let resident_jobs = self.world.config.resident_jobs;
+        let changes = resident_jobs.map(|_| SettingsChanges { resident_jobs, ..SettingsChanges::default() });
+        self.submit(&root, changes.map(|changes| Command::SettingsSet { changes }).into_iter().chain([ann]).collect())?;
         self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images.iter().len() > 0)?;
         for _ in 0..REGISTERS {
             let spec = VmSpec { grace_ms: 3_600_000, ..VmSpec::default() };

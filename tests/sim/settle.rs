@@ -73,7 +73,7 @@ fn finishing_commands(world: &World) -> Vec<Command> {
 pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let world = &simulation.world;
     let reference = world.reference();
-    let state = &reference.state;
+    let state = &reference.whole;
     let free_capacity = |node: &blixard::engine::state::Node| reference.placements.free_for_job(state, node);
     if let Some(reason) = reference.jobs.unsettled(state, &reference.queues, free_capacity) {
         return Some(reason);
@@ -117,7 +117,7 @@ pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
     let world = simulation.world.clone();
     let pending = Arc::new(AtomicUsize::new(0));
     let jobs: Vec<_> =
-        world.reference().state.jobs.iter().filter(|job| job.state == JobState::Succeeded).cloned().collect();
+        world.reference().whole.jobs.iter().filter(|job| job.state == JobState::Succeeded).cloned().collect();
     for job in jobs {
         let Some(at) = job.node.and_then(|id| simulation.nodes.get(id.0 as usize - 1)) else { continue };
         let Some(tree) = at.tree() else { continue };

@@ -8,6 +8,7 @@ mod clocks;
 mod constraints;
 mod disks;
 mod driver;
+mod eviction;
 mod faults;
 mod history;
 mod hypervisor;

@@ -8,6 +8,7 @@ use crate::raft::Raft;
 use crate::random::Random;
 use crate::reference::Reference;
 use crate::vm_processes::{MEMORY_BYTES, VmProcesses};
+use blixard::engine::storage::archive::MemoryStore;
 use sha2::{Digest, Sha256};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,7 @@ pub const START_MS: u64 = 1_800_000_000_000;
 /// The most violations that one run reports.
 const VIOLATIONS_MAX: usize = 20;
 
-/// The clocks of one host.
+/// The clocks and the archive of one host.
 #[derive(Debug, Default)]
 pub struct Host {
     /// The wall clock, in Unix milliseconds.
@@ -25,6 +26,8 @@ pub struct Host {
     /// The boot-time clock. It continues across reboots so that readings stay comparable.
     pub boot_us: AtomicU64,
     pub reboots: AtomicU64,
+    /// Used only if jobs are evicted.
+    pub archive: MemoryStore,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +36,8 @@ pub struct WorldConfig {
     pub memory_bytes: u64,
     /// Scale mode: no per-entry checks, no random workload and no random faults.
     pub is_large: bool,
+    /// Set if ended jobs are evicted.
+    pub resident_jobs: Option<u64>,
 }
 
 pub struct World {
@@ -83,7 +88,11 @@ impl World {
             seed,
             [nodes, workers, spares],
             printed,
-            WorldConfig { memory_bytes: MEMORY_BYTES, is_large: false },
+            WorldConfig {
+                memory_bytes: MEMORY_BYTES,
+                is_large: false,
+                resident_jobs: crate::eviction::resident_jobs(seed),
+            },
         )
     }
 

@@ -65,7 +65,7 @@ impl Cluster {
     }
 
     pub fn job_state(&self, job: u64) -> JobState {
-        self.expect_job(job).state
+        self.state.jobs.state_of(JobId(job)).unwrap()
     }
 
     pub fn job_report(&mut self, job: u64, report: JobReport) -> Result<Reply, Refusal> {

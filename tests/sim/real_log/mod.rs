@@ -34,7 +34,12 @@ pub fn run(seed: u64, scenario: Scenario, printed: bool) -> Report {
     let with_tofu = scenario == Scenario::Tofu;
     // The cluster key must be on two nodes.
     let members = [3_usize, 3, 1, 3, 5, 2, 3][(seed % 7) as usize].max(if with_tofu { 2 } else { 1 });
-    let world = World::with(seed, [members, 0, SPARES], printed, WorldConfig { memory_bytes: 0, is_large: false });
+    let world = World::with(
+        seed,
+        [members, 0, SPARES],
+        printed,
+        WorldConfig { memory_bytes: 0, is_large: false, resident_jobs: None },
+    );
     let cluster = Arc::new(Cluster::new(&world, with_tofu));
     run::report_failures(&world, || Simulation::new(&cluster)?.simulate());
     let oracle = cluster.oracle();
