@@ -180,6 +180,10 @@ async fn long_listings_and_whole_arrays_are_read_in_batches() {
     // The parent of a cancelled array stays in memory, as does the whole third array.
     for parent in [1, 1_002, 3_004, 4_005] {
         cluster.write(&format!("jobs/{parent}/ctl"), "cancel").await.unwrap();
+        // One entry tells the parent of only some of its members.
+        while cluster.state_of(parent) != Some(JobState::Cancelled) {
+            cluster.report(Command::JobsDue).await;
+        }
     }
     let before = cluster.read("jobs/list").await;
     cluster.evict(4_000).await;
