@@ -8,7 +8,7 @@ use super::output::print;
 use super::status_file::{own_node_status, status_value};
 use crate::ninep::client::{Client, ClientError};
 use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::text::{Code, hex};
 use sha2::{Digest, Sha256};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IsTerminal, Write};
@@ -121,9 +121,9 @@ async fn build(images: &Path, agent: &str) -> Result<(), Failure> {
 
 /// The hash under which a node registers the image: that of its files' hashes.
 fn image_hash(images: &Path) -> io::Result<String> {
-    let hex = |bytes: &[u8]| Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let parts = ["image.toml", "kernel", "initrd"].map(|file| fs::read(images.join(NAME).join(file)).map(|b| hex(&b)));
-    Ok(hex(parts.into_iter().collect::<io::Result<String>>()?.as_bytes()))
+    let hash = |bytes: &[u8]| hex(Sha256::digest(bytes));
+    let parts = ["image.toml", "kernel", "initrd"].map(|file| fs::read(images.join(NAME).join(file)).map(|b| hash(&b)));
+    Ok(hash(parts.into_iter().collect::<io::Result<String>>()?.as_bytes()))
 }
 
 async fn image_status(client: &Client) -> Result<Option<String>, Failure> {

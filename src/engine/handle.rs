@@ -22,7 +22,7 @@ use super::storage::audit::{AuditLines, AuditReader};
 use super::storage::backup;
 use super::storage::backup::BACKUPS_MAX;
 use super::storage::format_stamp::FormatStamp;
-use crate::text::Refusal;
+use crate::text::{Refusal, hex};
 use crate::util::chunk_stream::ChunkReader;
 use crate::util::clock::{ClockError, HybridClock, HybridTime};
 use crate::util::mutants::{Mutant, injected};
@@ -369,7 +369,7 @@ impl Engine {
     /// The hex digest of all outcomes up to the entry `seq`, if that is the newest applied entry. It is the same on all
     /// nodes unless one has diverged.
     pub fn digest_of(&self, seq: u64) -> Option<String> {
-        self.shared.view.digest_of(seq).map(|digest| digest.iter().map(|byte| format!("{byte:02x}")).collect())
+        self.shared.view.digest_of(seq).map(hex)
     }
 
     /// This node's hybrid clock, which advances even while nothing is submitted. Fails if the system clock cannot be

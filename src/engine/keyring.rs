@@ -3,7 +3,7 @@
 //! The file has one line per key, `blixard-key-1 ID BASE64`, so two files are merged by concatenation. The id is a
 //! fingerprint of the key, which also detects damage. An export has the same format.
 
-use super::storage::blobs::hex;
+use crate::text::hex;
 use crate::util::atomic_file;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -54,7 +54,7 @@ impl Key {
     /// The key's fingerprint, which is public.
     pub fn id(&self) -> String {
         let hash = Sha256::new().chain_update(LINE_PREFIX).chain_update(self.0.as_slice()).finalize();
-        hex(&hash).chars().take(2 * ID_BYTES).collect()
+        hex(hash).chars().take(2 * ID_BYTES).collect()
     }
 
     fn cipher(&self) -> Result<LessSafeKey, CryptoError> {

@@ -15,6 +15,7 @@
 //! ```
 
 use super::MSIZE;
+use crate::text::hex;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
@@ -43,7 +44,7 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(45);
 pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool) -> io::Result<BufReader<S>> {
     let mut nonce = [0_u8; 16];
     rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
-    let nonce: String = nonce.iter().map(|byte| format!("{byte:02x}")).collect();
+    let nonce = hex(nonce);
     let mut stream = BufReader::new(stream);
     if resumes {
         stream.write_all(&vec![0; MSIZE as usize]).await?;

@@ -3,6 +3,7 @@
 use super::tls::cert_info::{CertInfo, CertPurpose};
 use super::tls::expiry::Expiry;
 use super::tls::revoked_nodes::RevokedNodes;
+use crate::text::hex;
 use crate::util::clock::system_millis;
 use arc_swap::ArcSwap;
 use rustls::pki_types::pem::PemObject;
@@ -197,7 +198,7 @@ impl Identity {
 
     /// The SHA-256 of the CA's first certificate, in hexadecimal. It identifies the cluster.
     pub fn authority_fingerprint(&self) -> Option<String> {
-        self.authority_sha256().map(|sha256| sha256.map(|byte| format!("{byte:02x}")).concat())
+        self.authority_sha256().map(hex)
     }
 
     /// The SHA-256 of the first CA certificate, which joining nodes pin.

@@ -6,7 +6,7 @@ pub mod columns;
 mod decimal;
 pub mod dial;
 pub mod duration;
-pub mod hex;
+mod hex;
 pub mod kv;
 pub mod log_filter;
 pub mod name;

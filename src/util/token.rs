@@ -3,7 +3,7 @@
 //! The id saves an index of all tokens, and the prefix lets secret scanners find a leaked one. A plain SHA-256 is
 //! enough to store a token, because the secret is too long to guess.
 
-use crate::text::Refusal;
+use crate::text::{Refusal, hex};
 use sha2::{Digest, Sha256};
 
 const PREFIX: &str = "blx_";
@@ -15,7 +15,7 @@ pub fn generate(user_id: u64) -> Result<(String, [u8; 32]), Refusal> {
     // Requests of up to 256 bytes never return short.
     rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())
         .map_err(|errno| Refusal::fault(format!("cannot generate a token: {errno}")))?;
-    let token = format!("{PREFIX}{user_id}_{}", secret.map(|byte| format!("{byte:02x}")).concat());
+    let token = format!("{PREFIX}{user_id}_{}", hex(secret));
     let sha256 = Sha256::digest(&token).into();
     Ok((token, sha256))
 }

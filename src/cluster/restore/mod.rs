@@ -18,10 +18,9 @@ use crate::engine::state::rules::RULES_HISTORY;
 use crate::engine::state::{ActualState, InputPart, Role, State};
 use crate::engine::storage::archive::{Position, StoreError};
 use crate::engine::storage::backup::{BackupError, BackupHeader};
-use crate::engine::storage::blobs::hex;
 use crate::engine::storage::{backup, inputs};
 use crate::engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, replay_offline_log};
-use crate::text::{Refusal, time::rfc3339};
+use crate::text::{Refusal, hex, time::rfc3339};
 use crate::util::clock::system_millis;
 use bytes::Bytes;
 use clap::Args;
@@ -156,7 +155,7 @@ struct RestoreSource {
 fn read_backup(from: &Path) -> Result<RestoreSource, BackupError> {
     let mut hashes = BTreeSet::new();
     let note = |part: Bytes| {
-        hashes.insert(hex(&Sha256::digest(part)));
+        hashes.insert(hex(Sha256::digest(part)));
         Ok(())
     };
     let opened = File::open(from)?;

@@ -62,8 +62,7 @@ use super::host::{HostError, HostParts};
 use super::hypervisor::{Capabilities, Hypervisor};
 use super::state::node::NO_HYPERVISOR;
 use super::state::{Command, Principal, State, VmId};
-use super::storage::blobs::hex;
-use crate::text::Refusal;
+use crate::text::{Refusal, hex};
 use crate::util::supervisor::WeakSupervisor;
 use images::{KernelImages, scan_images};
 use instances::Instances;
@@ -87,7 +86,7 @@ const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A short tag that distinguishes this data directory's network devices from those of other daemons on the same host.
 pub fn device_tag(data_dir: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
-    let hash = hex(&Sha256::digest(data_dir.as_os_str().as_bytes()));
+    let hash = hex(Sha256::digest(data_dir.as_os_str().as_bytes()));
     hash.chars().take(5).collect()
 }
 

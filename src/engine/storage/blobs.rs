@@ -12,6 +12,7 @@
 use crate::engine::host::files::{ignore_missing, remove_if_exists};
 use crate::engine::host::sparse::{self, SparseWriter};
 use crate::engine::log::DISK_RESERVE_BYTES;
+use crate::text::hex;
 use crate::util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -220,7 +221,7 @@ impl BlobWriter {
     /// Ends the blob. The file is removed unless it is committed, or was resumed and has the expected hash.
     pub fn finish(self) -> io::Result<StagedBlob> {
         let BlobWriter { output, mut temp, hasher } = self;
-        let sha256 = hex(&hasher.finalize());
+        let sha256 = hex(hasher.finalize());
         temp.keep &= temp.path.ends_with(&sha256);
         let size_bytes = output.finish()?;
         temp.file.set_permissions(Permissions::from_mode(0o444))?;
@@ -260,11 +261,6 @@ impl StagedBlob {
     }
 }
 
-/// Lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 async fn sync(file: Arc<File>) -> io::Result<()> {
     blocking::run(move || file.sync_all()).await.map_err(io::Error::other)?
 }
@@ -279,7 +275,7 @@ mod tests {
     }
 
     fn sha256() -> String {
-        hex(&Sha256::digest(content()))
+        hex(Sha256::digest(content()))
     }
 
     #[tokio::test]

@@ -2,8 +2,9 @@
 //!
 //! It is separate from the store of images, which every uid may read, because a job's input is private.
 
-use super::blobs::{self, Blobs, hex};
+use super::blobs::{self, Blobs};
 use crate::engine::state::InputPart;
+use crate::text::hex;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -33,7 +34,7 @@ pub fn read(path: &Path, part: &InputPart) -> io::Result<Bytes> {
 
 /// Passes the contents of a part through. Fails with [`io::ErrorKind::InvalidData`] if they do not have its hash.
 pub fn verify(data: Bytes, part: &InputPart) -> io::Result<Bytes> {
-    match hex(&Sha256::digest(&data)) == part.sha256 {
+    match hex(Sha256::digest(&data)) == part.sha256 {
         true => Ok(data),
         false => Err(io::Error::new(io::ErrorKind::InvalidData, format!("the copy of {} is damaged", part.sha256))),
     }

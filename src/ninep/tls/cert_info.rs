@@ -1,5 +1,6 @@
 //! Certificate parsing: the subject's name, the serial number, the validity period and the purpose.
 
+use crate::text::hex;
 use crate::text::time::rfc3339;
 use std::net::IpAddr;
 use x509_parser::certificate::X509Certificate;
@@ -98,7 +99,7 @@ fn serial(raw: &[u8]) -> String {
         [0, rest @ ..] if !rest.is_empty() => rest,
         raw => raw,
     };
-    digits.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(digits)
 }
 
 fn purpose(certificate: &X509Certificate<'_>) -> CertPurpose {

@@ -4,7 +4,7 @@ use super::jobs::{JobCleanup, final_state};
 use super::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::support::random::Random;
 use crate::support::wait::wait_for;
-use blixard::engine::storage::blobs::hex;
+use blixard::text::hex;
 use sha2::{Digest, Sha256};
 
 /// Three parts and a tail.
@@ -25,7 +25,7 @@ fn submit(node: &Node, attributes: &str) -> (String, Vec<u8>) {
 
 fn assert_job_read(node: &Node, id: &str, data: &[u8]) {
     assert_eq!(final_state(node, id), "succeeded", "{}", node.read(&format!("jobs/{id}/status")));
-    assert_eq!(node.read(&format!("jobs/{id}/out")), format!("{}  -\n", hex(&Sha256::digest(data))));
+    assert_eq!(node.read(&format!("jobs/{id}/out")), format!("{}  -\n", hex(Sha256::digest(data))));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Vendors' checksum files.
 
 use super::error::storage_error;
-use crate::engine::storage::blobs::{StagedBlob, hex};
-use crate::text::Refusal;
+use crate::engine::storage::blobs::StagedBlob;
+use crate::text::{Refusal, hex};
 use crate::util::blocking;
 use sha2::{Digest, Sha512};
 use std::fs::File;
@@ -57,7 +57,7 @@ fn sha512(path: &Path) -> io::Result<String> {
     loop {
         let count = file.read(&mut buffer)?;
         match buffer.get(..count) {
-            None | Some([]) => return Ok(hex(&hasher.finalize())),
+            None | Some([]) => return Ok(hex(hasher.finalize())),
             Some(part) => hasher.update(part),
         }
     }

@@ -3,7 +3,7 @@
 use super::watch::ImagesWatch;
 use crate::engine::adapters::JobBootImage;
 use crate::engine::hypervisor::HypervisorError;
-use crate::engine::storage::blobs::hex;
+use crate::text::hex;
 use crate::text::name;
 use crate::util::blocking;
 use serde::{Deserialize, Serialize};
@@ -168,7 +168,7 @@ impl HashCache {
             hasher.update(chunk);
             progress.fetch_add(1, Ordering::Relaxed);
         }
-        let hash = hex(&hasher.finalize());
+        let hash = hex(hasher.finalize());
         self.0.insert(path.to_owned(), (metadata.len(), modified, hash.clone()));
         Ok((metadata.len(), hash))
     }
@@ -236,7 +236,7 @@ fn hash(images: &Path, image: &str, hashes: &mut HashCache, progress: &AtomicU64
         size_bytes += size;
         hasher.update(hash);
     }
-    Ok(ScannedImage { name: image.to_owned(), size_bytes, sha256: hex(&hasher.finalize()) })
+    Ok(ScannedImage { name: image.to_owned(), size_bytes, sha256: hex(hasher.finalize()) })
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::engine::agent::{AgentShared, network};
 use crate::engine::host::{HostError, Network};
 use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
 use crate::engine::state::{State, Vm};
-use crate::engine::storage::blobs::hex;
+use crate::text::hex;
 use sha2::{Digest, Sha256};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -170,7 +170,7 @@ fn uuid(cluster: &str, vm: u64) -> String {
     let [.., version, _, variant, _, _, _, _, _, _, _] = &mut id;
     *version = *version & 0x0f | 0x80;
     *variant = *variant & 0x3f | 0x80;
-    let text = hex(&id);
+    let text = hex(id);
     let part = |from: usize, to: usize| text.get(from..to).unwrap_or_default();
     format!("{}-{}-{}-{}-{}", part(0, 8), part(8, 12), part(12, 16), part(16, 20), part(20, 32))
 }

@@ -5,6 +5,7 @@ use super::disk::DiskPath;
 use super::host_disk::host_path;
 use super::network::SECRET_BYTES;
 use crate::engine::log::LogError;
+use crate::text::hex;
 use std::path::Path;
 
 /// The file name, in the log's directory.
@@ -50,5 +51,5 @@ fn random_hex() -> Result<String, LogError> {
     // Requests of up to 256 bytes never return short once the kernel's pool is initialized (getrandom(2)).
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|error| LogError::Failed(format!("cannot get random bytes from the kernel: {error}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex(bytes))
 }

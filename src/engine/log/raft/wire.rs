@@ -278,7 +278,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     fn hex(value: &impl Serialize) -> String {
-        postcard::to_stdvec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
+        crate::text::hex(postcard::to_stdvec(value).unwrap())
     }
 
     fn assert_bytes(message: &impl Serialize, expected: &str) {

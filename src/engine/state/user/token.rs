@@ -4,7 +4,7 @@ use crate::engine::state::context::Context;
 use crate::engine::state::{Reply, User, UserId, Users};
 use crate::text::attrs::{quote, shown};
 use crate::text::time::rfc3339;
-use crate::text::{Refusal, duration};
+use crate::text::{Refusal, duration, hex};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -39,7 +39,7 @@ impl Token {
 }
 
 fn id_of(sha256: &[u8; 32]) -> String {
-    sha256.iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    hex(sha256.split_at(ID_BYTES).0)
 }
 
 /// A change to a user's tokens. Variants and fields are part of the stored format.

@@ -4,7 +4,7 @@ use super::{delete_jobs_and_assert_clean, final_state, job_stdout, new_job, read
 use crate::node::fixture::{Node, images};
 use crate::support::random::Random;
 use crate::support::wait::wait_for;
-use blixard::engine::storage::blobs::hex;
+use blixard::text::hex;
 use sha2::{Digest, Sha256};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ const MIB: usize = 1 << 20;
 
 /// What sha256sum(1) prints for its standard input.
 fn checksum(data: &[u8]) -> String {
-    format!("{}  -\n", hex(&Sha256::digest(data)))
+    format!("{}  -\n", hex(Sha256::digest(data)))
 }
 
 fn blobs(node: &Node) -> Vec<PathBuf> {
