@@ -70,7 +70,7 @@ impl Daemon {
             cluster.is_bootstrapped.store(!cluster.disks[*host].is_halted(), Ordering::Relaxed);
         }
         self.engine.get_or_init(|| engine.clone());
-        for _ in 0..CLIENTS {
+        for _ in 0..if cluster.tofu.is_some() { 1 } else { CLIENTS } {
             tokio::spawn(self.clone().run_client(engine.clone()));
         }
         self.start_backend(&engine);

@@ -26,6 +26,8 @@ use tofu::Clients;
 const SETTLE_TIMEOUT_MS: u64 = 90_000;
 /// The hosts that may join later.
 const SPARES: usize = 2;
+/// With OpenTofu clients, the chance of a calm period before each fault.
+const CALM_PERCENT: u64 = 25;
 
 type BoxError = Box<dyn std::error::Error>;
 
@@ -92,14 +94,26 @@ impl Simulation {
                 host.crash_after(random.below(40), Crash::PowerFailure, 0);
             }
         }
-        let (ends, pause_max_ms) = (random.between(15_000, 30_000), random.between(500, 2_000));
+        let (mut ends, pause_max_ms) = (random.between(15_000, 30_000), random.between(500, 2_000));
         while self.world.now() < ends {
-            let next_fault_ms = self.world.now() + random.below(pause_max_ms);
-            while self.world.now() < next_fault_ms {
-                self.advance()?;
+            // A run of OpenTofu takes many commits, so it needs calm periods. They prolong the scenario.
+            if self.clients.is_some() && random.percent(CALM_PERCENT) {
+                let calm_ms = random.between(2_000, 6_000);
+                faults::heal(&self.cluster);
+                self.run_for(calm_ms)?;
+                ends += calm_ms / 2;
             }
+            self.run_for(random.below(pause_max_ms))?;
             let fault = enabled[random.index(enabled.len())];
             faults::inject(&self.cluster, &mut self.hosts, fault, &mut random)?;
+        }
+        Ok(())
+    }
+
+    fn run_for(&mut self, ms: u64) -> Result<(), BoxError> {
+        let until = self.world.now() + ms;
+        while self.world.now() < until {
+            self.advance()?;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 const WRITERS: usize = 3;
 const ATTEMPTS_MAX: usize = 6;
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(600);
 const RESPONSE_LOSS_PERCENT: u64 = 10;
 const DUPLICATE_PERCENT: u64 = 15;
 const DUPLICATE_DELAY_MAX_MS: u64 = 3_000;
@@ -74,7 +74,7 @@ impl Client {
 
     async fn run_writer(self) {
         while self.is_busy() {
-            self.pause(400).await;
+            self.pause(500).await;
             let id = format!("{:016x}", self.world().random().u64());
             match self.call(Request::Lock(id.clone())).await {
                 Ok(_) => {
@@ -84,7 +84,7 @@ impl Client {
                         let _failed = self.call(Request::Unlock(id)).await;
                     }
                 }
-                Err(refusal) if refusal.code == Code::Busy && self.chance(10) => {
+                Err(refusal) if refusal.code == Code::Busy && self.chance(20) => {
                     let _failed = self.call(Request::ForceUnlock).await;
                 }
                 Err(_) => {}
@@ -97,7 +97,7 @@ impl Client {
         let mut current = self.call(Request::Read).await?.map(|(document, _)| document);
         let writes = self.world().random().below(4);
         for _ in 0..writes {
-            self.pause(if self.chance(15) { 2_000 } else { 100 }).await;
+            self.pause(if self.chance(15) { 1_500 } else { 50 }).await;
             let next = Document::after(current, &mut self.world().random());
             self.call(Request::Write(WriteIntent::Update { lock: Some(id.to_owned()) }, next)).await?;
             current = Some(next);
