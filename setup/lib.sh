@@ -115,7 +115,8 @@ build() {
     local profile=$1 profile_dir=$1
     [ "$profile" = dev ] && profile_dir=debug
     log "building blixard ($profile); the first build takes a few minutes"
-    cargo build --quiet --locked --profile "$profile" --bin blixard >&2 || die "the build failed: see above"
+    cargo build --quiet --locked --profile "$profile" --features "${BLIXARD_FEATURES-}" --bin blixard >&2 ||
+        die "the build failed: see above"
     printf '%s/%s/blixard\n' "$TARGET" "$profile_dir"
 }
 
@@ -123,15 +124,16 @@ build() {
 build_guest() {
     local profile=$1 profile_dir=$1
     [ "$profile" = dev ] && profile_dir=debug
-    cargo build --quiet --locked --profile "$profile" --bin blixard-guest >&2 ||
+    cargo build --quiet --locked --profile "$profile" --features "${BLIXARD_FEATURES-}" --bin blixard-guest >&2 ||
         die "the guest agent build failed: see above"
     printf '%s/%s/blixard-guest\n' "$TARGET" "$profile_dir"
 }
 
-# Cargo flags for the simulator's build: this crate is optimised like its dependencies, with all assertions and the
-# injectable bugs. There are few codegen units, because each one optimises its own copy of inlined code.
-OPTIMISED=(--features mutants --config profile.dev.package.blixard.opt-level=1
-    --config profile.dev.package.blixard.incremental=false --config profile.dev.package.blixard.codegen-units=4)
+# optimised COMMAND...: runs a command whose builds are those of ./test and ./sim: optimised, with all assertions and
+# with the injectable bugs, which only the simulator activates.
+optimised() {
+    RUSTC_WORKSPACE_WRAPPER=$PWD/setup/optimising-rustc CARGO_INCREMENTAL=0 BLIXARD_FEATURES=mutants "$@"
+}
 
 # simulate COMMAND...: runs the simulator with its temporary files in memory.
 simulate() {

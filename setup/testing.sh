@@ -60,23 +60,18 @@ make_fixtures() {
     setup/make-opentofu "$TARGET"
 }
 
+# This builds the programs and the simulator too.
 build_test_binaries() {
-    cargo nextest list --locked --cargo-quiet --list-type binaries-only --message-format json > "$TEST_BINARIES"
-}
-
-# The daemon and the guest agent share the simulator's optimised library, and replace the unoptimised programs that were
-# built with the tests. run_tests does not build, so the tests run these. Only the simulator activates injected bugs.
-build_optimised_programs() {
-    cargo build "${OPTIMISED[@]}" --quiet --locked --bin blixard --bin blixard-guest --example sim
-    setup/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-guest"
+    optimised cargo nextest list --locked --cargo-quiet --features mutants --list-type binaries-only \
+        --message-format json > "$TEST_BINARIES"
 }
 
 # Everything that needs the network or the compiler.
 build_for_tests() {
     in_background phase "cloud image and clients" make_fixtures
-    phase "building the tests" build_test_binaries
+    phase "building" build_test_binaries
     await_background
-    phase "building the optimised daemon and the simulator" build_optimised_programs
+    setup/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-guest"
 }
 
 run_tests() { cargo nextest run --binaries-metadata "$TEST_BINARIES" "$@"; }
