@@ -23,15 +23,22 @@ impl SourceDatabase {
         SourceDatabase { copy: Some((header, Box::new(file))), records: Vec::new() }
     }
 
-    /// The database of a stopped node, and the records that only its log has. The error, if any, means that the
+    /// The database of a stopped node, and the records that only its log has. The text, if any, says why the
     /// result lacks records.
-    pub(super) async fn in_data_dir(data_dir: &Path, replayed: &OfflineState) -> (SourceDatabase, Option<String>) {
+    pub(super) async fn in_data_dir(
+        data_dir: &Path,
+        replayed: &OfflineState,
+    ) -> Result<(SourceDatabase, Option<String>), StoreError> {
         if replayed.state.rules() < RULES_HISTORY {
-            return (SourceDatabase::default(), None);
+            return Ok((SourceDatabase::default(), None));
         }
         let store = SqliteStore::new(data_dir);
         let exported = export(&store).await;
         store.close().await;
+        // The database may be intact, so `--accept-loss` must not discard it.
+        if let Err(error @ (StoreError::Refused(_) | StoreError::Version(_))) = &exported {
+            return Err(error.clone());
+        }
         let seq = exported.as_ref().map_or(0, |(header, _)| header.seq);
         let floor = replayed.archive_floor;
         let loss = (seq < floor).then(|| match &exported {
@@ -40,7 +47,8 @@ impl SourceDatabase {
             Ok(_) => format!("it ends at entry {seq}, and the log starts after entry {floor}"),
         });
         let later = replayed.archive_records.iter().filter(|(entry, _)| *entry > seq);
-        (SourceDatabase { copy: exported.ok(), records: later.map(|(_, records)| records.clone()).collect() }, loss)
+        let records = later.map(|(_, records)| records.clone()).collect();
+        Ok((SourceDatabase { copy: exported.ok(), records }, loss))
     }
 
     pub(super) fn bytes(&self) -> Option<u64> {

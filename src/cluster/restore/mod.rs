@@ -197,7 +197,7 @@ async fn read_data_dir(from: &Path, accept_loss: bool) -> Result<RestoreSource, 
     let replayed = replay_offline_log(&log, accept_loss).await?;
     // The directory has been changed, so say this even if the restore fails later.
     replayed.loss.iter().for_each(|loss| warn(loss));
-    let (database, loss) = SourceDatabase::in_data_dir(from, &replayed).await;
+    let (database, loss) = SourceDatabase::in_data_dir(from, &replayed).await?;
     match loss {
         Some(loss) if accept_loss => warn(&format!("warning: the history database is not complete: {loss}")),
         Some(loss) => return Err(RestoreError::DatabaseLost(loss)),

@@ -17,7 +17,9 @@ pub use rows::SCHEMA;
 use super::file::ArchiveFile;
 use super::query::{Query, Rows};
 use super::store::{ArchiveStore, OldestRows, Position, Records, StoreError};
+use crate::engine::log::{DISK_RESUME_BYTES, check_disk_space};
 use crate::engine::state::{Job, JobId};
+use crate::text::Refusal;
 use crate::util::blocking;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -183,6 +185,17 @@ async fn shut_down(hiqlite: Option<Hiqlite>) {
     }
 }
 
+/// A copy that filled the disk would make the log's writes fail, and so stop the node.
+fn check_space_for_copy(dir: &Path, bytes: u64) -> Result<(), StoreError> {
+    let required = bytes.saturating_add(DISK_RESUME_BYTES);
+    check_disk_space(dir, required).map_err(|_about_the_log| {
+        StoreError::Refused(Refusal::no_space(format!(
+            "no space left for a copy of the history database: it needs {} MiB; free some, or use another member",
+            required.div_ceil(1 << 20)
+        )))
+    })
+}
+
 /// Moves a copy into a staged directory, and verifies it.
 fn stage_copy(directory: &Directory, copy: &ArchiveFile) -> Result<Staged, StoreError> {
     if !copy.matches_hash()? {
@@ -227,6 +240,7 @@ impl ArchiveStore for SqliteStore {
     async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError> {
         // hiqlite leaves other files beside its copy, so the copy is made in a directory of its own.
         let (staged, path) = self.in_directory(|directory| Ok((directory.stage()?, directory.staging_path()?))).await?;
+        check_space_for_copy(&staged.0, self.bytes())?;
         let snapshot = self.opened().await?.build_snapshot_into(database_in(&staged.0)).await?;
         directory::make_private(&snapshot.path)?;
         std::fs::rename(&snapshot.path, &path)?;
