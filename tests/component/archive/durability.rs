@@ -44,6 +44,18 @@ async fn an_evicted_job_is_read_back_unchanged_until_it_is_deleted() {
     let engine = node.start(OnLoss::Refuse).await.unwrap();
     let (id, spec) = (JobId(1), JobSpec { argv: JobSpec::shell("true"), memory_bytes: 64 << 20, ..JobSpec::default() });
     let verb = |verb| Command::Job { job: id, verb, conditions: Conditions::default() };
+    let up = Command::NodeUp {
+        host_boot: "boot".to_owned(),
+        hypervisor: "simulated".to_owned(),
+        memory_bytes: 1 << 30,
+        cpus: 1,
+        vcpus_max: None,
+        arch: "x86_64".to_owned(),
+        disk_bytes: 0,
+    };
+    let adapters = Command::NodeAdapters { adapters: vec!["process".to_owned()], broken: Vec::new() };
+    // A node that is down gets no jobs, so this one ends as soon as it is cancelled.
+    engine.submit(Principal::Agent, vec![up, adapters, Command::NodeDown]).await.unwrap();
     submit(&engine, Command::JobNew { request: Box::new(spec.into()), key: None }).await.unwrap();
     submit(&engine, verb(JobVerb::Cancel)).await.unwrap();
     let resident = engine.state();

@@ -36,6 +36,10 @@ async fn a_single_node_starts_without_its_database_only_if_the_loss_is_accepted(
     assert!(node.history().join("damaged").is_dir());
     engine.close().await;
 
+    let page = node.count("SELECT rootpage FROM sqlite_schema WHERE name = 'events'");
+    overwrite(&node, (page.cast_unsigned() - 1) * 4096);
+    refuse_then_accept(&node, "the history database is damaged").await.close().await;
+
     std::fs::remove_dir_all(node.history()).unwrap();
     let engine = refuse_then_accept(&node, "it is missing or empty").await;
     append(&engine, 3..4, SMALL).await;
@@ -91,13 +95,12 @@ async fn a_flipped_bit_on_a_single_node_affects_only_its_own_data() {
 async fn a_write_that_meets_damage_stops_a_single_node_and_repairs_a_member() {
     let node = Node::stopped().await;
     let peer = Peer::of(&node, Answer::Prompt);
-    let page = node.count("SELECT rootpage FROM sqlite_schema WHERE name = 'events'");
-    overwrite(&node, (page.cast_unsigned() - 1) * 4096);
+    rusqlite::Connection::open(node.store.database_path()).unwrap().execute_batch("DROP TABLE events").unwrap();
 
     let engine = node.start(OnLoss::Refuse).await.unwrap();
     submit(&engine, Command::UserNew { name: "ann".to_owned(), role: Role::Viewer, uid: None }).await.unwrap();
     let failure = with_timeout("the engine to fail", engine.failed()).await;
-    assert!(matches!(&failure, EngineFailure::Archive(message) if message.contains("malformed")), "{failure}");
+    assert!(matches!(&failure, EngineFailure::Archive(message) if message.contains("no such table")), "{failure}");
     node.crash(engine).await;
 
     let engine = node.start_as_member(&peer, OnLoss::Refuse).await;

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use database::{SCHEMA_VERSION, Space};
 use directory::{Directory, Staged, database_in};
 use hiqlite::external_state_machine::{
-    CommitSequence, DeterministicSqliteOperation, ExternalCommit, ExternalDurability, ExternalSqlite,
+    CommitSequence, DeterministicSqliteOperation, ExternalCommit, ExternalDurability, ExternalError, ExternalSqlite,
     ExternalSqliteOptions, Sha256Digest,
 };
 use rusqlite::{Connection, Transaction};
@@ -143,7 +143,12 @@ impl SqliteStore {
             Ok(directory.remove_dirty_marker()?)
         });
         prepare.await?;
-        let hiqlite = Hiqlite::open(options(&self.directory.current())).await?;
+        let opened = Hiqlite::open(options(&self.directory.current())).await;
+        // hiqlite looks into every table as it connects, and reports a failure of that without its code.
+        if matches!(opened, Err(ExternalError::Setup(_))) {
+            self.in_directory(|directory| database::verify(&database_in(&directory.current()))).await?;
+        }
+        let hiqlite = opened?;
         directory::make_markers_private(&self.directory.current())?;
         let position = hiqlite.last_applied().await?.map(|last| last.commit.coordinate).unwrap_or_default();
         let _rolled_back = commit(&hiqlite, Operation::ResetPriority, position).await;
