@@ -5,7 +5,8 @@ use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole};
 use crate::fs::core::server::Server;
 use crate::ninep::client::ClientError;
 use crate::ninep::linux::open as flags;
-use crate::text::Refusal;
+use crate::text::{Code, Refusal};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -13,7 +14,10 @@ use tokio::time::timeout;
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 const LARGE_FILE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes a request to a file of a member, and reads the response. Fails with EAGAIN if no member responds.
+/// Writes a request to a file of a member, and reads the response.
+///
+/// # Errors
+/// EIO if that is the answer of every member, as for damaged data. Otherwise EAGAIN, since one of them may yet succeed.
 pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: &str) -> Result<Vec<u8>, Refusal> {
     on_any_member(server, path, MEMBER_TIMEOUT, |member| ask(server, member, path, request)).await
 }
@@ -27,7 +31,7 @@ pub(in crate::fs) async fn read_on_any_member(server: &Server, path: &str) -> Re
     on_any_member(server, path, LARGE_FILE_TIMEOUT, read_current).await
 }
 
-async fn on_any_member<Response: Future<Output = Result<Vec<u8>, String>>>(
+async fn on_any_member<Response: Future<Output = Result<Vec<u8>, Arc<ClientError>>>>(
     server: &Server,
     path: &str,
     limit: Duration,
@@ -36,32 +40,36 @@ async fn on_any_member<Response: Future<Output = Result<Vec<u8>, String>>>(
     let state = server.state();
     let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
     members.sort_by_key(|node| !node.is_live());
-    let mut failures = Vec::new();
+    let (mut failures, mut faults) = (Vec::new(), 0);
     for node in members {
         let Ok(dial) = format!("tls!{}", node.address).parse() else { continue };
         let key = PeerKey { dial, user: ANONYMOUS_USER.to_owned(), removed: state.nodes.removed_ids().collect() };
         match timeout(limit, attempt(key.clone())).await {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(reason)) => failures.push(format!("{}: {reason}", node.name)),
+            Ok(Err(error)) => {
+                faults += usize::from(error.is_refused_with(Code::Fault));
+                failures.push(format!("{}: {error}", node.name));
+            }
             Err(_elapsed) => {
                 server.peer_pool().forget(&key);
                 failures.push(format!("{}: timed out", node.name));
             }
         }
     }
-    Err(Refusal::again(format!("this worker cannot read {path} on any member ({}); try again", failures.join("; "))))
+    let message = format!("this worker cannot read {path} on any member ({})", failures.join("; "));
+    if faults > 0 && faults == failures.len() {
+        return Err(Refusal::fault(message));
+    }
+    Err(Refusal::again(format!("{message}; try again")))
 }
 
-async fn ask(server: &Server, member: PeerKey, path: &str, request: &str) -> Result<Vec<u8>, String> {
-    let opened = server.peer_pool().open(&member, server.identity(), path, flags::READ_WRITE).await;
-    let (_connection, file) = opened.map_err(|error| error.to_string())?;
-    let text = |error: ClientError| error.to_string();
-    file.write(0, request.as_bytes()).await.map_err(text)?;
-    file.read_all().await.map_err(text)
+async fn ask(server: &Server, member: PeerKey, path: &str, request: &str) -> Result<Vec<u8>, Arc<ClientError>> {
+    let (_connection, file) = server.peer_pool().open(&member, server.identity(), path, flags::READ_WRITE).await?;
+    file.write(0, request.as_bytes()).await?;
+    Ok(file.read_all().await?)
 }
 
-async fn read(server: &Server, member: &PeerKey, path: &str) -> Result<Vec<u8>, String> {
-    let opened = server.peer_pool().open(member, server.identity(), path, flags::READ_ONLY).await;
-    let (_connection, file) = opened.map_err(|error| error.to_string())?;
-    file.read_all().await.map_err(|error| error.to_string())
+async fn read(server: &Server, member: &PeerKey, path: &str) -> Result<Vec<u8>, Arc<ClientError>> {
+    let (_connection, file) = server.peer_pool().open(member, server.identity(), path, flags::READ_ONLY).await?;
+    Ok(file.read_all().await?)
 }
