@@ -196,13 +196,11 @@ async fn long_listings_and_whole_arrays_are_read_in_batches() {
     assert!(names.eq(1..=5_005_u64));
 
     // More than a page of jobs is deleted under an open listing.
+    assert_eq!(resolve(list.read(0, 1)).await.unwrap().len(), 1);
     cluster.write("jobs/1002/ctl", "delete").await.unwrap();
     let rest = resolve(list.read(1, 1 << 20)).await.unwrap();
-    let ids = str::from_utf8(&rest)
-        .unwrap()
-        .lines()
-        .skip(1)
-        .map(|line| line.split(' ').next().unwrap().parse::<u64>().unwrap());
+    let rows = str::from_utf8(&rest).unwrap().lines().skip(1);
+    let ids = rows.map(|row| row.split(' ').next().unwrap().parse::<u64>().unwrap());
     assert!(ids.eq((1..=1_002).chain(2_003..=5_005_u64)));
 
     cluster.write("jobs/1/ctl", "retry").await.unwrap();
