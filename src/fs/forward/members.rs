@@ -1,7 +1,7 @@
 //! A worker's requests for data that only members have. They are its own, so it checks the user's rights itself.
 
 use super::peer_pool::PeerKey;
-use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole};
+use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole, State};
 use crate::fs::core::server::Server;
 use crate::ninep::client::ClientError;
 use crate::ninep::linux::open as flags;
@@ -31,6 +31,13 @@ pub(in crate::fs) async fn read_on_any_member(server: &Server, path: &str) -> Re
     on_any_member(server, path, LARGE_FILE_TIMEOUT, read_current).await
 }
 
+/// The voters and learners, live ones first.
+pub(in crate::fs) fn members_to_try(state: &State) -> Vec<&Node> {
+    let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
+    members.sort_by_key(|node| !node.is_live());
+    members
+}
+
 async fn on_any_member<Response: Future<Output = Result<Vec<u8>, Arc<ClientError>>>>(
     server: &Server,
     path: &str,
@@ -38,10 +45,8 @@ async fn on_any_member<Response: Future<Output = Result<Vec<u8>, Arc<ClientError
     attempt: impl Fn(PeerKey) -> Response,
 ) -> Result<Vec<u8>, Refusal> {
     let state = server.state();
-    let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
-    members.sort_by_key(|node| !node.is_live());
     let (mut failures, mut faults) = (Vec::new(), 0);
-    for node in members {
+    for node in members_to_try(&state) {
         let Ok(dial) = format!("tls!{}", node.address).parse() else { continue };
         let key = PeerKey { dial, user: ANONYMOUS_USER.to_owned(), removed: state.nodes.removed_ids().collect() };
         match timeout(limit, attempt(key.clone())).await {

@@ -2,11 +2,10 @@
 
 use super::render::Format;
 use super::slots::WAIT_TIMEOUT;
-use crate::engine::state::{Node, NodeRole};
 use crate::engine::storage::archive::Query;
 use crate::fs::core::handles::OpenContext;
 use crate::fs::core::tree::{Handle, OpenMode};
-use crate::fs::forward;
+use crate::fs::forward::{self, members::members_to_try};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use serde_bytes::ByteBuf;
@@ -27,10 +26,8 @@ pub(super) fn encode_reply(text: Result<Vec<u8>, Refusal>) -> Result<Vec<u8>, Re
 /// the query there.
 pub(super) async fn run_on_member(open: &OpenContext, sql: String, format: Format) -> Result<Vec<u8>, Refusal> {
     let (state, sql) = (open.server.state(), Bytes::from(sql));
-    let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
-    members.sort_by_key(|node| !node.is_live());
     let mut last_refusal = Refusal::again("this worker knows no member that could run the query; try again");
-    for member in members {
+    for member in members_to_try(&state) {
         let path = format!("history/{}", format.file_name());
         let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
         let misrouted = || "the query was forwarded to a worker; try again".to_owned();
