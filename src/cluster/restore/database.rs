@@ -33,7 +33,7 @@ impl SourceDatabase {
             return Ok((SourceDatabase::default(), None));
         }
         let store = SqliteStore::new(data_dir);
-        let exported = export(&store).await;
+        let exported = export(&store, replayed).await;
         store.close().await;
         // The database may be intact, so `--accept-loss` must not discard it.
         if let Err(error @ (StoreError::Refused(_) | StoreError::Version(_))) = &exported {
@@ -69,8 +69,16 @@ impl SourceDatabase {
     }
 }
 
-async fn export(store: &SqliteStore) -> Result<(DatabaseHeader, Box<dyn Read + Send>), StoreError> {
-    let position = store.open().await?;
+async fn export(
+    store: &SqliteStore,
+    replayed: &OfflineState,
+) -> Result<(DatabaseHeader, Box<dyn Read + Send>), StoreError> {
+    let mut position = store.open().await?;
+    // The log has just been cut. The database follows it, so that the directory's node can still start.
+    if replayed.loss.is_some() && position.seq > replayed.position.seq {
+        position = replayed.position;
+        store.write(Vec::new(), position).await?;
+    }
     let copy = store.export(position.seq).await?;
     store.verify(&copy).await?;
     Ok((DatabaseHeader { seq: copy.seq, bytes: copy.bytes, sha256: copy.sha256 }, copy.reader()?))

@@ -9,7 +9,7 @@ use crate::engine::log::raft;
 use crate::engine::log::raft::OfflineLog;
 use crate::engine::log::{Log, LogError, Record, Snapshot};
 use crate::engine::state::{ENTRY_FORMAT, NodeId, State, rules};
-use crate::engine::storage::archive::{Archive, Records, Step};
+use crate::engine::storage::archive::{Archive, Position, Records, Step};
 use crate::engine::storage::audit::{AuditReader, AuditRecorder};
 use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::engine::storage::saved_events::SavedEvents;
@@ -31,6 +31,8 @@ fn unreadable(path: String, error: ReplayError) -> LogError {
 #[derive(Debug)]
 pub struct OfflineState {
     pub state: Arc<State>,
+    /// The last replayed entry.
+    pub position: Position,
     /// The term and index of the last Raft entry.
     pub last: (u64, u64),
     /// What was kept and dropped, if loss was accepted.
@@ -59,7 +61,8 @@ pub async fn replay_offline_log(dir: &Path, accept_loss: bool) -> Result<Offline
         let emitting = steps.into_iter().filter(|step| !step.archive.is_empty());
         archive_records.extend(emitting.map(|step| (step.seq, Records::from(step.archive))));
     }
-    Ok(OfflineState { state: replica.state, last, loss, archive_records, archive_floor })
+    let position = Position { seq: replica.seq, digest: replica.digest };
+    Ok(OfflineState { state: replica.state, position, last, loss, archive_records, archive_floor })
 }
 
 fn replay(
