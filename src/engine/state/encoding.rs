@@ -146,6 +146,15 @@ impl Entry {
 }
 
 impl Job {
+    /// The form in which the archive keeps an evicted job.
+    pub fn encode(&self) -> Vec<u8> {
+        Encoding::Named.append(Vec::new(), self)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Job, DecodeError> {
+        Encoding::Named.read(bytes)
+    }
+
     /// The form in which a member sends evicted jobs to a worker.
     pub fn encode_all(jobs: &[Job]) -> Vec<u8> {
         Encoding::Named.append(Vec::new(), &jobs)

@@ -29,7 +29,12 @@ fn evicted_jobs_keep_their_files_across_restarts_until_deleted() {
     worker.hypervisor = "qemu";
     worker.join_as(&member, "worker");
     let script = "echo attempt $BLIXARD_ATTEMPT; echo oops >&2; test $BLIXARD_ATTEMPT = 2";
-    let create = |node| worker.new_object("jobs/new", &format!("cmd='{script}' in=none node={node}")).unwrap();
+    // `secret=` is a field that only the named encoding can store.
+    member.new_object("secrets/new", "name=key").unwrap();
+    member.write("secrets/key/value", "x").unwrap();
+    wait_for("the secret", || worker.value("secrets/key/status", "state").is_some_and(|state| state == "ready"));
+    let attributes = format!("cmd='{script}' in=none secret=KEY:key");
+    let create = |node| worker.new_object("jobs/new", &format!("{attributes} node={node}")).unwrap();
     let ids = ["alpha", "beta"].map(create);
     ids.iter().for_each(|id| assert_eq!(final_state(&member, id), "failed"));
     let before = observe(&member, &ids);

@@ -43,7 +43,8 @@ impl Step {
 }
 
 fn size_of_record(record: &ArchiveRecord) -> u64 {
-    let spec_bytes = |job: &Job| postcard::experimental::serialized_size(&*job.spec).unwrap_or_default();
+    let env_bytes = |job: &Job| job.spec.env.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+    let spec_bytes = |job: &Job| job.spec.argv.iter().map(String::len).sum::<usize>() + env_bytes(job);
     let variable = match record {
         ArchiveRecord::PutPart { bytes, .. } => bytes.len(),
         ArchiveRecord::PutJob(job) => spec_bytes(job),

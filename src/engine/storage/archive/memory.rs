@@ -58,7 +58,8 @@ impl Contents {
     }
 
     fn decode(copy: &ArchiveFile) -> Result<Contents, StoreError> {
-        rmp_serde::from_read(copy.reader()?).map_err(|error| StoreError::Damaged(error.to_string()))
+        let mut deserializer = rmp_serde::Deserializer::new(copy.reader()?).with_human_readable();
+        Contents::deserialize(&mut deserializer).map_err(|error| StoreError::Damaged(error.to_string()))
     }
 }
 
@@ -80,7 +81,10 @@ impl ArchiveStore for MemoryStore {
     }
 
     async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError> {
-        let data = rmp_serde::to_vec_named(&*self.lock()).map_err(|error| StoreError::Damaged(error.to_string()))?;
+        let mut data = Vec::new();
+        // A job's added fields need a format that calls itself human-readable.
+        let mut serializer = rmp_serde::Serializer::new(&mut data).with_struct_map().with_human_readable();
+        self.lock().serialize(&mut serializer).map_err(|error| StoreError::Damaged(error.to_string()))?;
         Ok(ArchiveFile::in_memory(seq, data.into()))
     }
 

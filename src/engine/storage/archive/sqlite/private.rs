@@ -47,8 +47,7 @@ impl Key {
 pub(super) fn write(connection: &Connection, record: &ArchiveRecord) -> Result<bool, StoreError> {
     match record {
         ArchiveRecord::PutJob(job) => {
-            // With field names, so that a later release can read it after `Job` has gained fields.
-            let data = rmp_serde::to_vec_named(&**job).map_err(|error| StoreError::Damaged(error.to_string()))?;
+            let data = job.encode();
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO private_jobs VALUES (?, ?, ?)")?;
             insert.execute(params![job.id.0.cast_signed(), Key::Job(job.id).checksum(&data), data])?;
         }
@@ -73,7 +72,7 @@ pub(super) fn job(connection: &Connection, id: JobId) -> Result<Option<Job>, Sto
     let mut select = connection.prepare_cached("SELECT checksum, data FROM private_jobs WHERE id = ?")?;
     let data = select.query_row([id.0.cast_signed()], |row| Ok(Key::Job(id).checked_data(row))).optional()?;
     let decode = |data: Vec<u8>| {
-        rmp_serde::from_slice(&data).map_err(|error| StoreError::Damaged(format!("cannot decode job {id}: {error}")))
+        Job::decode(&data).map_err(|error| StoreError::Damaged(format!("cannot decode job {id}: {error}")))
     };
     data.transpose()?.map(decode).transpose()
 }
