@@ -29,6 +29,8 @@ CREATE TABLE IF NOT EXISTS jobs (
     error       TEXT                 -- why it did not succeed
 );
 CREATE INDEX IF NOT EXISTS jobs_by_end ON jobs (ended);
+-- Sums per user over these columns need neither the table nor a sort.
+CREATE INDEX IF NOT EXISTS jobs_by_user ON jobs (user, ended, state, cpus, memory, elapsed, cpu_seconds);
 
 -- One row per attempt that has ended, even if its job has not.
 CREATE TABLE IF NOT EXISTS attempts (
