@@ -46,10 +46,13 @@ impl Disk {
 
     /// Fills the disk until `free_mib` MiB remain.
     fn fill(&self, free_mib: u64) {
-        let stats = rustix::fs::statvfs(&self.dir).unwrap();
-        let free = stats.f_bavail * stats.f_frsize;
-        let size = free.saturating_sub(free_mib << 20).to_string();
-        run("fallocate", &["-l", &size, self.dir.join("ballast").to_str().unwrap()]);
+        let ballast = std::fs::File::create(self.dir.join("ballast")).unwrap();
+        // The node's history database may take some of the measured space first.
+        wait_for("the disk to be filled", || {
+            let stats = rustix::fs::statvfs(&self.dir).unwrap();
+            let size = (stats.f_bavail * stats.f_frsize).saturating_sub(free_mib << 20);
+            rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, size).is_ok()
+        });
     }
 
     /// Uses up the node's reserve until `left_mib` MiB remain.
