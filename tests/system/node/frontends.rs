@@ -302,7 +302,8 @@ fn every_file_follows_its_format() {
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             // The placement and its reason, then one indented line per node.
             "why" => assert!(text.contains(": ") && text.lines().skip(1).all(|l| l.starts_with("    ")), "{text}"),
-            "evicted" => assert!(text.starts_with("# "), "{text}"),
+            "evicted" | "query" | "query.csv" | "query.json" => assert!(text.starts_with("# "), "{path:?}: {text}"),
+            "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "leaks" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "no routes are configured"),
