@@ -139,7 +139,8 @@ fn every_file_reads_the_same_by_any_method() {
             assert_eq!((over_fuse.unwrap_err().0, over_9p.unwrap_err().0), (16, 16), "{path:?}");
             continue;
         };
-        if is_volatile(&path) {
+        // Each copy of the history database in a backup has a stamp of its own.
+        if is_volatile(&path) || path == Path::new("backup") {
             continue;
         }
         assert_eq!(fuse.read(name(&path)).unwrap(), text, "{path:?} again");
@@ -204,8 +205,8 @@ fn modes_match_each_users_access() {
             let [mode, opened, path] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
             // Files with the whole state are for admins and nodes only. A disk is for users who may control its VM.
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
-            let is_private =
-                path == "./backup" || path.ends_with("/work") || path.ends_with("/leaks") || is_others_disk;
+            let has_whole_state = ["./backup", "./jobs/evicted"].contains(&path) || path.ends_with("/work");
+            let is_private = has_whole_state || path.ends_with("/leaks") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata") && !is_own_vm;
             let is_correct = match (mode, opened) {

@@ -228,8 +228,9 @@ fn a_replay_that_contradicts_the_audit_trail_is_refused() {
     let audit = node.data().join("audit/00000000000000000001.log");
     let lines = std::fs::read_to_string(&audit).unwrap();
     std::fs::write(&audit, lines.replace("id=1.1.114 result=created:21", "id=1.1.114 result=created:22")).unwrap();
-    let changed = files_changed_by_refused_start(&node, "entries up to 114 leads to other decisions");
-    // Raft has elected itself by then, which adds no record.
+    let mut changed = files_changed_by_refused_start(&node, "entries up to 114 leads to other decisions");
+    // By then Raft has elected itself, which adds no record, and the node has created an empty history database.
+    changed.retain(|file| !file.starts_with("history/"));
     assert_eq!(changed, ["lock", "log/raft/0000000000000001.log"]);
 }
 
