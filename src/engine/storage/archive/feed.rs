@@ -89,6 +89,8 @@ pub(super) struct Feed {
     /// The feed can continue a store that has at least this entry.
     floor: u64,
 
+    /// The store is not opened before its first use, so that a start that the log refuses changes no file.
+    pub(super) is_wanted: bool,
     pub(super) store: StoreState,
     pub(super) stored: Position,
     /// Damage that a reader found. The store stays in service until it is replaced, since every read is checked.

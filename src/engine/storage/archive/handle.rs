@@ -148,6 +148,7 @@ impl Archive {
     /// Waits until the store has this entry, fetching a copy unless the node has applied it. Fails if an attempt to
     /// fetch does. Dropping the future does not stop the attempts.
     pub async fn ensure(&self, seq: u64) -> Result<(), Refusal> {
+        self.open().await;
         let failures = self.shared.feed.borrow().failed_repairs;
         self.shared.feed.send_modify(|feed| feed.copy_to = feed.copy_to.max(seq));
         self.wait(|feed| match &feed.repair_error {
@@ -160,6 +161,12 @@ impl Archive {
             _ => None,
         })
         .await
+    }
+
+    /// Waits until the first attempt to open the store has ended.
+    async fn open(&self) {
+        self.shared.feed.send_if_modified(|feed| !std::mem::replace(&mut feed.is_wanted, true));
+        self.wait(|feed| (feed.store != StoreState::Opening || feed.has_ended()).then_some(())).await;
     }
 
     async fn read<T>(&self, read: impl Future<Output = Result<T, StoreError>>) -> Result<T, Refusal> {
@@ -187,6 +194,7 @@ impl Archive {
     }
 
     async fn request_export(&self, at_least: u64) -> Result<Export, Refusal> {
+        self.open().await;
         // Two members that need a copy must not wait for each other.
         let fetching = self.wait(|feed| feed.is_fetching.then(|| refusal_of(feed)));
         let exported = async {
@@ -242,7 +250,7 @@ fn refusal_of(feed: &Feed) -> Refusal {
 impl Archive {
     /// Starts recovery from this replica, once the store's position is known.
     pub(crate) async fn attach(&self, log: &Arc<dyn Log>, replica: &Replica) {
-        self.wait(|feed| (feed.store != StoreState::Opening || feed.has_ended()).then_some(())).await;
+        self.open().await;
         self.shared.feed.send_modify(|feed| {
             feed.log = Some(Arc::downgrade(log));
             feed.resume(replica);

@@ -129,7 +129,7 @@ impl Writer {
             return Some((now, Work::Close));
         }
         if matches!(feed.store, StoreState::Opening | StoreState::Stalled(_)) {
-            return Some((retry_at, Work::Open));
+            return feed.is_wanted.then_some((retry_at, Work::Open));
         }
         // Until recovery has begun, it is unknown what the log can supply.
         let is_known = feed.log.is_some() || feed.copy_to > 0;
