@@ -22,6 +22,8 @@ pub const RULES_SHARING: u8 = 19;
 pub const RULES_MONITORING: u8 = 20;
 /// The history database, eviction of ended jobs, and OpenTofu states.
 pub const RULES_HISTORY: u8 = 21;
+/// Snapshots and clones of VMs, and pools that span the cluster or use a host's bridge.
+pub const RULES_SNAPSHOTS: u8 = 22;
 
 /// True if one of the events is a raise of the rules.
 pub fn has_rules_raise(events: &[Event]) -> bool {
