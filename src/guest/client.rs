@@ -96,6 +96,30 @@ impl GuestClient {
         self.0.open("ctl", open::WRITE_ONLY).await?.write_with_timeout(Some(REQUEST_TIMEOUT), 0, verb.as_bytes()).await
     }
 
+    /// Flushes and freezes the guest's writable file systems. The guest thaws them by itself when `deadline` has passed
+    /// since the request, or when this connection closes. Call [`GuestClient::thaw`] even if this fails.
+    ///
+    /// # Errors
+    /// ENOENT if the agent is too old to freeze ([`is_unsupported`]), EOPNOTSUPP if a file system cannot be frozen,
+    /// EBUSY if one is frozen already. After a refusal, this request has left nothing frozen.
+    pub async fn freeze(&self, deadline: Duration) -> Result<(), ClientError> {
+        self.write_freeze(&format!("freeze {}", deadline.as_millis()), deadline).await
+    }
+
+    /// Thaws the guest's file systems. Returns whether they have been frozen ever since [`GuestClient::freeze`].
+    pub async fn thaw(&self) -> Result<bool, ClientError> {
+        match self.write_freeze("thaw", REQUEST_TIMEOUT).await {
+            Err(error) if error.is_refused_with(Code::Stale) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    async fn write_freeze(&self, verb: &str, timeout: Duration) -> Result<(), ClientError> {
+        let write =
+            async { self.0.open("freeze", open::WRITE_ONLY).await?.write_with_timeout(None, 0, verb.as_bytes()).await };
+        tokio::time::timeout(timeout, write).await.unwrap_or(Err(ClientError::TimedOut(timeout)))
+    }
+
     /// Starts a job. The guest kills it when this connection closes.
     pub async fn start(&self, spec: &GuestCommandSpec) -> Result<GuestCommandHandle, ClientError> {
         let new = self.0.open("exec/new", open::READ_WRITE).await?;
