@@ -216,6 +216,10 @@ mod guest {
         fn kernel_client_passes_the_transcripts_in_every_version() {
             run_transcripts("peer", VERSIONS);
         }
+    }
+
+    mod soak {
+        use super::*;
 
         #[test]
         fn kernel_client_of_linux_6_12_passes_them_too() {

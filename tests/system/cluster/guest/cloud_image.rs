@@ -1,5 +1,5 @@
 //! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
-//! everything.
+//! everything that needs only one.
 
 use crate::cluster::lab::{Lab, Node, cluster_with_config};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
@@ -36,7 +36,6 @@ fn a_stock_cloud_image_becomes_a_server() {
     web.serves_its_published_port(&lab);
     web.runs_commands_and_copies_files();
     web.outlives_the_daemon(&lab);
-    web.keeps_its_files_over_a_restart();
 
     web.node.blixard(&["kill", "web"]);
     let id = web.status("id");
@@ -44,6 +43,18 @@ fn a_stock_cloud_image_becomes_a_server() {
     wait_for("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
     web.node.blixard(&["image", "rm", "debian"]);
     web.node.stop();
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_stock_cloud_image_keeps_its_files_over_a_restart() {
+        let lab = Lab::new(1);
+        let web = Web::launch(&lab, cluster_with_config("", "qemu", &lab, 1).remove(0));
+        web.keeps_its_files_over_a_restart();
+        web.node.blixard(&["kill", "web"]);
+    }
 }
 
 struct Web {
