@@ -130,8 +130,10 @@ const NONDETERMINISTIC: &[&str] = &[
 /// The one import cycle that is allowed: the server hands itself to the files of its tables.
 const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core::verbs"];
 
-/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap.
-const UNSAFE: &[&str] = &["engine::adapters::process::sandbox::fork", "engine::host::net::tap"];
+/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap and
+/// freeze a file system.
+const UNSAFE: &[&str] =
+    &["engine::adapters::process::sandbox::fork", "engine::host::net::tap", "guest::agent::file_system"];
 
 /// The modules that may spawn tasks and threads directly. Both count what they spawn.
 const SPAWNERS: &[&str] = &["fs::fuse::spawn", "util::task"];

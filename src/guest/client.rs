@@ -97,11 +97,12 @@ impl GuestClient {
     }
 
     /// Flushes and freezes the guest's writable file systems. The guest thaws them by itself when `deadline` has passed
-    /// since the request, or when this connection closes. Call [`GuestClient::thaw`] even if this fails.
+    /// since the request, or when this connection closes. Call [`GuestClient::thaw`] even if this fails. A file system
+    /// that has no freeze operation, such as the FAT of an EFI partition, is only flushed.
     ///
     /// # Errors
-    /// ENOENT if the agent is too old to freeze ([`is_unsupported`]), EOPNOTSUPP if a file system cannot be frozen,
-    /// EBUSY if one is frozen already. After a refusal, this request has left nothing frozen.
+    /// ENOENT if the agent is too old to freeze ([`is_unsupported`]), EBUSY if a file system is frozen already,
+    /// EINVAL if `deadline` exceeds ten minutes. After a refusal, this request has left nothing frozen.
     pub async fn freeze(&self, deadline: Duration) -> Result<(), ClientError> {
         self.write_freeze(&format!("freeze {}", deadline.as_millis()), deadline).await
     }

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970
+//!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
+//!                  thaw: fails with ESTALE if they have not stayed frozen until now
 //!   /exec/new      write a command, then read its number from the same open file
 //!   /exec/session  the same for an exec session, which lasts until this file is closed
 //!   /exec/N/ctl    signal NUMBER: signal all its processes; end: close stdin; resize COLUMNSxROWS

@@ -1,9 +1,9 @@
 //! Mount point checks, and cleanup of a stale mount left by a killed server.
 
 use super::FuseError;
+use crate::util::mountinfo;
 use rustix::io::Errno;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -96,38 +96,8 @@ fn is_stale_mount(error: &io::Error) -> bool {
 /// The type of the file system mounted at `path`, from mountinfo; see proc(5).
 fn mounted_fs_type(path: &Path) -> io::Result<Option<String>> {
     let path = path.canonicalize()?;
-    let text = std::fs::read("/proc/self/mountinfo")?;
-    let mut found = None;
-    for line in text.split(|b| *b == b'\n') {
-        let mut fields = line.split(|b| *b == b' ');
-        if fields.nth(4).is_some_and(|field| unescape(field) == path.as_os_str().as_bytes()) {
-            let kind = fields.skip_while(|f| *f != b"-").nth(1).unwrap_or_default();
-            // The last match is the topmost mount.
-            found = Some(String::from_utf8_lossy(kind).into_owned());
-        }
-    }
-    Ok(found)
-}
-
-/// Decodes octal escapes, such as `\040` for a space.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((first, after)) = rest.split_first() {
-        let octal =
-            after.get(..3).and_then(|d| std::str::from_utf8(d).ok()).and_then(|d| u8::from_str_radix(d, 8).ok());
-        match (first, octal) {
-            (b'\\', Some(byte)) => {
-                bytes.push(byte);
-                rest = after.get(3..).unwrap_or_default();
-            }
-            _ => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    bytes
+    // The last match is the topmost mount.
+    Ok(mountinfo::read()?.into_iter().rfind(|mount| mount.point == path).map(|mount| mount.fs_type))
 }
 
 /// Unmounts lazily, so it works even if the mount is in use.
@@ -162,6 +132,5 @@ mod tests {
         let fresh = dir.path().join("a/b");
         prepare(&fresh).unwrap();
         assert_eq!(std::fs::metadata(&fresh).unwrap().permissions().mode() & 0o777, 0o555);
-        assert_eq!(unescape(br"/with\040space\134"), b"/with space\\");
     }
 }

@@ -1,10 +1,12 @@
-//! The guest agent, `blixard-guest`: runs the host's commands as root in a guest. It is single-threaded, and the output
-//! buffers bound its memory use.
+//! The guest agent, `blixard-guest`: runs the host's commands as root in a guest. One thread serves all requests, and
+//! the output buffers bound its memory use.
 //!
 //! No job outlives its connection to the host. Daemons started by an exec session do.
 
 mod cloud_init;
 mod command;
+mod file_system;
+mod freeze;
 mod leader;
 mod output_buffer;
 mod port;
@@ -58,6 +60,10 @@ async fn serve() -> io::Error {
             Ok(ports) => ports,
             Err(error) => return error,
         };
+        // Only one process can open a port, so an earlier agent is dead by now.
+        if channels.is_empty() && !ports.is_empty() {
+            freeze::thaw_leftovers();
+        }
         channels.extend(ports.into_iter().map(|port| PORT.spawn(serve_port(port))));
         tokio::select! {
             () = tokio::time::sleep(PORT_SCAN_INTERVAL) => {}
@@ -81,7 +87,7 @@ async fn serve_port(port: VirtioPort) -> io::Error {
         if let Ok(stream) = handshake::accept(stream).await {
             let tree = GuestTree::default();
             serve_channel(Arc::new(tree.clone()), stream).await;
-            tree.shut_down();
+            tree.shut_down().await;
         }
     }
 }

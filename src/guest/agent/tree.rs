@@ -1,6 +1,7 @@
 //! The file tree that the guest agent serves, defined by one table. [`crate::guest`] documents the files.
 
 use super::command::GuestCommand;
+use super::freeze::Freezer;
 use crate::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
     gone,
@@ -23,6 +24,7 @@ const COMMANDS_MAX: usize = 64;
 enum GuestFile {
     Dir,
     Ctl,
+    Freeze,
     New,
     NewSession,
     CommandCtl,
@@ -54,6 +56,7 @@ const ROWS: &[GuestFileRow] = &[
     GuestFileRow(9, COMMAND, "err", GuestFile::Err),
     GuestFileRow(10, COMMAND, "wait", GuestFile::Wait),
     GuestFileRow(11, EXEC, "session", GuestFile::NewSession),
+    GuestFileRow(12, ROOT, "freeze", GuestFile::Freeze),
 ];
 
 /// The commands of one host connection, by number.
@@ -77,11 +80,14 @@ impl CommandTable {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct GuestTree(Arc<Mutex<CommandTable>>);
+pub(super) struct GuestTree {
+    commands: Arc<Mutex<CommandTable>>,
+    freezer: Arc<Freezer>,
+}
 
 impl GuestTree {
     fn commands(&self) -> MutexGuard<'_, CommandTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.commands.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Decodes a qid path into its row and its command number (0 for none).
@@ -125,8 +131,10 @@ impl GuestTree {
         }
     }
 
-    /// Cleans up after the connection has closed: kills jobs, hangs up sessions and unmounts their directories.
-    pub(super) fn shut_down(&self) {
+    /// Cleans up after the connection has closed: thaws, kills jobs, hangs up sessions and unmounts their directories.
+    pub(super) async fn shut_down(&self) {
+        // First, because removing a directory from a frozen file system would block.
+        self.freezer.thaw().await;
         let commands = std::mem::take(&mut *self.commands());
         commands.by_number.values().for_each(|command| command.abandon());
         for directory in commands.tmpfs_dirs {
@@ -221,6 +229,9 @@ impl Handle for GuestFileHandle {
             GuestFile::CommandCtl => {
                 Completion::Later(Box::pin(async move { tree.run_verb(number, text(&data)?).await.map(|()| length) }))
             }
+            GuestFile::Freeze => {
+                Completion::Later(Box::pin(async move { tree.freezer.run_verb(&text(&data)?).await.map(|()| length) }))
+            }
             GuestFile::New => Completion::Now(text(&data).and_then(|line| tree.start(&line)).map(|number| {
                 self.set_reply(number);
                 length
@@ -268,7 +279,7 @@ impl Tree for GuestTree {
         let (kind, mode) = match row.3 {
             GuestFile::Dir => (FileKind::Directory, 0o500),
             GuestFile::New | GuestFile::NewSession => (FileKind::Stream, 0o600),
-            GuestFile::Ctl | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
+            GuestFile::Ctl | GuestFile::Freeze | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
             GuestFile::In => (FileKind::File, 0o200),
             GuestFile::Out | GuestFile::Err => (FileKind::File, 0o400),
             GuestFile::Wait => (FileKind::Stream, 0o400),

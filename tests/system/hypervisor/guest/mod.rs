@@ -5,6 +5,7 @@ use std::time::Duration;
 
 mod fence;
 mod firmware;
+mod freeze;
 
 /// Runs a shell command through the guest agent. Returns its exit status and stdout.
 async fn run(instance: &dyn Instance, line: &str) -> (GuestExitReason, String) {

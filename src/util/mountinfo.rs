@@ -1,0 +1,83 @@
+//! Parses the mount table, /proc/self/mountinfo (proc_pid_mountinfo(5)).
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+/// One line of the table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mount {
+    pub(crate) id: u64,
+    /// The major and minor device number, which identify the superblock.
+    pub(crate) device: (u32, u32),
+    pub(crate) point: PathBuf,
+    pub(crate) fs_type: String,
+    pub(crate) source: String,
+    /// Whether the superblock is writable. This mount of it may still be read-only.
+    pub(crate) is_writable: bool,
+}
+
+/// The mounts of this process's namespace, oldest first.
+pub(crate) fn read() -> io::Result<Vec<Mount>> {
+    std::fs::read("/proc/self/mountinfo").map(|table| parse(&table))
+}
+
+/// Skips malformed lines.
+pub(crate) fn parse(table: &[u8]) -> Vec<Mount> {
+    table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+fn parse_line(line: &[u8]) -> Option<Mount> {
+    let mut fields = line.split(|byte| *byte == b' ');
+    let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    let (major, minor) = std::str::from_utf8(fields.nth(1)?).ok()?.split_once(':')?;
+    let point = OsString::from_vec(unescape(fields.nth(1)?)).into();
+    // The number of optional fields before the separator varies.
+    let mut fields = fields.skip_while(|field| *field != b"-").skip(1).map(String::from_utf8_lossy);
+    let (fs_type, source) = (fields.next()?.into_owned(), fields.next()?.into_owned());
+    let is_writable = fields.next()?.starts_with("rw");
+    Some(Mount { id, device: (major.parse().ok()?, minor.parse().ok()?), point, fs_type, source, is_writable })
+}
+
+/// Decodes octal escapes, such as `\040` for a space.
+fn unescape(field: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(field.len());
+    let mut rest = field;
+    while let Some((first, after)) = rest.split_first() {
+        let octal =
+            after.get(..3).and_then(|d| std::str::from_utf8(d).ok()).and_then(|d| u8::from_str_radix(d, 8).ok());
+        match (first, octal) {
+            (b'\\', Some(byte)) => {
+                bytes.push(byte);
+                rest = after.get(3..).unwrap_or_default();
+            }
+            _ => {
+                bytes.push(*first);
+                rest = after;
+            }
+        }
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_are_decoded_and_malformed_lines_are_skipped() {
+        let table = b"31 1 254:2 /sub /with\\040space\\134\xff ro shared:1 master:2 - ext4 /dev/vda2 rw,discard\n\
+            32 1 254:3 / /cut rw - ext4\n\
+            nonsense\n";
+        let expected = Mount {
+            id: 31,
+            device: (254, 2),
+            point: OsString::from_vec(b"/with space\\\xff".to_vec()).into(),
+            fs_type: "ext4".to_owned(),
+            source: "/dev/vda2".to_owned(),
+            is_writable: true,
+        };
+        assert_eq!(parse(table), [expected]);
+    }
+}
