@@ -5,10 +5,11 @@ use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use crate::engine::state::{Command, ObjectKind, Operation, State};
-use crate::ipam::{Pool, PoolSettings};
+use crate::engine::state::{Command, NodeId, ObjectKind, Operation, State};
+use crate::ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
-use std::net::IpAddr;
+use ipnetwork::IpNetwork;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -86,8 +87,19 @@ pub(super) static KIND: KindTable = KindTable {
     delete: |state, id| by_id(state, id).map(|p| Command::PoolDelete { name: p.name().to_owned() }),
 };
 
-/// The attributes that switch a pool's services and isolation.
-const SERVICES: &[&str] = &["dhcp", "dns", "nat", "anti-spoofing", "isolate-pools", "isolate-host"];
+/// The attributes that `set` can change.
+const SETTINGS: &[&str] = &[
+    "dhcp",
+    "dns",
+    "nat",
+    "anti-spoofing",
+    "isolate-pools",
+    "isolate-host",
+    "overlay",
+    "bridge",
+    "mtu",
+    "nameservers",
+];
 
 static VERBS: &[Verb] = &[
     Verb {
@@ -98,8 +110,8 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "set",
-        attributes: SERVICES,
-        help: "turn services or isolation on (yes) or off (no); running VMs are affected at once",
+        attributes: SETTINGS,
+        help: "change the pool, also for running VMs; another bridge or MTU needs them stopped",
         action: VerbAction::Command(set),
     },
 ];
@@ -112,13 +124,18 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
         anti_spoofing: attributes.parsed("anti-spoofing", yes_no::parse)?,
         isolate_pools: attributes.parsed("isolate-pools", yes_no::parse)?,
         isolate_host: attributes.parsed("isolate-host", yes_no::parse)?,
+        overlay: attributes.parsed("overlay", yes_no::parse)?,
+        bridge: attributes.parsed("bridge", |text| Ok(text.to_owned()))?,
+        mtu: attributes.number("mtu")?,
+        nameservers: attributes
+            .parsed("nameservers", |text| text.split_terminator(',').map(parse_address).collect())?,
     })
 }
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = settings(attributes)?;
     if changes == PoolSettings::default() {
-        return Err(Refusal::invalid(format!("invalid set: give at least one of {}", SERVICES.join(", "))));
+        return Err(Refusal::invalid(format!("invalid set: give at least one of {}", SETTINGS.join(", "))));
     }
     Ok(Command::PoolSet { name: pool(request)?.name().to_owned(), changes })
 }
@@ -131,16 +148,23 @@ fn format_range((from, to): &(IpAddr, IpAddr)) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
+/// None if there are no items.
+fn comma_separated(items: impl Iterator<Item = String>) -> Option<String> {
+    Some(items.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty())
+}
+
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let pool = pool(request)?;
-    let reserved: Vec<_> = pool.reserved().iter().map(format_range).collect();
+    let node_addresses = pool.node_addresses().filter_map(|(node, address)| {
+        request.state.nodes.get(NodeId(node)).map(|node| format!("{}={address}", node.name))
+    });
     let services = request.state.pool_services(pool);
     let text = KeyValues::new()
         .line("id", pool.id())
         .line("name", pool.name())
         .line("network", pool.network())
         .optional_line("gateway", pool.gateway())
-        .optional_line("reserved", Some(reserved.join(",")).filter(|r| !r.is_empty()))
+        .optional_line("reserved", comma_separated(pool.reserved().iter().map(format_range)))
         .line("size", pool.size())
         .line("used", pool.leases().len())
         .line("quarantined", pool.quarantined())
@@ -150,7 +174,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("nat", yes_no::print(services.nat))
         .line("anti-spoofing", yes_no::print(services.anti_spoofing))
         .line("isolate-pools", yes_no::print(services.isolate_pools))
-        .line("isolate-host", yes_no::print(services.isolate_host));
+        .line("isolate-host", yes_no::print(services.isolate_host))
+        .line("overlay", yes_no::print(pool.attachment() == Attachment::Overlay))
+        .optional_line("bridge", pool.settings().bridge())
+        .line("mtu", pool.mtu().unwrap_or(ETHERNET_MTU))
+        .optional_line("nameservers", comma_separated(pool.nameservers().iter().map(ToString::to_string)))
+        .optional_line("node-addresses", comma_separated(node_addresses));
     Ok(text.print())
 }
 
@@ -184,6 +213,11 @@ fn usage(_state: &State) -> String {
      # network=NETWORK    such as 10.43.0.0/16 or fd00::/64; required\n\
      # gateway=ADDRESS    the router's address; default: the first in the network\n\
      # reserved=RANGES    never leased, such as 10.43.0.2-10.43.0.9,10.43.1.1; default: none\n\
+     # range=FROM-TO      reserve all other addresses; default: the whole network\n\
+     # overlay=yes|no     span the cluster over VXLAN; default: yes, except in small pools and upgraded clusters\n\
+     # bridge=NAME        put guests on this existing bridge of each host; needs range= or reserved=\n\
+     # nameservers=LIST   with bridge=: up to 3 DNS servers; default: the gateway\n\
+     # mtu=BYTES          1280 to 9216; default: 1500, or 1450 on an overlay\n\
      # dhcp=yes|no        serve leases by DHCP or DHCPv6; default: network-services in /status\n\
      # dns=yes|no         run a resolver on the gateway address; same default\n\
      # nat=yes|no         masquerade traffic that leaves the host; same default\n\
@@ -199,29 +233,48 @@ fn parse_address(text: &str) -> Result<IpAddr, Refusal> {
     })
 }
 
-fn parse_ranges(text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
-    let parse_range = |part: &str| {
-        let (from, to) = part.split_once('-').unwrap_or((part, part));
-        Ok((parse_address(from)?, parse_address(to)?))
+fn parse_range(text: &str) -> Result<(IpAddr, IpAddr), Refusal> {
+    let (from, to) = text.split_once('-').unwrap_or((text, text));
+    Ok((parse_address(from)?, parse_address(to)?))
+}
+
+/// The parts of `network` below and above the range `text`.
+fn outside_range(network: IpNetwork, text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
+    let (from, to) = parse_range(text)?;
+    if !network.contains(from) || !network.contains(to) || from > to {
+        return Err(Refusal::invalid(format!(
+            "invalid range {from}-{to}: it must be within {network} and run from low to high"
+        )));
+    }
+    let step = |address: IpAddr, by: i8| match address {
+        IpAddr::V4(v4) => IpAddr::V4(Ipv4Addr::from_bits(v4.to_bits().wrapping_add_signed(by.into()))),
+        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits().wrapping_add_signed(by.into()))),
     };
-    text.split(',').map(parse_range).collect()
+    let below = (from > network.network()).then(|| (network.network(), step(from, -1)));
+    let above = (to < network.broadcast()).then(|| (step(to, 1), network.broadcast()));
+    Ok(below.into_iter().chain(above).collect())
 }
 
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let known = [&["name", "network", "gateway", "reserved"], SERVICES].concat();
+    let known = [&["name", "network", "gateway", "reserved", "range"], SETTINGS].concat();
     let attributes = Attributes::new(attrs, &known, "ipam/new")?;
     let missing = |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; read ipam/new for its usage"));
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
-    let network = |text: &str| {
+    let parse_network = |text: &str| {
         text.parse().map_err(|_| {
             Refusal::invalid(format!("invalid network '{}': expected a network such as 10.43.0.0/16", shown(text)))
         })
     };
-    Ok(Command::PoolNew {
-        name: attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name"))?,
-        network: attributes.parsed("network", network)?.ok_or_else(|| missing("network"))?,
-        gateway: attributes.parsed("gateway", parse_address)?,
-        reserved: attributes.parsed("reserved", parse_ranges)?.unwrap_or_default(),
-        settings: settings(&attributes)?,
-    })
+    let name = attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name"))?;
+    let network: IpNetwork = attributes.parsed("network", parse_network)?.ok_or_else(|| missing("network"))?;
+    let gateway = attributes.parsed("gateway", parse_address)?;
+    let listed: Option<Vec<_>> = attributes.parsed("reserved", |text| text.split(',').map(parse_range).collect())?;
+    let outside = attributes.parsed("range", |text| outside_range(network, text))?;
+    let settings = settings(&attributes)?;
+    // A LAN has other machines, whose addresses must not be leased by oversight.
+    if settings.bridge().is_some_and(|bridge| !bridge.is_empty()) && listed.is_none() && outside.is_none() {
+        return Err(Refusal::invalid("invalid pool: with bridge=, give the LAN's free addresses as range=FROM-TO"));
+    }
+    let reserved = listed.into_iter().chain(outside).flatten().collect();
+    Ok(Command::PoolNew { name, network, gateway, reserved, settings })
 }

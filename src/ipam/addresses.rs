@@ -26,6 +26,15 @@ impl AddressSet {
         (free <= last).then_some(free)
     }
 
+    /// The highest address from `first` to `last` that is not in the set.
+    pub(super) fn highest_free(&self, first: u128, last: u128) -> Option<u128> {
+        let free = match self.interval(last) {
+            None => last,
+            Some((start, _)) => start.checked_sub(1)?,
+        };
+        (free >= first).then_some(free)
+    }
+
     /// Adds `start..=end`, which may overlap the set.
     pub(super) fn insert(&mut self, start: u128, end: u128) {
         let (mut start, mut end) = (start, end);
@@ -98,6 +107,7 @@ mod tests {
                     model.remove(&address);
                 }
                 prop_assert_eq!(set.lowest_free(0, 63), (0..64).find(|a| !model.contains(a)));
+                prop_assert_eq!(set.highest_free(0, 63), (0..64).rfind(|a| !model.contains(a)));
                 prop_assert!((0..64).all(|a| set.contains(a) == model.contains(&a)));
                 let runs = model.iter().filter(|a| !model.contains(&(**a + 1))).count();
                 prop_assert_eq!(set.intervals(), runs, "merged");

@@ -1,9 +1,9 @@
 //! IP address management (IPAM): pools and leases. Pure: there is no clock and no I/O, and time is passed as an
 //! argument.
 //!
-//! Invariants: an address is leased at most once; a lease has one holder; reserved ranges, the gateway and the network
-//! and broadcast addresses are never leased; memory use is proportional to the number of leases, not to the network's
-//! size.
+//! Invariants: an address is leased at most once; a lease has one holder; reserved ranges, the gateway, the addresses
+//! of nodes and the network and broadcast addresses are never leased; memory use is proportional to the number of
+//! leases, not to the network's size.
 //!
 //! A released address is quarantined for [`QUARANTINE_MS`]. It is not allocated automatically in that time, even if no
 //! other address is free, because packets for its old holder could reach the new one. It can still be requested
@@ -13,7 +13,7 @@ mod addresses;
 mod pool;
 mod settings;
 
-pub use pool::{Lease, Pool};
+pub use pool::{Attachment, ETHERNET_MTU, Lease, Pool, Underlay};
 pub use settings::{PoolServices, PoolSettings};
 
 use crate::text::{Code, Refusal, duration, name};
@@ -74,6 +74,10 @@ pub enum IpamError {
     NotLeasable { address: IpAddr, reason: String },
     #[error("no capacity: the limit is {POOLS_MAX} pools")]
     TooManyPools,
+    #[error(
+        "no capacity: the pool '{0}' needs an address for each node to span the cluster; free some, or use overlay=no"
+    )]
+    NoNodeAddress(String),
 }
 
 impl From<IpamError> for Refusal {
@@ -83,7 +87,7 @@ impl From<IpamError> for Refusal {
             IpamError::PoolExists(_) | IpamError::AlreadyLeased { .. } => Code::Exists,
             IpamError::Overlap { .. } | IpamError::Invalid(_) | IpamError::NotLeasable { .. } => Code::Invalid,
             IpamError::Busy { .. } => Code::Busy,
-            IpamError::Exhausted { .. } | IpamError::TooManyPools => Code::NoSpace,
+            IpamError::Exhausted { .. } | IpamError::TooManyPools | IpamError::NoNodeAddress(_) => Code::NoSpace,
         };
         Refusal::new(code, error.to_string())
     }
@@ -141,12 +145,25 @@ impl Ipam {
     pub fn change_settings(
         &mut self,
         name: &str,
-        changes: PoolSettings,
+        changes: &PoolSettings,
         now: HybridTime,
         seq: u64,
     ) -> Result<bool, IpamError> {
         let pool = self.pools.get_mut(name).ok_or_else(|| IpamError::NoPool(name.to_owned()))?;
-        Ok(pool.change_settings(changes, now, seq))
+        pool.change_settings(changes, now, seq)
+    }
+
+    /// Gives each node an address in each pool that spans the cluster, and releases all other node addresses. Returns
+    /// false if nothing changed.
+    pub fn follow(&mut self, underlay: &Underlay, now: HybridTime, seq: u64) -> Result<bool, IpamError> {
+        let mut has_changed = false;
+        for (name, mut pool) in self.pools.clone() {
+            if pool.follow(underlay, now, seq)? {
+                self.pools.insert(name, pool);
+                has_changed = true;
+            }
+        }
+        Ok(has_changed)
     }
 
     /// Marks every pool as changed.

@@ -1,9 +1,19 @@
-//! The network services that hosts provide to the guests of a pool.
+//! The changeable attributes of a pool: its attachment, and the services that hosts provide to its guests.
 
+use crate::text::attrs::shown;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
-/// The services that an admin has set for one pool. None follows the cluster's default.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// From the minimum of IPv6 to the usual limit of jumbo frames.
+const MTU_RANGE: RangeInclusive<u16> = 1_280..=9_216;
+/// IFNAMSIZ without the terminating NUL.
+const BRIDGE_NAME_BYTES_MAX: usize = 15;
+/// A guest's resolver uses no more (MAXNS).
+const NAMESERVERS_MAX: usize = 3;
+
+/// The attributes that an admin has set for one pool. A service with None follows the cluster's default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolSettings {
     /// See [`PoolServices::dhcp`].
@@ -20,6 +30,17 @@ pub struct PoolSettings {
     /// See [`PoolServices::isolate_host`]. None means no, whatever the cluster's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolate_host: Option<bool>,
+    /// Whether the pool spans the cluster. None means no.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overlay: Option<bool>,
+    /// The existing bridge that taps join. Empty means none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bridge: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+    /// The DNS servers of the LAN behind `bridge`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nameservers: Option<Vec<IpAddr>>,
 }
 
 /// The services in effect for one pool.
@@ -42,7 +63,7 @@ pub struct PoolServices {
 impl PoolSettings {
     /// These settings, overridden by the ones that `changes` has.
     #[must_use]
-    pub fn with(self, changes: PoolSettings) -> PoolSettings {
+    pub fn with(&self, changes: &PoolSettings) -> PoolSettings {
         PoolSettings {
             dhcp: changes.dhcp.or(self.dhcp),
             dns: changes.dns.or(self.dns),
@@ -50,20 +71,84 @@ impl PoolSettings {
             anti_spoofing: changes.anti_spoofing.or(self.anti_spoofing),
             isolate_pools: changes.isolate_pools.or(self.isolate_pools),
             isolate_host: changes.isolate_host.or(self.isolate_host),
+            overlay: changes.overlay.or(self.overlay),
+            bridge: changes.bridge.as_ref().or(self.bridge.as_ref()).filter(|name| !name.is_empty()).cloned(),
+            mtu: changes.mtu.or(self.mtu),
+            nameservers: changes
+                .nameservers
+                .as_ref()
+                .or(self.nameservers.as_ref())
+                .filter(|all| !all.is_empty())
+                .cloned(),
         }
     }
 
+    pub fn bridge(&self) -> Option<&str> {
+        self.bridge.as_deref()
+    }
+
+    /// Checks the bounds, and that the attributes work together.
+    pub(super) fn check(&self) -> Result<(), String> {
+        if let Some(mtu) = self.mtu.filter(|mtu| !MTU_RANGE.contains(mtu)) {
+            return Err(format!("invalid mtu={mtu}: it must be between {} and {}", MTU_RANGE.start(), MTU_RANGE.end()));
+        }
+        if self.nameservers.as_ref().is_some_and(|all| all.len() > NAMESERVERS_MAX) {
+            return Err(format!("invalid nameservers: the limit is {NAMESERVERS_MAX} addresses"));
+        }
+        match self.bridge() {
+            Some(bridge) => self.check_bridged(bridge),
+            None if self.nameservers.is_some() => {
+                Err("invalid nameservers: only a pool with bridge= has them; others use their gateway".to_owned())
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn check_bridged(&self, bridge: &str) -> Result<(), String> {
+        let is_name = bridge.len() <= BRIDGE_NAME_BYTES_MAX
+            && bridge.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && bridge.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        if !is_name {
+            return Err(format!(
+                "invalid bridge '{}': expected a name such as br0, of up to {BRIDGE_NAME_BYTES_MAX} letters, digits, \
+                 '.', '_' and '-'",
+                shown(bridge)
+            ));
+        }
+        let routed = [
+            ("overlay", self.overlay),
+            ("dhcp", self.dhcp),
+            ("dns", self.dns),
+            ("nat", self.nat),
+            ("isolate-pools", self.isolate_pools),
+            ("isolate-host", self.isolate_host),
+        ];
+        match routed.into_iter().find(|(_, value)| *value == Some(true)) {
+            Some((key, _)) => Err(format!(
+                "invalid {key}=yes with bridge={bridge}: the host does not route or serve that network; use {key}=no"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// True if any attribute of the pool's link is set.
+    pub fn sets_attachment(&self) -> bool {
+        self.overlay.is_some() || self.bridge.is_some() || self.mtu.is_some() || self.nameservers.is_some()
+    }
+
     /// True if either kind of isolation is set, to yes or to no.
-    pub fn sets_isolation(self) -> bool {
+    pub fn sets_isolation(&self) -> bool {
         self.isolate_pools.is_some() || self.isolate_host.is_some()
     }
 
     /// The services in effect when the cluster's default is `default`.
-    pub fn or_default(self, default: bool) -> PoolServices {
+    pub fn or_default(&self, default: bool) -> PoolServices {
+        // The LAN behind a host's bridge has its own router and servers.
+        let routed_default = default && self.bridge.is_none();
         PoolServices {
-            dhcp: self.dhcp.unwrap_or(default),
-            dns: self.dns.unwrap_or(default),
-            nat: self.nat.unwrap_or(default),
+            dhcp: self.dhcp.unwrap_or(routed_default),
+            dns: self.dns.unwrap_or(routed_default),
+            nat: self.nat.unwrap_or(routed_default),
             anti_spoofing: self.anti_spoofing.unwrap_or(default),
             isolate_pools: self.isolate_pools.unwrap_or(false),
             isolate_host: self.isolate_host.unwrap_or(false),

@@ -53,7 +53,7 @@ pub(super) fn bootstrap(
     tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;
     let network =
         DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("cannot parse the default network: {e}")))?;
-    create_pool(&mut tx.state.ipam, tx.cx, DEFAULT_POOL, network, None, &[], PoolSettings::default())?;
+    create_pool(tx, DEFAULT_POOL, network, None, &[], &PoolSettings::default())?;
     tx.cx.event(Subject::Cluster, EventKind::Created);
     Ok(Reply::Created(FIRST_NODE.0))
 }

@@ -17,6 +17,7 @@ use super::job::apply::{append_job_input, create_job, job_report, job_verb, resu
 use super::job::eviction::recall::{recall_job, recall_members};
 use super::job::recurring::create_due_runs;
 use super::network::apply::{create_pool, delete_pool, set_pool};
+use super::network::attachment::follow_nodes;
 use super::node::apply::{NodeUpArgs, node_down, node_up, node_verb, set_node};
 use super::node::health::report_node_health;
 use super::node::lease::{expire_lease, renew_lease};
@@ -201,10 +202,14 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         }
         Command::NodeJoin { secret_sha256, name, address, entry_format, release } => {
             let join = NodeJoinArgs { secret_sha256, name, address, entry_format: *entry_format, release };
-            nodes.join(tx.cx, users, &join)
+            let reply = nodes.join(tx.cx, users, &join)?;
+            follow_nodes(tx).map(|()| reply)
         }
         Command::NodeRaftNew { node, previous } => replace_raft_id(tx, *node, *previous),
-        Command::NodeReach { address, entry_format, release } => announce_node(tx, address, *entry_format, release),
+        Command::NodeReach { address, entry_format, release } => {
+            let reply = announce_node(tx, address, *entry_format, release)?;
+            follow_nodes(tx).map(|()| reply)
+        }
         Command::LeaseRenew { counter, length_ms, .. } => renew_lease(tx, *counter, *length_ms),
         Command::LeaseExpire { node, counter } => expire_lease(tx, *node, *counter),
         Command::Votes { previous_seq, voters, next } => record_voters(tx, *previous_seq, voters, *next),
@@ -226,9 +231,9 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::Tofu { name, verb } => tofu_verb(tx, name, verb),
 
         Command::PoolNew { name, network, gateway, reserved, settings } => {
-            create_pool(ipam, tx.cx, name, *network, *gateway, reserved, *settings)
+            create_pool(tx, name, *network, *gateway, reserved, settings)
         }
-        Command::PoolSet { name, changes } => set_pool(ipam, tx.cx, name, *changes),
+        Command::PoolSet { name, changes } => set_pool(tx, name, changes),
         Command::PoolDelete { name } => delete_pool(ipam, tx.cx, name),
 
         Command::UserNew { name, role, uid } => users.create(tx.cx, name, *role, *uid),

@@ -37,6 +37,8 @@ impl State {
         new.nodes.restore(first, seq, now);
         new.images.restore(seq, now);
         new.vms.restore(&self.nodes, &mut new.ipam, seq, now);
+        let underlay = new.underlay();
+        new.ipam.follow(&underlay, now, seq)?;
         new.jobs.restore(&mut new.queues, seq, now);
         let nodes: Vec<_> = new.nodes.iter().map(|node| node.id).collect();
         new.jobs.restore_stored_inputs(&self.jobs, &nodes);

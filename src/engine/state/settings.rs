@@ -1,7 +1,7 @@
 //! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
 use super::archive::emit::switch_history;
-use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING};
+use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
 use super::transaction::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
 use crate::text::{Refusal, size};
@@ -31,6 +31,9 @@ pub struct ClusterSettings {
     history_size_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     resident_jobs: Option<u64>,
+    /// Whether new pools span the cluster by default.
+    #[serde(skip_serializing_if = "added::is_default")]
+    pub(super) overlay_pools: bool,
 }
 
 impl ClusterSettings {
@@ -40,6 +43,7 @@ impl ClusterSettings {
             network_services: true,
             private: rules >= RULES_SHARING,
             restrict_low_ports: rules >= RULES_SHARING,
+            overlay_pools: rules >= RULES_SNAPSHOTS,
             ..ClusterSettings::default()
         }
     }
@@ -114,6 +118,7 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         history_keep_ms: changes.history_keep_ms.or(old.history_keep_ms),
         history_size_bytes: changes.history_size_bytes.or(old.history_size_bytes),
         resident_jobs: changes.resident_jobs.or(old.resident_jobs),
+        ..old
     };
     if new == old {
         return Ok(Reply::Unchanged);

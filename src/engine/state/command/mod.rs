@@ -11,7 +11,8 @@ use super::HookId;
 use super::hook::{HookChanges, HookVerb};
 use super::image::ImportReport;
 use super::rules::{
-    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING, RULES_STORED_INPUT,
+    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING, RULES_SNAPSHOTS,
+    RULES_STORED_INPUT,
 };
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
@@ -419,6 +420,11 @@ impl Command {
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
             Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
+            Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
+                if settings.sets_attachment() =>
+            {
+                RULES_SNAPSHOTS
+            }
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
                 if settings.sets_isolation() =>
             {

@@ -170,7 +170,18 @@ impl fmt::Display for Command {
 }
 
 fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
-    let PoolSettings { dhcp, dns, nat, anti_spoofing, isolate_pools, isolate_host } = *settings;
+    let PoolSettings {
+        dhcp,
+        dns,
+        nat,
+        anti_spoofing,
+        isolate_pools,
+        isolate_host,
+        overlay,
+        ref bridge,
+        mtu,
+        ref nameservers,
+    } = *settings;
     let all = [
         ("dhcp", dhcp),
         ("dns", dns),
@@ -178,8 +189,13 @@ fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Re
         ("anti-spoofing", anti_spoofing),
         ("isolate-pools", isolate_pools),
         ("isolate-host", isolate_host),
+        ("overlay", overlay),
     ];
-    all.into_iter().try_for_each(|(key, value)| unquoted_attr(f, key, value.map(yes_no::print)))
+    all.into_iter().try_for_each(|(key, value)| unquoted_attr(f, key, value.map(yes_no::print)))?;
+    quoted_attr(f, "bridge", bridge.as_deref())?;
+    unquoted_attr(f, "mtu", mtu)?;
+    let nameservers = nameservers.as_ref().map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+    unquoted_attr(f, "nameservers", nameservers)
 }
 
 /// Formats VMs as the value of `within=`.

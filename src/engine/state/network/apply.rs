@@ -1,6 +1,8 @@
 //! Applies the commands of address pools.
 
+use super::attachment::{check_change, follow_nodes, is_overlay_by_default};
 use crate::engine::state::context::Context;
+use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{EventKind, Reply, Subject};
 use crate::ipam::{Ipam, PoolSettings};
 use crate::text::{Refusal, name};
@@ -8,30 +10,40 @@ use ipnetwork::IpNetwork;
 use std::net::IpAddr;
 
 pub(in crate::engine::state) fn create_pool(
-    ipam: &mut Ipam,
-    cx: &mut Context,
+    tx: &mut Transaction<'_>,
     name: &str,
     network: IpNetwork,
     gateway: Option<IpAddr>,
     reserved: &[(IpAddr, IpAddr)],
-    settings: PoolSettings,
+    settings: &PoolSettings,
 ) -> Result<Reply, Refusal> {
-    let id = ipam.new_pool(name, network, gateway, reserved, cx.now, cx.seq)?;
-    ipam.change_settings(name, settings, cx.now, cx.seq)?;
-    cx.event(Subject::Pool(name.into()), EventKind::Created);
+    let (now, seq) = (tx.cx.now, tx.cx.seq);
+    let id = tx.state.ipam.new_pool(name, network, gateway, reserved, now, seq)?;
+    tx.state.ipam.change_settings(name, settings, now, seq)?;
+    if settings.overlay.is_none() && tx.state.ipam.pool(name).is_some_and(|pool| is_overlay_by_default(tx.state, pool))
+    {
+        let overlay = PoolSettings { overlay: Some(true), ..PoolSettings::default() };
+        tx.state.ipam.change_settings(name, &overlay, now, seq)?;
+    }
+    follow_nodes(tx)?;
+    tx.cx.event(Subject::Pool(name.into()), EventKind::Created);
     Ok(Reply::Created(id))
 }
 
 pub(in crate::engine::state) fn set_pool(
-    ipam: &mut Ipam,
-    cx: &mut Context,
+    tx: &mut Transaction<'_>,
     name: &str,
-    changes: PoolSettings,
+    changes: &PoolSettings,
 ) -> Result<Reply, Refusal> {
-    if !ipam.change_settings(name, changes, cx.now, cx.seq)? {
+    let before = tx.state.ipam.clone();
+    if !tx.state.ipam.change_settings(name, changes, tx.cx.now, tx.cx.seq)? {
         return Ok(Reply::Unchanged);
     }
-    cx.event(Subject::Pool(name.into()), EventKind::Set);
+    follow_nodes(tx)?;
+    if let Some((old, new)) = before.pool(name).zip(tx.state.ipam.pool(name)) {
+        check_change(tx.state, old, new)?;
+    }
+    tx.cx.event(Subject::Pool(name.into()), EventKind::Set);
     Ok(Reply::Done)
 }
 

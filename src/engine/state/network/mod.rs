@@ -1,7 +1,8 @@
-//! Guest networking in the replicated state: pool services, published ports and allowed ports.
+//! Guest networking in the replicated state: pool services and attachments, published ports and allowed ports.
 
 mod allow_rule;
 pub(super) mod apply;
+pub(super) mod attachment;
 mod port_forward;
 
 pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};

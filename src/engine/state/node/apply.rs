@@ -2,6 +2,7 @@
 
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
 use crate::engine::state::job::lifecycle::mark_jobs_lost;
+use crate::engine::state::network::attachment::follow_nodes;
 use crate::engine::state::rules::raise_rules;
 use crate::engine::state::scheduler::capacity::capacity_freed;
 use crate::engine::state::secret::keys::lose_keys_on;
@@ -198,6 +199,7 @@ pub(in crate::engine::state) fn remove_node(tx: &mut Transaction<'_>, node: &Nod
     tx.state.jobs.lose_input_copies_on(node.id);
     tx.state.scheduler.forget_node(node.id);
     tx.state.nodes.remove(tx.cx, node);
+    follow_nodes(tx)?;
     raise_rules(tx);
     Ok(Reply::Done)
 }

@@ -3,6 +3,7 @@
 use super::VmTransition;
 use super::boot::{check_boot, check_image_change, resolve_boot};
 use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::engine::state::network::attachment::check_publishable;
 use crate::engine::state::network::{check_low_ports, check_service_ports};
 use crate::engine::state::scheduler::vm_placement::{check_disk_resize, place};
 use crate::engine::state::transaction::Transaction;
@@ -33,6 +34,7 @@ pub(in crate::engine::state) fn create_vm(
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
     tx.state.vms.check_ports_free(id, &spec.publish)?;
     check_service_ports(tx.state, &spec.publish)?;
+    check_publishable(tx.state, &spec)?;
     let ip = tx.state.ipam.allocate(spec.pool(), id.0, spec.ip, tx.cx.now, tx.cx.seq)?;
     tx.cx.touch(ObjectKind::Pool);
     let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, tx.user(), ip, tx.cx.now) };
@@ -97,6 +99,7 @@ fn set_vm(
     check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;
     tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
     check_service_ports(tx.state, changes.publish.as_deref().unwrap_or_default())?;
+    check_publishable(tx.state, &spec)?;
     if vm.disk_move.is_some() && spec.disk_bytes != vm.spec.disk_bytes {
         return Err(Refusal::busy(format!(
             "vm {} is busy: its disk is being moved to another node; wait for the move to finish",
@@ -128,6 +131,7 @@ fn change_address(
     vm.check_not_active("its address can be changed")?;
     let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
     let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
+    check_publishable(tx.state, &spec)?;
     // The old address is quarantined, so it is not allocated again here.
     tx.state.ipam.release_holder(vm.id.0, tx.cx.now, tx.cx.seq);
     vm.ip = Some(tx.state.ipam.allocate(spec.pool(), vm.id.0, ip, tx.cx.now, tx.cx.seq)?);

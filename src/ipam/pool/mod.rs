@@ -1,5 +1,9 @@
 //! An address pool: a network, its reserved addresses and its leases.
 
+mod attachment;
+
+pub use attachment::{Attachment, ETHERNET_MTU, Underlay};
+
 use super::addresses::AddressSet;
 use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, next_available_suffix};
 use crate::util::added;
@@ -38,6 +42,13 @@ pub struct Pool {
     changed_seq: u64,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     settings: PoolSettings,
+    /// Each node's address on the overlay, by node id.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    nodes: OrdMap<u64, u128>,
+    /// The MTU that fits into the overlay's tunnels. It never grows, and stays when the overlay is turned off, because
+    /// running guests keep theirs.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    tunnel_mtu: Option<u16>,
 }
 
 /// Special-purpose networks, which cannot hold guest addresses.
@@ -107,6 +118,8 @@ impl Pool {
             changed: now,
             changed_seq: seq,
             settings: PoolSettings::default(),
+            nodes: OrdMap::new(),
+            tunnel_mtu: None,
         };
         let (first, last) = pool.host_range();
         if let Some((from, to)) = reserved.iter().find(|(f, t)| !network.contains(*f) || !network.contains(*t) || f > t)
@@ -125,7 +138,7 @@ impl Pool {
         Ok(pool)
     }
 
-    /// The reserved ranges and the gateway.
+    /// The reserved ranges, the gateway and the addresses of nodes.
     fn never_leased(&self) -> AddressSet {
         let mut never = AddressSet::default();
         for (from, to) in &self.reserved {
@@ -134,6 +147,7 @@ impl Pool {
         if let Some(gateway) = self.gateway {
             never.insert(address_bits(gateway), address_bits(gateway));
         }
+        self.nodes.values().for_each(|bits| never.insert(*bits, *bits));
         never
     }
 
@@ -194,6 +208,9 @@ impl Pool {
         if bits < first || bits > last {
             return not_leasable(format!("it is the network or broadcast address of {}", self.network));
         }
+        if self.nodes.values().any(|taken| *taken == bits) {
+            return not_leasable(format!("it is a node's address (see ipam/{}/status)", self.name));
+        }
         if self.used.contains(bits) && !self.quarantine.contains_key(&bits) {
             return not_leasable(format!("it is reserved in the pool '{}'", self.name));
         }
@@ -205,23 +222,29 @@ impl Pool {
         IpamError::Exhausted { pool: self.name.clone(), size: self.size(), next_available: next_available_suffix(next) }
     }
 
-    pub(super) fn change_settings(&mut self, changes: PoolSettings, now: HybridTime, seq: u64) -> bool {
+    pub(super) fn change_settings(
+        &mut self,
+        changes: &PoolSettings,
+        now: HybridTime,
+        seq: u64,
+    ) -> Result<bool, IpamError> {
         let settings = self.settings.with(changes);
         if settings == self.settings {
-            return false;
+            return Ok(false);
         }
+        settings.check().map_err(IpamError::Invalid)?;
         self.settings = settings;
         self.touch(now, seq);
-        true
+        Ok(true)
     }
 
     pub(super) fn touch(&mut self, now: HybridTime, seq: u64) {
         (self.changed, self.changed_seq) = (now, seq);
     }
 
-    /// The services that an admin has set for it.
-    pub fn settings(&self) -> PoolSettings {
-        self.settings
+    /// The attributes that an admin has set for it.
+    pub fn settings(&self) -> &PoolSettings {
+        &self.settings
     }
 
     pub(super) fn holds(&self, holder: u64) -> bool {
@@ -315,7 +338,7 @@ impl Pool {
         (last - first).saturating_add(1)
     }
 
-    /// The number of host addresses that are neither reserved nor the gateway.
+    /// The number of host addresses that are not reserved, the gateway or a node's.
     pub fn leasable(&self) -> u128 {
         let (mut never, (first, last)) = (self.never_leased(), self.host_range());
         // A reserved range may include the network and broadcast addresses.
