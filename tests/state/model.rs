@@ -200,6 +200,7 @@ impl Model {
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::Tofu { .. } => panic!("workspaces have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
+            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
             Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
@@ -492,6 +493,9 @@ impl Model {
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
+            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => {
+                panic!("snapshots have their own tests")
+            }
         };
         let mut cell = self.cell(&vm, column);
         let stopping = vm.row.ends_with("stopping");

@@ -205,6 +205,8 @@ fn table_is_complete_and_closed() {
         VmVerb::Userdata { .. } => {}
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
+        // They need a disk; see snapshots.rs.
+        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {
@@ -216,6 +218,7 @@ fn table_is_complete_and_closed() {
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {}
+        VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
     };
     reports(&VmReport::GuestReady);
     assert_eq!(columns(&sections["verbs"]).len(), 9 + 1, "nine verbs, and `settled`");

@@ -1,7 +1,7 @@
 //! Events: their compact stored form, and their text in `events` files.
 
 use super::tofu::TofuEvent;
-use super::{CloudInitStatus, HealthState, HookId, JobId, NodeId, ObjectKind, VmId};
+use super::{CloudInitStatus, DiskJobEvent, HealthState, HookId, JobId, NodeId, ObjectKind, VmId};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -135,6 +135,8 @@ pub enum EventKind {
     Health(HealthState, Arc<str>),
     /// The lock or the state of a workspace has changed.
     Tofu(Arc<TofuEvent>),
+    /// A disk job was requested or has ended; carries the snapshot's name, or the reason for a failure.
+    DiskJob(DiskJobEvent, Arc<str>),
 }
 
 impl EventKind {
@@ -166,6 +168,9 @@ impl EventKind {
             EventKind::Waiting(_) => Cow::Owned(EventKind::Waiting(Arc::default())),
             EventKind::Dead(_) => Cow::Owned(EventKind::Dead(Arc::default())),
             EventKind::Health(state, _) => Cow::Owned(EventKind::Health(*state, Arc::default())),
+            EventKind::DiskJob(DiskJobEvent::Failed, _) => {
+                Cow::Owned(EventKind::DiskJob(DiskJobEvent::Failed, Arc::default()))
+            }
             // No wildcard arm, so that each new variant must be classified.
             EventKind::Created
             | EventKind::Set
@@ -193,6 +198,7 @@ impl EventKind {
             | EventKind::DiskGrown
             | EventKind::KeyChanged
             | EventKind::Tofu(_)
+            | EventKind::DiskJob(..)
             | EventKind::DiskWrite(_)
             | EventKind::RulesRaised(_)
             | EventKind::CloudInit(_)
@@ -276,6 +282,7 @@ impl fmt::Display for EventKind {
             EventKind::Paused => f.write_str("paused"),
             EventKind::DiskGrown => f.write_str("disk grown"),
             EventKind::DiskWrite(status) => write!(f, "disk write {status}"),
+            EventKind::DiskJob(event, detail) => write!(f, "{event} {detail}"),
             EventKind::Resumed => f.write_str("resumed"),
             EventKind::Stopping => f.write_str("stopping"),
             EventKind::Stopped => f.write_str("stopped"),

@@ -127,6 +127,7 @@ pub use user::usage::{QuotaResource, Usage};
 pub use user::{ANONYMOUS_USER, Operation, Role, User};
 pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::health_check::{HealthCheck, OnUnhealthy};
+pub use vm::snapshot::{DiskJob, DiskJobEvent, DiskJobOutcome, Snapshot, SnapshotOrigin, SnapshotPhase};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;
 pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
@@ -153,6 +154,10 @@ macro_rules! id {
 id!(
     /// A VM's id. Assigned by the cluster from 1 upwards, and never reused.
     VmId
+);
+id!(
+    /// A snapshot's id: the entry that requested it. Unique within its VM, and never reused.
+    SnapshotId
 );
 id!(
     /// A job's id. Assigned by the cluster from 1 upwards, and never reused.

@@ -3,7 +3,7 @@
 use super::qid::QidParts;
 use super::resolve::Resolved;
 use super::server::Server;
-use super::table::{FileContent, KindTable};
+use super::table::{FileContent, KindTable, Subdirectory};
 use super::tree::{Caller, Completion, CreateKind, QidPath, gone};
 use super::walk::walk;
 use crate::engine::state::{Command, Principal};
@@ -38,6 +38,9 @@ fn removal_command(
             let parts = QidParts::unpack(qid_path);
             let kind = server.layout().kind(parts.kind).ok_or_else(gone)?;
             (kind.delete)(&state, parts.object).ok_or_else(|| rmdir_error(kind, name))
+        }
+        (Resolved::Subdirectory(Subdirectory { delete: Some(delete), .. }, _, Some(member)), true) => {
+            Ok(delete(QidParts::unpack(qid_path).object, member))
         }
         (Resolved::Object(..) | Resolved::Subdirectory(..) | Resolved::KindDir(_) | Resolved::Root, false) => {
             Err(Refusal::new(Code::IsDirectory, "invalid rm: this is a directory; rmdir deletes an object"))

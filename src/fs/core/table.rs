@@ -256,6 +256,8 @@ pub(crate) struct Subdirectory {
     pub(crate) find: fn(&MemberScope<'_>, &str) -> Option<u64>,
     /// The name of the member with this number, if the caller sees it.
     pub(crate) member_name: fn(&MemberScope<'_>, u64) -> Option<String>,
+    /// Builds the command for rmdir of a member, from the object's id and the member's name.
+    pub(crate) delete: Option<fn(u64, String) -> Command>,
 }
 
 impl Subdirectory {

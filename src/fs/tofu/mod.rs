@@ -99,6 +99,7 @@ static HISTORY: Subdirectory = Subdirectory {
     members: versions::members,
     find: versions::find,
     member_name: versions::member_name,
+    delete: None,
 };
 
 static HISTORY_FILES: &[FileDef] = &[FileDef {

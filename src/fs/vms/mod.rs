@@ -8,6 +8,7 @@ mod health;
 mod ip;
 mod publish;
 mod render;
+mod snapshots;
 mod stats;
 pub(super) mod userdata;
 
@@ -177,7 +178,7 @@ pub(super) static KIND: KindTable = KindTable {
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
-    subdirectories: &[&exec::DIRECTORY],
+    subdirectories: &[&exec::DIRECTORY, &snapshots::DIRECTORY],
     numbered: true,
     find: |state, name| state.vms.named(name).map(|vm| vm.id.0),
     object: |state, id| {
@@ -257,6 +258,24 @@ static VERBS: &[Verb] = &[
         attributes: &["pool", "ip", "version", "id"],
         help: "assign a different address, optionally from another pool; fails while it is running",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, attrs::address_verb(attributes)?)),
+    },
+    Verb {
+        name: "snapshot",
+        attributes: &["name", "origin", "version", "id"],
+        help: "take a snapshot of its disk, whether it is running or not",
+        action: VerbAction::Command(snapshots::take),
+    },
+    Verb {
+        name: "revert",
+        attributes: &["name", "version", "id"],
+        help: "give its disk the contents of a snapshot; a running VM is killed and started again",
+        action: VerbAction::Command(snapshots::revert),
+    },
+    Verb {
+        name: "remove-snapshot",
+        attributes: &["name", "version", "id"],
+        help: "merge a snapshot away, like rmdir snapshots/NAME",
+        action: VerbAction::Command(snapshots::remove),
     },
 ];
 

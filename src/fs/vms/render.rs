@@ -70,6 +70,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("disk-trouble", vm.disk_copy_error.as_deref())
         .optional_line("disk-write", vm.disk_write.as_ref().map(|write| write.status))
         .optional_line("disk-write-error", disk_write_error(vm))
+        .optional_line("disk-job", vm.disk_job_text())
+        .optional_line("disk-job-error", vm.disk_job_error.as_deref())
         .optional_line("why", vm.placement_reason.as_deref())
         .optional_line("pid", vm.pid)
         .optional_line("ip", vm.ip)
@@ -89,6 +91,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("memory", size::print(current.memory_bytes))
         .optional_line("next-start", current.pending_changes(&vm.spec))
         .optional_line("disk", current.disk_bytes.map(size::print))
+        .optional_line("snapshots", Some(vm.snapshots.len()).filter(|count| *count > 0))
+        .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
         .line("pool", vm.spec.pool())
         .optional_line("publish", port_list(&vm.spec.publish))
         .optional_line("allow", port_list(&vm.spec.allow))
@@ -156,6 +160,7 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
     if let Some(object) = json.as_object_mut() {
         object.insert("spec".to_owned(), visible_spec(vm, sees_commands).to_json());
         object.insert("health".to_owned(), vm.health().map(|health| health.to_string()).into());
+        object.extend(super::snapshots::json_entries(vm));
         object.extend(vm.is_uncommitted().then(|| ("uncommitted".to_owned(), true.into())));
     }
     json

@@ -339,6 +339,7 @@ impl Command {
         matches!(
             self,
             Command::Vm { verb: VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Pause | VmVerb::Delete, .. }
+                | Command::Vm { verb: VmVerb::RemoveSnapshot { .. }, .. }
                 | Command::Job { verb: JobVerb::Cancel | JobVerb::Delete, .. }
                 | Command::Queue { verb: QueueVerb::Pause | QueueVerb::Purge | QueueVerb::Delete, .. }
                 | Command::Node { verb: Cordon | Drain | Leave | Remove | Forget, .. }

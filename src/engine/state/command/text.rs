@@ -1,7 +1,7 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
 use crate::engine::state::{
-    AdapterVerb, Command, Conditions, JobReport, JobVerb, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
+    AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
 };
 use crate::ipam::PoolSettings;
 use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
@@ -236,6 +236,13 @@ impl fmt::Display for VmVerb {
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
             VmVerb::PlaceDisk => f.write_str("place-disk"),
+            VmVerb::Snapshot { name, origin } => {
+                f.write_str("snapshot")?;
+                quoted_attr(f, "name", name.as_deref())?;
+                write!(f, " origin={origin}")
+            }
+            VmVerb::Revert { name } => write!(f, "revert name={}", quote(name)),
+            VmVerb::RemoveSnapshot { name } => write!(f, "remove-snapshot name={}", quote(name)),
         }
     }
 }
@@ -285,6 +292,11 @@ impl fmt::Display for VmReport {
             VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Health { state, reason } => write!(f, "health state={state} why={}", quote(reason)),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
+            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { .. } } => write!(f, "disk-job-done {job}"),
+            VmReport::DiskJob { job, outcome: DiskJobOutcome::Failed(reason) } => {
+                write!(f, "disk-job-failed {job} why={}", quote(reason))
+            }
+            VmReport::SnapshotDue { .. } => f.write_str("snapshot-due"),
             VmReport::Paused => f.write_str("paused"),
             VmReport::Resumed => f.write_str("resumed"),
             VmReport::Failed { message, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(message)),

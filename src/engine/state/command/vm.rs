@@ -1,7 +1,9 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
-use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_POSITIONAL};
-use crate::engine::state::{CloudInit, DiskWrite, ENTRY_FORMAT_MIN, HealthState, SpecChanges};
+use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS};
+use crate::engine::state::{
+    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, HealthState, SnapshotOrigin, SpecChanges,
+};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -44,6 +46,16 @@ pub enum VmVerb {
     },
     /// Chooses a node for a disk that has none, before the disk is written.
     PlaceDisk,
+    /// Takes a snapshot of the disk.
+    Snapshot {
+        /// Defaults to a prefix for the origin, and a number.
+        name: Option<String>,
+        origin: SnapshotOrigin,
+    },
+    /// Gives the disk the contents of a snapshot. A VM that runs is killed and started again.
+    Revert { name: String },
+    /// Merges a snapshot away.
+    RemoveSnapshot { name: String },
 }
 
 impl VmVerb {
@@ -59,6 +71,7 @@ impl VmVerb {
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
+            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => RULES_SNAPSHOTS,
         }
     }
 }
@@ -132,6 +145,13 @@ pub enum VmReport {
     },
     /// The VM is unhealthy, and its restart is due.
     RestartUnhealthy,
+    /// A disk job has ended. It holds for any generation.
+    DiskJob { job: DiskJob, outcome: DiskJobOutcome },
+    /// The timer for a scheduled snapshot has expired.
+    SnapshotDue {
+        /// The deadline that the timer was set to. The report has no effect if the VM has another one by now.
+        due_ms: u64,
+    },
 }
 
 impl VmReport {
@@ -153,6 +173,7 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
+            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
         }
     }
 }

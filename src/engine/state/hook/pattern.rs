@@ -11,7 +11,8 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
         "vm",
         "created set waiting starting running guest-ready guest-reset cloud-init healthy degraded unhealthy pausing \
          paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
-         disk-moved disk-grown disk-write health-unknown deleting removed",
+         disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
+         reverting reverted cloned disk-job-failed health-unknown deleting removed",
     ),
     (
         "job",
@@ -146,6 +147,7 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::DiskMoved => "disk-moved",
         EventKind::DiskGrown => "disk-grown",
         EventKind::DiskWrite(_) => "disk-write",
+        EventKind::DiskJob(event, _) => event.word(),
         EventKind::RulesRaised(_) => "rules",
         EventKind::CloudInit(_) => "cloud-init",
         EventKind::KeyChanged => "key-changed",

@@ -183,7 +183,7 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
     let mut no_fit: Vec<&Arc<Vm>> = Vec::new();
     let is_stalled = tx.state.vms.stalled_disk_copy(id).is_some();
     let is_movable = |vm: &&Arc<Vm>| vm.needs_new_node() && !stays(vm) && (vm.is_diskless() || !is_stalled);
-    for vm in tx.state.vms.on_node(id).filter(is_movable) {
+    for vm in tx.state.vms.on_node(id).filter(is_movable).filter(|vm| tx.state.disk_use(vm).is_none()) {
         let is_equivalent =
             |other: &Vm| other.owner == vm.owner && other.spec == vm.spec && other.is_stopped() == vm.is_stopped();
         if no_fit.iter().any(|other| is_equivalent(other)) {
@@ -256,6 +256,7 @@ impl State {
         let node_vms = self.vms.on_node(node.id).filter(|vm| Some(vm.id) != node.moving);
         let stalled = self.vms.stalled_disk_copy(node.id);
         let blocker = |vm: &Arc<Vm>| match place_elsewhere(self, vm, node.id) {
+            _ if self.disk_use(vm).is_some() => self.disk_use(vm).map(|reason| (vm.id, reason)),
             Ok(_) if !vm.is_diskless() && vm.needs_new_node() => stalled
                 .map(|stalled| (vm.id, format!("waiting for the disk of vm {stalled}, which cannot be copied yet"))),
             Err(refusal) if vm.needs_new_node() => Some((vm.id, refusal.message)),

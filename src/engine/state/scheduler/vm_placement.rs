@@ -88,9 +88,9 @@ pub(in crate::engine::state) fn place_on_current_node(state: &State, vm: &Vm) ->
 }
 
 /// The node that the VM's disk pins it to, if any, and the candidate nodes. A disk on a node that is being emptied
-/// does not pin its VM.
+/// does not pin its VM, unless it is in use.
 fn candidates<'s>(state: &'s State, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
-    let pinned = vm.disk_node().filter(|at| !state.nodes.is_evacuating_disks(*at));
+    let pinned = vm.disk_node().filter(|at| !state.nodes.is_evacuating_disks(*at) || state.disk_use(vm).is_some());
     match (pinned, &vm.spec.constraints.node) {
         (Some(id), _) => (pinned, Box::new(state.nodes.get(id).into_iter())),
         (None, Some(name)) => (None, Box::new(state.nodes.named(name).into_iter())),

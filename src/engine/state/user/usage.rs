@@ -141,7 +141,7 @@ impl Vm {
             vms: 1,
             cpus: self.spec.cpus.max(self.allocated_cpus).into(),
             memory_bytes: self.spec.memory_bytes.max(self.allocated_bytes),
-            disk_bytes: self.spec.disk_bytes.unwrap_or_default(),
+            disk_bytes: self.spec.disk_bytes.unwrap_or_default().saturating_add(self.snapshot_bytes()),
             ..Usage::default()
         }
     }

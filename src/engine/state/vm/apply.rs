@@ -3,8 +3,10 @@
 use super::VmTransition;
 use super::boot::{check_boot, check_image_change, resolve_boot};
 use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use super::snapshot;
 use crate::engine::state::network::attachment::check_publishable;
 use crate::engine::state::network::{check_low_ports, check_service_ports};
+use crate::engine::state::scheduler::capacity::capacity_freed;
 use crate::engine::state::scheduler::vm_placement::{check_disk_resize, place};
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{
@@ -30,6 +32,7 @@ pub(in crate::engine::state) fn create_vm(
     check_boot(&tx.state.images, &spec, boot.as_ref())?;
     // The defaults taken from the image must be within bounds too.
     spec.check()?;
+    snapshot::check_schedule(&spec)?;
     let id = tx.state.vms.next_id()?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
     tx.state.vms.check_ports_free(id, &spec.publish)?;
@@ -64,11 +67,14 @@ pub(in crate::engine::state) fn vm_verb(
         VmVerb::Restart => vm.restart(),
         VmVerb::Pause => vm.pause(),
         VmVerb::Resume => vm.resume(),
-        VmVerb::Delete => vm.delete(),
+        VmVerb::Delete => snapshot::check_not_read(tx.state, &vm, None).and_then(|()| vm.delete()),
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
         VmVerb::Userdata { text } => vm.set_userdata(text),
         VmVerb::PlaceDisk => place_disk(tx, &mut vm),
+        VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
+        VmVerb::Revert { name } => snapshot::revert(&mut vm, name),
+        VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
     }?;
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     tx.state.check_user_quota(&vm.owner, needed.minus(charged))?;
@@ -92,6 +98,7 @@ fn set_vm(
     let spec = Arc::new(vm.spec.with_changes(changes));
     check_boot(&tx.state.images, &spec, vm.boot.as_deref())?;
     spec.check()?;
+    snapshot::check_schedule(&spec)?;
     if spec.image != vm.spec.image {
         tx.state.images.check_ready(&spec.image)?;
         check_image_change(&tx.state.images, vm, &spec.image)?;
@@ -105,6 +112,9 @@ fn set_vm(
             "vm {} is busy: its disk is being moved to another node; wait for the move to finish",
             vm.id
         )));
+    }
+    if spec.disk_bytes != vm.spec.disk_bytes {
+        vm.check_no_disk_job()?;
     }
     check_disk_resize(tx.state, vm, spec.disk_bytes)?;
     if vm.is_diskless() && spec.disk_bytes.is_some() {
@@ -167,6 +177,12 @@ pub(in crate::engine::state) fn vm_report(
     if vm.node != Some(tx.cx.node) {
         return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
     }
+    if let VmReport::DiskJob { job, outcome } = report {
+        let change = snapshot::job_reported(tx.state, &mut vm, *job, outcome);
+        // A drain, or a start on another node, may have been waiting for the job.
+        capacity_freed(tx);
+        return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
+    }
     if generation != vm.generation && !injected(Mutant::Generation) {
         let message =
             format!("vm {id} is at generation {}, but the report is for generation {generation}", vm.generation);
@@ -176,6 +192,9 @@ pub(in crate::engine::state) fn vm_report(
     if matches!(report, VmReport::Health { .. }) && !tx.state.nodes.get(tx.cx.node).is_some_and(|node| node.is_live()) {
         return Ok(Reply::Unchanged);
     }
-    let change = vm.report(report, tx.cx.now)?;
+    let change = match report {
+        VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
+        _ => vm.report(report, tx.cx.now)?,
+    };
     apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
 }

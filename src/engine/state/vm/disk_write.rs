@@ -52,17 +52,20 @@ impl Vm {
     /// Checks that a write to its disk can start.
     ///
     /// # Errors
-    /// EINVAL: it has no disk. EBUSY: it is not stopped, or its disk is being moved or written.
+    /// EINVAL: it has no disk. EBUSY: it is not stopped, or its disk is in use or has snapshots.
     pub fn check_disk_writable(&self) -> Result<(), Refusal> {
         let id = self.id;
         if self.is_diskless() {
             return Err(Refusal::invalid(format!("invalid write: vm {id} has no disk; set disk= first")));
         }
         self.check_not_active("its disk can be written")?;
+        self.check_no_disk_job()?;
         let reason = if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
             "it is waiting to be started; stop it first"
         } else if self.disk_move.is_some() {
             "its disk is being moved to another node; wait for that"
+        } else if !self.snapshots.is_empty() {
+            "its disk has snapshots; remove them first"
         } else if self.is_disk_being_written() {
             "its disk is already being written; wait for that"
         } else {

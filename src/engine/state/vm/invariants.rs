@@ -2,6 +2,7 @@
 
 use super::ERROR_BYTES_MAX;
 use super::affinity::AffinityGroup;
+use super::snapshot::snapshot_invariants;
 use super::table::VmCounts;
 use crate::engine::state::check::{Invariant, check_all};
 use crate::engine::state::index::changed;
@@ -34,6 +35,7 @@ const VALID_VM_STATES: &[(DesiredState, ActualState)] = &[
 pub(in crate::engine::state) fn check_vms(state: &State, before: &State) -> Result<(), String> {
     changed(&state.vms.all, &before.vms.all).try_for_each(|(id, vm)| {
         check_all(&[(*id == vm.id, "its key is its id")], || format!("vm {id}"))?;
+        check_all(&snapshot_invariants(vm), || format!("vm {vm:?}"))?;
         check_all(&vm_invariants(state, vm), || format!("vm {vm:?}"))
     })
 }

@@ -42,6 +42,7 @@ pub(super) mod lifecycle;
 mod node_failure;
 mod report;
 mod restore;
+pub mod snapshot;
 pub mod spec;
 pub(super) mod table;
 mod verbs;
@@ -59,6 +60,7 @@ use crate::util::added;
 use crate::util::clock::HybridTime;
 use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
+use snapshot::{DiskJob, Snapshot};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -187,6 +189,21 @@ pub struct Vm {
     /// The last result of its checks; see [`Vm::health`].
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub health: Option<Arc<VmHealth>>,
+    /// The snapshots of its disk, oldest first.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub snapshots: Vec<Snapshot>,
+    /// The work that its node has to do on its disk.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub disk_job: Option<DiskJob>,
+    /// Why a disk job failed, until the next one is requested.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub disk_job_error: Option<Arc<str>>,
+    /// The last [`Snapshot::number`] that was given out.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub last_snapshot_number: u32,
+    /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub last_scheduled_ms: u64,
 }
 
 /// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
@@ -245,6 +262,11 @@ impl Vm {
             cloud_init: None,
             disk_write: None,
             health: None,
+            snapshots: Vec::new(),
+            disk_job: None,
+            disk_job_error: None,
+            last_snapshot_number: 0,
+            last_scheduled_ms: 0,
         }
     }
 
@@ -252,6 +274,7 @@ impl Vm {
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() => false,
+            _ if self.disk_job.is_some() && self.node.is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,
             (DesiredState::Stopped, ActualState::Stopped | ActualState::Defined) => true,
             (_, ActualState::Failed) => self.retry_at_ms.is_none(),

@@ -77,6 +77,7 @@ impl Vm {
     pub(in crate::engine::state) fn disk_lost(&mut self, node_name: &str, seq: u64) -> VmTransition {
         (self.disk, self.disk_move, self.disk_copy_error) = (DiskId { since: seq, copy: 0 }, None, None);
         self.abandon_disk_write();
+        self.forget_snapshots();
         if self.actual == ActualState::Deleting {
             return VmTransition::Changed(EventKind::Deleting);
         }

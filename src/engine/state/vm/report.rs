@@ -17,6 +17,9 @@ impl Vm {
                 "invalid report: the disk of {} has not arrived yet",
                 self.display_name()
             ))),
+            (VmReport::Started { .. }, ActualState::Starting) if self.is_disk_being_replaced() => {
+                Err(Refusal::invalid(format!("invalid report: the disk of {} is not ready yet", self.display_name())))
+            }
             (VmReport::DiskLate { copy, reason }, _) => {
                 Ok(self.disk_copy_stalled(*copy, reason).map_or(VmTransition::Unchanged, VmTransition::Changed))
             }
@@ -97,8 +100,10 @@ impl Vm {
                 | VmReport::RetryDue,
                 _,
             ) => Ok(VmTransition::Unchanged),
-            // It holds for any generation, so `disk_write_reported` has handled it.
-            (VmReport::DiskWrite(_), _) => Ok(VmTransition::Unchanged),
+            // They need more than the VM, so `vm_report` has handled them.
+            (VmReport::DiskWrite(_) | VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. }, _) => {
+                Ok(VmTransition::Unchanged)
+            }
         }
     }
 

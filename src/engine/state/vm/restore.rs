@@ -46,8 +46,9 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
     let disk = if old_node.is_some() && !vm.is_diskless() {
         format!(
             "; its disk is on that node: copy vms/{} from that node's data directory to a new node's and set node= \
-             to the new node, or it starts with an empty disk",
-            vm.id
+             to the new node, or {}it starts with an empty disk",
+            vm.id,
+            if vm.snapshots.is_empty() { "" } else { "remove its snapshots and " }
         )
     } else {
         String::new()
@@ -57,6 +58,8 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     (vm.node, vm.disk_move, vm.disk_copy_error, vm.reserved) = (None, None, None, None);
     vm.abandon_disk_write();
+    // Its snapshots and their job stay, because the files that they describe may be copied to a new node.
+    vm.disk_job = vm.disk_job.filter(|_| vm.clone_source().is_none());
     (vm.pid, vm.started, vm.guest_ready) = (None, None, false);
     (vm.allocated_bytes, vm.allocated_cpus, vm.retry_at_ms, vm.unfenced_before) = (0, 0, None, false);
     (vm.error, vm.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);

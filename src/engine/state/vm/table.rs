@@ -42,6 +42,7 @@ pub(super) struct VmCounts {
     by_state: Counts<ActualState>,
     by_health: Counts<HealthState>,
     by_node: Counts<NodeId>,
+    by_clone_source: Counts<VmId>,
     by_owner: UsageByOwner,
 }
 
@@ -56,6 +57,8 @@ impl VmCounts {
         self.by_state.update(old.map(|vm| vm.actual), new.map(|vm| vm.actual));
         self.by_health.update(old.and_then(Vm::health), new.and_then(Vm::health));
         self.by_node.update(old.and_then(|vm| vm.node), new.and_then(|vm| vm.node));
+        let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
+        self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
     }
 }
@@ -181,6 +184,12 @@ impl Vms {
             }
             None => Err(Refusal::not_found(format!("vm {id} was not found: it never existed"))),
         }
+    }
+
+    /// The VMs whose disks are being copied from a snapshot of this VM. It scans only if there are any.
+    pub(super) fn unfinished_clones_of(&self, id: VmId) -> impl Iterator<Item = &Arc<Vm>> {
+        let clones = self.after(id).filter(move |vm| vm.clone_source().is_some_and(|(source, _)| source == id));
+        clones.take(self.counts.by_clone_source.get(&id))
     }
 
     /// The VMs whose disks are being copied from this node.

@@ -93,6 +93,7 @@ impl Vm {
                 (self.desired, self.actual, self.retry_at_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
                 self.release_resources();
                 self.name = None;
+                self.forget_snapshots();
                 Ok(VmTransition::Changed(EventKind::Deleting))
             }
             ActualState::Deleting => Ok(VmTransition::Unchanged),

@@ -27,6 +27,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     members,
     find,
     member_name,
+    delete: None,
 };
 
 static FILES: &[FileDef] = &[FileDef {

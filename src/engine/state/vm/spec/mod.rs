@@ -30,6 +30,9 @@ const CHECK_TIMEOUT_MS: RangeInclusive<u64> = 100..=60_000;
 const CHECK_GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The bounds of `check-rise=` and `check-fall=`.
 const CHECK_ROUNDS: RangeInclusive<u8> = 1..=100;
+const SNAPSHOT_EVERY_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
+/// It is below the limit of the chain, because a new snapshot is taken before the oldest is removed.
+const SNAPSHOT_KEEP: RangeInclusive<u8> = 1..=30;
 /// The granularity of guest memory and disk sizes.
 pub const UNIT_BYTES: u64 = 1 << 20;
 /// The default memory of a VM with a disk image. Stock distributions do not boot with the default for kernel images.
@@ -95,6 +98,12 @@ spec_and_changes! {
         /// The policy for an unhealthy VM.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub on_unhealthy: Option<OnUnhealthy> = None => Option<OnUnhealthy>,
+        /// The interval between scheduled snapshots; 0 turns them off.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub snapshot_every_ms: Option<u64> = None => Option<u64>,
+        /// How many scheduled snapshots are kept.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub snapshot_keep: Option<u8> = None => Option<u8>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.

@@ -3,9 +3,9 @@
 use super::syntax::{AllowRules, HealthChecks, PortForwards, SshKeys};
 use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
-    RestartPolicy, SpecChanges, UNIT_BYTES, VmSpec,
+    RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
-use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_SHARING};
+use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS};
 use crate::engine::state::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
 use crate::engine::state::{DEFAULT_POOL, Firmware, OnUnhealthy};
 use crate::text::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
@@ -146,6 +146,18 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .since(RULES_MONITORING)
     .default_text("nothing")
     .json_key("on_unhealthy"),
+    row(
+        "snapshot-every",
+        settable!(snapshot_every_ms, Optional(Duration(SNAPSHOT_EVERY_MS))),
+        "the interval between scheduled snapshots while it runs: at least 1m, or 0 for none",
+    )
+    .since(RULES_SNAPSHOTS)
+    .default_text("0")
+    .json_key("snapshot_every_ms"),
+    row("snapshot-keep", settable!(snapshot_keep, Optional(Number(SNAPSHOT_KEEP))), "the scheduled snapshots to keep")
+        .since(RULES_SNAPSHOTS)
+        .default_text("7")
+        .json_key("snapshot_keep"),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

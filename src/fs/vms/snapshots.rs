@@ -1,0 +1,154 @@
+//! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
+
+use super::{render, verb};
+use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, Vm, VmId, VmVerb};
+use crate::fs::access::privacy::{Reader, Readers};
+use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
+use crate::fs::core::tree::gone;
+use crate::fs::core::verbs::Attributes;
+use crate::text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339};
+use serde_json::{Value, json};
+
+pub(super) static DIRECTORY: Subdirectory = Subdirectory {
+    number: 24,
+    name: "snapshots",
+    files: FILES,
+    member_label: "NAME",
+    member_files: SNAPSHOT_FILES,
+    members,
+    find,
+    member_name,
+    delete: Some(removal),
+};
+
+static FILES: &[FileDef] = &[FileDef {
+    number: 25,
+    name: "list",
+    content: FileContent::Text(list),
+    readers: Readers::USERS,
+    help: "one line per snapshot, oldest first",
+}];
+
+static SNAPSHOT_FILES: &[FileDef] = &[FileDef {
+    number: 26,
+    name: "status",
+    content: FileContent::Text(status),
+    readers: Readers::USERS,
+    help: "its state, time and size, as `key value` lines",
+}];
+
+/// The VM and the snapshot that a request for one of [`SNAPSHOT_FILES`] refers to.
+pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
+    let vm = render::vm(request)?;
+    Ok((vm, numbered(&vm.snapshots, request.member).ok_or_else(gone)?))
+}
+
+fn numbered(snapshots: &[Snapshot], number: u64) -> Option<&Snapshot> {
+    snapshots.iter().find(|snapshot| u64::from(snapshot.number) == number)
+}
+
+/// The snapshots that the caller sees: none if a private cluster does not know the caller.
+fn visible<'a>(scope: &MemberScope<'a>) -> &'a [Snapshot] {
+    let state: &'a State = scope.state;
+    match state.vms.get(VmId(scope.object)) {
+        Some(vm) if !Reader::of(state, scope.caller).is_anonymous() => &vm.snapshots,
+        _ => &[],
+    }
+}
+
+fn members(scope: &MemberScope<'_>) -> Vec<(u64, String)> {
+    let mut members: Vec<(u64, String)> =
+        visible(scope).iter().map(|snapshot| (snapshot.number.into(), snapshot.name.to_string())).collect();
+    members.sort_unstable();
+    members
+}
+
+fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
+    visible(scope).iter().find(|snapshot| *snapshot.name == *name).map(|snapshot| snapshot.number.into())
+}
+
+fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
+    numbered(visible(scope), number).map(|snapshot| snapshot.name.to_string())
+}
+
+fn removal(object: u64, name: String) -> Command {
+    Command::Vm { vm: VmId(object), verb: VmVerb::RemoveSnapshot { name }, conditions: Conditions::default() }
+}
+
+/// The columns of `list`, which are also the keys of `status`.
+const FIELDS: [&str; 8] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id"];
+
+fn fields(snapshot: &Snapshot) -> [String; 8] {
+    [
+        snapshot.name.to_string(),
+        snapshot.phase.to_string(),
+        rfc3339(snapshot.created.millis()),
+        snapshot.origin.to_string(),
+        if snapshot.was_frozen { "yes" } else { "no" }.to_owned(),
+        size::print(snapshot.disk_bytes),
+        size::print(snapshot.stored_bytes),
+        snapshot.id.to_string(),
+    ]
+}
+
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let mut table = Table::new(&FIELDS);
+    for snapshot in &render::vm(request)?.snapshots {
+        table.row(fields(snapshot));
+    }
+    Ok(table.print())
+}
+
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let lines = FIELDS.into_iter().zip(fields(snapshot(request)?.1));
+    Ok(lines.fold(KeyValues::new(), |text, (key, value)| text.line(key, value)).print())
+}
+
+/// The keys that a VM's `json` has only if there is something to show.
+pub(super) fn json_entries(vm: &Vm) -> impl Iterator<Item = (String, Value)> {
+    let snapshots = (!vm.snapshots.is_empty()).then(|| vm.snapshots.iter().map(json_of).collect::<Value>());
+    let entries = [
+        ("snapshots", snapshots),
+        ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
+        ("disk_job", vm.disk_job_text().map(Value::from)),
+        ("disk_job_error", vm.disk_job_error.as_deref().map(Value::from)),
+    ];
+    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
+}
+
+fn json_of(snapshot: &Snapshot) -> Value {
+    json!({
+        "name": snapshot.name,
+        "state": snapshot.phase.to_string(),
+        "created": rfc3339(snapshot.created.millis()),
+        "origin": snapshot.origin.to_string(),
+        "frozen": snapshot.was_frozen,
+        "disk": snapshot.disk_bytes,
+        "stored": snapshot.stored_bytes,
+        "id": snapshot.id.0,
+    })
+}
+
+/// The verb `snapshot`.
+pub(super) fn take(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let origin = attributes.parsed("origin", str::parse::<SnapshotOrigin>)?.unwrap_or(SnapshotOrigin::User);
+    verb(request, attributes, VmVerb::Snapshot { name: given_name(attributes)?, origin })
+}
+
+/// The verb `revert`.
+pub(super) fn revert(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    verb(request, attributes, VmVerb::Revert { name: required_name(attributes)? })
+}
+
+/// The verb `remove-snapshot`.
+pub(super) fn remove(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    verb(request, attributes, VmVerb::RemoveSnapshot { name: required_name(attributes)? })
+}
+
+fn given_name(attributes: &Attributes<'_>) -> Result<Option<String>, Refusal> {
+    attributes.parsed("name", |text| name::check(text).map(|()| text.to_owned()))
+}
+
+fn required_name(attributes: &Attributes<'_>) -> Result<String, Refusal> {
+    given_name(attributes)?.ok_or_else(|| Refusal::invalid("invalid line: name= is missing; see snapshots/list"))
+}
