@@ -24,6 +24,7 @@ mod network;
 mod nodes;
 mod parking;
 mod permissions;
+mod pool_attachments;
 mod queue_model;
 mod queues;
 mod quotas;

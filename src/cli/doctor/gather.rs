@@ -149,20 +149,31 @@ async fn privileged(client: Option<&Client>) -> Privileged {
     }
 }
 
-/// The running node's pools, or else the pool of a new cluster.
+/// The running node's routed pools, or else the pool of a new cluster.
 async fn pools(client: Option<&Client>) -> Vec<Pool> {
     let list = match client {
         Some(client) => client.read_all("ipam/list").await.ok(),
         None => None,
     };
-    let mut pools: Vec<Pool> = match list {
+    let pools: Vec<Pool> = match list {
         Some(list) => String::from_utf8_lossy(&list).lines().skip(1).filter_map(parse_pool).collect(),
         None => default_pool().into_iter().collect(),
     };
-    for pool in &mut pools {
-        pool.clash = probe::network_is_free(pool.gateway).await.err().map(|error| error.0);
+    let mut routed = Vec::new();
+    for mut pool in pools {
+        if !is_on_host_bridge(client, &pool.name).await {
+            pool.clash = probe::network_is_free(pool.gateway).await.err().map(|error| error.0);
+            routed.push(pool);
+        }
     }
-    pools
+    routed
+}
+
+/// The host is meant to be in the network of such a pool, and routes nothing for it.
+async fn is_on_host_bridge(client: Option<&Client>, pool: &str) -> bool {
+    let Some(client) = client else { return false };
+    let status = client.read_all(&format!("ipam/{pool}/status")).await;
+    status.is_ok_and(|status| String::from_utf8_lossy(&status).lines().any(|line| line.starts_with("bridge ")))
 }
 
 /// Parses a row of `ipam/list`. A pool without a gateway gives the host no address, and so cannot clash.

@@ -131,8 +131,9 @@ struct AgentShared {
     instances: Instances,
 }
 
+/// The pools that may have a bridge of their own.
 fn pool_ids(state: &State) -> Vec<u64> {
-    state.ipam.pools().map(|pool| pool.id()).collect()
+    state.ipam.pools().filter(|pool| pool.settings().bridge().is_none()).map(|pool| pool.id()).collect()
 }
 
 impl AgentShared {

@@ -86,6 +86,9 @@ pub struct Nic {
     /// DNS search domains.
     #[serde(default)]
     pub search: Vec<String>,
+    /// None leaves the guest with 1500.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
 }
 
 /// Identifies a VM's process, so that a restarted daemon can find it. The agent stores it on disk.

@@ -61,9 +61,11 @@ fn pools(state: &State, out: &mut Families<'_>) -> fmt::Result {
     let mut family = |name: &str, help: &str, count: fn(&Pool) -> f64| {
         out.gauges(name, help, state.ipam.pools().map(|pool| ([("pool", pool.name())], count(pool))))
     };
-    family("blixard_cluster_pool_addresses", "Addresses of the pool, less reserved ones and the gateway.", |pool| {
-        pool.leasable() as f64
-    })?;
+    family(
+        "blixard_cluster_pool_addresses",
+        "Addresses of the pool, less those that are reserved or in use by hosts.",
+        |pool| pool.leasable() as f64,
+    )?;
     family("blixard_cluster_pool_leased_addresses", "Addresses that VMs hold.", |pool| pool.leases().len() as f64)?;
     family("blixard_cluster_pool_quarantined_addresses", "Released addresses that are not reused yet.", |pool| {
         pool.quarantined() as f64

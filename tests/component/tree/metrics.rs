@@ -48,8 +48,8 @@ async fn cluster_series_follow_the_state() {
         (r#"blixard_cluster_queue_paused{queue="held"}"#, 1),
         (r#"blixard_cluster_queue_running_jobs{queue="default"}"#, 1),
         (r#"blixard_cluster_queue_wait_seconds{queue="default"}"#, 0),
-        (r#"blixard_cluster_pool_addresses{pool="lab"}"#, 244),
-        (r#"blixard_cluster_pool_addresses{pool="default"}"#, 65_533),
+        (r#"blixard_cluster_pool_addresses{pool="lab"}"#, 243),
+        (r#"blixard_cluster_pool_addresses{pool="default"}"#, 65_532),
         (r#"blixard_cluster_hook_backlog_messages{hook="1",name="chat"}"#, 1),
     ] {
         assert_eq!(value(&text, series), f64::from(expected), "{series}");

@@ -68,6 +68,8 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
             ("anti-spoofing", "yes"),
             ("isolate-pools", "no"),
             ("isolate-host", "no"),
+            ("overlay", "yes"),
+            ("mtu", "1450"),
         ],
     ),
     (

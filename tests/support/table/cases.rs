@@ -176,6 +176,8 @@ const OTHERS: &[(&str, Rows)] = &[
             ("name=table-pool network=10.77.0.0/24 gateway=me", Invalid, "gateway"),
             ("name=table-pool network=10.77.0.0/24 reserved=all", Invalid, "reserved"),
             ("name=table-pool network=10.77.0.0/24 reserved=10.77.0.9-10.77.0.2", Invalid, "10.77.0"),
+            ("name=table-pool network=10.77.0.0/24 range=10.77.0.9-10.78.0.2", Invalid, "within 10.77.0.0/24"),
+            ("name=table-pool network=10.77.0.0/24 bridge=br0", Invalid, "range=FROM-TO"),
             ("name=table-pool network=10.77.0.0/24 vlan=7", Invalid, "expected one of: name, network"),
             ("name=table-pool network=10.77.0.0/24\nname=table-pool network=10.78.0.0/24", Exists, "line 2"),
         ],

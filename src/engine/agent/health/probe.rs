@@ -53,7 +53,9 @@ impl GuestRoute {
             ServiceMode::Bridged(_) if pool.gateway().is_none() => {
                 return Err("the host has no address in a pool without a gateway; use exec: or agent");
             }
-            ServiceMode::Bridged(options) => options.names.bridge(pool.id()),
+            ServiceMode::Bridged(options) => {
+                pool.settings().bridge().map_or_else(|| options.names.bridge(pool.id()), str::to_owned)
+            }
             ServiceMode::UserMode => {
                 return Err("the host cannot reach a guest with user-mode networking; use exec: or agent");
             }

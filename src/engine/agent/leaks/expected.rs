@@ -96,7 +96,9 @@ fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names:
     let shared_reason = "running VMs need it";
     for (id, guest) in &topology.guests {
         expected.require(Kind::Tap, names.tap(*id), &running(*id).unwrap_or_default());
-        expected.require(Kind::Bridge, names.bridge(guest.pool), shared_reason);
+        if topology.pools.get(&guest.pool).is_none_or(|pool| !pool.is_on_host_bridge) {
+            expected.require(Kind::Bridge, names.bridge(guest.pool), shared_reason);
+        }
     }
     for entry in inventory::necessary_entries(names, &topology) {
         let reason = entry.vm.and_then(running);

@@ -60,7 +60,22 @@ impl DesiredNetwork {
         let pools = state.ipam.pools().map(|pool| {
             let PoolServices { dhcp, dns, nat, anti_spoofing, isolate_pools, isolate_host } = state.pool_services(pool);
             let (network, gateway) = (pool.network(), pool.gateway());
-            (pool.id(), Pool { network, gateway, dhcp, dns, nat, anti_spoofing, isolate_pools, isolate_host })
+            let (mtu, is_on_host_bridge) = (pool.mtu(), pool.settings().bridge().is_some());
+            (
+                pool.id(),
+                Pool {
+                    network,
+                    gateway,
+                    dhcp,
+                    dns,
+                    nat,
+                    anti_spoofing,
+                    isolate_pools,
+                    isolate_host,
+                    mtu,
+                    is_on_host_bridge,
+                },
+            )
         });
         let old = std::mem::replace(&mut self.topology.pools, pools.collect());
         old != self.topology.pools

@@ -192,13 +192,17 @@ async fn follow(shared: &AgentShared) -> Result<(), String> {
     }
 }
 
-/// The name servers and search domains of a guest in this pool, in an otherwise empty NIC.
-pub(super) fn resolver(shared: &AgentShared, state: &State, pool: &Pool) -> Nic {
-    let served = matches!(shared.host.services, ServiceMode::Bridged(_)) && state.pool_services(pool).dns;
-    match pool.gateway().filter(|_| served) {
-        Some(gateway) => Nic { dns: vec![gateway], search: vec![DOMAIN.to_owned()], ..Nic::default() },
-        None => Nic::default(),
+/// The MTU, name servers and search domains of a guest in this pool, in an otherwise empty NIC.
+pub(super) fn link_settings(shared: &AgentShared, state: &State, pool: &Pool) -> Nic {
+    if !matches!(shared.host.services, ServiceMode::Bridged(_)) {
+        return Nic::default();
     }
+    let (dns, search) = match (pool.nameservers(), pool.gateway()) {
+        ([], Some(gateway)) if state.pool_services(pool).dns => (vec![gateway], vec![DOMAIN.to_owned()]),
+        ([], Some(gateway)) if pool.settings().bridge().is_some() => (vec![gateway], Vec::new()),
+        (servers, _) => (servers.to_vec(), Vec::new()),
+    };
+    Nic { dns, search, mtu: pool.mtu(), ..Nic::default() }
 }
 
 /// Waits until the rules and services of a starting VM are in place. Its tap must exist, and its process must not.
@@ -231,7 +235,13 @@ pub(super) fn instance_added(shared: &AgentShared, vm: VmId) {
 /// Refuses to start a VM with a restriction that user-mode networking cannot enforce.
 fn check_user_mode_restrictions(state: &State, vm: u64) -> Result<(), HypervisorError> {
     let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
-    let services = state.ipam.pool(vm.spec.pool()).map(|pool| state.pool_services(pool)).unwrap_or_default();
+    let pool = state.ipam.pool(vm.spec.pool());
+    if let Some(bridge) = pool.and_then(|pool| pool.settings().bridge()) {
+        return Err(HypervisorError::Permanent(format!(
+            "user-mode networking cannot join the bridge '{bridge}'; run the node as root, or use another pool"
+        )));
+    }
+    let services = pool.map(|pool| state.pool_services(pool)).unwrap_or_default();
     if services.isolate_pools || services.isolate_host {
         return Err(HypervisorError::Transient(user_mode::CANNOT_ISOLATE.to_owned()));
     }

@@ -133,13 +133,13 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
     }
 }
 
-/// The deleted pools. They had no allocated addresses, so their bridges have no ports.
+/// The pools that were deleted or moved to a host's bridge. They had no running VMs, so their bridges have no taps.
 fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
-    if before.directory(ObjectKind::Pool).members == now.directory(ObjectKind::Pool).members {
+    if before.directory(ObjectKind::Pool) == now.directory(ObjectKind::Pool) {
         return Vec::new();
     }
-    let exists = |id: u64| now.ipam.pools().any(|pool| pool.id() == id);
-    before.ipam.pools().map(|pool| pool.id()).filter(|id| !exists(*id)).collect()
+    let remaining: BTreeSet<u64> = pool_ids(now).into_iter().collect();
+    pool_ids(before).into_iter().filter(|id| !remaining.contains(id)).collect()
 }
 
 fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {

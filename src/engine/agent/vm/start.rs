@@ -127,12 +127,14 @@ pub(super) fn plan(
         mac: mac(vm.id.0),
         addresses: vec![(address, pool.network().prefix())],
         gateways: pool.gateway().into_iter().collect(),
-        ..network::resolver(shared, state, pool)
+        ..network::link_settings(shared, state, pool)
     });
     let network = pool.map(|pool| Network {
         pool: pool.id(),
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
         guest: vm.ip,
+        mtu: pool.mtu(),
+        host_bridge: pool.settings().bridge().map(str::to_owned),
     });
     let fence = vm.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
     let machine = LaunchSpec {

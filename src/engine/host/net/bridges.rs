@@ -2,7 +2,7 @@
 
 use super::names::{DEVICE_PREFIX, Names};
 use super::tap::{self, TUN};
-use super::{Net, Network, blocking, links, sysctl};
+use super::{Net, Network, blocking, host_bridge, links, sysctl};
 use crate::engine::host::HostError;
 use async_trait::async_trait;
 use ipnetwork::IpNetwork;
@@ -79,16 +79,30 @@ impl Net for Bridges {
 }
 
 fn create_tap(names: &Names, vm: u64, network: &Network, owner: u32) -> Result<String, HostError> {
-    let (name, bridge) = (names.tap(vm), create_bridge(names, network)?);
-    // A tap from a previous run may have another owner.
-    links::delete(&name)?;
-    tap::create(&name, owner).map_err(|error| HostError::io(format_args!("cannot create the tap {name}"), error))?;
+    let name = names.tap(vm);
+    if let Some(bridge) = &network.host_bridge {
+        let bridge = host_bridge::find(bridge, network.mtu)?;
+        replace_tap(&name, owner)?;
+        return host_bridge::attach(&name, &bridge).map(|()| name);
+    }
+    let bridge = create_bridge(names, network)?;
+    replace_tap(&name, owner)?;
+    if let Some(mtu) = network.mtu {
+        // The bridge takes the lowest MTU of its ports.
+        links::set_mtu(&name, mtu.into())?;
+    }
     links::set_up(&name, Some(bridge))?;
     if let Some(address) = network.guest {
         // The address may have belonged to a VM with another MAC.
         links::delete_neighbour(bridge, address)?;
     }
     Ok(name)
+}
+
+/// A tap from a previous run may have another owner, so it is not reused.
+fn replace_tap(name: &str, owner: u32) -> Result<(), HostError> {
+    links::delete(name)?;
+    tap::create(name, owner).map_err(|error| HostError::io(format_args!("cannot create the tap {name}"), error))
 }
 
 /// Creates or repairs the pool's bridge, and returns its index.

@@ -62,7 +62,8 @@ fn pool_rules(names: &Names, topology: &Topology, id: u64) -> Vec<String> {
     for (near, far, peer) in [("iifname", "oifname", "daddr"), ("oifname", "iifname", "saddr")] {
         rules.push(format!("{near} \"{bridge}\" {far} != \"{bridge}\" {far} \"{prefix}*\" drop"));
         for ip in ["ip", "ip6"] {
-            let others = topology.pools.iter().filter(|(other, pool)| **other != id && family(pool.network.ip()) == ip);
+            let others =
+                topology.routed_pools().filter(|(other, pool)| *other != id && family(pool.network.ip()) == ip);
             let networks = any_of(others.map(|(_, pool)| pool.network.to_string()));
             rules.extend(networks.map(|networks| format!("{near} \"{bridge}\" {ip} {peer} {networks} drop")));
         }

@@ -30,15 +30,17 @@ pub(super) struct Link {
     pub(super) controller: Option<u32>,
     /// The administrative state.
     pub(super) is_up: bool,
+    pub(super) mtu: u32,
 }
 
 impl Link {
     fn parse(message: LinkMessage) -> Link {
         let is_up = message.header.flags.contains(LinkFlags::Up);
-        let mut link = Link { index: message.header.index, name: String::new(), controller: None, is_up };
+        let mut link = Link { index: message.header.index, name: String::new(), controller: None, is_up, mtu: 0 };
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name = name,
+                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) => link.controller = Some(index),
                 _ => {}
             }
@@ -128,6 +130,16 @@ pub(super) fn set_up(name: &str, bridge: Option<u32>) -> Result<(), HostError> {
         None => link,
     };
     request(|handle| handle.link().set(link.build()).execute()).map_err(failed(format_args!("bring {name} up")))
+}
+
+pub(super) fn set_mtu(name: &str, mtu: u32) -> Result<(), HostError> {
+    let link = LinkUnspec::new_with_name(name).mtu(mtu).build();
+    request(|handle| handle.link().set(link).execute()).map_err(failed(format_args!("set the MTU of {name}")))
+}
+
+pub(super) fn set_mac(name: &str, mac: [u8; 6]) -> Result<(), HostError> {
+    let link = LinkUnspec::new_with_name(name).address(mac.to_vec()).build();
+    request(|handle| handle.link().set(link).execute()).map_err(failed(format_args!("set the address of {name}")))
 }
 
 /// Brings a link up or down, if it exists.

@@ -1,6 +1,7 @@
 //! Guest networking on one host: a bridge per pool, a tap per VM, and the services around them.
 //!
 //! - `bridges`: the devices, through `links` (rtnetlink) and `tap`; `names`: their names; `tap_watch`: deletions
+//! - `host_bridge`: taps on an existing bridge of the host
 //! - `services`: reconciles everything below with a [`Topology`]
 //! - `ruleset`: the nftables rules, as a pure function, with `isolation`, `port_filter` and `nft_syntax`; `firewall`
 //!   loads them
@@ -12,6 +13,7 @@ mod bridges;
 mod conntrack;
 mod dnsmasq;
 mod firewall;
+mod host_bridge;
 pub mod inventory;
 mod isolation;
 mod links;
@@ -49,6 +51,10 @@ pub struct Network {
     pub gateway: Option<(IpAddr, u8)>,
     /// The address of the guest behind the tap.
     pub guest: Option<IpAddr>,
+    /// The guest's MTU, if it is given one.
+    pub mtu: Option<u16>,
+    /// The existing bridge that takes the place of the pool's own.
+    pub host_bridge: Option<String>,
 }
 
 /// Manages taps and their bridges.

@@ -118,7 +118,7 @@ impl Ruleset<'_> {
             return None;
         }
         let pools = |ipv4: bool| {
-            let networks = self.topology.pools.values().map(|pool| pool.network);
+            let networks = self.topology.routed_pools().map(|(_, pool)| pool.network);
             networks.filter(move |network| network.is_ipv4() == ipv4).map(|network| network.to_string())
         };
         let mut parts = vec![
@@ -232,6 +232,8 @@ mod tests {
             anti_spoofing: services,
             isolate_pools: false,
             isolate_host: false,
+            mtu: None,
+            is_on_host_bridge: false,
         };
         let guest = Guest {
             pool: 1,

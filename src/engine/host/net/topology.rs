@@ -32,6 +32,10 @@ pub struct Pool {
     pub isolate_pools: bool,
     /// Close the host's services to guests, except DHCP and DNS.
     pub isolate_host: bool,
+    /// The MTU that DHCP and router advertisements announce.
+    pub mtu: Option<u16>,
+    /// Its guests are on an existing bridge. To the host's routing they are machines of that LAN like any other.
+    pub is_on_host_bridge: bool,
 }
 
 /// A guest's network card.
@@ -80,7 +84,12 @@ impl Topology {
         !guest.allowed.is_empty() || self.is_isolated(guest)
     }
 
-    /// The pools that have a guest on this host.
+    /// The pools that hosts route for, on bridges of their own.
+    pub(super) fn routed_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
+        self.pools.iter().map(|(id, pool)| (*id, pool)).filter(|(_, pool)| !pool.is_on_host_bridge)
+    }
+
+    /// The routed pools that have a guest on this host.
     pub(super) fn active_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
         self.pools_of(|_| true)
     }
@@ -97,6 +106,6 @@ impl Topology {
 
     fn pools_of(&self, select: fn(&Guest) -> bool) -> impl Iterator<Item = (u64, &Pool)> {
         let ids: BTreeSet<u64> = self.guests.values().filter(|guest| select(guest)).map(|guest| guest.pool).collect();
-        ids.into_iter().filter_map(|id| Some((id, self.pools.get(&id)?)))
+        ids.into_iter().filter_map(|id| Some((id, self.pools.get(&id).filter(|pool| !pool.is_on_host_bridge)?)))
     }
 }

@@ -48,8 +48,9 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
             Some(tap) => args.add("-netdev", super::network::tap(tap, accelerator)),
             None => args.add("-netdev", user_network(nic)),
         };
+        let mtu = nic.mtu.map(|mtu| format!(",host_mtu={mtu}")).unwrap_or_default();
         // No option ROM: network boot is not used.
-        args.add("-device", format!("virtio-net-pci,netdev=net,mac={},romfile=", nic.mac));
+        args.add("-device", format!("virtio-net-pci,netdev=net,mac={}{mtu},romfile=", nic.mac));
     }
     // The guest kernel reports panics through this device.
     args.add("-device", "pvpanic-pci");
@@ -197,6 +198,7 @@ fn kernel_arguments(spec: &LaunchSpec, cmdline: &str, accelerator: Accelerator) 
     if let Some(nic) = &spec.nic {
         kernel_args.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
         kernel_args.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
+        kernel_args.extend(nic.mtu.map(|mtu| format!("blixard.mtu={mtu}")));
         kernel_args.extend(nic.dns.iter().map(|server| format!("blixard.dns={server}")));
         kernel_args.extend(nic.search.iter().map(|domain| format!("blixard.search={domain}")));
         let servers = if nic.tap.is_none() { user_networks(nic) } else { Vec::new() };

@@ -8,10 +8,10 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
 /// Starts an echo server on port 7 of the `tiny` guest.
-const ECHO_SERVER: &str = "(nc -ll -p 7 -e cat &); until netstat -ltn | grep -q ':7 '; do sleep 0.1; done";
+pub(super) const ECHO_SERVER: &str = "(nc -ll -p 7 -e cat &); until netstat -ltn | grep -q ':7 '; do sleep 0.1; done";
 
 /// Runs a command on the console, and returns the console's log.
-fn run(node: &Node, vm: &str, command: &str) -> String {
+pub(super) fn run(node: &Node, vm: &str, command: &str) -> String {
     let mark = node.read(&format!("vms/{vm}/log")).len();
     let (line, done) = (format!("{command}; echo done-$(({mark}))\n"), format!("done-{mark}"));
     node.type_at_console(&format!("vms/{vm}/console"), &line, &done);
@@ -20,13 +20,13 @@ fn run(node: &Node, vm: &str, command: &str) -> String {
 }
 
 /// Writes a verb to a VM's ctl, and returns the state in which it settles.
-fn control(node: &Node, vm: &str, verb: &str) -> String {
+pub(super) fn control(node: &Node, vm: &str, verb: &str) -> String {
     node.write(&format!("vms/{vm}/ctl"), verb).unwrap();
     node.read(&format!("vms/{vm}/wait")).trim().to_owned()
 }
 
 /// Kills the guests of a node whose test has failed.
-struct KillGuests(std::path::PathBuf);
+pub(super) struct KillGuests(pub(super) std::path::PathBuf);
 
 impl Drop for KillGuests {
     fn drop(&mut self) {
@@ -51,9 +51,12 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     node.new_object("vms/new", "name=db image=tiny ip=10.42.7.7").unwrap();
     assert_eq!(node.read("vms/web/ready"), "ready\n");
 
-    let output =
-        run(node, "web", &format!("udhcpc -n -q -s /bin/true; nslookup db.blixard; nslookup {}", OUTSIDE_NAME.0));
-    for expected in ["lease of 10.42.0.2 obtained", "10.42.7.7", OUTSIDE_NAME.1] {
+    let output = run(
+        node,
+        "web",
+        &format!("ip link; udhcpc -n -q -s /bin/true; nslookup db.blixard; nslookup {}", OUTSIDE_NAME.0),
+    );
+    for expected in ["mtu 1450", "lease of 10.42.0.2 obtained", "10.42.7.7", OUTSIDE_NAME.1] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     let server = outside.call(|| TcpListener::bind("0.0.0.0:80")).unwrap();

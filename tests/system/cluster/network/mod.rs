@@ -1,6 +1,7 @@
 //! Guest networking. The host is machine 0 of a lab, and the outside world is machine 1.
 
 mod guest;
+mod host_bridge;
 mod services;
 
 use super::lab::Lab;

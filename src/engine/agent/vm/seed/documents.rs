@@ -42,6 +42,7 @@ pub(super) fn network_config(nic: Option<&Nic>) -> String {
     let ethernet = without_empty([
         ("match", json!({ "macaddress": nic.mac })),
         ("dhcp4", json!(nic.tap.is_none())),
+        ("mtu", json!(nic.mtu)),
         ("addresses", addresses.map(|(address, prefix)| format!("{address}/{prefix}")).collect()),
         ("routes", nic.gateways.iter().filter(|gateway| is_static(gateway)).map(route).collect()),
         ("nameservers", without_empty([("addresses", json!(nic.dns)), ("search", json!(nic.search))])),
@@ -56,9 +57,9 @@ pub(super) fn resolv_conf(nic: Option<&Nic>) -> String {
     servers.chain((!nic.search.is_empty()).then(|| format!("search {}\n", nic.search.join(" ")))).collect()
 }
 
-/// An object of the fields that are not empty lists or objects.
+/// An object of the fields that are not null, empty lists or empty objects.
 fn without_empty<const N: usize>(fields: [(&str, Value); N]) -> Value {
-    fields.into_iter().filter(|(_, value)| *value != json!([]) && *value != json!({})).collect()
+    fields.into_iter().filter(|(_, value)| !value.is_null() && *value != json!([]) && *value != json!({})).collect()
 }
 
 /// JSON that a YAML 1.1 parser reads back unchanged: it would fold or reject some characters that JSON leaves raw.
@@ -78,6 +79,7 @@ mod tests {
         let nic = json!({
             "tap": tap,
             "mac": "52:54:00:00:00:07",
+            "mtu": tap.map(|_| 1450),
             "addresses": [["10.42.0.7", 16], ["fd00::7", 64]],
             "gateways": ["10.42.0.1", "fd00::1"],
             "dns": if tap.is_some() { json!(["10.42.0.1"]) } else { json!([]) },
@@ -92,6 +94,7 @@ mod tests {
         let expected = json!({
             "match": { "macaddress": "52:54:00:00:00:07" },
             "dhcp4": false,
+            "mtu": 1450,
             "addresses": ["10.42.0.7/16", "fd00::7/64"],
             "routes": [{ "to": "0.0.0.0/0", "via": "10.42.0.1" }, { "to": "::/0", "via": "fd00::1" }],
             "nameservers": { "addresses": ["10.42.0.1"], "search": ["blixard"] },

@@ -88,19 +88,21 @@ fn dhcp_range(names: &Names, id: u64, pool: &Pool) -> Vec<String> {
     let Some(IpAddr::V6(gateway)) = pool.gateway else {
         let range = format!("--dhcp-range={},static,{},{LEASE_TIME}", pool.network.network(), pool.network.mask());
         let domain = pool.dns.then(|| format!("--domain={DOMAIN}"));
-        return [Some(range), domain, search("option")].into_iter().flatten().collect();
+        let mtu = pool.mtu.map(|mtu| format!("--dhcp-option=option:mtu,{mtu}"));
+        return [Some(range), domain, search("option"), mtu].into_iter().flatten().collect();
     };
     // dnsmasq serves at most a /64.
     let prefix = pool.network.prefix().max(64);
     let start = Ipv6Network::new(gateway, prefix).map_or(gateway, |network| network.network());
     // A fixed DUID lets clients renew after a restart.
     let duid = names.bridge_mac(id).map(|byte| format!("{byte:02x}")).join(":");
+    let mtu = pool.mtu.map(|mtu| format!("mtu:{mtu},")).unwrap_or_default();
     let mut arguments = vec![
         format!("--dhcp-range={start},static,{prefix},{LEASE_TIME}"),
         format!("--dhcp-duid={DUID_ENTERPRISE},{duid}"),
         "--enable-ra".to_owned(),
         // The longest router lifetime (RFC 4861), so that default routes outlast a stopped daemon.
-        format!("--ra-param={},600,9000", names.bridge(id)),
+        format!("--ra-param={},{mtu}600,9000", names.bridge(id)),
     ];
     arguments.extend(search("option6"));
     arguments.extend(pool.dns.then(|| format!("--dhcp-option=option6:dns-server,[{gateway}]")));
@@ -122,6 +124,8 @@ mod tests {
             anti_spoofing: false,
             isolate_pools: false,
             isolate_host: false,
+            mtu: Some(1450),
+            is_on_host_bridge: false,
         };
         arguments(&Names::new("abcde"), 1, &pool, upstream).join(" ")
     }
@@ -139,6 +143,12 @@ mod tests {
         assert!(!line("10.42.0.0/16", "10.42.0.1", (true, true), &[]).contains("--no-resolv"));
         let configured = line("10.42.0.0/16", "10.42.0.1", (true, true), &["[2001:db8::53]:5353".parse().unwrap()]);
         assert!(configured.contains("--no-resolv --server=2001:db8::53#5353"), "{configured}");
+    }
+
+    #[test]
+    fn both_families_announce_the_mtu() {
+        assert!(line("10.42.0.0/16", "10.42.0.1", (true, false), &[]).contains("--dhcp-option=option:mtu,1450"));
+        assert!(line("fd00::/64", "fd00::1", (true, false), &[]).contains("--ra-param=bxabcde-p1,mtu:1450,600,"));
     }
 
     #[test]

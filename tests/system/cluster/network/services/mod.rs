@@ -49,6 +49,8 @@ impl Fixture {
             anti_spoofing: true,
             isolate_pools: false,
             isolate_host: false,
+            mtu: Some(1450),
+            is_on_host_bridge: false,
         };
         Fixture {
             services: Services::new(&options, lab.dir()),
@@ -83,7 +85,7 @@ impl Fixture {
     fn make_tap(&self, vm: u64, address: IpAddr) -> Result<String, String> {
         let (id, pool) = self.pool_of(address);
         let gateway = pool.gateway.map(|gateway| (gateway, pool.network.prefix()));
-        let network = Network { pool: id, gateway, guest: Some(address) };
+        let network = Network { pool: id, gateway, guest: Some(address), mtu: pool.mtu, host_bridge: None };
         self.runtime.block_on(self.bridges.create_tap(vm, &network, None)).map(Option::unwrap).map_err(|error| error.0)
     }
 
