@@ -128,6 +128,7 @@ struct AgentShared {
     /// Limits the number of concurrent disk readers.
     disk_read_slots: Arc<Semaphore>,
     disk_writes: vm::disk::WriteLocks,
+    layer_locks: vm::disk::layers::LayerLocks,
     instances: Instances,
 }
 
@@ -204,6 +205,7 @@ impl Agent {
             actors_created: AtomicU64::new(0),
             disk_read_slots: Arc::new(Semaphore::new(vm::disk::DISK_READERS_MAX)),
             disk_writes: vm::disk::WriteLocks::default(),
+            layer_locks: vm::disk::layers::LayerLocks::default(),
             instances: Instances::default(),
         }));
         agent.0.guest_agent.check().await;

@@ -33,7 +33,10 @@ for name in usr bin lib lib64; do
     fi
 done
 mkdir -m 755 dev; : >null; chmod 666 null; : >dev/null; mount -n --bind null dev/null
-while [ "$1" != -- ]; do : >"$2"; mount -n --bind -o "$1" "$3" "$2"; shift 3; done
+while [ "$1" != -- ]; do
+    case "$2" in */*) mkdir -p -m 755 "${2%/*}"; esac
+    : >"$2"; mount -n --bind -o "$1" "$3" "$2"; shift 3
+done
 mount -n -o remount,bind,ro,nosuid,nodev /sys
 exec unshare --root=/sys --wd=/ "$@"
 "#;

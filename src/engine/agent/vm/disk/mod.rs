@@ -1,6 +1,7 @@
 //! VM disks on this host: ownership labels, creation, and transfer from another node.
 
 mod export;
+pub(crate) mod layers;
 mod transfer;
 mod write_back;
 
