@@ -165,6 +165,7 @@ impl NodeRuntime<'_> {
         let agent = Agent::start(engine.clone(), hypervisor, host, supervisor.clone(), options).await?;
         let health = super::health::options(peer_service.identity.clone());
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
+        agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;
         let images = agent.clone();
         let follow_images = move |stop| images.clone().watch_images(stop);
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;

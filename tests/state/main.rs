@@ -38,6 +38,7 @@ mod routing;
 mod rules;
 mod schedules;
 mod secrets;
+mod snapshots;
 mod steps;
 mod stored_input;
 #[path = "../support/mod.rs"]

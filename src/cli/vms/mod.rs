@@ -2,6 +2,7 @@
 
 mod launch;
 mod power;
+mod snapshot;
 mod wait;
 
 use super::failure::{Failure, at, explain, read_error_log};
@@ -25,6 +26,9 @@ pub enum VmCommand {
     Restart(power::Start),
     /// Stop VMs at once, without a shutdown of the guest
     Kill(power::Targets),
+    /// Take, list, revert to and remove snapshots of a VM's disk
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
 }
 
 pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
@@ -33,6 +37,7 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
+        VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
 //!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
+//! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Inputs: stores, copies and removes job input that is too large for the state.
 //! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
@@ -38,6 +39,7 @@ mod options;
 mod report;
 mod retention;
 mod secrets;
+mod snapshot_timer;
 mod stats;
 mod vm;
 

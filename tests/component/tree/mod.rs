@@ -14,6 +14,7 @@ mod jobs;
 mod metrics;
 mod privacy;
 mod quotas;
+mod snapshots;
 mod spellings;
 mod streams;
 mod summaries;

@@ -35,6 +35,7 @@ const TABLE: &str = "
 /vms/1/ctl          rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
 /vms/1/exec/new     rw  r   r   r   r
+/vms/1/snapshots/list r r   r   r   r
 /vms/1/disk         rw  0   0   0   0
 /vms/1/events       rw  rw  rw  rw  rw
 /vms/1/userdata     rw  0   0   0   0
@@ -44,6 +45,7 @@ const TABLE: &str = "
 /vms/2/ctl          rw  r   r   r   -
 /vms/2/console      rw  r   r   r   -
 /vms/2/exec/new     rw  r   r   r   -
+/vms/2/snapshots/list r r   r   r   -
 /vms/2/disk         rw  0   0   0   -
 /vms/2/events       rw  rw  rw  rw  -
 /vms/2/userdata     rw  0   0   0   -
@@ -52,6 +54,7 @@ const TABLE: &str = "
 /vms/3/ctl          rw  rw  r   r   -
 /vms/3/console      rw  rw  r   r   -
 /vms/3/exec/new     rw  rw  r   r   -
+/vms/3/snapshots/list r r   r   r   -
 /vms/3/disk         rw  rw  0   0   -
 /vms/3/events       rw  rw  rw  rw  -
 /vms/3/userdata     rw  rw  0   0   -
@@ -61,6 +64,7 @@ const TABLE: &str = "
 /vms/4/ctl          rw  r   r   r   rw
 /vms/4/console      rw  r   r   r   rw
 /vms/4/exec/new     rw  r   r   r   rw
+/vms/4/snapshots/list r r   r   r   r
 /vms/4/disk         rw  0   0   0   rw
 /vms/4/events       rw  rw  rw  rw  rw
 /vms/4/userdata     rw  0   0   0   rw

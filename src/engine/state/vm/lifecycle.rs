@@ -55,7 +55,10 @@ fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {
 /// Places a VM and starts its next generation.
 fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
     vm.reset_failures_if_stable(tx.cx.now);
-    match (place(tx.state, &vm, None), on_no_capacity) {
+    // A revert, for one, must not leave the VM waiting because its node is cordoned.
+    let restarts_in_job = vm.is_active() && vm.disk_job.is_some();
+    let placed = if restarts_in_job { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
+    match (placed, on_no_capacity) {
         (Ok(placed), _) => start_vm_on(tx, vm, &placed, false),
         (Err(refusal), OnNoCapacity::Refuse) => return Err(refusal),
         (Err(refusal), OnNoCapacity::Wait) => {

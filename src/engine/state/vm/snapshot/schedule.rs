@@ -44,12 +44,13 @@ pub(in crate::engine::state::vm) fn check_schedule(spec: &VmSpec) -> Result<(), 
     Err(Refusal::invalid(format!("invalid snapshot-every={}: {reason}", duration::print(every_ms))))
 }
 
-/// The timer for `due_ms` has expired. A snapshot that cannot be taken is recorded as a failure and skipped.
+/// The timer for `due_ms` has expired. The cluster's time decides, so that one fast clock cannot rotate good snapshots
+/// away. A snapshot that cannot be taken is recorded as a failure and skipped.
 pub(in crate::engine::state::vm) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
-    if vm.next_snapshot_ms() != Some(due_ms) {
+    if vm.next_snapshot_ms() != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
     }
-    vm.last_scheduled_ms = tx.cx.now.millis().max(due_ms);
+    vm.last_scheduled_ms = tx.cx.now.millis();
     let mut taking = vm.clone();
     let taken = take(tx, &mut taking, None, SnapshotOrigin::Schedule)
         .and_then(|change| tx.state.check_user_quota(&vm.owner, taking.usage().minus(vm.usage())).map(|()| change));

@@ -1,0 +1,146 @@
+//! `blixard snapshot create`, `list`, `revert` and `rm`.
+
+use super::wait::{self, Goal};
+use super::{Status, parse_duration, parse_vm, write};
+use crate::cli::failure::{Failure, at};
+use crate::cli::output::print;
+use crate::cli::progress::Spinner;
+use crate::ninep::client::Client;
+use crate::ninep::linux::open;
+use crate::text::{Refusal, name};
+use clap::{Args, Subcommand};
+use std::time::Duration;
+
+#[derive(Debug, Clone, Subcommand)]
+pub enum SnapshotCommand {
+    /// Take a snapshot of a VM's disk and print its name
+    Create {
+        #[command(flatten)]
+        target: Target,
+        /// Default: snap-N
+        #[arg(value_parser = parse_name)]
+        name: Option<String>,
+    },
+    /// List a VM's snapshots, oldest first
+    List {
+        /// A name or a number
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+    },
+    /// Give a VM's disk the contents of a snapshot; a running VM is killed and started again
+    Revert {
+        #[command(flatten)]
+        target: Target,
+        /// The snapshot
+        #[arg(value_parser = parse_name)]
+        name: String,
+    },
+    /// Remove a snapshot; the disk and the other snapshots keep their contents
+    Rm {
+        #[command(flatten)]
+        target: Target,
+        /// The snapshot
+        #[arg(value_parser = parse_name)]
+        name: String,
+    },
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Target {
+    /// A name or a number
+    #[arg(value_parser = parse_vm)]
+    vm: String,
+    /// Fail if the work is not done after this long; the request stays in effect
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Return as soon as the request has been accepted
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+}
+
+fn parse_name(text: &str) -> Result<String, Refusal> {
+    name::check(text).map(|()| text.to_owned())
+}
+
+pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<(), Failure> {
+    match command {
+        SnapshotCommand::Create { target, name } => create(client, target, name.as_deref()).await,
+        SnapshotCommand::List { vm } => print(list(client, vm).await?.as_bytes()),
+        SnapshotCommand::Revert { target, name } => revert(client, target, name).await,
+        SnapshotCommand::Rm { target, name } => remove(client, target, name).await,
+    }
+}
+
+async fn create(client: &Client, target: &Target, name: Option<&str>) -> Result<(), Failure> {
+    let line = name.map_or_else(|| "snapshot\n".to_owned(), |name| format!("snapshot name={name}\n"));
+    let status = request(client, target, &line).await?;
+    let list = list(client, &target.vm).await?;
+    let failed = status.as_ref().filter(|status| status.get("disk-job-error").starts_with("taking"));
+    match (failed, name.or_else(|| names(&list).filter(|name| name.starts_with("snap-")).last())) {
+        (Some(status), _) => Err(job_failure(&target.vm, status)),
+        (None, Some(name)) => print(format!("{name}\n").as_bytes()),
+        (None, None) => Err(Failure::Vm(format!("the snapshot is gone; see 'blixard cat vms/{}/status'", target.vm))),
+    }
+}
+
+async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
+    let Some(status) = request(client, target, &format!("revert name={name}\n")).await? else { return Ok(()) };
+    if status.get("disk-job-error").starts_with("reverting") {
+        return Err(job_failure(&target.vm, &status));
+    }
+    if status.get("desired") == "running" && status.get("state") != "failed" {
+        wait::until(client, &target.vm, Goal::Running, target.timeout).await?;
+    }
+    Ok(())
+}
+
+async fn remove(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
+    let Some(status) = request(client, target, &format!("remove-snapshot name={name}\n")).await? else { return Ok(()) };
+    let list = list(client, &target.vm).await?;
+    if names(&list).any(|other| other == name) { Err(job_failure(&target.vm, &status)) } else { Ok(()) }
+}
+
+/// Writes the line to `ctl`. Unless `--no-wait` is given, waits for the VM's disk jobs and returns its status.
+async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<Status>, Failure> {
+    let vm = &target.vm;
+    write(client, vm, "ctl", line).await?;
+    if target.no_wait {
+        return Ok(None);
+    }
+    match tokio::time::timeout(target.timeout.unwrap_or(Duration::MAX), wait_for_jobs(client, vm)).await {
+        Ok(status) => status.map(Some),
+        Err(_elapsed) => {
+            Err(Failure::Vm(format!("timed out: VM {vm} is still busy; see 'blixard cat vms/{vm}/status'")))
+        }
+    }
+}
+
+/// It follows `events`, because `wait` would also block for a VM that is waiting for capacity or a retry.
+async fn wait_for_jobs(client: &Client, vm: &str) -> Result<Status, Failure> {
+    let path = format!("vms/{vm}/events");
+    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    loop {
+        let status = Status::read(client, vm).await?;
+        if status.get("disk-job").is_empty() {
+            return Ok(status);
+        }
+        let _spinner = Spinner::new(&format!("{vm}: {}", status.get("disk-job")));
+        if events.read(0).await.map_err(at(&path))?.is_empty() {
+            return Err(Failure::Vm(format!("VM {vm} was deleted")));
+        }
+    }
+}
+
+fn job_failure(vm: &str, status: &Status) -> Failure {
+    Failure::Vm(format!("VM {vm}: {}", status.get("disk-job-error")))
+}
+
+async fn list(client: &Client, vm: &str) -> Result<String, Failure> {
+    let path = format!("vms/{vm}/snapshots/list");
+    Ok(String::from_utf8_lossy(&client.read_all(&path).await.map_err(at(&path))?).into_owned())
+}
+
+/// The first column of `snapshots/list`.
+fn names(list: &str) -> impl Iterator<Item = &str> {
+    list.lines().skip(1).filter_map(|row| row.split(' ').next())
+}

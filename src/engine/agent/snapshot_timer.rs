@@ -1,0 +1,67 @@
+//! The timer for `snapshot-every=`: reports to the log when a VM of this node is due for a snapshot.
+
+use super::{Agent, AgentShared};
+use crate::engine::state::{Command, State, Vm, VmId, VmReport};
+use crate::util::supervisor::{RestartPolicy, Supervisor};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// The delay before a deadline is reported again. The cluster's time, which decides, may be behind this host's.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl Agent {
+    /// Starts the task that triggers scheduled snapshots.
+    pub fn start_snapshot_timer(&self, supervisor: &Supervisor) -> Result<(), String> {
+        let shared = self.0.clone();
+        let start = move |stop: CancellationToken| {
+            let shared = shared.clone();
+            async move { stop.run_until_cancelled(run(&shared)).await.unwrap_or(Ok(())) }
+        };
+        supervisor.start("snapshot-timer", RestartPolicy::VITAL, start)
+    }
+}
+
+async fn run(shared: &AgentShared) -> Result<(), String> {
+    let (mut changes, mut known) = (shared.engine.coalesced_changes(), Arc::new(State::new()));
+    let mut deadlines: BTreeSet<(u64, VmId)> = BTreeSet::new();
+    let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms().filter(|_| vm.node == Some(shared.options.node))?, vm.id));
+    loop {
+        changes.mark_seen();
+        let state = shared.engine.state();
+        for (old, new) in state.vms.changed_since(&known.vms) {
+            if let Some(deadline) = old.and_then(|vm| deadline_of(vm)) {
+                deadlines.remove(&deadline);
+            }
+            deadlines.extend(new.and_then(|vm| deadline_of(vm)));
+        }
+        known = state;
+        let Some(&(due_ms, vm)) = deadlines.first() else {
+            changes.changed().await?;
+            continue;
+        };
+        let now_ms = shared.engine.time().map_err(|error| error.to_string())?.millis();
+        if due_ms <= now_ms {
+            report_due(shared, vm, due_ms).await;
+        } else if let Ok(changed) = timeout(Duration::from_millis(due_ms - now_ms), changes.changed()).await {
+            changed?;
+        }
+    }
+}
+
+async fn report_due(shared: &AgentShared, vm: VmId, due_ms: u64) {
+    let generation_if_due = || {
+        let state = shared.engine.state();
+        state.vms.get(vm).filter(|vm| vm.next_snapshot_ms() == Some(due_ms)).map(|vm| vm.generation)
+    };
+    let Some(generation) = generation_if_due() else { return };
+    let report = VmReport::SnapshotDue { due_ms };
+    if let Err(refusal) = shared.report(Command::VmReport { vm, generation, report }).await {
+        tracing::debug!(%vm, %refusal, "cannot report that a snapshot is due");
+    }
+    if generation_if_due().is_some() {
+        sleep(RETRY_DELAY).await;
+    }
+}
