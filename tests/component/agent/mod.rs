@@ -11,6 +11,7 @@ mod linked_tasks;
 mod panics;
 mod restarts;
 mod scale;
+mod snapshot_timer;
 mod step_failures;
 mod uncommitted;
 mod vm_faults;

@@ -37,6 +37,7 @@ mod releases;
 mod remote_mount;
 mod secure_node;
 mod simulated;
+mod snapshot_command;
 mod standalone;
 mod startup;
 mod systemd;
