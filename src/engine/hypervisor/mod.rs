@@ -39,6 +39,9 @@ pub struct LaunchSpec {
     pub machine_type: Option<String>,
     /// The writable disk (qcow2): the root disk of a disk image, or the data disk of a kernel image.
     pub disk: Option<PathBuf>,
+    /// The frozen layers under the writable disk at launch (qcow2), oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<PathBuf>,
     /// An ISO to attach as a CD-ROM.
     #[serde(default)]
     pub cdrom: Option<PathBuf>,
@@ -246,6 +249,19 @@ pub struct DiskStats {
     pub errors: u64,
 }
 
+/// A frozen layer of the writable disk, to be copied into the layer above it and dropped from the chain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayerMerge {
+    /// Its position among the frozen layers, from the oldest.
+    pub index: usize,
+    /// The number of frozen layers before the merge.
+    pub frozen_layers: usize,
+    /// The name of the file below it, for the header of the layer above.
+    pub backing_name: Option<String>,
+    /// False if the host lacks the space for the copy. A merge that has already started is still completed.
+    pub has_space: bool,
+}
+
 /// A running VM. Dropping it does not stop the VM.
 #[async_trait]
 pub trait Instance: Send + Sync + 'static {
@@ -282,6 +298,16 @@ pub trait Instance: Send + Sync + 'static {
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
     /// Grows the writable disk to this size. A disk that is already as large is left alone.
     async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Freezes the active layer as snapshot `id`, and directs the guest's writes to this empty overlay beside it
+    /// (idempotent). After `Permanent` nothing has changed; after any other error the call must be repeated.
+    async fn add_disk_layer(&self, _id: u64, _overlay: &std::path::Path) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Merges a layer away, and returns when its file can be deleted (idempotent). The merge goes on if the call is
+    /// cancelled. Errors mean the same as for [`Instance::add_disk_layer`].
+    async fn merge_disk_layer(&self, _merge: &LayerMerge) -> Result<(), HypervisorError> {
         Ok(())
     }
     /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).

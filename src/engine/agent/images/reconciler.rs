@@ -7,8 +7,7 @@ use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
 use crate::engine::agent::report::report;
-use crate::engine::agent::vm::disk::DISK;
-use crate::engine::host::disks::qcow2;
+use crate::engine::agent::vm::disk::layers::LayerFiles;
 use crate::engine::state::image::{ImageSource, ImportStatus};
 use crate::engine::state::{Command, Image, ObjectKind, State};
 use crate::util::blocking;
@@ -144,8 +143,7 @@ impl ImageStore {
     fn bases_of_disks(&self) -> io::Result<BTreeSet<String>> {
         let mut bases = BTreeSet::new();
         for directory in std::fs::read_dir(&self.vms_dir)? {
-            let backing = qcow2::backing_name(&directory?.path().join(DISK));
-            bases.extend(backing.as_deref().and_then(|name| name.rsplit('/').next()).map(str::to_owned));
+            bases.extend(LayerFiles::in_directory(directory?.path()).image_name());
         }
         Ok(bases)
     }

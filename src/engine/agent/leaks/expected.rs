@@ -3,7 +3,7 @@
 use super::compare::{Expected, Kind, Owner};
 use crate::engine::adapters::SIMULATED;
 use crate::engine::agent::network;
-use crate::engine::agent::vm::disk::DISK;
+use crate::engine::agent::vm::disk::{DISK, layers};
 use crate::engine::host::net::{Names, inventory};
 use crate::engine::hypervisor::qemu::CONTROL_SOCKETS;
 use crate::engine::state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
@@ -65,6 +65,9 @@ fn add_vm(expected: &mut Expected, vm: &Vm, node: NodeId, host: &HostProfile) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
     } else if host.has_qemu && has_disk(vm, host) {
         expected.require(Kind::Disk, format!("vms/{id}/{DISK}"), &reason);
+        for snapshot in layers::ready_snapshots(vm) {
+            expected.require(Kind::Disk, format!("vms/{id}/{}", layers::layer_name(snapshot)), &reason);
+        }
     }
     if is_running(vm) {
         let run_dir = format!("vms/{id}/{}", vm.generation);

@@ -8,9 +8,9 @@ use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS};
 use crate::engine::adapters::process::{SHIMS_CGROUP, cgroup_of};
 use crate::engine::adapters::vm::pool::is_warm_dir;
 use crate::engine::agent::vm::disk::DISK;
+use crate::engine::agent::vm::disk::layers::{LayerFiles, is_layer};
 use crate::engine::agent::{AgentShared, disk_markers_dir};
 use crate::engine::host::ServiceMode;
-use crate::engine::host::disks::qcow2;
 use crate::engine::host::net::{Names, inventory};
 use crate::util::blocking;
 use futures::FutureExt;
@@ -152,8 +152,9 @@ impl FileScanner {
         let markers = entries(&disk_markers_dir(&self.data))?;
         let mut found: Vec<_> = markers.iter().map(|(vm, _)| Found::new(format!("disks/{vm}"), vm_owner(vm))).collect();
         for vm in self.vm_dirs()? {
-            if self.entries(&format!("vms/{vm}"))?.iter().any(|(name, _)| name == DISK) {
-                found.push(Found::new(format!("vms/{vm}/{DISK}"), vm_owner(&vm)));
+            let files = self.entries(&format!("vms/{vm}"))?.into_iter().map(|(name, _)| name);
+            for name in files.filter(|name| name == DISK || is_layer(name)) {
+                found.push(Found::new(format!("vms/{vm}/{name}"), vm_owner(&vm)));
             }
         }
         Ok(found)
@@ -173,9 +174,8 @@ impl FileScanner {
     }
 
     fn blobs(&self) -> Listing {
-        let backing_names = self.vm_dirs()?.into_iter().map(|vm| self.data.join("vms").join(vm).join(DISK));
-        let bases: BTreeSet<String> =
-            backing_names.filter_map(|disk| Some(qcow2::backing_name(&disk)?.rsplit('/').next()?.to_owned())).collect();
+        let disks = self.vm_dirs()?.into_iter().map(|vm| LayerFiles::in_directory(self.data.join("vms").join(vm)));
+        let bases: BTreeSet<String> = disks.filter_map(|disk| disk.image_name()).collect();
         let mut found = Vec::new();
         for (store, owner) in [(IMAGE_BLOBS, Owner::Image), (INPUT_BLOBS, Owner::Unknown)] {
             for dir in [store.to_owned(), format!("{store}/partial")] {

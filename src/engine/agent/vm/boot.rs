@@ -78,7 +78,7 @@ pub(super) fn cdrom_path(shared: &AgentShared, state: &State, vm: &Vm) -> Result
 /// Makes the backing chain match the disk. A disk that was written back is self-contained: the image must not show
 /// through its holes.
 pub(super) fn match_backing(shared: &AgentShared, machine: &mut LaunchSpec) -> Result<(), HypervisorError> {
-    let Some(disk) = &machine.disk else { return Ok(()) };
+    let Some(disk) = machine.layers.first().or(machine.disk.as_ref()) else { return Ok(()) };
     let is_overlay = shared.host.disks.is_overlay(disk).map_err(|error| HypervisorError::Transient(error.0))?;
     let is_backing = |image: &BootImage| image.format != ImageFormat::Iso;
     match &mut machine.boot {

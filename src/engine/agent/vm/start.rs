@@ -2,7 +2,7 @@
 
 use super::boot::{self, BootSource};
 use super::directory::claim_vm_dir;
-use super::disk::{self, DISK};
+use super::disk::{self, DISK, layers};
 use super::record::VmRecord;
 use super::resources::{Resource, StartGuard};
 use super::seed::Seed;
@@ -10,7 +10,7 @@ use super::teardown::{SearchScope, kill_processes, remove_record};
 use crate::engine::agent::{AgentShared, network};
 use crate::engine::host::{HostError, Network};
 use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
-use crate::engine::state::{State, Vm};
+use crate::engine::state::{State, Vm, VmId};
 use crate::text::hex;
 use sha2::{Digest, Sha256};
 use std::io;
@@ -38,6 +38,8 @@ pub(crate) struct StartPlan {
     disk_bytes: Option<u64>,
     /// The disk that the VM must use.
     disk_label: disk::DiskLabel,
+    /// The snapshots whose layers the disk must have.
+    snapshots: Vec<u64>,
     seed: Option<Seed>,
 }
 
@@ -93,17 +95,18 @@ async fn acquire(
     plan: StartPlan,
     guard: &mut StartGuard<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let StartPlan { mut machine, source, network, disk_bytes, disk_label, seed } = plan;
+    let StartPlan { mut machine, source, network, disk_bytes, disk_label, snapshots, seed } = plan;
     machine.boot = source.resolve(shared, machine.vm).await?;
     create_run_dir(shared, &machine, guard).await?;
     // From here on, a later run of the daemon can find anything that this start leaves behind.
     write_record(shared, &machine, None).map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
     create_tap(shared, network.as_ref(), &mut machine, guard).await?;
-    let created = disk::ensure_created(shared, (disk_bytes, disk_label), source.backing(), &machine).await;
+    let created = disk::ensure_created(shared, (disk_bytes, disk_label), &snapshots, source.backing(), &machine).await;
     if let Some(message) = created.map_err(host_failed("its disk"))? {
         return Err(HypervisorError::Permanent(message));
     }
+    machine.layers = layers::files(shared, VmId(machine.vm)).frozen().map_err(io_failed("its disk"))?;
     boot::match_backing(shared, &mut machine)?;
     machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine-type file"))?;
     if let Some(seed) = seed {
@@ -148,6 +151,7 @@ pub(super) fn plan(
         cdrom: boot::cdrom_path(shared, state, vm)?,
         seed: None,
         disk: vm.spec.disk_bytes.map(|_| shared.records.vm_dir(vm.id.0).join(DISK)),
+        layers: Vec::new(),
         nic,
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
         run_as: shared.host.guest_ids(vm.id.0),
@@ -155,7 +159,8 @@ pub(super) fn plan(
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
     let (source, disk_bytes, disk_label) = (BootSource::of(vm), vm.spec.disk_bytes, disk::DiskLabel::of(vm));
-    Ok(StartPlan { machine, source, network, disk_bytes, disk_label, seed: Seed::of(vm) })
+    let snapshots = layers::ready_snapshots(vm).collect();
+    Ok(StartPlan { machine, source, network, disk_bytes, disk_label, snapshots, seed: Seed::of(vm) })
 }
 
 /// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.

@@ -49,6 +49,10 @@ pub trait Disks: Send + Sync + 'static {
     ) -> Result<(), HostError> {
         self.create(path, bytes, owner).await
     }
+    /// True if the disks are real qcow2 files. Otherwise a snapshot is only a record.
+    fn holds_data(&self) -> bool {
+        false
+    }
     /// True if the disk needs a backing image.
     fn is_overlay(&self, _path: &Path) -> Result<bool, HostError> {
         Ok(false)
@@ -182,6 +186,10 @@ async fn grow(path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), 
 
 #[async_trait]
 impl Disks for QemuImg {
+    fn holds_data(&self) -> bool {
+        true
+    }
+
     fn exists(&self, path: &Path) -> Result<bool, HostError> {
         // A failed stat is an error, not absence: the disk may exist and hold data.
         path.try_exists().map_err(|e| HostError::io(path.display(), e))

@@ -17,7 +17,7 @@ const CDROM_FD: u32 = 6;
 /// A seed comes only with a boot image.
 const SEED_FD: u32 = INITRD_FD;
 
-/// The node name of the writable disk.
+/// The node name of the writable disk at launch. The names of all of its layers start with it.
 pub(super) const DISK_NODE: &str = "disk";
 
 /// A QEMU option and its value.
@@ -53,13 +53,25 @@ pub(super) fn disk(spec: &LaunchSpec) -> Vec<Argument> {
         Some(ImageFormat::Iso) | None => Value::Null,
     };
     let mut arguments = if backing.is_null() { Vec::new() } else { vec![add_fd(IMAGE_FD)] };
-    let file = json!({"driver": "file", "discard": "unmap", "filename": from_run_dir(path, &spec.run_dir)});
-    let node = json!({"driver": "qcow2", "node-name": DISK_NODE, "discard": "unmap", "file": file, "backing": backing});
+    let backing = spec.layers.iter().enumerate().fold(backing, |below, (index, layer)| {
+        layer_node(&format!("{DISK_NODE}-layer{index}"), &from_run_dir(layer, &spec.run_dir), true, below)
+    });
+    let node = layer_node(DISK_NODE, &from_run_dir(path, &spec.run_dir), false, backing);
     let boot_order = if spec.boot.firmware().is_some() { ",bootindex=1" } else { "" };
     // The guest sees I/O errors. By default QEMU would pause it when the host's file system is full.
     let device = format!("virtio-blk-pci,drive={DISK_NODE},werror=report,rerror=report{boot_order}");
     arguments.extend([("-blockdev", node.to_string()), ("-device", device)]);
     arguments
+}
+
+/// A layer of the writable disk. Its file is writable even while the layer is frozen: to change that, QEMU would open
+/// the file again by name, and snapshots rename the files.
+pub(super) fn layer_node(name: &str, filename: &str, is_frozen: bool, backing: Value) -> Value {
+    let file = json!({"driver": "file", "discard": "unmap", "read-only": false, "filename": filename});
+    json!({
+        "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen,
+        "file": file, "backing": backing,
+    })
 }
 
 /// The CD-ROMs. They boot after the disk, so an installer runs only until it has made the disk bootable.

@@ -2,7 +2,7 @@
 
 use super::boot_failure::BootWatch;
 use super::console::SerialConsole;
-use super::drives::DISK_NODE;
+use super::disk_chain;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
 use super::qmp::{Monitor, QmpEvent};
@@ -11,13 +11,12 @@ use crate::engine::host::net::Port;
 use crate::engine::host::process::Process;
 use crate::engine::host::stats::of_process;
 use crate::engine::hypervisor::{
-    Console, DiskStats, HypervisorError, Instance, VcpuState, VmExit, VmProcessId, VmStats,
+    Console, DiskStats, HypervisorError, Instance, LayerMerge, VcpuState, VmExit, VmProcessId, VmStats,
 };
 use crate::guest::client::GuestClient;
 use crate::util::task::{LinkedTask, TaskKind};
 use async_trait::async_trait;
-use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -194,6 +193,7 @@ async fn watch_exit(
                     tracing::info!(run_dir = %run_dir.display(), "the guest has reset itself");
                     reset.notify_waiters();
                 }
+                Ok(QmpEvent::JobChanged) => {}
                 // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
                     if let Some(exit) = status(&monitor).await.ok().and_then(|status| terminal_exit(&status)) {
@@ -330,19 +330,15 @@ impl Instance for QemuInstance {
     }
 
     async fn grow_disk(&self, bytes: u64) -> Result<(), HypervisorError> {
-        let nodes = self.monitor.execute_with("query-named-block-nodes", json!({"flat": true})).await?;
-        let is_disk = |node: &&Value| node.get("node-name").and_then(Value::as_str) == Some(DISK_NODE);
-        let disk = nodes.as_array().and_then(|nodes| nodes.iter().find(is_disk));
-        match disk.and_then(|disk| disk.pointer("/image/virtual-size")?.as_u64()) {
-            // block_resize would shrink it without complaint.
-            Some(size) if size >= bytes => Ok(()),
-            Some(_) => self
-                .monitor
-                .execute_with("block_resize", json!({"node-name": DISK_NODE, "size": bytes}))
-                .await
-                .map(drop),
-            None => Err(HypervisorError::Transient("QEMU reports no writable disk".to_owned())),
-        }
+        disk_chain::grow(&self.monitor, bytes).await
+    }
+
+    async fn add_disk_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
+        disk_chain::add_layer(&self.monitor, id, overlay).await
+    }
+
+    async fn merge_disk_layer(&self, merge: &LayerMerge) -> Result<(), HypervisorError> {
+        disk_chain::merge_layer(&self.monitor, merge).await
     }
 
     async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {
@@ -378,6 +374,7 @@ mod tests {
     use super::super::sockets::open_run_dir;
     use super::*;
     use crate::engine::host::process;
+    use serde_json::json;
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::UnixStream;
 

@@ -11,6 +11,7 @@
 mod arguments;
 mod boot_failure;
 mod console;
+mod disk_chain;
 mod drives;
 mod fence;
 mod file_watch;

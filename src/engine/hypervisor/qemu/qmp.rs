@@ -48,6 +48,8 @@ pub(super) enum QmpEvent {
     GuestPanicked,
     /// The CPUs were stopped, for any reason.
     Stopped,
+    /// A block job has a new status.
+    JobChanged,
 }
 
 impl Monitor {
@@ -189,6 +191,7 @@ fn dispatch(
             "RESET" if guest => QmpEvent::GuestReset,
             "GUEST_PANICKED" => QmpEvent::GuestPanicked,
             "STOP" => QmpEvent::Stopped,
+            "JOB_STATUS_CHANGE" => QmpEvent::JobChanged,
             _ => return,
         };
         // Sending fails only if there are no subscribers.

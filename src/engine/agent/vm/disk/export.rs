@@ -1,37 +1,34 @@
 //! Exporting a VM's disk as a self-contained qcow2 file.
 
-use super::{DISK, admit_reader, stream_file, unreadable};
+use super::{DISK, admit_reader, layers, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
-use crate::engine::host::disks::qcow2::Header;
-use crate::engine::host::disks::{set_owner, usable_bytes};
+use crate::engine::host::disks::set_owner;
 use crate::engine::host::files::remove_if_exists;
-use crate::engine::host::sandbox::{Sandbox, SandboxError};
-use crate::engine::state::{DiskFormat, DiskImage, Vm, VmId};
+use crate::engine::state::{Vm, VmId};
 use crate::text::Refusal;
-use serde_json::{Value, json};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 /// The file name prefix of a flattened copy in a VM's directory.
 const EXPORT_PREFIX: &str = "disk.export-";
-/// The base timeout for flattening. One second is added per MiB of the disk.
-const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Streams the whole disk. Returns `None` for the data disk of a VM that never ran.
 pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
     let vm = shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    if let Some(job) = vm.disk_job_text() {
+        return Err(Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")));
+    }
     let is_overlay = shared.host.disks.is_overlay(&disk);
     match (shared.host.disks.open(&disk).map_err(|error| unreadable(id, error))?, &vm.boot) {
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Refusal::busy(format!("the disk of vm {id} is busy: it is created at the first start"))),
-        (Some(_), Some(image)) if is_overlay.map_err(|error| unreadable(id, error))? => {
-            let file = flatten(shared, &vm, image, &disk).await?;
+        (Some(_), _) if is_overlay.map_err(|error| unreadable(id, error))? => {
+            let file = flatten(shared, &vm, &disk).await?;
             let length = file.metadata().map_err(|error| unreadable(id, error))?.len();
             Ok(Some(stream_file(permit, file).with_length(length)))
         }
@@ -42,44 +39,26 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
     }
 }
 
-/// Merges the overlay and its image into an unlinked file. qemu-img cannot write qcow2 to a pipe.
-async fn flatten(shared: &AgentShared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
-    let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
-    if !base.exists() {
+/// Merges the layers and their image into an unlinked file. qemu-img cannot write qcow2 to a pipe.
+async fn flatten(shared: &AgentShared, vm: &Vm, disk: &Path) -> Result<File, Refusal> {
+    let _pinned = layers::pin(shared, vm.id).await;
+    let needs_image = layers::files(shared, vm.id).image_name().is_some();
+    if needs_image && vm.boot.as_ref().is_some_and(|image| !image_path(shared, image).exists()) {
         if let Some(reason) = shared.engine.state().images.named(&vm.spec.image).and_then(|image| image.failure()) {
             return Err(unreadable(vm.id, format!("its image '{}' has failed: {reason}", vm.spec.image)));
         }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
-    if Header::read(disk).map_err(|error| unreadable(vm.id, error))?.is_none_or(|header| header.has_data_file) {
-        return Err(unreadable(vm.id, "its qcow2 header is corrupt"));
-    }
-    let output = FlattenedCopy::create(disk, owner).map_err(|error| unreadable(vm.id, error))?;
-    let sandbox = Sandbox {
-        run_as: owner,
-        inputs: &[("overlay", disk), ("image", &base)],
-        output: Some((&output.0, usable_bytes(disk).map_err(|error| unreadable(vm.id, error))?)),
-        timeout: BASE_TIMEOUT + Duration::from_secs(vm.spec.disk_bytes.unwrap_or_default() >> 20),
-    };
-    let source = format!("json:{}", backing_chain(image.format));
-    match sandbox.run("qemu-img", &["convert", "-O", "qcow2", &source, "/output"]).await {
-        Ok(_) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
-        Err(SandboxError::OutputTooLarge { .. }) => Err(Refusal::no_space(format!(
+    let chain = layers::chain(shared, vm, None).map_err(|error| unreadable(vm.id, error))?;
+    let output = FlattenedCopy::create(disk, chain.owner).map_err(|error| unreadable(vm.id, error))?;
+    match chain.convert("qcow2", &output.0).await {
+        Ok(()) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(Refusal::no_space(format!(
             "no capacity: exporting the disk of vm {} needs free space for a full copy on its node",
             vm.id
         ))),
         Err(error) => Err(unreadable(vm.id, error)),
     }
-}
-
-/// The overlay on its image, in the sandbox. Locks are off so that a start of the VM succeeds; the reader then fails.
-fn backing_chain(format: DiskFormat) -> Value {
-    let file = |name: &str| json!({"driver": "file", "filename": name, "locking": "off"});
-    let image = match format {
-        DiskFormat::Qcow2 => json!({"driver": "qcow2", "file": file("/image"), "backing": null}),
-        DiskFormat::Raw | DiskFormat::Iso => json!({"driver": "raw", "file": file("/image")}),
-    };
-    json!({"driver": "qcow2", "file": file("/overlay"), "backing": image})
 }
 
 /// The path of a flattened copy. The file is unlinked on drop.

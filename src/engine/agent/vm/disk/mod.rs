@@ -130,17 +130,18 @@ pub(in crate::engine::agent) fn set_aside(records: &VmRecords, vm: u64) -> io::R
 fn set_disk_aside(shared: &AgentShared, vm: u64) -> io::Result<()> {
     let dir = shared.records.vm_dir(vm);
     let path = dir.join(DISK);
-    if !path.try_exists()? {
+    let mut names = layers::files(shared, VmId(vm)).snapshot_files()?;
+    if !path.try_exists()? && names.is_empty() {
         return Ok(());
     }
     // Remove the marker first: whatever happens next, this VM has had no disk here.
     remove_if_exists(&creation_marker(shared, vm))?;
     let aside = unused_aside_path(&dir)?;
     std::fs::create_dir(&aside)?;
-    for name in transfer::COMPANION_FILES.into_iter().filter(|name| dir.join(name).exists()) {
+    names.extend(transfer::COMPANION_FILES.into_iter().chain([DISK]).map(str::to_owned));
+    for name in names.iter().filter(|name| dir.join(name).exists()) {
         std::fs::rename(dir.join(name), aside.join(name))?;
     }
-    std::fs::rename(path, aside.join(DISK))?;
     tracing::warn!(vm, aside = %aside.display(), "the vm's directory held a foreign disk; moved it aside");
     Ok(())
 }
@@ -172,10 +173,11 @@ fn claim(shared: &AgentShared, vm: u64, wanted: DiskLabel) -> io::Result<()> {
 /// Creates the disk of a VM that is about to start, or grows it if it is too small. The disk holds user data, so it is
 /// kept if the start fails.
 ///
-/// Returns `Ok(Some(message))` if the disk was created earlier and is now missing, which a retry cannot fix.
+/// Returns `Ok(Some(message))` if the disk or the layer of one of `snapshots` is missing, which a retry cannot fix.
 pub(super) async fn ensure_created(
     shared: &AgentShared,
     (bytes, mark): (Option<u64>, DiskLabel),
+    snapshots: &[u64],
     backing: Option<Backing>,
     machine: &LaunchSpec,
 ) -> Result<Option<String>, HostError> {
@@ -184,8 +186,15 @@ pub(super) async fn ensure_created(
     if let Some(message) = missing_disk_message(shared, machine.vm)? {
         return Ok(Some(message));
     }
+    let files = layers::files(shared, VmId(machine.vm));
+    if shared.host.disks.holds_data()
+        && let Err(error) = files.promote_successor().and_then(|()| files.require(snapshots.iter().copied()))
+    {
+        return Ok(Some(error.to_string()));
+    }
+    let newest_layer = files.newest().map_err(|error| HostError::io(path.display(), error))?;
     shared.leftovers.claim(&Resource::Disk(path.clone())).await;
-    match backing {
+    match newest_layer.or(backing) {
         Some(backing) => shared.host.disks.create_overlay(path, bytes, &backing, machine.run_as).await?,
         None => shared.host.disks.create(path, bytes, machine.run_as).await?,
     }
@@ -205,6 +214,25 @@ fn missing_disk_message(shared: &AgentShared, vm: u64) -> Result<Option<String>,
         path.display(),
         mark.display()
     )))
+}
+
+/// Checks that the VM's directory holds its own disk, and that no process that could not be killed writes to it.
+fn check_present(shared: &AgentShared, vm: &Vm) -> Result<(), String> {
+    let dir = shared.records.vm_dir(vm.id.0);
+    if let Some(message) = missing_disk_message(shared, vm.id.0).map_err(|error| error.to_string())? {
+        return Err(message);
+    }
+    if let Some(process) = shared.leftovers.processes_of(vm.id.0).first() {
+        return Err(format!("{process} cannot be killed, and may write to the disk"));
+    }
+    match read_owner(&dir).map_err(|error| format!("{}: {error}", dir.display()))? {
+        _ if !dir.join(DISK).exists() => Err("its disk is created at the first start".to_owned()),
+        DiskOwner::Known(label) if label.is_valid_for(&DiskLabel::of(vm)) => Ok(()),
+        DiskOwner::Unlabelled => Ok(()),
+        DiskOwner::Known(_) | DiskOwner::Malformed => {
+            Err(format!("the disk in {} is not its own, according to {DISK_LABEL}", dir.display()))
+        }
+    }
 }
 
 /// Fetches a VM's disk from the node that has it. A partial copy is discarded, and a complete one is valid only once
@@ -230,9 +258,11 @@ pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Resu
     }
     let chunks = (shared.options.open_remote_disk)(disk.from, vm.id)
         .map(|chunk| chunk.map_err(|refusal| HostError(refusal.message)));
+    let (files, chunks) = (layers::files(shared, vm.id), chunks.boxed());
+    let chunks = layers::receive(&files, chunks, shared.host.guest_ids(vm.id.0)).await.map_err(|error| error.0)?;
     let chunks = match vm.boot {
-        Some(_) => transfer::receive_companions(&dir, chunks.boxed()).await.map_err(|error| error.to_string())?,
-        None => chunks.boxed(),
+        Some(_) => transfer::receive_companions(&dir, chunks).await.map_err(|error| error.to_string())?,
+        None => chunks,
     };
     let received = shared.host.disks.receive(&path, chunks, shared.host.guest_ids(vm.id.0)).await;
     if received.map_err(|error| error.to_string())? {
@@ -293,7 +323,8 @@ pub(crate) fn read_for_move(shared: &AgentShared, vm: VmId) -> Result<Option<Chu
         false => Vec::new(),
     };
     let disk = shared.host.disks.open(&directory.join(DISK)).map_err(|error| unreadable(vm, error))?;
-    Ok(disk.map(|disk| stream_file(permit, io::Cursor::new(companions).chain(disk))))
+    let frozen = layers::send(&layers::files(shared, vm)).map_err(|error| unreadable(vm, error))?;
+    Ok(disk.map(|disk| stream_file(permit, frozen.chain(io::Cursor::new(companions)).chain(disk))))
 }
 
 fn stream_file(permit: OwnedSemaphorePermit, mut file: impl Read + Send + 'static) -> ChunkReader {

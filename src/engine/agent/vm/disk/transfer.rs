@@ -6,7 +6,7 @@
 use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
 use crate::engine::host::HostError;
 use crate::engine::host::disks::DiskChunks;
-use crate::engine::host::files::remove_if_exists;
+use crate::engine::host::files::{ignore_missing, remove_if_exists};
 use crate::util::atomic_file;
 use bytes::{Buf, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -23,17 +23,26 @@ const FILE_BYTES_MAX: u32 = 4 << 20;
 pub(super) fn encode_companions(directory: &Path) -> io::Result<Vec<u8>> {
     let mut encoded = Vec::new();
     for name in COMPANION_FILES {
-        let mut contents = Vec::new();
-        match File::open(directory.join(name)) {
-            Ok(file) => drop(file.take(u64::from(FILE_BYTES_MAX) + 1).read_to_end(&mut contents)?),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-        let length = u32::try_from(contents.len()).ok().filter(|length| *length <= FILE_BYTES_MAX);
-        encoded.extend(length.ok_or_else(|| io::Error::other(format!("{name} is too large")))?.to_be_bytes());
-        encoded.extend(contents);
+        encoded.extend(encode_companion(&directory.join(name))?);
     }
     Ok(encoded)
+}
+
+pub(super) fn encode_companion(path: &Path) -> io::Result<Vec<u8>> {
+    let contents = read_companion(path)?;
+    let length = u32::try_from(contents.len()).map_err(io::Error::other)?;
+    Ok(length.to_be_bytes().into_iter().chain(contents).collect())
+}
+
+/// The contents of a companion file; empty if it does not exist.
+pub(super) fn read_companion(path: &Path) -> io::Result<Vec<u8>> {
+    let mut contents = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(u64::from(FILE_BYTES_MAX) + 1).read_to_end(&mut contents));
+    ignore_missing(read.map(drop))?;
+    if contents.len() > FILE_BYTES_MAX as usize {
+        return Err(io::Error::other(format!("{} is too large", path.display())));
+    }
+    Ok(contents)
 }
 
 /// Stores the companion files at the start of the stream in this directory, and returns the rest: the disk.
@@ -42,18 +51,27 @@ pub(super) async fn receive_companions(directory: &Path, mut chunks: DiskChunks)
     let Some(first) = chunks.try_next().await? else { return Ok(stream::empty().boxed()) };
     let mut buffer = BytesMut::from(first);
     for name in COMPANION_FILES {
-        let length = take(&mut buffer, &mut chunks, size_of::<u32>()).await?.get_u32();
-        if length > FILE_BYTES_MAX {
-            return Err(HostError(format!("the other node sent {length} bytes for {name}, which is too many")));
-        }
-        let (contents, path) = (take(&mut buffer, &mut chunks, length as usize).await?, directory.join(name));
-        let stored = if length == 0 { remove_if_exists(&path) } else { atomic_file::replace(&path, 0o600, &contents) };
-        stored.map_err(|error| HostError::io(path.display(), error))?;
+        receive_companion(&mut buffer, &mut chunks, &directory.join(name)).await?;
     }
     Ok(stream::iter([Ok(buffer.freeze())]).chain(chunks).boxed())
 }
 
-async fn take(buffer: &mut BytesMut, chunks: &mut DiskChunks, count: usize) -> Result<BytesMut, HostError> {
+pub(super) async fn receive_companion(
+    buffer: &mut BytesMut,
+    chunks: &mut DiskChunks,
+    path: &Path,
+) -> Result<(), HostError> {
+    let length = take(buffer, chunks, size_of::<u32>()).await?.get_u32();
+    if length > FILE_BYTES_MAX {
+        return Err(HostError(format!("the other node sent {length} bytes for {}, which is too many", path.display())));
+    }
+    let contents = take(buffer, chunks, length as usize).await?;
+    let stored = if length == 0 { remove_if_exists(path) } else { atomic_file::replace(path, 0o600, &contents) };
+    stored.map_err(|error| HostError::io(path.display(), error))
+}
+
+/// The next `count` bytes of the stream, of which `buffer` holds the start.
+pub(super) async fn take(buffer: &mut BytesMut, chunks: &mut DiskChunks, count: usize) -> Result<BytesMut, HostError> {
     while buffer.len() < count {
         let chunk = chunks.try_next().await?.ok_or_else(|| HostError("the transfer was truncated".to_owned()))?;
         buffer.extend_from_slice(&chunk);

@@ -3,7 +3,7 @@
 //! The upload file is created before the write is reported. It disappears when it is renamed to the disk, or after the
 //! failure is reported. After a crash, its presence therefore shows the outcome.
 
-use super::{DISK, DiskLabel, claim, mark_created};
+use super::{DISK, DiskLabel, claim, layers, mark_created};
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::directory::claim_vm_dir;
 use crate::engine::agent::vm::resources::Resource;
@@ -144,6 +144,10 @@ async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadRec
 
     let (directory, disk) = (shared.records.vm_dir(id.0), shared.records.vm_dir(id.0).join(DISK));
     claim(shared, id.0, DiskLabel::of(&vm)).map_err(io_error)?;
+    // The state refuses a write to a disk with snapshots, but does not know those that a restored log has lost.
+    if let Some(layer) = layers::files(shared, id).frozen().map_err(io_error)?.first() {
+        return Err(Refusal::busy(format!("the disk is busy: it rests on the snapshot layer {}", layer.display())));
+    }
     shared.leftovers.claim(&Resource::Disk(disk.clone())).await;
     // Freeing the blocks of a large old disk takes time.
     blocking::run(move || std::fs::rename(upload, disk)).await.map_err(io_error)?.map_err(io_error)?;

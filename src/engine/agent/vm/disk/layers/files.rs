@@ -66,6 +66,11 @@ impl LayerFiles {
         Ok(self.frozen()?.into_iter().next().unwrap_or_else(|| self.active()))
     }
 
+    /// How the header of a new active layer names the newest frozen layer.
+    pub(crate) fn newest(&self) -> io::Result<Option<Backing>> {
+        Ok(self.ids()?.last().map(|id| layer_backing(*id)))
+    }
+
     /// The file name of the image that the disk needs, according to its headers.
     pub(crate) fn image_name(&self) -> Option<String> {
         Some(qcow2::backing_name(&self.bottom().ok()?)?.rsplit('/').next()?.to_owned())
@@ -143,8 +148,17 @@ impl LayerFiles {
     }
 }
 
-pub(super) fn layer_name(id: u64) -> String {
+/// Is this the file name of a frozen layer?
+pub(crate) fn is_layer(name: &str) -> bool {
+    number(name, LAYER_PREFIX, ".qcow2").is_some()
+}
+
+pub(crate) fn layer_name(id: u64) -> String {
     format!("{LAYER_PREFIX}{id}.qcow2")
+}
+
+pub(super) fn layer_backing(id: u64) -> Backing {
+    Backing { name: layer_name(id), format: "qcow2".to_owned() }
 }
 
 fn number(name: &str, prefix: &str, suffix: &str) -> Option<u64> {

@@ -4,18 +4,23 @@
 //! therefore stays in the chain, and its data is never lost. Each header names the file below it.
 
 mod files;
+mod job;
 mod pin;
+mod steps;
+mod transfer;
 
-pub(crate) use files::LayerFiles;
+pub(crate) use files::{LayerFiles, is_layer, layer_name};
+pub(in crate::engine::agent) use job::run_job;
 pub(crate) use pin::{LayerLocks, pin};
+pub(in crate::engine::agent) use transfer::{receive, send};
 
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::{BootSource, image_path};
 use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::host::disks::set_owner;
-use crate::engine::state::{DiskFormat, SnapshotId, Vm, VmId};
+use crate::engine::host::disks::{Backing, set_owner};
+use crate::engine::state::{DiskFormat, SnapshotId, SnapshotPhase, Vm, VmId};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// What a flattened copy leaves out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,18 +42,21 @@ pub(crate) fn files(shared: &AgentShared, vm: VmId) -> LayerFiles {
 pub(crate) fn chain(shared: &AgentShared, vm: &Vm, upto: Option<SnapshotId>) -> io::Result<Chain> {
     let files = files(shared, vm.id);
     files.require(ready_snapshots(vm).filter(|id| upto.is_none_or(|upto| *id <= upto.0)))?;
-    let image = vm.boot.as_ref().map(|image| image_path(shared, image)).zip(BootSource::of(vm).backing());
-    let chain = files.chain(image, upto.map(|id| id.0), shared.host.guest_ids(vm.id.0))?;
+    let chain = files.chain(image(shared, vm), upto.map(|id| id.0), shared.host.guest_ids(vm.id.0))?;
     if chain.image.as_ref().is_some_and(|(path, _)| !path.exists()) {
         return Err(io::Error::other(format!("this node does not have the image '{}' yet", vm.spec.image)));
     }
     Ok(chain)
 }
 
+/// The image that the VM's disk starts as an overlay of.
+fn image(shared: &AgentShared, vm: &Vm) -> Option<(PathBuf, Backing)> {
+    vm.boot.as_ref().map(|image| image_path(shared, image)).zip(BootSource::of(vm).backing())
+}
+
 /// The snapshots that must have a layer.
 pub(in crate::engine::agent) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = u64> {
-    let is_ready = |phase| phase == crate::engine::state::SnapshotPhase::Ready;
-    vm.snapshots.iter().filter(move |snapshot| is_ready(snapshot.phase)).map(|snapshot| snapshot.id.0)
+    vm.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id.0)
 }
 
 /// Copies the disk as of a snapshot to a new file, which belongs to the daemon. `format` applies to [`Base::Include`].

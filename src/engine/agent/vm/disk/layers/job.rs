@@ -1,0 +1,56 @@
+//! The disk jobs of snapshots: checks that the disk is the VM's, and runs the job's steps.
+
+use super::steps::{self, StepError, stored_bytes};
+use super::{chain, files, image};
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::disk::check_present;
+use crate::engine::hypervisor::Instance;
+use crate::engine::state::{DiskJob, DiskJobOutcome, Vm};
+
+/// Does the job, in `instance` if the VM has a process. After an error the job must run again.
+pub(in crate::engine::agent) async fn run_job(
+    shared: &AgentShared,
+    vm: &Vm,
+    job: DiskJob,
+    instance: Option<&dyn Instance>,
+) -> Result<DiskJobOutcome, String> {
+    if !shared.host.disks.holds_data() {
+        return Ok(DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false });
+    }
+    match run_steps(shared, vm, job, instance).await {
+        Ok((stored_bytes, was_frozen)) => Ok(DiskJobOutcome::Done { stored_bytes, was_frozen }),
+        Err(StepError::Failed(reason)) => Ok(DiskJobOutcome::Failed(reason)),
+        Err(StepError::Unfinished(reason)) => Err(reason),
+    }
+}
+
+async fn run_steps(
+    shared: &AgentShared,
+    vm: &Vm,
+    job: DiskJob,
+    instance: Option<&dyn Instance>,
+) -> Result<(u64, bool), StepError> {
+    let (files, owner) = (files(shared, vm.id), shared.host.guest_ids(vm.id.0));
+    let is_present = check_present(shared, vm).map_err(StepError::Failed);
+    match job {
+        DiskJob::Take(id) => {
+            is_present?;
+            let was_frozen = steps::take(&files, id.0, owner, instance).await?;
+            Ok((stored_bytes(&files.layer(id.0)), was_frozen))
+        }
+        // The records of a lost disk can be removed.
+        DiskJob::Remove(_) if is_present.is_err() && files.ids()?.is_empty() => Ok((0, false)),
+        DiskJob::Remove(id) => {
+            is_present?;
+            let _exclusive = shared.layer_locks.of(vm.id).write_owned().await;
+            let chain = files.chain(image(shared, vm), None, owner)?;
+            Ok((steps::remove(&files, chain, id.0, instance).await?, false))
+        }
+        DiskJob::Revert(id) => {
+            is_present?;
+            let chain = chain(shared, vm, None)?;
+            steps::revert(&files, &chain, id.0).await.map(|()| (0, false))
+        }
+        DiskJob::CloneFrom { .. } => Err(StepError::Failed("a clone is not a change to the layers".to_owned())),
+    }
+}
