@@ -1,7 +1,7 @@
 //! The VM actor's decision function: a pure mapping from desired and observed state to the next step.
 
 use crate::engine::hypervisor::{VcpuState, VmExit};
-use crate::engine::state::{ActualState, DesiredState, RestartPolicy, Vm, VmReport};
+use crate::engine::state::{ActualState, DesiredState, DiskJob, RestartPolicy, Vm, VmReport};
 use crate::util::mutants::{Mutant, injected};
 
 /// The state of the VM's process, as the actor observes it.
@@ -49,6 +49,8 @@ pub(crate) enum VmStep {
     FetchDisk,
     /// Grow the root disk of the running VM to this size, then report it.
     GrowDisk(u64),
+    /// Do the disk job, then report its outcome.
+    DiskJob(DiskJob),
     /// Nothing to do until something changes.
     Wait,
     /// Nothing to do until the retry is due.
@@ -128,7 +130,10 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
             (DesiredState::Running, VcpuState::Paused, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
-            _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
+            _ => match vm.disk_job {
+                Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_))) => VmStep::DiskJob(job),
+                _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
+            },
         },
         // No process should exist in these states.
         ActualState::Defined
@@ -140,6 +145,13 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
 }
 
 fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
+    match (vm.disk_job, vm.actual) {
+        // The exit is reported first.
+        (None, _) | (_, ActualState::Running | ActualState::Paused | ActualState::Stopping) => {}
+        // A merge can be long, and continues in the running VM.
+        (Some(DiskJob::Remove(_)), ActualState::Starting) => {}
+        (Some(job), _) => return VmStep::DiskJob(job),
+    }
     match vm.actual {
         // The disk is needed for a start, and is also moved while the VM is stopped.
         ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.disk_move.is_some() => {

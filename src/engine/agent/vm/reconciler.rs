@@ -10,7 +10,7 @@ use crate::engine::agent::condition::Condition;
 use crate::engine::agent::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::state::{
-    ActualState, Command, DesiredState, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
+    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
 use crate::util::supervisor::RestartPolicy;
 use std::collections::{BTreeSet, HashMap};
@@ -42,20 +42,22 @@ pub(crate) struct VmGoal {
     is_ending: bool,
     node: Option<NodeId>,
     disk: Option<DiskMove>,
+    disk_job: Option<DiskJob>,
 }
 
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
         let is_ending = matches!(vm.actual, ActualState::Stopping | ActualState::Deleting);
-        let Vm { desired, generation, stop_grace_ms, node, disk_move: disk, .. } = *vm;
-        VmGoal { desired, generation, stop_grace_ms, is_ending, node, disk }
+        let Vm { desired, generation, stop_grace_ms, node, disk_move: disk, disk_job, .. } = *vm;
+        VmGoal { desired, generation, stop_grace_ms, is_ending, node, disk, disk_job }
     }
 }
 
 /// Does an actor have anything to do or watch?
 fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
     let is_retried = vm.actual == ActualState::Failed && vm.retry_at_ms.is_some();
-    let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || vm.disk_move.is_some();
+    let has_disk_work = vm.disk_move.is_some() || vm.disk_job.is_some();
+    let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || has_disk_work;
     needs && vm.node == Some(shared.options.node)
 }
 

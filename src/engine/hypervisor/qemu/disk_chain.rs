@@ -99,7 +99,8 @@ pub(super) async fn merge_layer(monitor: &Monitor, merge: &LayerMerge) -> Result
         }
     }
     // The job leaves the active layer's new metadata in QEMU's cache, and QMP has no command that flushes one node.
-    let flush = format!("qemu-io {} flush", Nodes::query(monitor).await?.active);
+    let active = Nodes::query(monitor).await?.active;
+    let flush = format!("qemu-io {active} flush");
     let output = monitor.execute_with("human-monitor-command", json!({"command-line": flush})).await?;
     if let Some(error) = output.as_str().filter(|output| !output.is_empty()) {
         return Err(HypervisorError::Transient(format!("QEMU cannot flush the disk: {error}")));

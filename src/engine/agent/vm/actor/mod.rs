@@ -8,6 +8,7 @@ mod adopt;
 mod cleanup;
 mod cloud_init;
 mod disk;
+mod disk_job;
 mod guest;
 mod images;
 mod launch;
@@ -75,7 +76,7 @@ impl VmActor {
                 VmStep::Wait | VmStep::Retry => {
                     // Do not hold the state while waiting: it would keep all its objects alive.
                     drop(state);
-                    self.wait(&vm, &stop).await?;
+                    self.wait(&vm, &stop, std::future::pending()).await?;
                 }
                 VmStep::Start if state.images.missing_on(&vm, self.shared.options.node).is_some() => {
                     drop(state);
@@ -143,6 +144,7 @@ impl VmActor {
             VmStep::Remove => self.remove(vm, stop).await,
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
             VmStep::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
+            VmStep::DiskJob(job) => self.run_disk_job(vm, job, stop).await,
             VmStep::Start | VmStep::Wait | VmStep::Retry | VmStep::Finish | VmStep::Abandon => Ok(()),
         }
     }
@@ -173,9 +175,9 @@ impl VmActor {
         self.shared.engine.state().vms.get(self.id).is_none_or(|vm| vm.node != Some(self.shared.options.node))
     }
 
-    /// Waits until the VM changes, its process exits, its guest responds, a task fails or a deadline passes. The
-    /// handlers are boxed to keep this long-lived future small.
-    async fn wait(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
+    /// Waits until the VM changes, its process exits, its guest responds, a task fails, a deadline passes or `work`
+    /// is done. The handlers are boxed to keep this long-lived future small.
+    async fn wait(&mut self, vm: &Vm, stop: &CancellationToken, work: impl Future<Output = ()>) -> Result<(), String> {
         self.follow_cloud_init(vm);
         let now = Instant::now();
         let retry = vm.retry_at_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
@@ -202,6 +204,7 @@ impl VmActor {
         tokio::select! {
             () = self.changed.notified() => Ok(()),
             () = stop.cancelled() => Ok(()),
+            () = work => Ok(()),
             exit = or_pending(exit) => {
                 self.set_exited(exit);
                 Ok(())

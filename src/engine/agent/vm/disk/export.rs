@@ -4,7 +4,6 @@ use super::{DISK, admit_reader, layers, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
-use crate::engine::host::disks::set_owner;
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::state::{Vm, VmId};
 use crate::text::Refusal;
@@ -50,7 +49,7 @@ async fn flatten(shared: &AgentShared, vm: &Vm, disk: &Path) -> Result<File, Ref
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
     let chain = layers::chain(shared, vm, None).map_err(|error| unreadable(vm.id, error))?;
-    let output = FlattenedCopy::create(disk, chain.owner).map_err(|error| unreadable(vm.id, error))?;
+    let output = FlattenedCopy::beside(disk);
     match chain.convert("qcow2", &output.0).await {
         Ok(()) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(Refusal::no_space(format!(
@@ -65,12 +64,9 @@ async fn flatten(shared: &AgentShared, vm: &Vm, disk: &Path) -> Result<File, Ref
 struct FlattenedCopy(PathBuf);
 
 impl FlattenedCopy {
-    fn create(disk: &Path, owner: Option<(u32, u32)>) -> io::Result<FlattenedCopy> {
+    fn beside(disk: &Path) -> FlattenedCopy {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let copy =
-            FlattenedCopy(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))));
-        File::create(&copy.0)?;
-        set_owner(&copy.0, owner).map(|()| copy)
+        FlattenedCopy(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))))
     }
 }
 
