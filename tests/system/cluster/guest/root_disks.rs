@@ -31,6 +31,8 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     assert!(variables != std::fs::read("/usr/share/OVMF/OVMF_VARS_4M.fd").unwrap());
     ctl(alpha, "set firmware=bios node=\nstart", "running");
     await_boot(alpha, 1);
+    ctl(alpha, "snapshot name=first", "running");
+    ctl(alpha, "snapshot name=second", "running");
 
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
     wait_for("the drain", || {
@@ -42,6 +44,11 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     assert!(file(alpha, "disk.qcow2")[8..16] != [0; 8], "it is still an overlay");
     wait_for("the removal of the old copy", || !beta.data().join("vms").join(&id).exists());
 
+    // The snapshots have moved too. Merging them away leaves an overlay of the image.
+    let first = alpha.value("vms/web/snapshots/first/status", "id").unwrap();
+    assert!(file(alpha, &format!("layer-{first}.efivars")) == variables);
+    ctl(alpha, "remove-snapshot name=first\nremove-snapshot name=second", "running");
+    assert_eq!(alpha.value("vms/web/status", "disk-job-error").unwrap_or_default(), "");
     ctl(beta, "stop grace=1h", "stopped");
     let mut backup = std::fs::read(beta.path("vms/web/disk")).unwrap();
     std::fs::write(beta.path("vms/web/disk"), &backup[..backup.len() - 1]).unwrap();

@@ -13,6 +13,7 @@ mod access;
 mod disk_images;
 mod fence;
 mod health;
+mod snapshots;
 
 /// Waits until the console log contains `wanted`, and returns the log.
 fn wait_for_console(node: &Node, id: u64, wanted: &str) -> String {

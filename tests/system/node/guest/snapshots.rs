@@ -1,0 +1,60 @@
+//! Snapshots of a guest that keeps running, while the daemon and QEMU are killed.
+
+use crate::node::fixture::{Node, kill_and_wait};
+use crate::support::wait::wait_for;
+
+/// Runs a script in the tree. `put N X` writes a letter to block N in the guest, and `get` reads all of them.
+#[track_caller]
+fn run(node: &Node, script: &str) -> String {
+    let prelude = r#"set -e
+        put() { blixard exec web -- sh -c "printf $2 | dd of=/dev/vda bs=64k seek=$1 conv=sync,fsync"; }
+        get() { blixard exec web -- sh -c 'echo 3 >/proc/sys/vm/drop_caches; head -c 524288 /dev/vda' | tr -d '\0'; }
+        settle() { cat vms/web/wait >/dev/null; if grep disk-job vms/web/status >&2; then exit 1; fi; }
+        ctl() { echo "$*" >vms/web/ctl; settle; }
+        merge() { rmdir vms/web/snapshots/$1; settle; }"#;
+    let directory = node.data().join("vms/1");
+    let output = node.shell_with("bash", &format!("{prelude}\n{script}"), &[("D", directory.to_str().unwrap())]);
+    assert!(output.status.success(), "{script}\n{output:?}\n{}{}", node.read("err"), node.log_text());
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+fn qemu_pid(node: &Node) -> u32 {
+    node.value("vms/web/status", "pid").unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_running_guest_is_snapshotted_merged_and_reverted_across_crashes() {
+    let mut node = Node::qemu();
+    assert_eq!(node.new_vm("name=web image=tiny memory=128M disk=64M restart=never").unwrap(), 1);
+    run(&node, "ctl start; cat vms/web/ready; put 0 a; ctl snapshot name=one; put 1 b; ctl snapshot name=two; put 0 c");
+    assert_eq!(node.value("vms/web/snapshots/one/status", "frozen").as_deref(), Some("yes"));
+
+    // The daemon dies with a snapshot half taken, and again during a merge.
+    let pid = qemu_pid(&node);
+    run(&node, &format!("kill -STOP {pid}; echo snapshot name=three >vms/web/ctl"));
+    wait_for("the next layer", || run(&node, "ls $D").contains("disk.after-"));
+    node.kill();
+    assert!(std::process::Command::new("kill").args(["-CONT", &pid.to_string()]).status().unwrap().success());
+    node.start();
+    run(&node, "settle; put 2 d; ctl snapshot name=four; put 3 e; rmdir vms/web/snapshots/two");
+    node.kill();
+    node.start();
+    assert_eq!(run(&node, "settle; merge four; get"), "cbde");
+    assert_eq!(qemu_pid(&node), pid);
+    assert_eq!(run(&node, &format!("ls -l /proc/{pid}/fd | grep 'layer.*deleted' || true")), "");
+
+    // What was merged into the active layer is on disk without a flush by the guest.
+    kill_and_wait(pid);
+    node.wait_line("vms/1/events", "failed");
+    let missing = "layer=$(ls -v $D/layer-*.qcow2 | head -1); mv $layer $D/away; ctl start; mv $D/away $layer";
+    run(&node, missing);
+    assert!(node.value("vms/web/status", "error").unwrap().contains("is missing"));
+    run(&node, "cp vms/web/disk $D/copy; qemu-img convert -O raw $D/copy $D/raw");
+    assert_eq!(run(&node, r"tr -d '\0' <$D/raw; rm $D/copy $D/raw"), "cbde");
+
+    run(&node, "ctl start; ctl revert name=one; cat vms/web/ready");
+    assert_eq!(run(&node, "get"), "a");
+    assert_eq!(run(&node, "put 4 f; merge one; ctl pause; merge three; ctl resume; get"), "af");
+    assert_eq!(run(&node, "ctl kill; cd $D; echo disk.* layer-*"), "disk.of disk.qcow2 layer-*");
+    node.delete(1);
+}
