@@ -21,7 +21,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Writes are multiples of this size, so that the node finds aligned blocks of zeros.
 const BLOCK_BYTES: usize = 64 << 10;
 /// A first argument that starts with one of these is an attribute, not a source.
-const ATTRIBUTES: &[&str] = &["url=", "catalogue=", "mirror=", "sha256=", "size=", "firmware="];
+const ATTRIBUTES: &[&str] = &["url=", "catalogue=", "mirror=", "from=", "sha256=", "size=", "firmware="];
 
 /// The subcommands of `blixard image`.
 #[derive(Debug, Clone, Subcommand)]
@@ -152,13 +152,14 @@ impl Import {
         let source = self.words.first().filter(|word| !ATTRIBUTES.iter().any(|key| word.starts_with(key)));
         let mut words = vec![format!("name={}", self.name)];
         words.extend(self.words.iter().skip(usize::from(source.is_some())).cloned());
+        let has_source_attribute = self.has("url=") || self.has("catalogue=") || self.has("from=");
         let mut input = None;
         match source {
-            None if self.has("url=") || self.has("catalogue=") => {}
+            None if has_source_attribute => {}
             None => words.push(format!("catalogue={}", self.name)),
             Some(url) if url.contains("://") => words.push(format!("url={url}")),
-            Some(_) if self.has("url=") || self.has("catalogue=") => {
-                return Err(Failure::InvalidArguments("give a file, url= or catalogue=, but only one of them"));
+            Some(_) if has_source_attribute => {
+                return Err(Failure::InvalidArguments("give a file, url=, catalogue= or from=, but only one of them"));
             }
             Some(path) => {
                 let opened = Input::open(path).map_err(|error| Failure::LocalFile { path: path.into(), error })?;

@@ -171,7 +171,7 @@ impl NodeRuntime<'_> {
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;
         let server = crate::fs::Server::new(engine.clone(), Arc::new(agent.clone()), node, ca::node_identity(data_dir));
         server.set_loaded_identity(peer_service.identity.clone());
-        server.set_image_store(self.start_image_store(sandbox_ids)?);
+        server.set_image_store(self.start_image_store(&agent, sandbox_ids)?);
         server.set_input_store(inputs.clone());
         let reconcile_inputs = move |stop| inputs.clone().run(stop);
         supervisor.start("input-store", RestartPolicy::VITAL, reconcile_inputs).map_err(ServeError::Failed)?;
@@ -222,10 +222,14 @@ impl NodeRuntime<'_> {
     }
 
     /// Call it after the agent's first report: garbage collection needs a current state.
-    fn start_image_store(&self, sandbox_ids: Option<(u32, u32)>) -> Result<Arc<agent::ImageStore>, ServeError> {
+    fn start_image_store(
+        &self,
+        agent: &Agent,
+        sandbox_ids: Option<(u32, u32)>,
+    ) -> Result<Arc<agent::ImageStore>, ServeError> {
         let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data_dir));
-        let node = NodeId(self.member.node);
-        let store = agent::ImageStore::open(self.engine.clone(), node, self.data_dir, sandbox_ids, read_peer);
+        let (node, disks) = (NodeId(self.member.node), Arc::new(agent.clone()));
+        let store = agent::ImageStore::open(self.engine.clone(), node, self.data_dir, sandbox_ids, read_peer, disks);
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);
         let reconciler = store.clone();
         let run = move |stop| reconciler.clone().run(stop);

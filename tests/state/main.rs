@@ -6,6 +6,7 @@ mod adapters;
 mod archive;
 mod arrays;
 mod boot;
+mod clones;
 mod cluster;
 mod counts;
 mod disks;

@@ -493,7 +493,7 @@ impl Model {
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
-            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => {
+            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
                 panic!("snapshots have their own tests")
             }
         };

@@ -206,7 +206,7 @@ fn table_is_complete_and_closed() {
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
         // They need a disk; see snapshots.rs.
-        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => {}
+        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {

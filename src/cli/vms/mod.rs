@@ -1,5 +1,6 @@
 //! Commands that create, start and stop VMs.
 
+mod clone;
 mod launch;
 mod power;
 mod snapshot;
@@ -29,11 +30,14 @@ pub enum VmCommand {
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Create a stopped VM from a snapshot, wait until its disk is copied, and print its number
+    Clone(clone::CloneArgs),
 }
 
 pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
         VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Clone(arguments) => clone::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
@@ -48,6 +52,10 @@ fn parse_duration(text: &str) -> Result<Duration, Refusal> {
 
 fn print_duration(time: Duration) -> String {
     duration::print(time.as_millis().try_into().unwrap_or(u64::MAX))
+}
+
+fn parse_name(text: &str) -> Result<String, Refusal> {
+    name::check(text).map(|()| text.to_owned())
 }
 
 /// A VM's name or number.

@@ -1,13 +1,12 @@
 //! `blixard snapshot create`, `list`, `revert` and `rm`.
 
 use super::wait::{self, Goal};
-use super::{Status, parse_duration, parse_vm, write};
+use super::{Status, parse_duration, parse_name, parse_vm, write};
 use crate::cli::failure::{Failure, at};
 use crate::cli::output::print;
 use crate::cli::progress::Spinner;
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
-use crate::text::{Refusal, name};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 
@@ -56,10 +55,6 @@ pub struct Target {
     /// Return as soon as the request has been accepted
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
-}
-
-fn parse_name(text: &str) -> Result<String, Refusal> {
-    name::check(text).map(|()| text.to_owned())
 }
 
 pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<(), Failure> {

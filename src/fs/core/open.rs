@@ -71,9 +71,10 @@ fn open_unguarded(
         FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
         FileContent::Replaceable(definition) => Arc::new(ReplaceableHandle::new(text(), definition, mode)),
         FileContent::New(clone_file) => Arc::new(CloneHandle::new(OpenContext::of(request), clone_file, mode)),
-        FileContent::Stream(stream, _) | FileContent::AdminOnly(stream, _) | FileContent::Restricted(stream) => {
-            stream(request, mode)?
-        }
+        FileContent::Stream(stream, _)
+        | FileContent::AdminOnly(stream, _)
+        | FileContent::Restricted(stream)
+        | FileContent::Export(stream) => stream(request, mode)?,
     };
     // cp(1) seeks over the holes of a sparse file.
     let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));

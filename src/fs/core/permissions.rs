@@ -188,6 +188,7 @@ pub(super) fn check_write(
         | FileContent::Live(_)
         | FileContent::NodeLocal(_)
         | FileContent::AdminOnly(_, false)
+        | FileContent::Export(_)
         | FileContent::Blob(BlobFile { truncate: None, .. })
         | FileContent::Stream(_, None) => {
             format!("no permission: '{}' is read-only", file.name)

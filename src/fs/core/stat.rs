@@ -164,6 +164,7 @@ fn file_stat(
         | FileContent::Stream(..)
         | FileContent::AdminOnly(..)
         | FileContent::Restricted(_)
+        | FileContent::Export(_)
         | FileContent::WriteOnly(_) => ((FileKind::Stream, 0), versioned.version),
         FileContent::NodeLocal(_) if forward::vm_is_remote(request) => ((FileKind::Stream, 0), versioned.version),
         // The size and the hash of a text would reveal something about it.

@@ -77,9 +77,11 @@ impl FileDef {
         match self.content {
             FileContent::Blob(_) => tree::FileKind::File,
             FileContent::WriteOnly(_) => tree::FileKind::Stream,
-            FileContent::New(_) | FileContent::Stream(..) | FileContent::AdminOnly(..) | FileContent::Restricted(_) => {
-                tree::FileKind::Stream
-            }
+            FileContent::New(_)
+            | FileContent::Stream(..)
+            | FileContent::AdminOnly(..)
+            | FileContent::Restricted(_)
+            | FileContent::Export(_) => tree::FileKind::Stream,
             FileContent::Text(_)
             | FileContent::Listing(_)
             | FileContent::Live(_)
@@ -94,7 +96,7 @@ impl FileDef {
     pub(crate) fn read_right(&self) -> Option<Operation> {
         match self.content {
             FileContent::AdminOnly(..) => Some(Operation::Administer),
-            FileContent::Restricted(_) | FileContent::Blob(_) => Some(Operation::Control),
+            FileContent::Restricted(_) | FileContent::Export(_) | FileContent::Blob(_) => Some(Operation::Control),
             _ => None,
         }
     }
@@ -104,6 +106,7 @@ impl FileDef {
         match &self.content {
             FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
             FileContent::AdminOnly(_, false) | FileContent::Blob(BlobFile { truncate: None, .. }) => None,
+            FileContent::Export(_) => None,
             FileContent::Restricted(_) => Some(Operation::Control),
             FileContent::AdminOnly(_, true) => Some(Operation::Administer),
             FileContent::Ctl(_) if in_object => Some(Operation::Control),
@@ -138,6 +141,8 @@ pub(crate) enum FileContent {
     Stream(OpenFn, Option<Operation>),
     /// A stream that users who may control the object can read and write. Nodes can read it.
     Restricted(OpenFn),
+    /// Like `Restricted`, but read-only.
+    Export(OpenFn),
     /// A stream for admins and nodes only. The flag makes it writable.
     AdminOnly(OpenFn, bool),
     /// A stream that users who may control the object can write, and that nobody can read.

@@ -225,6 +225,7 @@ pub(super) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Byt
         | FileContent::Stream(..)
         | FileContent::AdminOnly(..)
         | FileContent::Restricted(_)
+        | FileContent::Export(_)
         | FileContent::WriteOnly(_) => Ok(Bytes::new()),
     }
 }

@@ -66,13 +66,22 @@ pub(super) fn open_vm_file(
 
 /// Opens a VM's disk on the node that stores it. Returns `None` if it needs no forwarding.
 pub(super) fn open_disk(request: &RequestContext<'_>, mode: OpenMode) -> Result<Option<Arc<dyn Handle>>, Refusal> {
+    open_at_disk(request, "disk", mode)
+}
+
+/// Like [`open_disk`], for any file of the VM that is made from its disk.
+pub(super) fn open_at_disk(
+    request: &RequestContext<'_>,
+    file: &str,
+    mode: OpenMode,
+) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let vm = request.state.vms.get(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
     let Some(node) = vm.disk_node().filter(|node| *node != request.server.node()) else { return Ok(None) };
     let gone =
         || Refusal::new(Code::HostDown, format!("the file is on node {node}, which is no longer in this cluster"));
     let node = request.state.nodes.get(node).ok_or_else(gone)?;
     let moved = || format!("the disk of vm {} has moved to node '{}'; try again", request.object, node.name);
-    open_at(request, node, format!("vms/{}/disk", request.object), mode, None, moved).map(Some)
+    open_at(request, node, format!("vms/{}/{file}", request.object), mode, None, moved).map(Some)
 }
 
 /// Opens an image's data on a node that has a copy.

@@ -2,23 +2,24 @@
 
 use crate::engine::agent::{catalogue, parse_url};
 use crate::engine::state::image::{ImageSource, ImportRequest};
-use crate::engine::state::{Command, Operation, State};
+use crate::engine::state::{Command, Firmware, Operation, State, VmId};
 use crate::fs::core::table::{CloneFile, RequestContext};
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
-use crate::text::{Attr, Refusal, size};
+use crate::text::{Attr, Refusal, attrs::shown, size};
 
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command, usage };
 
-const ATTRIBUTES: &[&str] = &["name", "url", "catalogue", "mirror", "sha256", "size", "firmware"];
+const ATTRIBUTES: &[&str] = &["name", "url", "catalogue", "mirror", "from", "sha256", "size", "firmware"];
 
 fn usage(_state: &State) -> String {
     format!(
-        "# Imports a disk image. Without url= or catalogue=, copy the file to images/NAME/data next.\n\
+        "# Imports a disk image. Without url=, catalogue= or from=, copy the file to images/NAME/data next.\n\
          # name=NAME        required\n\
          # url=URL          the node downloads it over HTTP or HTTPS; admins only\n\
          # catalogue=ENTRY  the node downloads one of: {}\n\
          # mirror=URL       replaces the server of a catalogue entry; admins only\n\
+         # from=VM/NAME     copies a snapshot of a VM; firmware= defaults to the VM's\n\
          # sha256=HASH      of the file as it is sent; the import fails if it differs\n\
          # size=SIZE        likewise; size=later if `set size=` follows before data is closed\n\
          # firmware=KIND    bios or uefi, the default of its VMs; default: bios\n",
@@ -26,18 +27,34 @@ fn usage(_state: &State) -> String {
     )
 }
 
-fn command(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, ATTRIBUTES, "an image")?;
     let name = attributes.text("name").ok_or_else(|| Refusal::invalid("invalid image: name= is missing"))?;
     let size_follows = attributes.text("size") == Some("later");
+    let (source, default_firmware) = match attributes.text("from") {
+        Some(_) if ["url", "catalogue", "mirror"].iter().any(|key| attributes.text(key).is_some()) => {
+            return Err(Refusal::invalid("invalid from=: it cannot be combined with url=, catalogue= or mirror="));
+        }
+        Some(from) => snapshot_source(context.state, from)?,
+        None => (source(&attributes)?, Firmware::default()),
+    };
     let request = ImportRequest {
-        source: source(&attributes)?,
+        source,
         sha256: attributes.text("sha256").map(str::to_ascii_lowercase),
         size_bytes: if size_follows { None } else { attributes.parsed("size", size::parse)? },
         size_follows,
-        firmware: attributes.parsed("firmware", str::parse)?.unwrap_or_default(),
+        firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
     };
     Ok(Command::ImageImport { name: name.to_owned(), request })
+}
+
+/// Parses `from=VM/SNAPSHOT`. Also returns the VM's firmware.
+fn snapshot_source(state: &State, from: &str) -> Result<(ImageSource, Firmware), Refusal> {
+    let malformed = || Refusal::invalid(format!("invalid from={}: write VM/SNAPSHOT, as in web/nightly", shown(from)));
+    let (vm, name) = from.split_once('/').ok_or_else(malformed)?;
+    let found = vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id)));
+    let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;
+    Ok((ImageSource::Snapshot { vm: vm.id, name: name.to_owned() }, vm.spec.firmware.unwrap_or_default()))
 }
 
 fn source(attributes: &Attributes<'_>) -> Result<ImageSource, Refusal> {

@@ -277,6 +277,12 @@ static VERBS: &[Verb] = &[
         help: "merge a snapshot away, like rmdir snapshots/NAME",
         action: VerbAction::Command(snapshots::remove),
     },
+    Verb {
+        name: "clone",
+        attributes: &["snapshot", "name", "version", "id"],
+        help: "create a stopped VM called name= whose disk is a copy of a snapshot",
+        action: VerbAction::Command(snapshots::clone),
+    },
 ];
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VmVerb) -> Result<Command, Refusal> {

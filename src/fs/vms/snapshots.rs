@@ -1,6 +1,6 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
-use super::{render, verb};
+use super::{disk, render, verb};
 use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, Vm, VmId, VmVerb};
 use crate::fs::access::privacy::{Reader, Readers};
 use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
@@ -29,13 +29,22 @@ static FILES: &[FileDef] = &[FileDef {
     help: "one line per snapshot, oldest first",
 }];
 
-static SNAPSHOT_FILES: &[FileDef] = &[FileDef {
-    number: 26,
-    name: "status",
-    content: FileContent::Text(status),
-    readers: Readers::USERS,
-    help: "its state, time and size, as `key value` lines",
-}];
+static SNAPSHOT_FILES: &[FileDef] = &[
+    FileDef {
+        number: 26,
+        name: "status",
+        content: FileContent::Text(status),
+        readers: Readers::USERS,
+        help: "its state, time and size, as `key value` lines",
+    },
+    FileDef {
+        number: 27,
+        name: "disk",
+        content: FileContent::Export(disk::snapshot::open),
+        readers: Readers::OWNER,
+        help: "the disk as of this snapshot, as a qcow2 file; readable while the VM runs",
+    },
+];
 
 /// The VM and the snapshot that a request for one of [`SNAPSHOT_FILES`] refers to.
 pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
@@ -151,4 +160,12 @@ fn given_name(attributes: &Attributes<'_>) -> Result<Option<String>, Refusal> {
 
 fn required_name(attributes: &Attributes<'_>) -> Result<String, Refusal> {
     given_name(attributes)?.ok_or_else(|| Refusal::invalid("invalid line: name= is missing; see snapshots/list"))
+}
+
+/// Parses the verb `clone`.
+pub(super) fn clone(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let checked = |key| attributes.parsed(key, |text| name::check(text).map(|()| text.to_owned()));
+    let missing = || Refusal::invalid("invalid clone: snapshot= is missing; see snapshots/list");
+    let (snapshot, name) = (checked("snapshot")?.ok_or_else(missing)?, checked("name")?);
+    verb(request, attributes, VmVerb::Clone { snapshot, name })
 }

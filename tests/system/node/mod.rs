@@ -3,6 +3,7 @@
 mod backup;
 mod bad_input;
 mod client_load;
+mod clones;
 mod cloud_init;
 mod command_line;
 mod cycles;

@@ -5,7 +5,7 @@ use super::error::storage_error;
 use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
-use super::{download, unpack};
+use super::{download, snapshot, unpack};
 use crate::engine::agent::report::report;
 use crate::engine::state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
 use crate::engine::state::{Command, DiskImage};
@@ -28,7 +28,8 @@ struct Importer<'s> {
 /// Runs an import until the state has its outcome.
 pub(super) async fn run(store: &ImageStore, id: ImportId) {
     let Some((importer, status)) = Importer::of(store, id) else { return };
-    if status == ImportStatus::Running {
+    // A snapshot is still there after a restart, so its import starts over.
+    if status == ImportStatus::Running && !matches!(importer.request.source, ImageSource::Snapshot { .. }) {
         return importer.fail(&Refusal::again("the node restarted during the import; import it again")).await;
     }
     let _slot = store.import_slots.acquire().await;
@@ -88,6 +89,7 @@ impl Importer<'_> {
                 let chunks = chunks.ok_or_else(|| Refusal::again("the upload was interrupted"))?;
                 Ok(Source { chunks, total_bytes: None, checksum: None })
             }
+            ImageSource::Snapshot { vm, name } => snapshot::open(self.store, *vm, name).await,
             ImageSource::Url { url } => download::open(url).await,
             ImageSource::Catalogue { entry, mirror } => catalogue::find(entry)?.open(mirror.as_deref()).await,
         }

@@ -3,7 +3,8 @@
 //! - Kernel images: `kernel` scans the images directory, `watch` reports changes to it, and `registration` keeps the
 //!   log in line with it.
 //! - Imported disk images: `reconciler` compares the `store` with the state and runs `import` and `fetch`. An import
-//!   reads a `source` from `upload`, `download` or `catalogue`, and `unpack` turns the result into the stored file.
+//!   reads a `source` from `upload`, `download`, `catalogue` or `snapshot`, and `unpack` turns the result into the
+//!   stored file.
 
 pub mod catalogue;
 mod checksum;
@@ -14,6 +15,7 @@ mod import;
 mod kernel;
 mod reconciler;
 mod registration;
+mod snapshot;
 mod source;
 mod store;
 mod unpack;

@@ -1,7 +1,7 @@
 //! The image reconciler: runs imports, fetches copies and collects garbage.
 //!
 //! It is level-triggered. Each pass derives the wanted tasks from the state, starts the missing ones and aborts the
-//! rest. An import that the state shows as running here without a task was cut off by a restart, and is failed.
+//! rest. An import that the state shows as running here without a task was cut off by a restart.
 
 use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;

@@ -1,4 +1,4 @@
-//! The data of an import as it arrives, from an upload or a download.
+//! The data of an import as it arrives, from an upload, a download or a snapshot.
 
 use super::checksum::Checksum;
 use crate::text::Refusal;

@@ -2,6 +2,7 @@
 
 use super::upload::{self, Upload, UploadInput};
 use crate::engine::Engine;
+use crate::engine::local::vm_disks::VmDisks;
 use crate::engine::state::image::{ImageSource, ImportStatus};
 use crate::engine::state::{Image, ImageId, NodeId};
 use crate::engine::storage::blobs::Blobs;
@@ -56,6 +57,7 @@ pub struct ImageStore {
     pub(super) vms_dir: PathBuf,
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
+    pub(super) disks: Arc<dyn VmDisks>,
     pub(super) import_slots: Semaphore,
     pub(super) fetch_slots: Semaphore,
     pub(super) wake: Notify,
@@ -74,6 +76,7 @@ impl ImageStore {
         data_dir: &Path,
         sandbox_ids: Option<(u32, u32)>,
         read_peer: PeerReader,
+        disks: Arc<dyn VmDisks>,
     ) -> io::Result<ImageStore> {
         Ok(ImageStore {
             engine,
@@ -82,6 +85,7 @@ impl ImageStore {
             vms_dir: data_dir.join("vms"),
             sandbox_ids,
             read_peer,
+            disks,
             import_slots: Semaphore::new(IMPORTS_MAX),
             fetch_slots: Semaphore::new(FETCHES_MAX),
             wake: Notify::new(),

@@ -447,10 +447,8 @@ impl Command {
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
             Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,
-            Command::ImageImport { .. }
-            | Command::ImageSetSize { .. }
-            | Command::ImageReport { .. }
-            | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
+            Command::ImageImport { request, .. } => request.since(),
+            Command::ImageSetSize { .. } | Command::ImageReport { .. } | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
             Command::NodeUp { .. }
             | Command::NodeDown
             | Command::ImageRegister { .. }

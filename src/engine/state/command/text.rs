@@ -236,6 +236,10 @@ impl fmt::Display for VmVerb {
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
             VmVerb::PlaceDisk => f.write_str("place-disk"),
+            VmVerb::Clone { snapshot, name } => {
+                write!(f, "clone snapshot={}", quote(snapshot))?;
+                quoted_attr(f, "name", name.as_deref())
+            }
             VmVerb::Snapshot { name, origin } => {
                 f.write_str("snapshot")?;
                 quoted_attr(f, "name", name.as_deref())?;

@@ -56,6 +56,12 @@ pub enum VmVerb {
     Revert { name: String },
     /// Merges a snapshot away.
     RemoveSnapshot { name: String },
+    /// Creates a stopped VM whose disk is a copy of a snapshot.
+    Clone {
+        snapshot: String,
+        /// The name of the new VM.
+        name: Option<String>,
+    },
 }
 
 impl VmVerb {
@@ -71,7 +77,9 @@ impl VmVerb {
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
-            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => RULES_SNAPSHOTS,
+            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
+                RULES_SNAPSHOTS
+            }
         }
     }
 }

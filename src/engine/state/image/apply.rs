@@ -4,7 +4,7 @@ use super::import::{check_sha256, check_size};
 use super::{ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
 use crate::engine::state::scheduler::capacity::capacity_freed;
 use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{AccessTarget, DiskImage, EventKind, Image, Operation, Reply};
+use crate::engine::state::{AccessTarget, DiskImage, EventKind, Image, NodeId, Operation, Reply};
 use crate::text::{Refusal, name};
 use imbl::{OrdMap, OrdSet};
 
@@ -74,8 +74,8 @@ pub(in crate::engine::state) fn delete_image(tx: &mut Transaction<'_>, image_nam
     if let Some(vm) = tx.state.vms.iter().find(|vm| vm.uses_image(image_name)) {
         return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
     }
-    if image.disk.is_some() {
-        // A drain may have been waiting for a copy of it.
+    if image.disk.is_some() || image.snapshot_being_imported().is_some() {
+        // A drain may have been waiting for a copy of it, or for its import.
         capacity_freed(tx);
     }
     tx.state.images.remove(tx.cx, image_name);
@@ -97,6 +97,7 @@ pub(in crate::engine::state) fn import_image(
     }
     name::check(image_name)?;
     request.check()?;
+    let node = importing_node(tx, &request.source)?;
     let previous = tx.state.images.named(image_name).cloned();
     previous.as_ref().map(|image| check_replaceable(tx, image)).transpose()?;
     let event = if previous.is_some() { EventKind::Set } else { EventKind::Created };
@@ -107,13 +108,21 @@ pub(in crate::engine::state) fn import_image(
         owner: owner.unwrap_or_else(|| tx.user().to_owned()),
         request: request.clone(),
         attempt: tx.cx.seq,
-        node: tx.cx.node,
+        node,
         status: ImportStatus::Pending,
     });
     check_import_quota(tx, &image)?;
     let id = image.id;
     tx.state.images.store(tx.cx, image, event);
     Ok(Reply::Created(id.0))
+}
+
+/// The node that does an import. A snapshot needs the right to read its VM's disk.
+fn importing_node(tx: &Transaction<'_>, source: &ImageSource) -> Result<NodeId, Refusal> {
+    let ImageSource::Snapshot { vm: id, name } = source else { return Ok(tx.cx.node) };
+    let vm = tx.state.vms.existing(*id)?;
+    tx.check_permission(AccessTarget::Vm(*id), Operation::Control, format_args!("vm {id}"))?;
+    vm.snapshot_to_copy(name).map(|(node, _)| node)
 }
 
 /// Checks the owner's quota for an import. It may replace a failed one, which may have had another owner.
@@ -236,6 +245,10 @@ fn finish_import(
 }
 
 fn fail_image(tx: &mut Transaction<'_>, mut image: Image, reason: &str) -> Reply {
+    if image.snapshot_being_imported().is_some() {
+        // A drain may have been waiting for the import.
+        capacity_freed(tx);
+    }
     image.fail(reason);
     tx.state.images.store(tx.cx, image, EventKind::failed(reason));
     Reply::Done

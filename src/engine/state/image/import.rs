@@ -8,11 +8,12 @@
 //! ```
 //!
 //! One node does the work and reports each step. A download is done by the node that took the request, an upload by
-//! the node on which `data` is opened.
+//! the node on which `data` is opened, and the copy of a snapshot by the node that has it.
 
 use super::SHA256_DIGITS;
 use crate::engine::state::event::truncate_message;
-use crate::engine::state::{DiskImage, Firmware, Image, NodeId};
+use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS};
+use crate::engine::state::{DiskImage, Firmware, Image, NodeId, VmId};
 use crate::text::attrs::{quote, shown};
 use crate::text::{Refusal, name, size};
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,8 @@ pub enum ImageSource {
         /// A URL that replaces the vendor's server.
         mirror: Option<String>,
     },
+    /// The node that has a VM's disk copies one of its snapshots.
+    Snapshot { vm: VmId, name: String },
 }
 
 /// The attributes of `images/new`.
@@ -125,6 +128,14 @@ impl Image {
         }
     }
 
+    /// The VM and the name of the snapshot that it is being imported from.
+    pub(in crate::engine::state) fn snapshot_being_imported(&self) -> Option<(VmId, &str)> {
+        match &self.import.as_ref().filter(|import| import.is_active())?.request.source {
+            ImageSource::Snapshot { vm, name } => Some((*vm, name.as_str())),
+            ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => None,
+        }
+    }
+
     /// Refuses an image that is being imported or has failed.
     pub(super) fn check_ready(&self) -> Result<(), Refusal> {
         let name = &self.name;
@@ -161,12 +172,21 @@ impl Image {
 }
 
 impl ImportRequest {
+    /// The rules that it needs.
+    pub(in crate::engine::state) fn since(&self) -> u8 {
+        match self.source {
+            ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
+            ImageSource::Snapshot { .. } => RULES_SNAPSHOTS,
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), Refusal> {
         self.sha256.as_deref().map(check_sha256).transpose()?;
         self.size_bytes.map(check_size).transpose()?;
         match &self.source {
             ImageSource::Upload => Ok(()),
             _ if self.size_follows => Err(Refusal::invalid("invalid size=later: it is only for uploads")),
+            ImageSource::Snapshot { name: snapshot, .. } => name::check(snapshot),
             ImageSource::Url { url } => check_url_length(url),
             ImageSource::Catalogue { entry, mirror } => {
                 name::check(entry).and_then(|()| mirror.as_deref().map_or(Ok(()), check_url_length))
@@ -206,6 +226,7 @@ impl fmt::Display for ImageSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ImageSource::Upload => f.write_str("upload"),
+            ImageSource::Snapshot { vm, name } => write!(f, "from={}", quote(&format!("{vm}/{name}"))),
             ImageSource::Url { url } => write!(f, "url={}", quote(public_url(url))),
             ImageSource::Catalogue { entry, mirror } => {
                 write!(f, "catalogue={}", quote(entry))?;

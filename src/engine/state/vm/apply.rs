@@ -23,6 +23,14 @@ pub(in crate::engine::state) fn create_vm(
     vm_name: Option<&str>,
     spec: &VmSpec,
 ) -> Result<Reply, Refusal> {
+    let vm = admit_vm(tx, vm_name, spec)?;
+    let reply = Reply::Created(vm.id.0);
+    store_vm(tx, vm, EventKind::Created);
+    Ok(reply)
+}
+
+/// Checks a new VM against the rules and its owner's quota, and allocates its id and address. The caller stores it.
+pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Vm, Refusal> {
     spec.check()?;
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
@@ -42,8 +50,7 @@ pub(in crate::engine::state) fn create_vm(
     tx.cx.touch(ObjectKind::Pool);
     let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, tx.user(), ip, tx.cx.now) };
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
-    store_vm(tx, vm, EventKind::Created);
-    Ok(Reply::Created(id.0))
+    Ok(vm)
 }
 
 pub(in crate::engine::state) fn vm_verb(
@@ -73,6 +80,7 @@ pub(in crate::engine::state) fn vm_verb(
         VmVerb::Userdata { text } => vm.set_userdata(text),
         VmVerb::PlaceDisk => place_disk(tx, &mut vm),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
+        VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
         VmVerb::Revert { name } => snapshot::revert(&mut vm, name),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
     }?;

@@ -60,6 +60,7 @@ impl Vm {
         }
         self.check_not_active("its disk can be written")?;
         self.check_no_disk_job()?;
+        self.check_not_failed_clone()?;
         let reason = if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
             "it is waiting to be started; stop it first"
         } else if self.disk_move.is_some() {

@@ -204,6 +204,9 @@ pub struct Vm {
     /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub last_scheduled_ms: u64,
+    /// True from its creation as a clone until its disk has been copied. It stays true if the copy fails.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_unfinished_clone: bool,
 }
 
 /// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
@@ -267,6 +270,7 @@ impl Vm {
             disk_job_error: None,
             last_snapshot_number: 0,
             last_scheduled_ms: 0,
+            is_unfinished_clone: false,
         }
     }
 

@@ -176,7 +176,7 @@ impl Vms {
         }
     }
 
-    pub(super) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
+    pub(in crate::engine::state) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
         match self.all.get(&id) {
             Some(vm) => Ok(Vm::clone(vm)),
             None if self.ever_existed(id) => {

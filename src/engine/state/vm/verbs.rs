@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 impl Vm {
     pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
+        self.check_not_failed_clone()?;
         match self.actual {
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
             // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has

@@ -1,6 +1,7 @@
 //! `vms/ID/disk`: the disk of a stopped VM as a qcow2 file. Users who may control the VM read a self-contained file and
 //! can write one back. The node that the VM moves to reads the transfer form.
 
+pub(super) mod snapshot;
 mod write;
 
 use crate::engine::ChunkReader;
@@ -94,15 +95,7 @@ async fn read(
         Some(reading) => reading,
         none => none.insert(DiskRead { reader: reader(open, id).await?, version }),
     };
-    let bytes = match &mut reading.reader {
-        Some(reader) if request == StreamRequest::Size => {
-            let unknown = || Refusal::new(Code::Unsupported, "not supported: the size of this disk is unknown");
-            StreamRequest::size_reply(reader.length().ok_or_else(unknown)?)
-        }
-        None if request == StreamRequest::Size => StreamRequest::size_reply(0),
-        Some(reader) => reader.read(count).await.map_err(Refusal::again)?,
-        None => Bytes::new(),
-    };
+    let bytes = read_export(reading.reader.as_mut(), request, count).await?;
     // Compare with the version at the first read, because read-ahead data may be that old.
     if current_version()? != reading.version {
         return Err(Refusal::again(
@@ -110,6 +103,19 @@ async fn read(
         ));
     }
     Ok(bytes)
+}
+
+/// Answers a read from an export. A disk that has none reads as empty.
+async fn read_export(reader: Option<&mut ChunkReader>, request: StreamRequest, count: usize) -> Result<Bytes, Refusal> {
+    match reader {
+        Some(reader) if request == StreamRequest::Size => {
+            let unknown = || Refusal::new(Code::Unsupported, "not supported: the size of this disk is unknown");
+            reader.length().map(StreamRequest::size_reply).ok_or_else(unknown)
+        }
+        None if request == StreamRequest::Size => Ok(StreamRequest::size_reply(0)),
+        Some(reader) => reader.read(count).await.map_err(Refusal::again),
+        None => Ok(Bytes::new()),
+    }
 }
 
 impl Handle for DiskReadHandle {

@@ -1,16 +1,18 @@
-//! Exporting a VM's disk as a self-contained qcow2 file.
+//! Exporting a VM's disk, or a snapshot of it, as a self-contained qcow2 file.
 
 use super::{DISK, admit_reader, layers, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
 use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{Vm, VmId};
+use crate::engine::state::{SnapshotId, Vm, VmId};
 use crate::text::Refusal;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::OwnedSemaphorePermit;
 
 /// The file name prefix of a flattened copy in a VM's directory.
 const EXPORT_PREFIX: &str = "disk.export-";
@@ -18,7 +20,8 @@ const EXPORT_PREFIX: &str = "disk.export-";
 /// Streams the whole disk. Returns `None` for the data disk of a VM that never ran.
 pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
-    let vm = shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    let vm = current(shared, id)?;
+    vm.check_not_failed_clone()?;
     if let Some(job) = vm.disk_job_text() {
         return Err(Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")));
     }
@@ -27,9 +30,7 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Refusal::busy(format!("the disk of vm {id} is busy: it is created at the first start"))),
         (Some(_), _) if is_overlay.map_err(|error| unreadable(id, error))? => {
-            let file = flatten(shared, &vm, &disk).await?;
-            let length = file.metadata().map_err(|error| unreadable(id, error))?.len();
-            Ok(Some(stream_file(permit, file).with_length(length)))
+            stream_copy(permit, id, flatten(shared, id, None).await?).map(Some)
         }
         (Some(file), _) => {
             let length = disk.metadata().map_err(|error| unreadable(id, error))?.len();
@@ -38,9 +39,36 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
     }
 }
 
-/// Merges the layers and their image into an unlinked file. qemu-img cannot write qcow2 to a pipe.
-async fn flatten(shared: &AgentShared, vm: &Vm, disk: &Path) -> Result<File, Refusal> {
-    let _pinned = layers::pin(shared, vm.id).await;
+/// Streams the disk as of a snapshot. Returns `None` for a simulated VM.
+pub(super) async fn export_snapshot(
+    shared: &AgentShared,
+    id: VmId,
+    snapshot: SnapshotId,
+) -> Result<Option<ChunkReader>, Refusal> {
+    if !shared.host.disks.holds_data() {
+        return Ok(None);
+    }
+    let permit = admit_reader(shared, id)?;
+    stream_copy(permit, id, flatten(shared, id, Some(snapshot)).await?).map(Some)
+}
+
+fn current(shared: &AgentShared, id: VmId) -> Result<Arc<Vm>, Refusal> {
+    shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))
+}
+
+fn stream_copy(permit: OwnedSemaphorePermit, id: VmId, file: File) -> Result<ChunkReader, Refusal> {
+    let length = file.metadata().map_err(|error| unreadable(id, error))?.len();
+    Ok(stream_file(permit, file).with_length(length))
+}
+
+/// Merges the image and the layers, up to a snapshot or all, into an unlinked file. qemu-img cannot write qcow2 to a
+/// pipe.
+async fn flatten(shared: &AgentShared, id: VmId, upto: Option<SnapshotId>) -> Result<File, Refusal> {
+    let _pinned = layers::pin(shared, id).await;
+    let vm = current(shared, id)?;
+    if upto.is_some_and(|upto| !layers::ready_snapshots(&vm).any(|ready| ready == upto.0)) {
+        return Err(Refusal::not_found("the snapshot was not found: it has been removed"));
+    }
     let needs_image = layers::files(shared, vm.id).image_name().is_some();
     if needs_image && vm.boot.as_ref().is_some_and(|image| !image_path(shared, image).exists()) {
         if let Some(reason) = shared.engine.state().images.named(&vm.spec.image).and_then(|image| image.failure()) {
@@ -48,8 +76,8 @@ async fn flatten(shared: &AgentShared, vm: &Vm, disk: &Path) -> Result<File, Ref
         }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
-    let chain = layers::chain(shared, vm, None).map_err(|error| unreadable(vm.id, error))?;
-    let output = FlattenedCopy::beside(disk);
+    let chain = layers::chain(shared, &vm, upto).map_err(|error| unreadable(vm.id, error))?;
+    let output = FlattenedCopy::beside(&layers::files(shared, id).active());
     match chain.convert("qcow2", &output.0).await {
         Ok(()) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(Refusal::no_space(format!(

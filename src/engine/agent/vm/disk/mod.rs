@@ -1,5 +1,6 @@
 //! VM disks on this host: ownership labels, creation, and transfer from another node.
 
+mod clone;
 mod export;
 pub(crate) mod layers;
 mod transfer;
@@ -17,7 +18,7 @@ use crate::engine::host::disks::Backing;
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::local::vm_disks::{DiskUpload, VmDisks};
-use crate::engine::state::{DiskId, DiskMove, NodeId, Vm, VmId};
+use crate::engine::state::{DiskId, DiskMove, NodeId, SnapshotId, Vm, VmId};
 use crate::text::Refusal;
 use crate::util::atomic_file;
 use async_trait::async_trait;
@@ -294,6 +295,10 @@ pub(super) fn is_superseded(shared: &AgentShared, vm: &Vm) -> bool {
 impl VmDisks for Agent {
     async fn export(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
         export::export(&self.0, vm).await
+    }
+
+    async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal> {
+        export::export_snapshot(&self.0, vm, snapshot).await
     }
 
     async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal> {

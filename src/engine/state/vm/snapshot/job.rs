@@ -139,7 +139,10 @@ impl Vm {
                 DiskJobEvent::Removed.with(&name)
             }
             DiskJob::Revert(id) => DiskJobEvent::Reverted.with(&name_of(id)),
-            DiskJob::CloneFrom { vm, .. } => DiskJobEvent::Cloned.with(&format!("vms/{vm}")),
+            DiskJob::CloneFrom { vm, .. } => {
+                self.is_unfinished_clone = false;
+                DiskJobEvent::Cloned.with(&format!("vms/{vm}"))
+            }
         }
     }
 

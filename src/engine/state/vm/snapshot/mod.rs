@@ -7,11 +7,13 @@
 //!                 └─failed─▶ gone  └──────failed───────┘
 //! ```
 
+mod clone;
 mod invariants;
 mod job;
 mod schedule;
 mod verbs;
 
+pub(super) use clone::clone_vm;
 pub(super) use invariants::snapshot_invariants;
 pub(super) use job::job_reported;
 pub use job::{DiskJob, DiskJobEvent, DiskJobOutcome};

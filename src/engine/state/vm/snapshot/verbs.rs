@@ -101,7 +101,14 @@ impl State {
     pub(in crate::engine::state) fn snapshot_reader(&self, vm: VmId, snapshot: Option<SnapshotId>) -> Option<String> {
         let is_wanted = |(from, id): (VmId, SnapshotId)| from == vm && snapshot.is_none_or(|wanted| wanted == id);
         let clone = self.vms.unfinished_clones_of(vm).find(|clone| clone.clone_source().is_some_and(is_wanted));
-        clone.map(|clone| format!("vms/{}", clone.id))
+        clone.map(|clone| format!("vms/{}", clone.id)).or_else(|| {
+            let owner = self.vms.get(vm).filter(|owner| !owner.snapshots.is_empty())?;
+            let is_read = |(from, name): (VmId, &str)| {
+                owner.snapshot_named(name).is_ok_and(|snapshot| is_wanted((from, snapshot.id)))
+            };
+            let image = self.images.iter().find(|image| image.snapshot_being_imported().is_some_and(is_read))?;
+            Some(format!("images/{}", image.name))
+        })
     }
 
     /// Why the VM's disk has to stay on its node for now, if it does.
@@ -136,11 +143,12 @@ impl Vm {
     }
 
     /// Checks that it has a disk on a node, and that the disk is not being deleted, moved or replaced.
-    fn check_disk_at_rest(&self) -> Result<(), Refusal> {
+    pub(super) fn check_disk_at_rest(&self) -> Result<(), Refusal> {
         let vm = self.display_name();
         if self.actual == ActualState::Deleting {
             return self.being_deleted().map(drop);
         }
+        self.check_not_failed_clone()?;
         if self.is_diskless() {
             return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; set disk= first")));
         }

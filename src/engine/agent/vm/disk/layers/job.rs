@@ -4,6 +4,7 @@ use super::steps::{self, StepError, stored_bytes};
 use super::{chain, files, image};
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::disk::check_present;
+use crate::engine::agent::vm::disk::clone::copy_snapshot;
 use crate::engine::hypervisor::Instance;
 use crate::engine::state::{DiskJob, DiskJobOutcome, Vm};
 
@@ -51,6 +52,9 @@ async fn run_steps(
             let chain = chain(shared, vm, None)?;
             steps::revert(&files, &chain, id.0).await.map(|()| (0, false))
         }
-        DiskJob::CloneFrom { .. } => Err(StepError::Failed("a clone is not a change to the layers".to_owned())),
+        DiskJob::CloneFrom { vm: source, snapshot } => {
+            copy_snapshot(shared, vm, source, snapshot).await?;
+            Ok((0, false))
+        }
     }
 }
