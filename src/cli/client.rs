@@ -192,7 +192,15 @@ pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
 }
 
 async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitCode, Failure> {
-    let large_messages = matches!(verb, ClientCommand::Run(run) if run.sends_input());
+    if let ClientCommand::Vm(vms::VmCommand::RestoreVm(arguments)) = verb
+        && let Some(done) = arguments.run_offline()
+    {
+        return done.map(|()| ExitCode::SUCCESS);
+    }
+    let large_messages = match verb {
+        ClientCommand::Run(run) => run.sends_input(),
+        _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),
+    };
     let client = at.connect(large_messages).await?;
     let before = read_error_log(&client).await;
     let failure = match dispatch(&client, verb).await {

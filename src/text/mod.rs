@@ -2,6 +2,7 @@
 
 pub mod attr_table;
 pub mod attrs;
+pub mod chunk_request;
 pub mod columns;
 mod decimal;
 pub mod dial;

@@ -80,7 +80,7 @@ fn read_userdata(path: &Path) -> Result<String, Failure> {
 }
 
 /// Returns the VM's number.
-async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
+pub(super) async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
     let path = "vms/new";
     let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
     let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;

@@ -1,5 +1,6 @@
 //! Commands that create, start and stop VMs.
 
+mod backup;
 mod clone;
 mod launch;
 mod power;
@@ -27,6 +28,10 @@ pub enum VmCommand {
     Restart(power::Start),
     /// Stop VMs at once, without a shutdown of the guest
     Kill(power::Targets),
+    /// Save a running or stopped VM to a directory; only data that the directory lacks is transferred
+    Backup(backup::save::Backup),
+    /// Create a stopped VM from a directory of backups and print its number, or list or verify the backups
+    RestoreVm(backup::restore::RestoreVm),
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -42,6 +47,8 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
         VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Backup(arguments) => backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::RestoreVm(arguments) => backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
     }
 }

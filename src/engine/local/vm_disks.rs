@@ -2,10 +2,14 @@
 
 use super::upload::UploadSender;
 use crate::engine::ChunkReader;
+use crate::engine::host::disks::chunked::ChunkedDisk;
 use crate::engine::state::{SnapshotId, VmId};
 use crate::text::Refusal;
 use async_trait::async_trait;
 use bytes::Bytes;
+
+/// The largest UEFI variable store. OVMF's has 528 KiB.
+pub const UEFI_VARS_BYTES_MAX: u64 = 1 << 20;
 
 /// The disks of the VMs on this host.
 #[async_trait]
@@ -14,6 +18,12 @@ pub trait VmDisks: Send + Sync + 'static {
     async fn export(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Like [`VmDisks::export`], for the disk as of a snapshot. The VM may be running.
     async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal>;
+    /// A copy of the disk as of a snapshot, to be read in chunks.
+    async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<ChunkedDisk, Refusal>;
+    /// The UEFI variable store; empty if there is none.
+    fn uefi_vars(&self, vm: VmId) -> Result<Vec<u8>, Refusal>;
+    /// Replaces the UEFI variable store of a stopped VM.
+    async fn replace_uefi_vars(&self, vm: VmId, store: &[u8]) -> Result<(), Refusal>;
     /// Starts to replace the disk. The outcome is reported in the VM's `disk_write`.
     async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal>;
 }

@@ -1,8 +1,10 @@
 //! `/vms`: the virtual machines.
 
 mod attrs;
+mod chunks;
 mod console;
 mod disk;
+mod efivars;
 pub(super) mod exec;
 mod health;
 mod ip;
@@ -169,6 +171,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Text(health::text),
         readers: Readers::USERS.whole_for(Readers::OWNER),
         help: "the state of its health checks, and their settings",
+    },
+    FileDef {
+        number: 29,
+        name: "efivars",
+        content: FileContent::Restricted(efivars::open),
+        readers: Readers::OWNER,
+        help: "its UEFI variable store; it can be replaced while the VM is off",
     },
 ];
 

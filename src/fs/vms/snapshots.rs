@@ -1,6 +1,6 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
-use super::{disk, render, verb};
+use super::{chunks, disk, render, verb};
 use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, Vm, VmId, VmVerb};
 use crate::fs::access::privacy::{Reader, Readers};
 use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
@@ -43,6 +43,13 @@ static SNAPSHOT_FILES: &[FileDef] = &[
         content: FileContent::Export(disk::snapshot::open),
         readers: Readers::OWNER,
         help: "the disk as of this snapshot, as a qcow2 file; readable while the VM runs",
+    },
+    FileDef {
+        number: 28,
+        name: "chunks",
+        content: FileContent::Restricted(chunks::open),
+        readers: Readers::OWNER,
+        help: "that disk's hashes and chunks, for backups; read it for its requests",
     },
 ];
 

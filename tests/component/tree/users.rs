@@ -37,6 +37,7 @@ const TABLE: &str = "
 /vms/1/exec/new     rw  r   r   r   r
 /vms/1/snapshots/list r r   r   r   r
 /vms/1/disk         rw  0   0   0   0
+/vms/1/efivars      rw  0   0   0   0
 /vms/1/events       rw  rw  rw  rw  rw
 /vms/1/userdata     rw  0   0   0   0
 /vms/1/*            r   r   r   r   r
@@ -47,6 +48,7 @@ const TABLE: &str = "
 /vms/2/exec/new     rw  r   r   r   -
 /vms/2/snapshots/list r r   r   r   -
 /vms/2/disk         rw  0   0   0   -
+/vms/2/efivars      rw  0   0   0   -
 /vms/2/events       rw  rw  rw  rw  -
 /vms/2/userdata     rw  0   0   0   -
 /vms/2/*            r   r   r   r   -
@@ -56,6 +58,7 @@ const TABLE: &str = "
 /vms/3/exec/new     rw  rw  r   r   -
 /vms/3/snapshots/list r r   r   r   -
 /vms/3/disk         rw  rw  0   0   -
+/vms/3/efivars      rw  rw  0   0   -
 /vms/3/events       rw  rw  rw  rw  -
 /vms/3/userdata     rw  rw  0   0   -
 /vms/3/*            r   r   r   r   -
@@ -66,6 +69,7 @@ const TABLE: &str = "
 /vms/4/exec/new     rw  r   r   r   rw
 /vms/4/snapshots/list r r   r   r   r
 /vms/4/disk         rw  0   0   0   rw
+/vms/4/efivars      rw  0   0   0   rw
 /vms/4/events       rw  rw  rw  rw  rw
 /vms/4/userdata     rw  0   0   0   rw
 /vms/4/*            r   r   r   r   r

@@ -208,7 +208,9 @@ fn modes_match_each_users_access() {
             let has_whole_state = ["./backup", "./jobs/evicted"].contains(&path) || path.ends_with("/work");
             let is_private = has_whole_state || path.ends_with("/leaks") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
-            let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata") && !is_own_vm;
+            let is_private = is_private
+                || path.ends_with("/data")
+                || (path.ends_with("/userdata") || path.ends_with("/efivars")) && !is_own_vm;
             let is_correct = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
@@ -289,7 +291,7 @@ fn every_file_follows_its_format() {
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
-            "data" | "userdata" => assert_eq!(text, "", "kernel images have none"),
+            "data" | "userdata" | "efivars" => assert_eq!(text, "", "kernel images have none"),
             "state" => assert_eq!(text.split_whitespace().count(), 1, "{path:?}: {text}"),
             "spec" => {
                 let first = if path.starts_with("nodes") { "labels=" } else { "image=" };

@@ -1,6 +1,7 @@
 //! Writable disks: qcow2 files in the VM's directory. They persist across starts and are deleted with the VM.
 
 pub(crate) mod chain;
+pub mod chunked;
 pub(crate) mod format;
 pub mod qcow2;
 

@@ -11,6 +11,7 @@ mod disks;
 mod exec;
 mod failover;
 mod root_disks;
+mod vm_backup;
 
 #[test]
 fn owner_only_files_are_forwarded() {

@@ -4,9 +4,10 @@ use super::{DISK, admit_reader, layers, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
+use crate::engine::host::disks::chunked::ChunkedDisk;
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::state::{SnapshotId, Vm, VmId};
-use crate::text::Refusal;
+use crate::text::{Code, Refusal};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,6 +51,19 @@ pub(super) async fn export_snapshot(
     }
     let permit = admit_reader(shared, id)?;
     stream_copy(permit, id, flatten(shared, id, Some(snapshot)).await?).map(Some)
+}
+
+/// Copies the disk as of a snapshot, to be read in chunks.
+pub(super) async fn snapshot_chunks(
+    shared: &AgentShared,
+    id: VmId,
+    snapshot: SnapshotId,
+) -> Result<ChunkedDisk, Refusal> {
+    if !shared.host.disks.holds_data() {
+        return Err(Refusal::new(Code::Unsupported, "not supported: the disk of a simulated VM holds no data"));
+    }
+    let permit = admit_reader(shared, id)?;
+    ChunkedDisk::new(flatten(shared, id, Some(snapshot)).await?, permit).map_err(|error| unreadable(id, error))
 }
 
 fn current(shared: &AgentShared, id: VmId) -> Result<Arc<Vm>, Refusal> {

@@ -4,6 +4,7 @@ mod clone;
 mod export;
 pub(crate) mod layers;
 mod transfer;
+mod uefi_vars;
 mod write_back;
 
 pub(crate) use write_back::WriteLocks;
@@ -15,6 +16,7 @@ use crate::engine::ChunkReader;
 use crate::engine::agent::{Agent, AgentShared, disk_markers_dir};
 use crate::engine::host::HostError;
 use crate::engine::host::disks::Backing;
+use crate::engine::host::disks::chunked::ChunkedDisk;
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::local::vm_disks::{DiskUpload, VmDisks};
@@ -299,6 +301,18 @@ impl VmDisks for Agent {
 
     async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal> {
         export::export_snapshot(&self.0, vm, snapshot).await
+    }
+
+    async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<ChunkedDisk, Refusal> {
+        export::snapshot_chunks(&self.0, vm, snapshot).await
+    }
+
+    fn uefi_vars(&self, vm: VmId) -> Result<Vec<u8>, Refusal> {
+        uefi_vars::read(&self.0, vm)
+    }
+
+    async fn replace_uefi_vars(&self, vm: VmId, store: &[u8]) -> Result<(), Refusal> {
+        uefi_vars::replace(&self.0, vm, store).await
     }
 
     async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal> {

@@ -51,7 +51,7 @@ words!(
         User = "user",
         /// By `snapshot-every=`. Only these are rotated.
         Schedule = "schedule",
-        /// As the base of the next incremental backup.
+        /// For the duration of a backup. The VM's next backup removes it.
         Backup = "backup",
     }
 );

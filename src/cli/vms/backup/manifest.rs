@@ -1,0 +1,143 @@
+//! The manifest of one backup, and the indexes that list the chunks of its disk.
+
+use crate::text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
+use crate::text::hex;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+
+/// The first word of a manifest.
+const MAGIC: &str = "blixard-vm-backup";
+const VERSION: &str = "1";
+/// The largest `disk=`.
+const DISK_BYTES_MAX: u64 = 16 << 40;
+
+/// The SHA-256 of a chunk before compression, in lowercase hexadecimal. It is safe as a file name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct ChunkId(String);
+
+impl ChunkId {
+    pub(super) fn of(bytes: &[u8]) -> ChunkId {
+        ChunkId(hex(Sha256::digest(bytes)))
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for ChunkId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<ChunkId, &'static str> {
+        let is_hash = text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        if is_hash { Ok(ChunkId(text)) } else { Err("expected a SHA-256") }
+    }
+}
+
+/// Everything that a restore needs, apart from the chunks that it names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) name: Option<String>,
+    /// RFC 3339.
+    pub(super) created: String,
+    /// The line of `vms/ID/spec`.
+    pub(super) spec: String,
+    /// The hash of the VM's disk image; `None` for a kernel image.
+    pub(super) image_sha256: Option<String>,
+    pub(super) userdata: Option<ChunkId>,
+    pub(super) efivars: Option<ChunkId>,
+    /// `None` if the VM has no disk, or has never been started.
+    pub(super) disk: Option<Disk>,
+}
+
+/// The guest's view of a disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Disk {
+    pub(super) bytes: u64,
+    /// The index of each segment that is not all zeros, by the segment's offset.
+    pub(super) indexes: BTreeMap<u64, ChunkId>,
+}
+
+/// The chunks of one segment that are not all zeros, by their offset on the disk.
+pub(super) type Index = BTreeMap<u64, ChunkId>;
+
+impl Manifest {
+    /// A line with the format's version and a checksum, then JSON.
+    pub(super) fn encode(&self) -> Result<String, serde_json::Error> {
+        let body = serde_json::to_string_pretty(self)? + "\n";
+        Ok(format!("{MAGIC} {VERSION} {}\n{body}", ChunkId::of(body.as_bytes()).as_str()))
+    }
+
+    /// The error completes the sentence "the manifest ...".
+    pub(super) fn decode(bytes: &[u8]) -> Result<Manifest, String> {
+        let text = String::from_utf8_lossy(bytes);
+        let (first_line, body) = text.split_once('\n').unwrap_or_default();
+        match first_line.split(' ').collect::<Vec<_>>().as_slice() {
+            [MAGIC, VERSION, checksum] if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
+            [MAGIC, version, ..] if version.parse::<u32>().is_ok_and(|version| version > 1) => {
+                return Err(format!("has format {version}, which needs a newer release"));
+            }
+            _ => return Err("is damaged: its checksum is wrong".to_owned()),
+        }
+        let manifest: Manifest = serde_json::from_str(body).map_err(|error| format!("is damaged: {error}"))?;
+        match manifest.disk.as_ref().is_none_or(Disk::is_valid) {
+            true => Ok(manifest),
+            false => Err("is damaged: the size of its disk or an offset is out of range".to_owned()),
+        }
+    }
+}
+
+impl Disk {
+    pub(super) fn is_valid(&self) -> bool {
+        (1..=DISK_BYTES_MAX).contains(&self.bytes)
+            && self.indexes.keys().all(|offset| offset.is_multiple_of(SEGMENT_BYTES) && *offset < self.bytes)
+    }
+}
+
+/// Parses the `OFFSET SHA256` lines of the segment at this offset.
+pub(super) fn parse_index(bytes: &[u8], segment: u64) -> Option<Index> {
+    let entry = |line: &str| {
+        let (offset, id) = line.split_once(' ')?;
+        let offset = offset.parse::<u64>().ok()?;
+        let is_placed = offset.is_multiple_of(CHUNK_BYTES) && offset - offset % SEGMENT_BYTES == segment;
+        Some((offset, ChunkId::try_from(id.to_owned()).ok()?)).filter(|_| is_placed)
+    };
+    str::from_utf8(bytes).ok()?.lines().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_changed_or_missing_byte_of_a_manifest_is_detected() {
+        let manifest = Manifest {
+            name: Some("web".to_owned()),
+            created: "2026-01-01T00:00:00.000Z".to_owned(),
+            spec: "image=tiny disk=1G".to_owned(),
+            image_sha256: None,
+            userdata: None,
+            efivars: None,
+            disk: Some(Disk { bytes: 1 << 30, indexes: [(SEGMENT_BYTES, ChunkId::of(b""))].into() }),
+        };
+        let text = manifest.encode().unwrap();
+        assert_eq!(Manifest::decode(text.as_bytes()).unwrap(), manifest);
+        for at in 0..text.len() {
+            let mut changed = text.clone().into_bytes();
+            changed[at] ^= 1;
+            assert!(Manifest::decode(&changed).is_err() && Manifest::decode(&text.as_bytes()[..at]).is_err(), "{at}");
+        }
+        assert!(Manifest::decode(text.replacen(" 1 ", " 2 ", 1).as_bytes()).unwrap_err().contains("newer release"));
+    }
+
+    #[test]
+    fn an_index_has_only_aligned_chunks_of_its_segment() {
+        let line = |offset: u64| format!("{offset} {}\n", ChunkId::of(b"").as_str());
+        assert_eq!(parse_index((line(0) + &line(CHUNK_BYTES)).as_bytes(), 0).unwrap().len(), 2);
+        for invalid in [line(1), line(SEGMENT_BYTES), "0 ../../file\n".to_owned()] {
+            assert_eq!(parse_index(invalid.as_bytes(), 0), None, "{invalid}");
+        }
+    }
+}

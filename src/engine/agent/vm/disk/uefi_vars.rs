@@ -1,0 +1,31 @@
+//! Reads and replaces a VM's UEFI variable store, for backups.
+
+use super::{admit_reader, unreadable};
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::boot::UEFI_VARS;
+use crate::engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
+use crate::engine::state::VmId;
+use crate::text::Refusal;
+use crate::util::{atomic_file, blocking};
+use std::fs::File;
+use std::io::{self, Read};
+
+/// Empty if the VM has none.
+pub(super) fn read(shared: &AgentShared, vm: VmId) -> Result<Vec<u8>, Refusal> {
+    let file = match File::open(shared.records.vm_dir(vm.0).join(UEFI_VARS)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => opened.map_err(|error| unreadable(vm, error))?,
+    };
+    // The store belongs with the disk, which may be another VM's.
+    let (_slot, mut store) = (admit_reader(shared, vm)?, Vec::new());
+    file.take(UEFI_VARS_BYTES_MAX).read_to_end(&mut store).map_err(|error| unreadable(vm, error))?;
+    Ok(store)
+}
+
+/// The next start gives the file to the VM's uid.
+pub(super) async fn replace(shared: &AgentShared, vm: VmId, store: &[u8]) -> Result<(), Refusal> {
+    let _slot = admit_reader(shared, vm)?;
+    let (path, store) = (shared.records.vm_dir(vm.0).join(UEFI_VARS), store.to_vec());
+    let replaced = blocking::run(move || atomic_file::replace(&path, 0o600, &store)).await.map_err(Refusal::fault)?;
+    replaced.map_err(|error| Refusal::fault(format!("the UEFI variables of vm {vm} cannot be written: {error}")))
+}

@@ -1,0 +1,82 @@
+//! `vms/ID/snapshots/NAME/chunks`: a snapshot's disk by content, for incremental backups.
+//!
+//! A write only records a request. The read that follows does the work, because forwarded reads have no time limit.
+
+use super::snapshots::snapshot;
+use crate::engine::host::disks::chunked::ChunkedDisk;
+use crate::engine::state::{SnapshotId, VmId};
+use crate::fs::core::handles::OpenContext;
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode};
+use crate::fs::forward;
+use crate::text::chunk_request::{ChunkRequest, USAGE};
+use crate::text::{Refusal, attrs};
+use crate::util::blocking;
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+struct ChunksHandle {
+    open: OpenContext,
+    exchange: Arc<Mutex<Exchange>>,
+}
+
+struct Exchange {
+    snapshot: SnapshotId,
+    /// Copied for the first request, so that an open alone costs nothing.
+    disk: Option<Arc<ChunkedDisk>>,
+    /// A request that has no reply yet.
+    request: Option<ChunkRequest>,
+    /// The unread part of the reply.
+    reply: Bytes,
+}
+
+pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (_, snapshot) = snapshot(request)?;
+    if let Some(forwarded) = forward::open_at_disk(request, &format!("snapshots/{}/chunks", snapshot.name), mode)? {
+        return Ok(forwarded);
+    }
+    let exchange =
+        Exchange { snapshot: snapshot.id, disk: None, request: None, reply: Bytes::from_static(USAGE.as_bytes()) };
+    Ok(Arc::new(ChunksHandle { open: OpenContext::of(request), exchange: Arc::new(Mutex::new(exchange)) }))
+}
+
+impl Exchange {
+    async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
+        if let Some(request) = self.request {
+            let disk = self.disk(open).await?;
+            let reply = blocking::run(move || disk.reply(request)).await.map_err(Refusal::fault)?;
+            let reply = reply.map_err(|error| Refusal::fault(format!("the snapshot cannot be read: {error}")))?;
+            (self.request, self.reply) = (None, reply.into());
+        }
+        Ok(self.reply.split_to(count.min(self.reply.len())))
+    }
+
+    async fn disk(&mut self, open: &OpenContext) -> Result<Arc<ChunkedDisk>, Refusal> {
+        if let Some(disk) = &self.disk {
+            return Ok(disk.clone());
+        }
+        let disks = open.server.host().disks().ok_or_else(|| Refusal::fault("this node stores no disks"))?;
+        let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot).await?;
+        Ok(self.disk.insert(Arc::new(disk)).clone())
+    }
+}
+
+impl Handle for ChunksHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let (open, exchange) = (self.open.clone(), self.exchange.clone());
+        Completion::Later(Box::pin(async move {
+            let read = exchange.lock().await.read(&open, count).await;
+            open.record_error(read)
+        }))
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        let (open, exchange) = (self.open.clone(), self.exchange.clone());
+        Completion::Later(Box::pin(async move {
+            let request = open.record_error(attrs::utf8(&data).and_then(str::parse::<ChunkRequest>))?;
+            exchange.lock().await.request = Some(request);
+            Ok(data.len())
+        }))
+    }
+}

@@ -1,0 +1,112 @@
+//! `vms/ID/efivars`: the UEFI variable store, which is empty until the VM has started with `firmware=uefi`.
+//!
+//! A store's header has its length. The write that completes it replaces the file, and so can report a failure.
+
+use super::render;
+use crate::engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
+use crate::engine::state::VmId;
+use crate::fs::core::handles::OpenContext;
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
+use crate::fs::forward;
+use crate::text::{Refusal, size};
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// The part of an `EFI_FIRMWARE_VOLUME_HEADER` that has the length and the signature.
+const HEADER_BYTES: usize = 44;
+const LENGTH_OFFSET: usize = 32;
+const SIGNATURE: &[u8] = b"_FVH";
+
+struct EfivarsHandle {
+    open: OpenContext,
+    /// The rest of the store, once a read has loaded it.
+    unread: Arc<Mutex<Option<Bytes>>>,
+    written: Arc<Mutex<Vec<u8>>>,
+}
+
+pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    render::vm(request)?;
+    Ok(match forward::open_at_disk(request, "efivars", mode)? {
+        Some(forwarded) => forwarded,
+        None => {
+            Arc::new(EfivarsHandle { open: OpenContext::of(request), unread: Arc::default(), written: Arc::default() })
+        }
+    })
+}
+
+/// Whether these bytes are a whole store. Fails if they cannot become one.
+fn is_complete(bytes: &[u8]) -> Result<bool, Refusal> {
+    let Some(header) = bytes.get(LENGTH_OFFSET..HEADER_BYTES) else { return Ok(false) };
+    match header.split_first_chunk().map(|(length, signature)| (u64::from_le_bytes(*length), signature)) {
+        Some((length, SIGNATURE)) if (bytes.len() as u64..=UEFI_VARS_BYTES_MAX).contains(&length) => {
+            Ok(length == bytes.len() as u64)
+        }
+        _ => Err(Refusal::invalid(format!(
+            "invalid UEFI variables: expected one firmware volume of at most {}, as read from a VM's efivars",
+            size::print(UEFI_VARS_BYTES_MAX)
+        ))),
+    }
+}
+
+async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
+    let id = VmId(open.object);
+    // Another node may have forwarded this write right after it changed the VM.
+    open.server.engine().sync().await?;
+    let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
+    vm.check_disk_writable()?;
+    let disks = open.server.host().disks();
+    match disks.filter(|_| vm.boot.is_some() && vm.disk_node() == Some(open.server.node())) {
+        Some(disks) => disks.replace_uefi_vars(id, store).await,
+        None => Err(Refusal::invalid(format!(
+            "invalid write: vm {id} needs a disk image, and a disk on a node; start it or write its disk first"
+        ))),
+    }
+}
+
+impl Handle for EfivarsHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let (open, unread) = (self.open.clone(), self.unread.clone());
+        Completion::Later(Box::pin(async move {
+            let mut unread = unread.lock().await;
+            if unread.is_none()
+                && let Some(disks) = open.server.host().disks()
+            {
+                *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)))?.into());
+            }
+            Ok(unread.as_mut().map(|rest| rest.split_to(count.min(rest.len()))).unwrap_or_default())
+        }))
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        let (open, written) = (self.open.clone(), self.written.clone());
+        Completion::Later(Box::pin(async move {
+            let mut written = written.lock().await;
+            // Only a valid start of a store is put back, which bounds the buffer.
+            let mut store = std::mem::take(&mut *written);
+            store.extend_from_slice(&data);
+            match open.record_error(is_complete(&store))? {
+                true => open.record_error(replace(&open, &store).await)?,
+                false => *written = store,
+            }
+            Ok(data.len())
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_complete_at_the_length_in_its_header() {
+        let store = |length: u64| [&[0; 32][..], &length.to_le_bytes(), SIGNATURE, &[0; 56]].concat();
+        assert_eq!(is_complete(&store(100)), Ok(true));
+        assert_eq!(is_complete(&store(100)[..10]), Ok(false));
+        assert_eq!(is_complete(&store(101)), Ok(false));
+        for invalid in [store(99), store(UEFI_VARS_BYTES_MAX + 1), vec![b'x'; 100]] {
+            assert!(is_complete(&invalid).is_err());
+        }
+    }
+}
