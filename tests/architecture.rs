@@ -80,7 +80,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("rcgen", &["cluster::ca"]),
-    ("rtnetlink", &["engine::host::net::links"]),
+    ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("rustls", &["ninep"]),
     ("seccompiler", &["engine::adapters::process"]),

@@ -91,12 +91,18 @@ fn has_disk(vm: &Vm, host: &HostProfile) -> bool {
 fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names: &Names) {
     let mut topology = network::topology(node, state.clone());
     topology.pools.keys().for_each(|pool| expected.allow_owner(&[Kind::Bridge], Owner::Pool(*pool)));
+    topology.tunnelled_pools().for_each(|(pool, _)| expected.allow(Kind::Vxlan, names.tunnel(pool)));
     for entry in inventory::possible_entries(names, &topology) {
         expected.allow(Kind::Nftables, entry.name);
     }
     let running = |id: u64| state.vms.get(VmId(id)).filter(|vm| is_running(vm)).map(|vm| describe(vm));
     topology.guests.retain(|id, _| running(*id).is_some());
+    topology.overlay.endpoints.retain(|_, vms| vms.keys().any(|id| running(*id).is_some()));
     let shared_reason = "running VMs need it";
+    for (pool, _) in topology.tunnelled_pools() {
+        expected.require(Kind::Bridge, names.bridge(pool), shared_reason);
+        expected.require(Kind::Vxlan, names.tunnel(pool), shared_reason);
+    }
     for (id, guest) in &topology.guests {
         expected.require(Kind::Tap, names.tap(*id), &running(*id).unwrap_or_default());
         if topology.pools.get(&guest.pool).is_none_or(|pool| !pool.is_on_host_bridge) {

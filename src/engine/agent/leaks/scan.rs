@@ -53,6 +53,10 @@ pub(super) async fn scan(shared: &AgentShared) -> (Inventory, HostProfile) {
     if let Some(names) = &names {
         scans.push((Kind::Tap, devices(names, |names, name| names.vm_of_tap(name).map(Owner::Vm)).boxed()));
         scans.push((Kind::Bridge, devices(names, |names, name| names.pool_of_bridge(name).map(Owner::Pool)).boxed()));
+        scans.push((
+            Kind::Vxlan,
+            devices(names, |names, name| names.pool_of_tunnel(name).map(|_| Owner::Unknown)).boxed(),
+        ));
         scans.push((Kind::Nftables, nftables(names).boxed()));
     }
     let mut timed = Vec::new();

@@ -1,5 +1,6 @@
 //! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
+use super::overlay;
 use crate::engine::agent::vm::start::mac;
 use crate::engine::host::net::{AllowedPort, Guest, HostNames, Pool, Port, Topology, Transport};
 use crate::engine::state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
@@ -31,6 +32,7 @@ impl DesiredNetwork {
         let known = std::mem::replace(&mut self.known, state.clone());
         let mut changed =
             state.directory(ObjectKind::Pool) != known.directory(ObjectKind::Pool) && self.update_pools(&state);
+        changed |= overlay::update_layout(&mut self.topology.overlay, self.node, &known, &state);
         let (mut old_names, mut new_names) = (Vec::new(), Vec::new());
         for (before, now) in state.vms.changed_since(&known.vms) {
             let Some(id) = now.or(before).map(|vm| vm.id.0) else { continue };
@@ -38,6 +40,7 @@ impl DesiredNetwork {
                 Some(guest) => self.topology.guests.insert(id, guest.clone()) != Some(guest),
                 None => self.topology.guests.remove(&id).is_some(),
             };
+            changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
             let [old, new] = [before, now].map(|vm| vm.and_then(|vm| vm.name.clone().zip(vm.ip)));
             if old != new {
                 old_names.extend(old);

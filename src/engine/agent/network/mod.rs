@@ -4,6 +4,7 @@
 //! from outside, and after a failure. Requests that arrive during a pass share the next one.
 
 mod desired;
+mod overlay;
 mod taps;
 mod user_mode;
 

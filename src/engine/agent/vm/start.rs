@@ -11,6 +11,7 @@ use crate::engine::agent::{AgentShared, network};
 use crate::engine::host::{HostError, Network};
 use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
 use crate::engine::state::{State, Vm, VmId};
+use crate::ipam::Attachment;
 use crate::text::hex;
 use sha2::{Digest, Sha256};
 use std::io;
@@ -137,6 +138,7 @@ pub(super) fn plan(
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
         guest: vm.ip,
         mtu: pool.mtu(),
+        is_overlay: pool.attachment() == Attachment::Overlay,
         host_bridge: pool.settings().bridge().map(str::to_owned),
     });
     let fence = vm.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
@@ -165,8 +167,12 @@ pub(super) fn plan(
 
 /// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.
 pub(crate) fn mac(vm: u64) -> String {
+    mac_bytes(vm).map(|byte| format!("{byte:02x}")).join(":")
+}
+
+pub(crate) fn mac_bytes(vm: u64) -> [u8; 6] {
     let [.., a, b, c] = vm.to_be_bytes();
-    format!("52:54:00:{a:02x}:{b:02x}:{c:02x}")
+    [0x52, 0x54, 0, a, b, c]
 }
 
 /// A name-based version 8 UUID (RFC 9562). It is stable for a given VM of a given cluster.

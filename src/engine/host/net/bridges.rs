@@ -1,6 +1,6 @@
 //! Bridges and taps in the kernel.
 
-use super::names::{DEVICE_PREFIX, Names};
+use super::names::{DEVICE_PREFIX, GATEWAY_MAC, Names};
 use super::tap::{self, TUN};
 use super::{Net, Network, blocking, host_bridge, links, sysctl};
 use crate::engine::host::HostError;
@@ -106,9 +106,12 @@ fn replace_tap(name: &str, owner: u32) -> Result<(), HostError> {
 }
 
 /// Creates or repairs the pool's bridge, and returns its index.
-fn create_bridge(names: &Names, network: &Network) -> Result<u32, HostError> {
+pub(super) fn create_bridge(names: &Names, network: &Network) -> Result<u32, HostError> {
     let bridge = names.bridge(network.pool);
-    links::add_bridge(&bridge, names.bridge_mac(network.pool))?;
+    links::add_bridge(&bridge, if network.is_overlay { GATEWAY_MAC } else { names.bridge_mac(network.pool) })?;
+    if network.is_overlay {
+        take_gateway_mac(&bridge)?;
+    }
     let index = links::index_of(&bridge)?.ok_or_else(|| HostError(format!("the bridge {bridge} was removed")))?;
     // A guest must not become the host's router (CVE-2020-13401).
     configure(&format!("ipv6/conf/{bridge}/accept_ra"), "0", "guests can make themselves this host's router")?;
@@ -126,8 +129,19 @@ fn create_bridge(names: &Names, network: &Network) -> Result<u32, HostError> {
     Ok(index)
 }
 
-/// Sets a sysctl of a bridge. In a container that cannot, the consequence is logged instead.
-fn configure(setting: &str, value: &str, consequence: &str) -> Result<(), HostError> {
+/// Converts the bridge of a pool that was host-local, and announces the new MAC to its running guests.
+fn take_gateway_mac(bridge: &str) -> Result<(), HostError> {
+    if links::get(bridge)?.is_none_or(|link| link.mac == GATEWAY_MAC) {
+        return Ok(());
+    }
+    for setting in [format!("ipv4/conf/{bridge}/arp_notify"), format!("ipv6/conf/{bridge}/ndisc_notify")] {
+        configure(&setting, "1", "running guests lose their gateway for a minute")?;
+    }
+    links::set_mac(bridge, GATEWAY_MAC)
+}
+
+/// Sets a sysctl of a device. In a container that cannot, the consequence is logged instead.
+pub(super) fn configure(setting: &str, value: &str, consequence: &str) -> Result<(), HostError> {
     match sysctl::write(setting, value) {
         Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
             tracing::warn!(setting, "{consequence}: set it to {value}");

@@ -45,7 +45,7 @@ pub fn possible_entries(names: &Names, topology: &Topology) -> BTreeSet<NftEntry
 }
 
 fn rendered_entries(names: &Names, topology: &Topology, opened: &EnabledForwarding) -> BTreeSet<NftEntry> {
-    parse(names, &Ruleset { names, topology, opened, host_bridges: &[] }.render())
+    parse(names, &Ruleset { names, topology, opened, host_bridges: &[], nodes: &[] }.render())
 }
 
 fn parse(names: &Names, ruleset: &str) -> BTreeSet<NftEntry> {

@@ -6,10 +6,10 @@ use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, family};
 use super::topology::{Pool, Topology};
 
-/// The chains, or None if no guest on this host is isolated.
+/// The chains, or None if no isolated pool has a guest or a tunnel on this host.
 pub(super) fn chains(names: &Names, topology: &Topology) -> Option<String> {
     let (mut input, mut forward, mut between) = (Vec::new(), Vec::new(), Vec::new());
-    for (id, pool) in topology.active_pools() {
+    for (id, pool) in topology.connected_pools() {
         if pool.isolate_host {
             input.extend(host_rules(names, topology, id, pool));
             // A host port that leads to a container is a service of the host too, but is forwarded.

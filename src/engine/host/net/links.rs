@@ -22,7 +22,7 @@ use std::time::Duration;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A network interface.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) index: u32,
     pub(super) name: String,
@@ -30,15 +30,19 @@ pub(super) struct Link {
     pub(super) controller: Option<u32>,
     /// The administrative state.
     pub(super) is_up: bool,
+    pub(super) mac: Vec<u8>,
+    pub(super) alias: String,
     pub(super) mtu: u32,
 }
 
 impl Link {
     fn parse(message: LinkMessage) -> Link {
         let is_up = message.header.flags.contains(LinkFlags::Up);
-        let mut link = Link { index: message.header.index, name: String::new(), controller: None, is_up, mtu: 0 };
+        let mut link = Link { index: message.header.index, is_up, ..Link::default() };
         for attribute in message.attributes {
             match attribute {
+                LinkAttribute::Address(mac) => link.mac = mac,
+                LinkAttribute::IfAlias(alias) => link.alias = alias,
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) => link.controller = Some(index),
@@ -50,7 +54,7 @@ impl Link {
 }
 
 /// Sends one request on a connection of its own, so that no background task is needed.
-fn request<T, F>(send: impl FnOnce(Handle) -> F) -> io::Result<T>
+pub(super) fn request<T, F>(send: impl FnOnce(Handle) -> F) -> io::Result<T>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -67,7 +71,7 @@ where
     })
 }
 
-fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> HostError {
+pub(super) fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> HostError {
     move |error| HostError::io(format_args!("cannot {what}"), error)
 }
 
@@ -76,7 +80,7 @@ fn ignoring(errno: Errno, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if Errno::from_io_error(&error) == Some(errno) { Ok(()) } else { Err(error) })
 }
 
-fn family(address: IpAddr) -> AddressFamily {
+pub(super) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
@@ -96,6 +100,12 @@ pub(super) fn index_of(name: &str) -> Result<Option<u32>, HostError> {
 /// The name of an interface, unless it has been removed.
 pub(super) fn name_of(index: u32) -> Option<String> {
     ioctl_socket().and_then(|socket| netdevice::index_to_name(socket, index)).ok()
+}
+
+pub(super) fn get(name: &str) -> Result<Option<Link>, HostError> {
+    let Some(index) = index_of(name)? else { return Ok(None) };
+    let links: io::Result<Vec<_>> = request(|handle| handle.link().get().match_index(index).execute().try_collect());
+    Ok(links.map_err(failed(format_args!("look up {name}")))?.pop().map(Link::parse))
 }
 
 pub(super) fn all() -> Result<Vec<Link>, HostError> {

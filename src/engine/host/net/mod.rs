@@ -2,6 +2,7 @@
 //!
 //! - `bridges`: the devices, through `links` (rtnetlink) and `tap`; `names`: their names; `tap_watch`: deletions
 //! - `host_bridge`: taps on an existing bridge of the host
+//! - `overlay`: VXLAN tunnels between the bridges of all nodes
 //! - `services`: reconciles everything below with a [`Topology`]
 //! - `ruleset`: the nftables rules, as a pure function, with `isolation`, `port_filter` and `nft_syntax`; `firewall`
 //!   loads them
@@ -20,6 +21,7 @@ mod links;
 mod names;
 mod netlink;
 mod nft_syntax;
+mod overlay;
 mod port_filter;
 mod ports;
 pub mod probe;
@@ -33,10 +35,11 @@ mod topology;
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
 pub use dnsmasq::DOMAIN;
 pub use names::Names;
+pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};
 pub use services::{Report, ServiceMode, ServiceOptions, Services};
 pub use tap_watch::{TapWatch, link_exists};
-pub use topology::{AllowedPort, Guest, HostNames, Pool, Topology};
+pub use topology::{AllowedPort, Endpoint, Endpoints, Guest, HostNames, Overlay, Pool, Segment, Topology};
 
 use super::HostError;
 use async_trait::async_trait;
@@ -55,6 +58,8 @@ pub struct Network {
     pub mtu: Option<u16>,
     /// The existing bridge that takes the place of the pool's own.
     pub host_bridge: Option<String>,
+    /// The pool spans the cluster, so its gateway has the same MAC on every node.
+    pub is_overlay: bool,
 }
 
 /// Manages taps and their bridges.

@@ -16,6 +16,16 @@ const LONG_POOL_ID: u64 = 1_000_000;
 /// The digits for long IDs, in base 52. Seven of them count to 10^12. They cannot be mistaken for a decimal ID.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
+/// The MAC of an overlay pool's bridge on every node.
+pub(super) const GATEWAY_MAC: [u8; 6] = [0x06, 0x58, 0, 0, 0xff, 0xff];
+
+/// A node's MAC in overlay pools. Its Internet checksum equals that of [`GATEWAY_MAC`], so that a firewall rule can
+/// substitute it inside an ICMPv6 message. Nodes whose ids differ by a multiple of 65,535 share one.
+pub(super) fn node_mac(node: u64) -> [u8; 6] {
+    let ([a, b, ..], [.., high, low]) = (GATEWAY_MAC, (node % 0xffff + 1).to_be_bytes());
+    [a, b, high, low, !high, !low]
+}
+
 /// An ID in decimal if it is below `first_long`, and otherwise as `marker` and letters.
 fn print_id(id: u64, first_long: u64, marker: &str) -> String {
     if id < first_long {
@@ -76,6 +86,16 @@ impl Names {
         parse_id(name.strip_prefix(&self.prefix())?.strip_prefix('p')?, LONG_POOL_ID, "_")
     }
 
+    /// The VXLAN device of a pool.
+    pub(crate) fn tunnel(&self, pool: u64) -> String {
+        format!("{}v{}", self.prefix(), print_id(pool, LONG_POOL_ID, "_"))
+    }
+
+    /// The pool whose VXLAN device on this node has this name.
+    pub(crate) fn pool_of_tunnel(&self, name: &str) -> Option<u64> {
+        parse_id(name.strip_prefix(&self.prefix())?.strip_prefix('v')?, LONG_POOL_ID, "_")
+    }
+
     pub(crate) fn tap(&self, vm: u64) -> String {
         format!("{}{}", self.prefix(), print_id(vm, LONG_VM_ID, ""))
     }
@@ -91,10 +111,12 @@ impl Names {
         [0x06, a, b, c, d, e]
     }
 
-    /// The bridge's link-local address (modified EUI-64, RFC 4291). IPv6 guests use it as their default router.
-    pub(super) fn bridge_link_local(&self, pool: u64) -> Ipv6Addr {
-        let [a, b, c, d, e, f] = self.bridge_mac(pool);
-        Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 0x02, b, c, 0xff, 0xfe, d, e, f])
+    /// The link-local addresses that the bridge may have (modified EUI-64, RFC 4291), and that IPv6 guests use as their
+    /// default router. It keeps the one that it was created with when its pool becomes or ceases to be an overlay.
+    pub(super) fn router_link_locals(&self, pool: u64) -> [Ipv6Addr; 2] {
+        [self.bridge_mac(pool), GATEWAY_MAC].map(|[a, b, c, d, e, f]| {
+            Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 0x02, b, c, 0xff, 0xfe, d, e, f])
+        })
     }
 }
 
@@ -113,6 +135,14 @@ mod tests {
     }
 
     #[test]
+    fn a_nodes_mac_has_the_checksum_of_the_gateways() {
+        let sum = |mac: [u8; 6]| mac.chunks(2).map(|pair| u32::from(pair[0]) * 256 + u32::from(pair[1])).sum::<u32>();
+        for mac in [1, 255, 65_534, 65_535, u64::MAX].map(node_mac) {
+            assert!(mac != GATEWAY_MAC && sum(mac) == sum(GATEWAY_MAC), "{mac:?}");
+        }
+    }
+
+    #[test]
     fn names_fit_an_interface_and_identify_their_object() {
         let names = Names::new("1a2b3");
         // The tap of the last ID starts with a `p`, like a bridge.
@@ -121,6 +151,8 @@ mod tests {
             assert!(tap.len() <= 15 && bridge.len() <= 15, "{tap} {bridge}");
             assert_eq!((names.vm_of_tap(&tap), names.pool_of_bridge(&tap)), (Some(id), None));
             assert_eq!((names.vm_of_tap(&bridge), names.pool_of_bridge(&bridge)), (None, Some(id)));
+            let tunnel = names.tunnel(id);
+            assert_eq!((names.vm_of_tap(&tunnel), names.pool_of_tunnel(&tunnel)), (None, Some(id)));
             assert_eq!(Names::new("fffff").vm_of_tap(&tap), None);
         }
         assert_eq!(names.tap(1_000_000_000_000).len(), 15);

@@ -1,14 +1,14 @@
 //! Renders the node's nftables tables from the topology. Pure.
 //!
 //! The `bridge` table holds the anti-spoofing rules. The `inet` table holds NAT, published ports, the restriction of
-//! forwarding and the isolation of pools. The port filter has a table of its own. A table without a purpose is left
-//! out.
+//! forwarding and the isolation of pools. Both have chains for the tunnels. The port filter has a table of its own. A
+//! table without a purpose is left out.
 
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{base_chain, chain, family, set};
 use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
-use super::{isolation, port_filter};
+use super::{isolation, overlay, port_filter};
 use std::net::{IpAddr, SocketAddr};
 
 /// The inputs of the rules.
@@ -18,6 +18,8 @@ pub(super) struct Ruleset<'a> {
     pub(super) opened: &'a EnabledForwarding,
     /// The bridges that do not belong to a Blixard node.
     pub(super) host_bridges: &'a [String],
+    /// The addresses from which other nodes may send to the tunnels.
+    pub(super) nodes: &'a [IpAddr],
 }
 
 /// The checks of a frame from a guarded tap. `@th,288,48` is the client's MAC in a DHCP message, and `@th,64,128` the
@@ -67,17 +69,19 @@ const GUARD_CHAINS: &str = "\
 impl Ruleset<'_> {
     /// The tables in nft's syntax; empty if no rule is needed.
     pub(super) fn render(&self) -> String {
-        let table = |family: &str, body: Option<String>| {
+        let table = |family: &str, parts: &[Option<String>]| {
+            let body = Some(parts.iter().flatten().cloned().collect::<String>()).filter(|body| !body.is_empty());
             body.map(|body| format!("table {family} {} {{\n{body}}}\n", self.names.table())).unwrap_or_default()
         };
-        let inet = [self.routing(), isolation::chains(self.names, self.topology)].into_iter().flatten();
-        let inet = Some(inet.collect::<String>()).filter(|body| !body.is_empty());
+        let bridge = [self.guards(), overlay::rules::frame_chains(self.names, self.topology)];
+        let tunnel_port = overlay::rules::port_chains(self.names, self.topology, self.nodes);
+        let inet = [self.routing(), isolation::chains(self.names, self.topology), tunnel_port];
         let filter = port_filter::table(self.names, self.topology).unwrap_or_default();
-        [table("bridge", self.guards()), table("inet", inet), filter].concat()
+        [table("bridge", &bridge), table("inet", &inet), filter].concat()
     }
 
     fn guards(&self) -> Option<String> {
-        let Topology { pools, guests } = self.topology;
+        let Topology { pools, guests, .. } = self.topology;
         let is_guarded = |guest: &Guest| pools.get(&guest.pool).is_none_or(|pool| pool.anti_spoofing);
         let (guarded, exempt): (Vec<_>, Vec<_>) = guests.iter().partition(|(_, guest)| is_guarded(guest));
         if guarded.is_empty() {
@@ -94,11 +98,13 @@ impl Ruleset<'_> {
             IpAddr::V6(address) => Some(format!("{:#x}", address.to_bits())),
         };
         let raw_mac = |guest: &Guest| Some(format!("0x{}", guest.mac.replace(':', "")));
-        let routers = || self.topology.active_pools().map(|(id, _)| self.names.bridge_link_local(id));
+        let routers = || self.topology.active_pools().flat_map(|(id, _)| self.names.router_link_locals(id));
+        // A frame from a tunnel was checked by the node that sent it.
+        let tunnels = self.topology.tunnelled_pools().map(|(id, _)| format!("\"{}\"", self.names.tunnel(id)));
         // A tap that is not listed at all can send nothing.
         let entry = format!("iifname \"{}*\" iifname != @exempt jump guard", self.names.prefix());
         let parts = [
-            set("exempt", "type ifname", exempt.iter().map(|(vm, _)| tap(vm))),
+            set("exempt", "type ifname", exempt.iter().map(|(vm, _)| tap(vm)).chain(tunnels)),
             by_tap("macs", "type ifname . ether_addr", &|guest| Some(guest.mac.clone())),
             by_tap("dhcp_clients", "typeof iifname . @th,288,48", &raw_mac),
             by_tap("ipv4_addresses", "type ifname . ipv4_addr", &ipv4),
@@ -219,7 +225,7 @@ impl Ruleset<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::host::net::{AllowedPort, Pool, Port, Transport};
+    use crate::engine::host::net::{AllowedPort, Endpoint, Endpoints, Pool, Port, Segment, Transport};
 
     fn topology(services: bool) -> Topology {
         let (network, gateway) = ("10.42.0.0/16".parse().unwrap(), "10.42.0.1".parse().ok());
@@ -243,11 +249,18 @@ mod tests {
             allowed: vec![],
             checked: vec![],
         };
-        Topology { pools: [(1, pool)].into(), guests: [(7, guest)].into() }
+        Topology { pools: [(1, pool)].into(), guests: [(7, guest)].into(), ..Topology::default() }
     }
 
     fn render(topology: &Topology, opened: &EnabledForwarding) -> String {
-        Ruleset { names: &Names::new("abcde"), topology, opened, host_bridges: &["br0".to_owned()] }.render()
+        Ruleset {
+            names: &Names::new("abcde"),
+            topology,
+            opened,
+            host_bridges: &["br0".to_owned()],
+            nodes: &[[192, 0, 2, 2].into()],
+        }
+        .render()
     }
 
     #[test]
@@ -304,6 +317,21 @@ mod tests {
         let rules = render(&topology, &EnabledForwarding::default());
         assert!(rules.contains("oifname \"bxabcde-p1\" ip6 saddr { fd00::/64 } drop"), "{rules}");
         assert!(!rules.contains("10.42.0.0") && !rules.contains("hook input"), "{rules}");
+    }
+
+    #[test]
+    fn an_overlay_pool_has_rules_from_the_second_node_on_even_without_local_guests() {
+        let mut topology = Topology { guests: [].into(), ..topology(true) };
+        topology.pools.get_mut(&1).unwrap().isolate_host = true;
+        let vm = Endpoint { node: 2, mac: [0x52, 0x54, 0, 0, 0, 7], address: [10, 42, 0, 7].into() };
+        topology.overlay.segments.insert(1, Segment { vni: 1, node_addresses: [].into() });
+        topology.overlay.endpoints.insert(1, Endpoints::unit(7, vm));
+        assert_eq!(render(&topology, &EnabledForwarding::default()), "");
+        topology.overlay.hosts.insert(2, "beta".to_owned());
+        let rules = render(&topology, &EnabledForwarding::default());
+        for rule in ["{ 192.0.2.2 }", "  udp dport 5640 drop", "arp daddr ip 10.42.0.1 drop", "\"bxabcde-p1\" drop"] {
+            assert!(rules.contains(rule), "{rule}: {rules}");
+        }
     }
 
     #[test]

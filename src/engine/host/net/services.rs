@@ -1,4 +1,4 @@
-//! Reconciles the host's firewall, forwarding, published ports, DHCP and DNS with a [`Topology`].
+//! Reconciles the host's firewall, forwarding, tunnels, published ports, DHCP and DNS with a [`Topology`].
 //!
 //! Rules and sysctls live in the kernel and outlast the daemon. Each pass is idempotent, and does no work for the parts
 //! that have not changed.
@@ -7,13 +7,14 @@ use super::conntrack::{self, UdpForwards};
 use super::dnsmasq::Servers;
 use super::firewall::{Firewall, FirewallError};
 use super::names::{DEVICE_PREFIX, Names};
-use super::ports::{Reservations, Transport};
+use super::overlay::{Tunnels, VXLAN_PORT};
+use super::ports::{Port, PortError, Reservations, Transport};
 use super::ruleset::Ruleset;
 use super::sysctl::{self, EnabledForwarding, Sysctls};
 use super::topology::{Guest, HostNames, Topology};
 use super::{blocking, links};
 use crate::engine::host::HostError;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -62,6 +63,7 @@ pub struct Services {
     sysctls: Sysctls,
     firewall: Firewall,
     udp_forwards: UdpForwards,
+    tunnels: Tunnels,
     servers: Servers,
     /// False once every guest's tap is known to be up. A previous run may have left some down.
     may_have_disconnected: bool,
@@ -76,6 +78,7 @@ impl Services {
             sysctls: Sysctls::open(data),
             firewall: Firewall::new(&options.names, data),
             udp_forwards: UdpForwards::new(),
+            tunnels: Tunnels::new(&options.names),
             servers: Servers::new(options.names.clone(), options.dns_upstream.clone()),
             may_have_disconnected: true,
         }
@@ -84,9 +87,14 @@ impl Services {
     /// Makes one pass. A part that fails does not hold up the others.
     pub async fn apply(&mut self, topology: &Topology, hosts: &HostNames) -> Report {
         let (mut report, mut topology) = (Report::default(), topology.clone());
-        for (vm, error) in self.reservations.update(&mut topology.guests) {
+        let withheld = withhold_tunnel_port(&mut topology);
+        for (vm, error) in withheld.into_iter().chain(self.reservations.update(&mut topology.guests)) {
             report.port_failed(vm, &error);
         }
+        // A tunnel exists only while its rules do: it is removed before them, and created after them.
+        let removed = self.tunnels.retain(topology.tunnelled_pools().map(|(id, _)| id).collect()).await;
+        report.warnings.extend(removed.err().map(|error| error.0));
+        report.warnings.extend(self.tunnels.locate_nodes(&topology).await);
         let routed = self.route(&topology, &mut report).await;
         if let Err(error) = &routed {
             // A host without nftables still runs guests. Elsewhere no guest may start without its rules.
@@ -97,6 +105,7 @@ impl Services {
             report.warnings.push(error.to_string());
         }
         self.connect_guests(&topology, routed.is_ok(), &mut report).await;
+        self.connect_nodes(&topology, routed.is_ok(), &mut report).await;
         report.warnings.extend(self.servers.update(&topology, hosts).await);
         report
     }
@@ -107,6 +116,7 @@ impl Services {
             () = self.firewall.tampered() => {}
             () = self.sysctls.changed() => {}
             () = self.servers.exited() => {}
+            () = self.tunnels.disturbed() => {}
         }
     }
 
@@ -127,7 +137,9 @@ impl Services {
         let plan = self.sysctls.plan(&self.names, topology);
         warn(self.sysctls.restore_unneeded(&plan));
         let host_bridges = host_bridges(&plan.opened).await.map_err(FirewallError::Failed)?;
-        let ruleset = Ruleset { names: &self.names, topology, opened: &plan.opened, host_bridges: &host_bridges };
+        let nodes = &self.tunnels.senders();
+        let ruleset =
+            Ruleset { names: &self.names, topology, opened: &plan.opened, host_bridges: &host_bridges, nodes };
         self.firewall.load(&ruleset.render()).await?;
         warn(self.sysctls.apply(&plan));
         warn(self.redirect_udp_flows(topology).await);
@@ -151,6 +163,16 @@ impl Services {
         report.warnings.extend(result.err().map(|error| error.0));
     }
 
+    /// Fails closed: without the rules, any machine could send frames into the pools.
+    async fn connect_nodes(&mut self, topology: &Topology, has_rules: bool, report: &mut Report) {
+        if has_rules {
+            report.warnings.extend(self.tunnels.update(topology).await);
+        } else if topology.tunnelled_pools().next().is_some() {
+            report.warnings.push("overlay pools do not reach other nodes until the firewall rules are loaded".into());
+            report.warnings.extend(self.tunnels.retain(BTreeSet::new()).await.err().map(|error| error.0));
+        }
+    }
+
     async fn redirect_udp_flows(&mut self, topology: &Topology) -> Result<(), HostError> {
         let mut forwards = UdpForwards::new();
         for guest in topology.guests.values() {
@@ -165,6 +187,18 @@ impl Services {
         }
         Ok(())
     }
+}
+
+/// Takes the tunnels' port from a guest that publishes it. Its reservation would keep every tunnel down.
+fn withhold_tunnel_port(topology: &mut Topology) -> Vec<(u64, PortError)> {
+    let mut withheld = Vec::new();
+    if topology.guards_tunnel_port() {
+        for (vm, guest) in &mut topology.guests {
+            let is_taken = |port: &mut Port| (port.host.port(), port.transport) == (VXLAN_PORT, Transport::Udp);
+            withheld.extend(guest.ports.extract_if(.., is_taken).map(|port| (*vm, PortError::InUse(port))));
+        }
+    }
+    withheld
 }
 
 /// Brings the named taps up (true) or down. A tap that fails does not hold up the others. Blocks.

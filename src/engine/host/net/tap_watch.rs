@@ -28,12 +28,15 @@ impl TapWatch {
 
     /// Waits for changes to links. Returns the VMs whose taps were deleted, or None if notifications were lost.
     pub async fn deleted(&self) -> Option<Vec<u64>> {
+        Some(self.deleted_links().await?.iter().filter_map(|name| self.names.vm_of_tap(name)).collect())
+    }
+
+    /// The same for links of any kind, by name.
+    pub(super) async fn deleted_links(&self) -> Option<Vec<String>> {
         self.changes.readable().await;
-        let mut vms = Vec::new();
-        let complete = self.changes.drain(|message| {
-            vms.extend(deleted_link(&message).and_then(|name| self.names.vm_of_tap(name)));
-        });
-        complete.then_some(vms)
+        let mut links = Vec::new();
+        let complete = self.changes.drain(|message| links.extend(deleted_link(&message).map(str::to_owned)));
+        complete.then_some(links)
     }
 }
 

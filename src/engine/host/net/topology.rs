@@ -12,6 +12,47 @@ pub struct Topology {
     pub pools: BTreeMap<u64, Pool>,
     /// The VMs that run or are starting on this host, by id.
     pub guests: BTreeMap<u64, Guest>,
+    pub overlay: Overlay,
+}
+
+/// The rest of the cluster, as far as overlay pools need it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Overlay {
+    /// The id of this node.
+    pub node: u64,
+    /// The advertised name or address of each node, by id. Empty unless one of them is another machine.
+    pub hosts: BTreeMap<u64, String>,
+    /// The overlay pools, by id.
+    pub segments: BTreeMap<u64, Segment>,
+    /// The VMs that run or are starting on any node, by pool id. A pool without one is left out.
+    pub endpoints: BTreeMap<u64, Endpoints>,
+}
+
+/// The settings of an overlay pool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Segment {
+    /// The VXLAN network identifier.
+    pub vni: u32,
+    /// Each node's own address in the pool, by node id.
+    pub node_addresses: BTreeMap<u64, IpAddr>,
+}
+
+/// Endpoints by VM id. Copies of a persistent map are cheap to make and to compare.
+pub type Endpoints = imbl::OrdMap<u64, Endpoint>;
+
+/// A network card in a pool, and the node that has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Endpoint {
+    pub node: u64,
+    pub mac: [u8; 6],
+    pub address: IpAddr,
+}
+
+impl Overlay {
+    /// True if the pool needs a tunnel on this host whenever it has a VM.
+    pub fn spans(&self, pool: u64) -> bool {
+        !self.hosts.is_empty() && self.segments.contains_key(&pool)
+    }
 }
 
 /// A pool and its services.
@@ -92,6 +133,23 @@ impl Topology {
     /// The routed pools that have a guest on this host.
     pub(super) fn active_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
         self.pools_of(|_| true)
+    }
+
+    /// The pools that have a tunnel on this host.
+    pub fn tunnelled_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
+        self.routed_pools().filter(|(id, _)| self.overlay.spans(*id) && self.overlay.endpoints.contains_key(id))
+    }
+
+    /// The pools whose guests this host can exchange traffic with: its own guests, or those behind a tunnel.
+    pub(super) fn connected_pools(&self) -> BTreeMap<u64, &Pool> {
+        self.active_pools().chain(self.tunnelled_pools()).collect()
+    }
+
+    /// True if this host has a tunnel, or a guest that could send to another node's. That node may have learned of a
+    /// VM sooner than this one.
+    pub(super) fn guards_tunnel_port(&self) -> bool {
+        let has_overlay = self.pools.keys().any(|pool| self.overlay.spans(*pool));
+        self.tunnelled_pools().next().is_some() || (has_overlay && self.active_pools().next().is_some())
     }
 
     /// The pools that have a guest with a published port on this host.

@@ -2,6 +2,7 @@
 
 mod guest;
 mod host_bridge;
+mod overlay;
 mod services;
 
 use super::lab::Lab;

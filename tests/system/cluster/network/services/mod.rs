@@ -55,7 +55,7 @@ impl Fixture {
         Fixture {
             services: Services::new(&options, lab.dir()),
             bridges: runtime.block_on(Bridges::detect(&tag)).unwrap(),
-            topology: Topology { pools: [(POOL, pool)].into(), guests: [].into() },
+            topology: Topology { pools: [(POOL, pool)].into(), ..Topology::default() },
             names: HostNames::default(),
             runtime,
             options,
@@ -85,7 +85,8 @@ impl Fixture {
     fn make_tap(&self, vm: u64, address: IpAddr) -> Result<String, String> {
         let (id, pool) = self.pool_of(address);
         let gateway = pool.gateway.map(|gateway| (gateway, pool.network.prefix()));
-        let network = Network { pool: id, gateway, guest: Some(address), mtu: pool.mtu, host_bridge: None };
+        let network =
+            Network { pool: id, gateway, guest: Some(address), mtu: pool.mtu, host_bridge: None, is_overlay: false };
         self.runtime.block_on(self.bridges.create_tap(vm, &network, None)).map(Option::unwrap).map_err(|error| error.0)
     }
 
