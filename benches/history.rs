@@ -106,12 +106,12 @@ async fn many_jobs(count: usize) {
         seconds
     };
     println!("{:<44} {:>5.2} s (target: 1)", "a sum per user", median((0..QUERY_ROUNDS).map(timed_sum).collect()));
-    show_memory(&daemon, "the node with these jobs (target: 200)");
+    show_memory(&daemon, "with them, and their simulated attempts");
     let Daemon { process, dir } = daemon;
     drop(process);
     let daemon = Daemon::serve(dir, "simulated");
     await_job(&daemon.client().await, 1).await;
-    show_memory(&daemon, "the same after a restart (target: 200)");
+    show_memory(&daemon, "after a restart (target: 200)");
 }
 
 /// Repeats the workload for `seconds`, and returns how often.
