@@ -1,9 +1,10 @@
 //! Pools that span the cluster or use a host's bridge, their MTU, and the addresses of nodes.
 
 use crate::cluster::{Cluster, new_vm, node_verb, spec, user, verb};
+use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::{RULES_HISTORY, RULES_SNAPSHOTS};
 use blixard::engine::state::{
-    Command, ENTRY_FORMAT, FirstNode, NodeId, NodeRole, NodeVerb, Principal, SpecChanges, State, VmSpec, VmVerb,
+    Command, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, Principal, SpecChanges, State, VmSpec, VmVerb,
 };
 use blixard::ipam::{Attachment, Pool, PoolServices, PoolSettings};
 use blixard::text::Code;
