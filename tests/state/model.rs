@@ -200,7 +200,6 @@ impl Model {
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::Tofu { .. } => panic!("workspaces have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
-            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
             Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
@@ -577,6 +576,7 @@ impl Model {
                 panic!("the model has no disk images")
             }
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
+            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",
             VmReport::Failed { may_retry: true, .. } => "failed",
