@@ -56,6 +56,8 @@ impl Exchange {
         if let Some(disk) = &self.disk {
             return Ok(disk.clone());
         }
+        // The node that forwarded the request may have seen the snapshot become ready before this one.
+        open.server.engine().sync().await?;
         let disks = open.server.host().disks().ok_or_else(|| Refusal::fault("this node stores no disks"))?;
         let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot).await?;
         Ok(self.disk.insert(Arc::new(disk)).clone())
