@@ -3,8 +3,7 @@
 //! The copy shares only the immutable image with its source. The state keeps the snapshot until the outcome is
 //! reported, so a copy that is interrupted at any point starts over.
 
-use super::layers::{self, Base};
-use super::{DISK, DiskLabel, check_present, claim, mark_created};
+use super::{DISK, DiskLabel, check_present, claim, layers, mark_created};
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
 use crate::engine::agent::vm::directory::claim_vm_dir;
@@ -12,7 +11,7 @@ use crate::engine::agent::vm::resources::Resource;
 use crate::engine::host::disks::chain::sync;
 use crate::engine::host::disks::set_owner;
 use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{DiskFormat, SnapshotId, Vm, VmId};
+use crate::engine::state::{SnapshotId, Vm, VmId};
 use crate::util::atomic_file;
 use std::io;
 use std::path::Path;
@@ -32,7 +31,7 @@ pub(super) async fn copy_snapshot(shared: &AgentShared, vm: &Vm, source: VmId, s
     copy_if_exists(&shared.records.vm_dir(source.id.0).join(MACHINE_TYPE), &directory.join(MACHINE_TYPE))?;
 
     let partial = disk.with_extension("partial");
-    if let Err(error) = layers::flatten(shared, &source, snapshot, Base::Keep, DiskFormat::Qcow2, &partial).await {
+    if let Err(error) = layers::flatten(shared, &source, snapshot, &partial).await {
         // It may have filled the file system that the log needs for the report.
         return remove_if_exists(&partial).and(Err(error));
     }

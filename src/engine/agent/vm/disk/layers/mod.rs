@@ -16,22 +16,11 @@ pub(in crate::engine::agent) use transfer::{receive, send};
 
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::{BootSource, image_path};
+use crate::engine::host::disks::Backing;
 use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::host::disks::{Backing, set_owner};
-use crate::engine::state::{DiskFormat, SnapshotId, SnapshotPhase, Vm, VmId};
+use crate::engine::state::{SnapshotId, SnapshotPhase, Vm, VmId};
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// What a flattened copy leaves out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Base {
-    /// Nothing: the copy is self-contained.
-    Include,
-    /// The VM's image, if the disk is an overlay of it. The copy is a qcow2 overlay of the image too.
-    Keep,
-    /// This older snapshot. The copy is a qcow2 overlay of its layer.
-    Snapshot(SnapshotId),
-}
 
 /// The files of the VM's disk on this node.
 pub(crate) fn files(shared: &AgentShared, vm: VmId) -> LayerFiles {
@@ -59,24 +48,13 @@ pub(in crate::engine::agent) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item =
     vm.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id.0)
 }
 
-/// Copies the disk as of a snapshot to a new file, which belongs to the daemon. `format` applies to [`Base::Include`].
-/// The caller holds a [`pin`], and removes the file after a failure. A lack of space is `ErrorKind::StorageFull`.
-pub(crate) async fn flatten(
-    shared: &AgentShared,
-    vm: &Vm,
-    snapshot: SnapshotId,
-    base: Base,
-    format: DiskFormat,
-    to: &Path,
-) -> io::Result<()> {
+/// Copies the disk as of a snapshot to one new file, which is an overlay of the VM's image if the disk is one. The
+/// caller holds a [`pin`], and removes the file after a failure. A lack of space is `ErrorKind::StorageFull`.
+pub(crate) async fn flatten(shared: &AgentShared, vm: &Vm, snapshot: SnapshotId, to: &Path) -> io::Result<()> {
     let chain = chain(shared, vm, Some(snapshot))?;
-    let depth = chain.layers.len();
-    match base {
-        Base::Include => chain.convert(&format.to_string(), to).await?,
-        Base::Keep if chain.image.is_none() => chain.convert("qcow2", to).await?,
-        Base::Keep => chain.write_difference(depth, 0, to).await?,
-        Base::Snapshot(older) => chain.write_difference(depth, files(shared, vm.id).depth(older.0)?, to).await?,
+    if chain.image.is_some() {
+        return chain.write_difference(chain.layers.len(), 0, to).await;
     }
-    set_owner(to, Some((rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw())))?;
+    chain.convert("qcow2", to).await?;
     sync(to).await
 }
