@@ -7,6 +7,7 @@ use crate::engine::agent::AgentShared;
 use crate::engine::agent::condition::Condition;
 use crate::engine::host::HostParts;
 use crate::engine::host::files::remove_if_exists;
+use crate::engine::hypervisor::qemu::disk_links;
 use crate::engine::hypervisor::{Hypervisor, HypervisorError, VmProcessId};
 use crate::engine::state::VmId;
 use std::path::{Path, PathBuf};
@@ -107,6 +108,7 @@ pub(crate) async fn release(shared: &AgentShared, vm: u64) -> bool {
 /// Like [`release`], but keeps the record.
 pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
     seed::remove(&shared.records, vm);
+    shared.records.run_dirs(vm).iter().for_each(|run_dir| disk_links::remove_except(run_dir, &[]));
     let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
     let tap = shared.leftovers.release(&Resource::Tap(vm), &shared.host).await;
     cgroup && tap

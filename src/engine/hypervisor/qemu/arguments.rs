@@ -277,7 +277,7 @@ mod tests {
         };
         let args = arguments(&spec, Accelerator::Kvm).join(" ");
         assert!(args.contains("guest=/a,,b/1 "), "{args}");
-        assert!(args.contains(r#""filename":"../di,sk""#), "{args}");
+        assert!(args.contains(r#""filename":"disk.qcow2""#), "{args}");
         assert!(args.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{args}");
         assert!(!args.contains("tsc_early_khz"), "only needed under TCG: {args}");
     }

@@ -3,6 +3,7 @@
 //! The chain changes while QEMU runs, and an earlier run of the daemon may have changed it, so each step asks QEMU.
 //! `Permanent` means that the chain is unchanged. After any other error that is unknown, and the call must be repeated.
 
+use super::disk_links;
 use super::drives::{DISK_NODE, layer_node};
 use super::qmp::{Monitor, QmpEvent};
 use crate::engine::hypervisor::{HypervisorError, LayerMerge};
@@ -64,13 +65,26 @@ pub(super) async fn grow(monitor: &Monitor, bytes: u64) -> Result<(), Hypervisor
     Ok(())
 }
 
-pub(super) async fn add_layer(monitor: &Monitor, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
+pub(super) async fn add_layer(
+    monitor: &Monitor,
+    run_dir: &Path,
+    id: u64,
+    overlay: &Path,
+) -> Result<(), HypervisorError> {
     let (name, active) = (format!("{DISK_NODE}-{id}"), Nodes::query(monitor).await?.active);
     if active == name {
         return Ok(());
     }
-    let from_run_dir = Path::new("..").join(overlay.file_name().unwrap_or_default()).display().to_string();
-    let node = layer_node(&name, &from_run_dir, false, Value::Null);
+    if !disk_links::is_stable(run_dir, &active) {
+        return Err(HypervisorError::Permanent(
+            "the VM was started by an older release, or its disk is on another file system than its directory: \
+             restart it once, or stop it for the snapshot"
+                .to_owned(),
+        ));
+    }
+    let linked = disk_links::create(run_dir, &name, overlay);
+    linked.map_err(|error| HypervisorError::Permanent(format!("{}: {error}", run_dir.display())))?;
+    let node = layer_node(&name, false, Value::Null);
     // An interrupted attempt may have added the node already.
     let added = monitor.execute_with("blockdev-add", node).await;
     let switched = monitor.execute_with("blockdev-snapshot", json!({"node": active, "overlay": name})).await;
@@ -79,11 +93,11 @@ pub(super) async fn add_layer(monitor: &Monitor, id: u64, overlay: &Path) -> Res
     if Nodes::query(monitor).await?.active == name {
         return Ok(());
     }
-    close_unused_layers(monitor).await?;
+    close_unused_layers(monitor, run_dir).await?;
     Err(HypervisorError::Permanent(added.err().unwrap_or(error).to_string()))
 }
 
-pub(super) async fn merge_layer(monitor: &Monitor, merge: &LayerMerge) -> Result<(), HypervisorError> {
+pub(super) async fn merge_layer(monitor: &Monitor, run_dir: &Path, merge: &LayerMerge) -> Result<(), HypervisorError> {
     let mut events = monitor.events();
     if merge_job(monitor).await?.is_none() {
         start_merge(monitor, merge).await?;
@@ -105,7 +119,7 @@ pub(super) async fn merge_layer(monitor: &Monitor, merge: &LayerMerge) -> Result
     if let Some(error) = output.as_str().filter(|output| !output.is_empty()) {
         return Err(HypervisorError::Transient(format!("QEMU cannot flush the disk: {error}")));
     }
-    close_unused_layers(monitor).await
+    close_unused_layers(monitor, run_dir).await
 }
 
 /// Starts the job, unless the layer has already left the chain.
@@ -137,17 +151,18 @@ async fn merge_job(monitor: &Monitor) -> Result<Option<Value>, HypervisorError> 
 }
 
 /// Closes the layers that are not in the chain. An open file would keep its space after it is deleted.
-async fn close_unused_layers(monitor: &Monitor) -> Result<(), HypervisorError> {
-    let (Nodes { frozen, active, .. }, nodes) = (Nodes::query(monitor).await?, all_nodes(monitor).await?);
+async fn close_unused_layers(monitor: &Monitor, run_dir: &Path) -> Result<(), HypervisorError> {
+    let (Nodes { frozen: mut used, active, .. }, nodes) = (Nodes::query(monitor).await?, all_nodes(monitor).await?);
+    used.push(active);
     let names: Vec<String> = entries(&nodes).map(|node| node_name(node).to_owned()).collect();
     for name in names {
         if name.starts_with(DISK_NODE)
-            && name != active
-            && !frozen.contains(&name)
+            && !used.contains(&name)
             && let Err(error) = monitor.execute_with("blockdev-del", json!({"node-name": name})).await
         {
             tracing::warn!(name, %error, "an unused layer stays open until the VM stops");
         }
     }
+    disk_links::remove_except(run_dir, &used);
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! Every node names its driver, and every qcow2 node names its backing node or `null`. QEMU therefore never probes a
 //! format and never opens a file that an image header names.
 
+use super::disk_links;
 use super::firmware::OVMF_CODE;
 use crate::engine::hypervisor::{Boot, BootImage, ImageFormat, LaunchSpec};
 use serde_json::{Value, json};
@@ -44,7 +45,9 @@ pub(super) fn machine_properties(spec: &LaunchSpec) -> String {
 
 /// The root disk of a disk image, or the data disk of a kernel image.
 pub(super) fn disk(spec: &LaunchSpec) -> Vec<Argument> {
-    let Some(path) = &spec.disk else { return Vec::new() };
+    if spec.disk.is_none() {
+        return Vec::new();
+    }
     let backing = match boot_image(spec).map(|image| image.format) {
         Some(ImageFormat::Qcow2) => {
             json!({"driver": "qcow2", "read-only": true, "file": inherited(IMAGE_FD), "backing": null})
@@ -53,10 +56,7 @@ pub(super) fn disk(spec: &LaunchSpec) -> Vec<Argument> {
         Some(ImageFormat::Iso) | None => Value::Null,
     };
     let mut arguments = if backing.is_null() { Vec::new() } else { vec![add_fd(IMAGE_FD)] };
-    let backing = spec.layers.iter().enumerate().fold(backing, |below, (index, layer)| {
-        layer_node(&format!("{DISK_NODE}-layer{index}"), &from_run_dir(layer, &spec.run_dir), true, below)
-    });
-    let node = layer_node(DISK_NODE, &from_run_dir(path, &spec.run_dir), false, backing);
+    let node = disk_nodes(spec).iter().fold(backing, |below, (name, _)| layer_node(name, name != DISK_NODE, below));
     let boot_order = if spec.boot.firmware().is_some() { ",bootindex=1" } else { "" };
     // The guest sees I/O errors. By default QEMU would pause it when the host's file system is full.
     let device = format!("virtio-blk-pci,drive={DISK_NODE},werror=report,rerror=report{boot_order}");
@@ -64,10 +64,15 @@ pub(super) fn disk(spec: &LaunchSpec) -> Vec<Argument> {
     arguments
 }
 
-/// A layer of the writable disk. Its file is writable even while the layer is frozen: to change that, QEMU would open
-/// the file again by name, and snapshots rename the files.
-pub(super) fn layer_node(name: &str, filename: &str, is_frozen: bool, backing: Value) -> Value {
-    let file = json!({"driver": "file", "discard": "unmap", "read-only": false, "filename": filename});
+/// The node name and the file of each layer of the writable disk at launch, oldest first.
+pub(super) fn disk_nodes(spec: &LaunchSpec) -> Vec<(String, &Path)> {
+    let frozen = spec.layers.iter().enumerate().map(|(index, layer)| (format!("{DISK_NODE}-layer{index}"), &**layer));
+    frozen.chain(spec.disk.as_deref().map(|active| (DISK_NODE.to_owned(), active))).collect()
+}
+
+/// A layer of the writable disk.
+pub(super) fn layer_node(name: &str, is_frozen: bool, backing: Value) -> Value {
+    let file = json!({"driver": "file", "discard": "unmap", "filename": disk_links::name(name)});
     json!({
         "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen,
         "file": file, "backing": backing,
@@ -126,7 +131,7 @@ fn read_only_raw(name: &str, fd: u32) -> Argument {
 }
 
 /// A VM's writable files are beside its run directories. A path through `..` needs no rights on the directories above.
-fn from_run_dir(file: &Path, run_dir: &Path) -> String {
+pub(super) fn from_run_dir(file: &Path, run_dir: &Path) -> String {
     let beside = run_dir.parent().and_then(|vm_dir| file.strip_prefix(vm_dir).ok());
     beside.map_or_else(|| file.to_owned(), |file| Path::new("..").join(file)).display().to_string()
 }
@@ -154,7 +159,7 @@ mod tests {
     #[test]
     fn every_backing_chain_has_an_explicit_end() {
         let overlay = disk_node(&machine(Some(ImageFormat::Qcow2)));
-        assert_eq!(overlay["file"]["filename"], "../disk.qcow2");
+        assert_eq!(overlay["file"]["filename"], "disk.qcow2");
         assert_eq!(overlay.pointer("/backing/backing"), Some(&Value::Null));
         assert_eq!(disk_node(&machine(Some(ImageFormat::Raw)))["backing"]["driver"], "raw");
         let kernel = LaunchSpec { boot: Boot::default(), ..machine(None) };

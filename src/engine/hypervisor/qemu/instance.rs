@@ -49,6 +49,7 @@ pub(super) struct InstanceParts {
 #[derive(Debug)]
 pub(super) struct QemuInstance {
     record: VmProcessId,
+    run_dir: PathBuf,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -88,7 +89,7 @@ impl QemuInstance {
             monitor.clone(),
             events,
             killed.clone(),
-            (run_dir, cgroups),
+            (run_dir.clone(), cgroups),
             channel.reset(),
         );
         let watcher = EXIT_WATCH.link(async move {
@@ -103,7 +104,19 @@ impl QemuInstance {
             exit_sender.send_replace(Some(exit));
             Ok(())
         });
-        Ok(QemuInstance { record, process, fence, monitor, console, stderr_trimmer, channel, killed, exit, watcher })
+        Ok(QemuInstance {
+            record,
+            run_dir,
+            process,
+            fence,
+            monitor,
+            console,
+            stderr_trimmer,
+            channel,
+            killed,
+            exit,
+            watcher,
+        })
     }
 }
 
@@ -334,11 +347,11 @@ impl Instance for QemuInstance {
     }
 
     async fn add_disk_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
-        disk_chain::add_layer(&self.monitor, id, overlay).await
+        disk_chain::add_layer(&self.monitor, &self.run_dir, id, overlay).await
     }
 
     async fn merge_disk_layer(&self, merge: &LayerMerge) -> Result<(), HypervisorError> {
-        disk_chain::merge_layer(&self.monitor, merge).await
+        disk_chain::merge_layer(&self.monitor, &self.run_dir, merge).await
     }
 
     async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {

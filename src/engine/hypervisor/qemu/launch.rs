@@ -17,7 +17,7 @@ use super::instance::{InstanceParts, QemuInstance};
 use super::processes::{open_process, record_of};
 use super::qmp::Monitor;
 use super::sockets::{connect, listen, open_run_dir};
-use super::{Accelerator, files, setpriv_prefix, stderr};
+use super::{Accelerator, disk_links, files, setpriv_prefix, stderr};
 use crate::engine::host::command::package;
 use crate::engine::host::process::boot_id;
 use crate::engine::hypervisor::{
@@ -190,6 +190,9 @@ fn command(
     let dir = open_run_dir(run_dir)?;
     let (monitor, channel) = (listen(&dir, run_dir, files::MONITOR)?, listen(&dir, run_dir, files::CHANNEL)?);
     console::create_files(run_dir, spec.run_as).map_err(|error| console_error(run_dir, &error))?;
+    disk_links::create_all(spec).map_err(|error| {
+        HypervisorError::Transient(format!("cannot link the disk in {}: {error}", run_dir.display()))
+    })?;
     let mut args = open_files(spec);
     let fenced = spec.fence.is_some();
     let mut user = if fenced { vec!["setpriv".to_owned()] } else { vec!["setsid".to_owned()] };

@@ -12,6 +12,7 @@ mod arguments;
 mod boot_failure;
 mod console;
 mod disk_chain;
+pub(crate) mod disk_links;
 mod drives;
 mod fence;
 mod file_watch;

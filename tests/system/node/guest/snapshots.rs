@@ -41,7 +41,7 @@ fn a_running_guest_is_snapshotted_merged_and_reverted_across_crashes() {
     node.start();
     assert_eq!(run(&node, "settle; merge four; get"), "cbde");
     assert_eq!(qemu_pid(&node), pid);
-    assert_eq!(run(&node, &format!("ls -l /proc/{pid}/fd | grep 'layer.*deleted' || true")), "");
+    assert_eq!(run(&node, &format!("ls -l /proc/{pid}/fd | grep 'qcow2.*deleted' || true")), "");
 
     // What was merged into the active layer is on disk without a flush by the guest.
     kill_and_wait(pid);
@@ -55,6 +55,6 @@ fn a_running_guest_is_snapshotted_merged_and_reverted_across_crashes() {
     run(&node, "ctl start; ctl revert name=one; cat vms/web/ready");
     assert_eq!(run(&node, "get"), "a");
     assert_eq!(run(&node, "put 4 f; merge one; ctl pause; merge three; ctl resume; get"), "af");
-    assert_eq!(run(&node, "ctl kill; cd $D; echo disk.* layer-*"), "disk.of disk.qcow2 layer-*");
+    assert_eq!(run(&node, "ctl kill; cd $D; echo disk.* layer-* */disk*"), "disk.of disk.qcow2 layer-* */disk*");
     node.delete(1);
 }
