@@ -216,6 +216,14 @@ fn snapshots_survive_a_lost_node_and_a_restore_but_not_a_forgotten_node() {
     assert_eq!((chain(&cluster, vm).as_str(), cluster.expect_vm(vm).disk_job), ("", None));
 }
 
+#[test]
+fn a_restored_cluster_does_not_repeat_a_revert() {
+    let mut cluster = with_snapshots(&["a"]);
+    cluster.verb(1, revert("a")).unwrap();
+    let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
+    assert_eq!((restored.check(), restored.vms.get(VmId(1)).unwrap().disk_job), (Ok(()), None));
+}
+
 /// Reports the VM's deadline after this long.
 fn fire_timer(cluster: &mut Cluster, after_ms: u64) -> Reply {
     let due_ms = cluster.expect_vm(1).next_snapshot_ms().unwrap();

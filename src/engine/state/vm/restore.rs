@@ -58,8 +58,8 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     (vm.node, vm.disk_move, vm.disk_copy_error, vm.reserved) = (None, None, None, None);
     vm.abandon_disk_write();
-    // Its snapshots and their job stay, because the files that they describe may be copied to a new node.
-    vm.disk_job = vm.disk_job.filter(|_| vm.clone_source().is_none());
+    // Its snapshots stay, because their files may be copied to a new node. Those may hold writes made since a revert.
+    vm.abandon_disk_replacement();
     (vm.pid, vm.started, vm.guest_ready) = (None, None, false);
     (vm.allocated_bytes, vm.allocated_cpus, vm.retry_at_ms, vm.unfenced_before) = (0, 0, None, false);
     (vm.error, vm.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);

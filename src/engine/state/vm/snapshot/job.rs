@@ -100,6 +100,14 @@ impl Vm {
         matches!(self.disk_job, Some(DiskJob::Revert(_) | DiskJob::CloneFrom { .. }))
     }
 
+    /// Drops a job that would give its disk other contents.
+    pub(in crate::engine::state::vm) fn abandon_disk_replacement(&mut self) {
+        if self.is_disk_being_replaced() {
+            self.disk_job = None;
+            self.start_next_removal();
+        }
+    }
+
     /// Fails with EBUSY during a disk job.
     pub(in crate::engine::state) fn check_no_disk_job(&self) -> Result<(), Refusal> {
         self.disk_job_text().map_or(Ok(()), |job| {
