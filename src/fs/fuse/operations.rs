@@ -7,7 +7,7 @@ use super::blocked::BlockedRequests;
 use super::files::{FileTable, OpenFile};
 use super::mountable::{Attributes, Mountable, ReaddirBuffer};
 use super::open::{KernelFile, OpenPlan, open_mode};
-use super::program::Program;
+use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
@@ -126,9 +126,9 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let Some(name) = name.to_str() else { return reply.error(Errno::ENOENT) };
             let found = self.mounted.lookup(uid(request), parent.0, name);
-            let (mounted, pid) = (self.mounted.clone(), request.pid());
+            let (mounted, pid, name) = (self.mounted.clone(), request.pid(), name.to_owned());
             self.responder.respond(request, RequestKind::Query, found, reply, move |reply, entry| {
-                if entry.attributes.kind() == FileType::Symlink && Program::of(pid) == Program::Rmdir {
+                if entry.attributes.kind() == FileType::Symlink && is_removing(pid, name.as_bytes()) {
                     mounted.forget(entry.attributes.inode, 1);
                     return send_link_as_directory(reply, entry.attributes);
                 }

@@ -34,6 +34,19 @@ impl Program {
     }
 }
 
+/// True if the process is `rmdir` and is to remove `name`, rather than something below it.
+pub(super) fn is_removing(pid: u32, name: &[u8]) -> bool {
+    let arguments = || std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    Program::of(pid) == Program::Rmdir
+        && !arguments().split(|byte| *byte == 0).skip(1).any(|path| leads_through(path, name))
+}
+
+/// True if the path ends in `name/snapshots/NAME`, the only directory below an object that can be removed.
+fn leads_through(path: &[u8], name: &[u8]) -> bool {
+    let mut upwards = path.rsplit(|byte| *byte == b'/').filter(|part| !part.is_empty()).skip(1);
+    upwards.next().is_some_and(|directory| directory == b"snapshots") && upwards.next() == Some(name)
+}
+
 fn is_follow_option(argument: &[u8]) -> bool {
     match argument {
         [b'-', b'-', long @ ..] => long.starts_with(b"f"),

@@ -2,7 +2,7 @@
 //!
 //! A write only records a request. The read that follows does the work, because forwarded reads have no time limit.
 
-use super::snapshots::snapshot;
+use super::render::snapshot;
 use crate::engine::host::disks::chunked::ChunkedDisk;
 use crate::engine::state::{SnapshotId, VmId};
 use crate::fs::core::handles::OpenContext;

@@ -1,7 +1,7 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
 use crate::engine::state::vm::HEALTH_RESTARTS_MAX;
-use crate::engine::state::{HealthCheck, State, Vm, VmId, VmSpec};
+use crate::engine::state::{HealthCheck, Snapshot, State, Vm, VmId, VmSpec};
 use crate::fs::core::listing::{Listing, ListingFormat};
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::gone;
@@ -12,6 +12,16 @@ use std::borrow::Cow;
 /// The VM that the request refers to.
 pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
     request.state.vms.get(VmId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
+}
+
+/// The VM and the snapshot that a request for a file in `snapshots/NAME` refers to.
+pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
+    let vm = vm(request)?;
+    Ok((vm, numbered_snapshot(&vm.snapshots, request.member).ok_or_else(gone)?))
+}
+
+pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&Snapshot> {
+    snapshots.iter().find(|snapshot| u64::from(snapshot.number) == number)
 }
 
 /// The spec as a reader sees it. The commands of `exec:` checks are for those who may run commands in the guest.
@@ -160,10 +170,35 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
     if let Some(object) = json.as_object_mut() {
         object.insert("spec".to_owned(), visible_spec(vm, sees_commands).to_json());
         object.insert("health".to_owned(), vm.health().map(|health| health.to_string()).into());
-        object.extend(super::snapshots::json_entries(vm));
+        object.extend(snapshot_entries(vm));
         object.extend(vm.is_uncommitted().then(|| ("uncommitted".to_owned(), true.into())));
     }
     json
+}
+
+/// The keys that a VM's `json` has only if there is something to show.
+fn snapshot_entries(vm: &Vm) -> impl Iterator<Item = (String, Value)> {
+    let snapshots = (!vm.snapshots.is_empty()).then(|| vm.snapshots.iter().map(snapshot_json).collect::<Value>());
+    let entries = [
+        ("snapshots", snapshots),
+        ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
+        ("disk_job", vm.disk_job_text().map(Value::from)),
+        ("disk_job_error", vm.disk_job_error.as_deref().map(Value::from)),
+    ];
+    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
+}
+
+fn snapshot_json(snapshot: &Snapshot) -> Value {
+    json!({
+        "name": snapshot.name,
+        "state": snapshot.phase.to_string(),
+        "created": rfc3339(snapshot.created.millis()),
+        "origin": snapshot.origin.to_string(),
+        "frozen": snapshot.was_frozen,
+        "disk": snapshot.disk_bytes,
+        "stored": snapshot.stored_bytes,
+        "id": snapshot.id.0,
+    })
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {

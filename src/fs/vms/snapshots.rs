@@ -1,13 +1,11 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
 use super::{chunks, disk, render, verb};
-use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, Vm, VmId, VmVerb};
+use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
 use crate::fs::access::privacy::{Reader, Readers};
 use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
-use crate::fs::core::tree::gone;
 use crate::fs::core::verbs::Attributes;
 use crate::text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339};
-use serde_json::{Value, json};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 24,
@@ -42,7 +40,7 @@ static SNAPSHOT_FILES: &[FileDef] = &[
         name: "disk",
         content: FileContent::Export(disk::snapshot::open),
         readers: Readers::OWNER,
-        help: "the disk as of this snapshot, as a qcow2 file; readable while the VM runs",
+        help: "the disk as of this snapshot, as a qcow2 file",
     },
     FileDef {
         number: 28,
@@ -52,16 +50,6 @@ static SNAPSHOT_FILES: &[FileDef] = &[
         help: "that disk's hashes and chunks, for backups; read it for its requests",
     },
 ];
-
-/// The VM and the snapshot that a request for one of [`SNAPSHOT_FILES`] refers to.
-pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
-    let vm = render::vm(request)?;
-    Ok((vm, numbered(&vm.snapshots, request.member).ok_or_else(gone)?))
-}
-
-fn numbered(snapshots: &[Snapshot], number: u64) -> Option<&Snapshot> {
-    snapshots.iter().find(|snapshot| u64::from(snapshot.number) == number)
-}
 
 /// The snapshots that the caller sees: none if a private cluster does not know the caller.
 fn visible<'a>(scope: &MemberScope<'a>) -> &'a [Snapshot] {
@@ -84,7 +72,7 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
 }
 
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
-    numbered(visible(scope), number).map(|snapshot| snapshot.name.to_string())
+    render::numbered_snapshot(visible(scope), number).map(|snapshot| snapshot.name.to_string())
 }
 
 fn removal(object: u64, name: String) -> Command {
@@ -116,33 +104,8 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let lines = FIELDS.into_iter().zip(fields(snapshot(request)?.1));
+    let lines = FIELDS.into_iter().zip(fields(render::snapshot(request)?.1));
     Ok(lines.fold(KeyValues::new(), |text, (key, value)| text.line(key, value)).print())
-}
-
-/// The keys that a VM's `json` has only if there is something to show.
-pub(super) fn json_entries(vm: &Vm) -> impl Iterator<Item = (String, Value)> {
-    let snapshots = (!vm.snapshots.is_empty()).then(|| vm.snapshots.iter().map(json_of).collect::<Value>());
-    let entries = [
-        ("snapshots", snapshots),
-        ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
-        ("disk_job", vm.disk_job_text().map(Value::from)),
-        ("disk_job_error", vm.disk_job_error.as_deref().map(Value::from)),
-    ];
-    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
-}
-
-fn json_of(snapshot: &Snapshot) -> Value {
-    json!({
-        "name": snapshot.name,
-        "state": snapshot.phase.to_string(),
-        "created": rfc3339(snapshot.created.millis()),
-        "origin": snapshot.origin.to_string(),
-        "frozen": snapshot.was_frozen,
-        "disk": snapshot.disk_bytes,
-        "stored": snapshot.stored_bytes,
-        "id": snapshot.id.0,
-    })
 }
 
 /// The verb `snapshot`.

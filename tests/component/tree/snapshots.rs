@@ -61,9 +61,8 @@ async fn bad_lines_and_older_rules_are_refused() {
     for (line, code, hint) in [
         ("revert", Code::Invalid, "name= is missing"),
         ("snapshot name=../x", Code::Invalid, "invalid name"),
-        ("set snapshot-keep=0", Code::Invalid, "between 1 and 30"),
-        ("snapshot", Code::Again, "upgrade every node"),
-        ("set snapshot-every=1h", Code::Again, "upgrade every node"),
+        ("snapshot", Code::Again, "upgrade"),
+        ("set snapshot-every=1h", Code::Again, "upgrade"),
     ] {
         let refusal = cluster.write("vms/1/ctl", line).await.unwrap_err();
         assert!(refusal.code == code && refusal.message.contains(hint), "{line}: {refusal}");

@@ -7,7 +7,7 @@ use crate::fs::core::handles::{OpenContext, not_open_for};
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::{Completion, Handle, OpenMode, StreamRequest};
 use crate::fs::forward;
-use crate::fs::vms::snapshots;
+use crate::fs::vms::render;
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ struct SnapshotReadHandle {
 }
 
 pub(in crate::fs::vms) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let (vm, snapshot) = snapshots::snapshot(request)?;
+    let (vm, snapshot) = render::snapshot(request)?;
     Ok(Arc::new(SnapshotReadHandle {
         open: OpenContext::of(request),
         snapshot: vm.ready_snapshot(&snapshot.name)?.id,
