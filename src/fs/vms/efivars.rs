@@ -50,6 +50,16 @@ fn is_complete(bytes: &[u8]) -> Result<bool, Refusal> {
     }
 }
 
+/// Refuses a write to a VM of a kernel image at once, however short the write is.
+fn check_has_firmware(open: &OpenContext) -> Result<(), Refusal> {
+    match open.server.state().vms.get(VmId(open.object)) {
+        Some(vm) if vm.boot.is_none() => {
+            Err(Refusal::invalid(format!("invalid write: vm {} has a kernel image, and so no UEFI variables", vm.id)))
+        }
+        _ => Ok(()),
+    }
+}
+
 async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
     let id = VmId(open.object);
     // Another node may have forwarded this write right after it changed the VM.
@@ -82,6 +92,7 @@ impl Handle for EfivarsHandle {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let (open, written) = (self.open.clone(), self.written.clone());
         Completion::Later(Box::pin(async move {
+            open.record_error(check_has_firmware(&open))?;
             let mut written = written.lock().await;
             // Only a valid start of a store is put back, which bounds the buffer.
             let mut store = std::mem::take(&mut *written);

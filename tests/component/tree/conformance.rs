@@ -42,7 +42,7 @@ fn open(cluster: &Cluster, stat: &Stat, mode_flags: OpenMode) -> Arc<dyn Handle>
     let opened = cluster.server.open(&cluster.root(), stat.qid_path, mode_flags).unwrap();
     // A file that is replaced as a whole is seekable for its writer, so that cp can skip holes.
     let name = cluster.server.name(&cluster.root(), stat.qid_path).unwrap();
-    let is_replaced = mode_flags.write && name == "disk";
+    let is_replaced = mode_flags.write && ["disk", "efivars"].contains(&name.as_str());
     assert_eq!(opened.stream, stat.kind == FileKind::Stream && !is_replaced);
     opened.handle
 }
