@@ -4,7 +4,7 @@
 
 use super::render::snapshot;
 use crate::engine::host::disks::chunked::ChunkedDisk;
-use crate::engine::state::{Snapshot, SnapshotId, VmId};
+use crate::engine::state::{SnapshotId, VmId};
 use crate::fs::core::handles::OpenContext;
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::{Completion, Handle, OpenMode};
@@ -31,11 +31,8 @@ struct Exchange {
     reply: Bytes,
 }
 
-pub(super) fn open(
-    request: &RequestContext<'_>,
-    snapshot: &Snapshot,
-    mode: OpenMode,
-) -> Result<Arc<dyn Handle>, Refusal> {
+pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (_, snapshot) = snapshot(request)?;
     if let Some(forwarded) = forward::open_at_disk(request, &format!("snapshots/{}/chunks", snapshot.name), mode)? {
         return Ok(forwarded);
     }

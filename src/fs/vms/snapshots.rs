@@ -1,6 +1,6 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
-use super::{chunks, disk, verb};
+use super::{chunks, disk, render, verb};
 use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
 use crate::fs::access::privacy::{Reader, Readers};
 use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
@@ -45,7 +45,7 @@ static SNAPSHOT_FILES: &[FileDef] = &[
     FileDef {
         number: 28,
         name: "chunks",
-        content: FileContent::Restricted(|request, mode| chunks::open(request, snapshot(request)?.1, mode)),
+        content: FileContent::Restricted(chunks::open),
         readers: Readers::OWNER,
         help: "that disk's hashes and chunks, for backups; read it for its requests",
     },
@@ -97,7 +97,7 @@ fn fields(snapshot: &Snapshot) -> [String; 8] {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&FIELDS);
-    for snapshot in &vm(request)?.snapshots {
+    for snapshot in &render::vm(request)?.snapshots {
         table.row(fields(snapshot));
     }
     Ok(table.print())
