@@ -22,6 +22,8 @@ use std::time::Duration;
 
 /// An empty disk image for VMs whose own is missing. A restored disk is complete, and never reads from its image.
 const STAND_IN_IMAGE: &str = "restored-disk";
+/// A write that fits in one message between nodes. Only `disk` splits larger ones.
+const FORWARDED_WRITE_BYTES: usize = 64 << 10;
 /// How long a failed restore waits for its VM to be deleted.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -204,10 +206,12 @@ async fn fill(client: &Client, store: &Store, manifest: &Manifest, id: &str) -> 
     if status.get("disk-write") != "done" {
         return Err(Failure::Vm(format!("the disk was not written: {}", status.get("disk-write-error"))));
     }
-    match &manifest.efivars {
-        Some(efivars) => Upload::open(client, &format!("vms/{id}/efivars")).await?.send(&store.chunk(efivars)?).await,
-        None => Ok(()),
+    let Some(efivars) = &manifest.efivars else { return Ok(()) };
+    let mut upload = Upload::open(client, &format!("vms/{id}/efivars")).await?;
+    for part in store.chunk(efivars)?.chunks(FORWARDED_WRITE_BYTES) {
+        upload.send(part).await?;
     }
+    Ok(())
 }
 
 /// Sends the disk as a qcow2 file and closes the upload. The node refuses a file that ends early.
