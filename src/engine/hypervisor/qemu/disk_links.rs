@@ -3,17 +3,15 @@
 //! QEMU opens a file again by name whenever a node's permissions change, and snapshots rename the files. Without a
 //! stable name it would go on with another layer's file.
 
-use super::drives::{DISK_NODE, disk_nodes, from_run_dir};
+use super::drives::{DISK_NODE, LINK_SUFFIX, disk_nodes, from_run_dir};
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::LaunchSpec;
 use std::io;
 use std::path::Path;
 
-const SUFFIX: &str = ".qcow2";
-
 /// A node's link, relative to the run directory.
-pub(super) fn name(node: &str) -> String {
-    format!("{node}{SUFFIX}")
+fn name(node: &str) -> String {
+    format!("{node}{LINK_SUFFIX}")
 }
 
 /// Links the layers for a launch.
@@ -44,7 +42,7 @@ fn is_regular(path: &Path) -> bool {
 pub(crate) fn remove_except(run_dir: &Path, kept: &[String]) {
     for entry in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let node = name.to_str().and_then(|name| name.strip_suffix(SUFFIX)).unwrap_or_default();
+        let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX)).unwrap_or_default();
         if node.starts_with(DISK_NODE)
             && kept.iter().all(|kept| kept != node)
             && let Err(error) = remove_if_exists(&entry.path())

@@ -3,7 +3,6 @@
 //! Every node names its driver, and every qcow2 node names its backing node or `null`. QEMU therefore never probes a
 //! format and never opens a file that an image header names.
 
-use super::disk_links;
 use super::firmware::OVMF_CODE;
 use crate::engine::hypervisor::{Boot, BootImage, ImageFormat, LaunchSpec};
 use serde_json::{Value, json};
@@ -20,6 +19,9 @@ const SEED_FD: u32 = INITRD_FD;
 
 /// The node name of the writable disk at launch. The names of all of its layers start with it.
 pub(super) const DISK_NODE: &str = "disk";
+
+/// A layer's file is its node name with this suffix: a link in the run directory.
+pub(super) const LINK_SUFFIX: &str = ".qcow2";
 
 /// A QEMU option and its value.
 type Argument = (&'static str, String);
@@ -72,7 +74,7 @@ pub(super) fn disk_nodes(spec: &LaunchSpec) -> Vec<(String, &Path)> {
 
 /// A layer of the writable disk.
 pub(super) fn layer_node(name: &str, is_frozen: bool, backing: Value) -> Value {
-    let file = json!({"driver": "file", "discard": "unmap", "filename": disk_links::name(name)});
+    let file = json!({"driver": "file", "discard": "unmap", "filename": format!("{name}{LINK_SUFFIX}")});
     json!({
         "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen,
         "file": file, "backing": backing,
