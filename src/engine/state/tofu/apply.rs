@@ -6,6 +6,7 @@ use super::{
     WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteEffect, WriteIntent,
 };
 use crate::engine::state::archive::ArchiveRecord;
+use crate::engine::state::rules::RULES_SNAPSHOTS;
 use crate::engine::state::secret::WrappedKey;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{AccessTarget, EventKind, ObjectKind, Operation, Reply, Role, Subject, WorkspaceId};
@@ -259,6 +260,11 @@ fn rewrap(tx: &mut Transaction<'_>, name: &str, number: u64, data_key: &WrappedK
     let Some(version) = workspace.versions.get_mut(number).filter(needs_key) else { return Ok(Reply::Unchanged) };
     tx.state.check_key_replicated(&data_key.key_id)?;
     version.data_key = data_key.clone();
+    // Wakes whoever waits for the end of the rotation.
+    let is_moved = workspace.versions.iter().all(|version| version.data_key.key_id == data_key.key_id);
+    if is_moved && tx.state.rules() >= RULES_SNAPSHOTS {
+        tx.cx.event(Subject::Cluster, EventKind::KeyChanged);
+    }
     store(tx, workspace);
     Ok(Reply::Done)
 }
