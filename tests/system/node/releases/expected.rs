@@ -16,6 +16,8 @@ const RESTORED_VM_KEYS: [&str; 5] = ["node", "why", "error", "version", "changed
 const RESTORED_JOB_KEYS: [&str; 6] = ["node", "version", "changed", "kept-until", "kept_until", "waiting"];
 const RESTORED_JOB_TABLE_KEYS: [&str; 3] = ["node", "state", "waiting"];
 const RESTORED_USER_KEYS: [&str; 1] = ["queued-jobs"];
+/// An overlay pool gets the address of the new node.
+const RESTORED_POOL_KEYS: [&str; 1] = ["changed"];
 /// Files whose contents are on a node's disk, and not in a backup.
 const LOCAL_FILES: [&str; 5] = ["out", "err", "get.list", "disk.sha256", "log.head"];
 
@@ -56,6 +58,7 @@ impl Expected {
             ("jobs", "list" | "dead") => &RESTORED_JOB_TABLE_KEYS,
             ("jobs", _) => &RESTORED_JOB_KEYS,
             ("users", _) => &RESTORED_USER_KEYS,
+            ("ipam", "status") => &RESTORED_POOL_KEYS,
             _ => &[],
         });
     }
