@@ -11,6 +11,7 @@ $ ls vms/$id | cat
 console
 ctl
 disk
+efivars
 events
 ...
 wait
