@@ -173,7 +173,7 @@ pub(super) async fn cat(client: &Client, paths: &[String]) -> Result<(), Failure
     Ok(())
 }
 
-async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
+pub(super) async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
     let mut offset = 0;
     loop {
         let part = file.read(offset).await.map_err(at(path))?;

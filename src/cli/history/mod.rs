@@ -7,8 +7,8 @@ mod usage;
 pub(super) use usage::{Usage, usage};
 
 use super::failure::{Failure, at};
+use super::files::print_file;
 use super::files::read_stdin;
-use super::output::print;
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
 use crate::text::Code;
@@ -61,13 +61,5 @@ async fn print_rows(client: &Client, statement: &[u8], format: FormatArgs) -> Re
     for part in statement.chunks(file.write_max().max(1)) {
         file.write(0, part).await.map_err(at(path))?;
     }
-    let mut offset = 0;
-    loop {
-        let part = file.read(offset).await.map_err(at(path))?;
-        if part.is_empty() {
-            return Ok(());
-        }
-        print(&part)?;
-        offset += part.len() as u64;
-    }
+    print_file(&file, path).await
 }
