@@ -22,6 +22,7 @@ use super::node::apply::{NodeUpArgs, node_down, node_up, node_verb, set_node};
 use super::node::health::report_node_health;
 use super::node::lease::{expire_lease, renew_lease};
 use super::node::membership::{NodeJoinArgs, announce_node, replace_raft_id};
+use super::node::platform::report_platform;
 use super::node::votes::record_voters;
 use super::queue::apply::queue_verb;
 use super::rules::check_rules;
@@ -144,6 +145,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeRaftNew { .. }
         | Command::NodeReach { .. }
         | Command::NodeHealth { .. }
+        | Command::NodePlatform(_)
         | Command::NodeAdapters { .. }
         | Command::LeaseRenew { .. }
         | Command::LeaseExpire { .. }
@@ -194,6 +196,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
             node_up(tx, &NodeUpArgs { host_boot, hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes })
         }
         Command::NodeDown => node_down(tx),
+        Command::NodePlatform(platform) => report_platform(tx, platform),
         Command::NodeHealth { problems } => report_node_health(tx, problems),
         Command::Node { node, verb, conditions } => node_verb(tx, *node, *verb, conditions),
         Command::NodeSet { node, changes, conditions } => set_node(tx, *node, changes, conditions),

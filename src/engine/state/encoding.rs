@@ -9,7 +9,7 @@
 //! cluster that is upgraded node by node therefore writes only formats that all its nodes can read. Both encodings are
 //! canonical: equal values give equal bytes.
 
-use super::rules::{RULES_POSITIONAL, RULES_SNAPSHOTS};
+use super::rules::{RULES_MIGRATION, RULES_POSITIONAL};
 use super::{Command, Entry, Job, State};
 use crate::util::mutants::{Mutant, injected};
 use crate::util::no_size_hints::NoSizeHints;
@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use std::io::{self, Write};
 
 /// The newest entry format, which is also the highest rules number that this release supports.
-pub const ENTRY_FORMAT: u8 = RULES_SNAPSHOTS;
+pub const ENTRY_FORMAT: u8 = RULES_MIGRATION;
 /// The oldest entry format that is read.
 pub const ENTRY_FORMAT_MIN: u8 = 15;
 /// The newest state format.

@@ -137,6 +137,12 @@ pub enum EventKind {
     Tofu(Arc<TofuEvent>),
     /// A disk job was requested or has ended; carries the snapshot's name, or the reason for a failure.
     DiskJob(DiskJobEvent, Arc<str>),
+    /// A live migration to this node has started.
+    Migrating(Arc<str>),
+    /// A live migration has moved the VM to this node.
+    Migrated(Arc<str>),
+    /// A live migration has failed or was cancelled; carries the reason.
+    MigrationFailed(Arc<str>),
 }
 
 impl EventKind {
@@ -171,6 +177,7 @@ impl EventKind {
             EventKind::DiskJob(DiskJobEvent::Failed, _) => {
                 Cow::Owned(EventKind::DiskJob(DiskJobEvent::Failed, Arc::default()))
             }
+            EventKind::MigrationFailed(_) => Cow::Owned(EventKind::MigrationFailed(Arc::default())),
             // No wildcard arm, so that each new variant must be classified.
             EventKind::Created
             | EventKind::Set
@@ -193,6 +200,8 @@ impl EventKind {
             | EventKind::Lost
             | EventKind::Back
             | EventKind::Moving(_)
+            | EventKind::Migrating(_)
+            | EventKind::Migrated(_)
             | EventKind::Unassigned
             | EventKind::DiskMoved
             | EventKind::DiskGrown
@@ -299,6 +308,9 @@ impl fmt::Display for EventKind {
             EventKind::Back => f.write_str("back"),
             EventKind::Waiting(reason) => write!(f, "waiting {reason}"),
             EventKind::Moving(node) => write!(f, "moving to {node}"),
+            EventKind::Migrating(node) => write!(f, "migrating to {node}"),
+            EventKind::Migrated(node) => write!(f, "migrated to {node}"),
+            EventKind::MigrationFailed(reason) => write!(f, "migration-failed {reason}"),
             EventKind::Unassigned => f.write_str("taken off its node"),
             EventKind::DiskMoved => f.write_str("disk moved"),
             EventKind::KeyChanged => f.write_str("key changed"),

@@ -10,7 +10,7 @@
 //!
 //! | Directory | Sub-state | Contents |
 //! |---|---|---|
-//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], disks, affinity groups |
+//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], disks, migrations, affinity groups |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
 //! | `queue` | [`Queues`] | which ready job starts next |
 //! | `route` | [`Routes`] | the routing rules for jobs |
@@ -103,6 +103,7 @@ pub use network::{AllowRule, PortForward, Protocol};
 pub use node::health::{NodePart, NodeProblem};
 pub use node::lease::{ConsistencyChecksum, Lease};
 pub use node::membership::{Invite, NodeRole, NodeVerb, RaftId};
+pub use node::platform::{Platform, VirtualHardware};
 pub use node::table::Nodes;
 pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
@@ -127,6 +128,7 @@ pub use user::usage::{QuotaResource, Usage};
 pub use user::{ANONYMOUS_USER, Operation, Role, User};
 pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::health_check::{HealthCheck, OnUnhealthy};
+pub use vm::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
 pub use vm::snapshot::{DiskJob, DiskJobEvent, DiskJobOutcome, Snapshot, SnapshotOrigin, SnapshotPhase};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;

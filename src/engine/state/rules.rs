@@ -24,6 +24,8 @@ pub const RULES_MONITORING: u8 = 20;
 pub const RULES_HISTORY: u8 = 21;
 /// Snapshots and clones of VMs, and pools that span the cluster or use a host's bridge.
 pub const RULES_SNAPSHOTS: u8 = 22;
+/// Live migration, CPU models and shared storage.
+pub const RULES_MIGRATION: u8 = 23;
 
 /// True if one of the events is a raise of the rules.
 pub fn has_rules_raise(events: &[Event]) -> bool {

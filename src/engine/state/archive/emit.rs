@@ -62,7 +62,7 @@ pub(in crate::engine::state) fn archive_job_change(tx: &mut Transaction<'_>, old
     }
 }
 
-/// Emits the row of a run that has started, ended or been renamed. `new` is None for a VM that was removed.
+/// Emits the row of a run that has started, ended, migrated or been renamed. `new` is None for a VM that was removed.
 pub(in crate::engine::state) fn archive_vm_change(
     tx: &mut Transaction<'_>,
     old: Option<&Arc<Vm>>,
@@ -70,7 +70,7 @@ pub(in crate::engine::state) fn archive_vm_change(
 ) {
     let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.started?)));
     let is_same_run = run(old) == run(new);
-    if !tx.cx.keeps_history || is_same_run && old.map(|vm| &vm.name) == new.map(|vm| &vm.name) {
+    if !tx.cx.keeps_history || is_same_run && old.map(|vm| (&vm.name, vm.node)) == new.map(|vm| (&vm.name, vm.node)) {
         return;
     }
     let state = &*tx.state;

@@ -11,8 +11,8 @@ use super::HookId;
 use super::hook::{HookChanges, HookVerb};
 use super::image::ImportReport;
 use super::rules::{
-    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING, RULES_SNAPSHOTS,
-    RULES_STORED_INPUT,
+    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
+    RULES_SNAPSHOTS, RULES_STORED_INPUT,
 };
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
@@ -330,6 +330,8 @@ pub enum Command {
     RecallJob(Box<super::Job>),
     /// Like [`Command::RecallJob`], for members of a resident array. They are packed, so that all fit in one entry.
     RecallMembers { array: JobId, members: Vec<serde_bytes::ByteBuf> },
+    /// Replaces the submitting node's platform.
+    NodePlatform(super::Platform),
 }
 
 impl Command {
@@ -339,7 +341,7 @@ impl Command {
         matches!(
             self,
             Command::Vm { verb: VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Pause | VmVerb::Delete, .. }
-                | Command::Vm { verb: VmVerb::RemoveSnapshot { .. }, .. }
+                | Command::Vm { verb: VmVerb::RemoveSnapshot { .. } | VmVerb::MigrateCancel, .. }
                 | Command::Job { verb: JobVerb::Cancel | JobVerb::Delete, .. }
                 | Command::Queue { verb: QueueVerb::Pause | QueueVerb::Purge | QueueVerb::Delete, .. }
                 | Command::Node { verb: Cordon | Drain | Leave | Remove | Forget, .. }
@@ -396,6 +398,7 @@ impl Command {
             | Command::JobRuns { .. }
             | Command::Queue { .. }
             | Command::NodeHealth { .. }
+            | Command::NodePlatform(_)
             | Command::NodeAdapters { .. }
             | Command::Adapter { .. }
             | Command::Votes { .. }
@@ -440,6 +443,7 @@ impl Command {
             Command::UserChange { .. } => RULES_POSITIONAL,
             Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
+            Command::NodePlatform(_) => RULES_MIGRATION,
             Command::NodeHealth { problems } => {
                 problems.iter().map(super::NodeProblem::since).fold(RULES_MONITORING, u8::max)
             }

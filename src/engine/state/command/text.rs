@@ -1,7 +1,8 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
 use crate::engine::state::{
-    AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
+    AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb, VmId,
+    VmReport, VmVerb,
 };
 use crate::ipam::PoolSettings;
 use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
@@ -18,6 +19,10 @@ impl fmt::Display for Command {
                 write!(f, "node up hypervisor={hypervisor} memory={} cpus={cpus}", size::print(*memory_bytes))?;
                 write!(f, " arch={} disk={}", quote(arch), size::print(*disk_bytes))?;
                 unquoted_attr(f, "vcpus-max", *vcpus_max)
+            }
+            Command::NodePlatform(platform) => {
+                write!(f, "node platform accelerator={}", quote(&platform.accelerator))?;
+                quoted_attr(f, "shared-storage", platform.shared_storage.as_deref())
             }
             Command::NodeHealth { problems } => {
                 f.write_str("node health")?;
@@ -245,6 +250,12 @@ impl fmt::Display for VmVerb {
                 quoted_attr(f, "name", name.as_deref())?;
                 write!(f, " origin={origin}")
             }
+            VmVerb::Migrate { node, bandwidth } => {
+                f.write_str("migrate")?;
+                quoted_attr(f, "node", node.as_deref())?;
+                quoted_attr(f, "bandwidth", bandwidth.map(size::print).as_deref())
+            }
+            VmVerb::MigrateCancel => f.write_str("migrate-cancel"),
             VmVerb::Revert { name } => write!(f, "revert name={}", quote(name)),
             VmVerb::RemoveSnapshot { name } => write!(f, "remove-snapshot name={}", quote(name)),
         }
@@ -283,6 +294,16 @@ impl fmt::Display for Conditions {
     }
 }
 
+impl fmt::Display for MigrationReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MigrationReport::Progress(progress) => write!(f, "{} sent={}", progress.phase, progress.sent_bytes),
+            MigrationReport::Received { pid } => write!(f, "received pid={pid}"),
+            MigrationReport::Failed { reason } => write!(f, "failed why={}", quote(reason)),
+        }
+    }
+}
+
 impl fmt::Display for VmReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -301,6 +322,13 @@ impl fmt::Display for VmReport {
                 write!(f, "disk-job-failed {job} why={}", quote(reason))
             }
             VmReport::SnapshotDue { .. } => f.write_str("snapshot-due"),
+            VmReport::Hardware(hardware) => write!(
+                f,
+                "hardware machine-type={} cpu-model={}",
+                quote(&hardware.machine_type),
+                quote(&hardware.cpu_model)
+            ),
+            VmReport::Migration { id, report } => write!(f, "migration={id} {report}"),
             VmReport::Paused => f.write_str("paused"),
             VmReport::Resumed => f.write_str("resumed"),
             VmReport::Failed { message, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(message)),

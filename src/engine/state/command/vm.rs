@@ -1,8 +1,11 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
-use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS};
+use crate::engine::state::rules::{
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS,
+};
 use crate::engine::state::{
-    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, HealthState, SnapshotOrigin, SpecChanges,
+    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, HealthState, MigrationReport, SnapshotOrigin,
+    SpecChanges, VirtualHardware,
 };
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -15,7 +18,9 @@ pub enum VmVerb {
     Start,
     /// Sets the desired state to stopped: a power-down request, then a kill after `grace_ms` (default: the VM's own
     /// grace period).
-    Stop { grace_ms: Option<u64> },
+    Stop {
+        grace_ms: Option<u64>,
+    },
     /// Sets the desired state to stopped, with no grace period.
     Kill,
     /// Starts a new generation of a running VM.
@@ -53,15 +58,27 @@ pub enum VmVerb {
         origin: SnapshotOrigin,
     },
     /// Gives the disk the contents of a snapshot. A VM that runs is killed and started again.
-    Revert { name: String },
+    Revert {
+        name: String,
+    },
     /// Merges a snapshot away.
-    RemoveSnapshot { name: String },
+    RemoveSnapshot {
+        name: String,
+    },
     /// Creates a stopped VM whose disk is a copy of a snapshot.
     Clone {
         snapshot: String,
         /// The name of the new VM.
         name: Option<String>,
     },
+    /// Moves the running VM to another node.
+    Migrate {
+        /// Defaults to the scheduler's choice.
+        node: Option<String>,
+        /// The limit in bytes per second.
+        bandwidth: Option<u64>,
+    },
+    MigrateCancel,
 }
 
 impl VmVerb {
@@ -75,6 +92,7 @@ impl VmVerb {
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
+            VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -160,6 +178,10 @@ pub enum VmReport {
         /// The deadline that the timer was set to. The report has no effect if the VM has another one by now.
         due_ms: u64,
     },
+    /// The process has other virtual hardware than the state records.
+    Hardware(VirtualHardware),
+    /// It comes from the source or the target of the migration with this id.
+    Migration { id: u64, report: MigrationReport },
 }
 
 impl VmReport {
@@ -182,6 +204,7 @@ impl VmReport {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
+            VmReport::Hardware(_) | VmReport::Migration { .. } => RULES_MIGRATION,
         }
     }
 }

@@ -12,7 +12,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
         "created set waiting starting running guest-ready guest-reset cloud-init healthy degraded unhealthy pausing \
          paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
-         reverting reverted cloned disk-job-failed health-unknown deleting removed",
+         reverting reverted cloned disk-job-failed migrating migrated migration-failed health-unknown deleting removed",
     ),
     (
         "job",
@@ -133,6 +133,9 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::Back => "back",
         EventKind::Waiting(_) => "waiting",
         EventKind::Moving(_) => "moving",
+        EventKind::Migrating(_) => "migrating",
+        EventKind::Migrated(_) => "migrated",
+        EventKind::MigrationFailed(_) => "migration-failed",
         EventKind::Unassigned => "unassigned",
         EventKind::Cordoned => "cordoned",
         EventKind::Draining => "draining",

@@ -9,6 +9,7 @@ use crate::engine::state::secret::keys::lose_keys_on;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::vm::constraints::check_labels;
 use crate::engine::state::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
+use crate::engine::state::vm::migration::apply::fail_migrations_of;
 use crate::engine::state::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Operation,
     OvercommitRatios, Reply, Vm,
@@ -44,6 +45,8 @@ pub(in crate::engine::state) fn node_up(tx: &mut Transaction<'_>, report: &NodeU
         (node.vcpus_max, node.disk_bytes) = (report.vcpus_max, report.disk_bytes);
         report.arch.clone_into(&mut node.arch);
     })?;
+    // The agent relies on this: it never finds a migration that its previous run had a part in.
+    fail_migrations_of(tx, tx.cx.node, "was restarted");
     if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
         change_vms_on(tx, tx.cx.node, Vm::host_gone)?;
         mark_jobs_lost(tx, tx.cx.node, "its host rebooted while it was running");
@@ -54,6 +57,7 @@ pub(in crate::engine::state) fn node_up(tx: &mut Transaction<'_>, report: &NodeU
 pub(in crate::engine::state) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
     // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
     let reply = change_node(tx, tx.cx.node, EventKind::Down, |node| (node.up, node.up_run) = (false, 0))?;
+    fail_migrations_of(tx, tx.cx.node, "was shut down");
     forget_health_on(tx, tx.cx.node);
     Ok(reply)
 }
@@ -100,7 +104,8 @@ pub(in crate::engine::state) fn node_verb(
         NodeVerb::Forget => {
             check_majority_without(tx, &node)?;
             let seq = tx.cx.seq;
-            change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, seq))?;
+            let heirs: Vec<Node> = tx.state.nodes.iter().filter(|other| other.id != id).cloned().collect();
+            change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, &heirs, seq))?;
             lose_disks_of(tx, &node)?;
             tx.state.images.lose_copies_on(tx.cx, id);
             tx.state.jobs.lose_input_copies_on(id);
@@ -178,6 +183,9 @@ pub(in crate::engine::state) fn remove_node(tx: &mut Transaction<'_>, node: &Nod
     }
     if tx.state.jobs.on_node(node.id).next().is_some() {
         return Err(Refusal::busy(format!("node '{}' is busy: it is running jobs; drain it first", node.name)));
+    }
+    if let Some(vm) = tx.state.vms.migrating_to(node.id).next() {
+        return Err(Refusal::busy(format!("node '{}' is busy: vm {} is migrating to it; drain it", node.name, vm.id)));
     }
     if !tx.state.is_node_empty(node.id) {
         return Err(Refusal::busy(format!(

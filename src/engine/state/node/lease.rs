@@ -4,6 +4,7 @@ use super::apply::change_node;
 use crate::engine::state::job::lifecycle::mark_jobs_lost;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::vm::lifecycle::{change_vms_on, forget_health_on};
+use crate::engine::state::vm::migration::apply::fail_migrations_of;
 use crate::engine::state::{EventKind, NodeId, Reply};
 use crate::text::{Refusal, duration};
 use crate::util::mutants::{Mutant, injected};
@@ -72,6 +73,7 @@ pub(in crate::engine::state) fn renew_lease(
     }
     if node.up && !has_agent {
         let down = change_node(tx, tx.cx.node, EventKind::Down, |node| (node.lease, node.up) = (lease, false));
+        fail_migrations_of(tx, node.id, "was restarted");
         forget_health_on(tx, node.id);
         return down;
     }
@@ -93,6 +95,7 @@ pub(in crate::engine::state) fn expire_lease(
         return Ok(Reply::Unchanged);
     }
     change_node(tx, id, EventKind::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
+    fail_migrations_of(tx, id, "was lost");
     // VMs that its fence is guaranteed to have killed start elsewhere, or wait for capacity.
     change_vms_on(tx, id, |vm| vm.node_lost(&node.name))?;
     forget_health_on(tx, id);

@@ -5,16 +5,20 @@ pub(super) mod health;
 pub(super) mod invariants;
 pub(super) mod lease;
 pub mod membership;
+pub(super) mod platform;
 pub(super) mod table;
 pub mod votes;
 
 use super::keyword_enum::words;
 use super::rules::RULES_POSITIONAL;
-use super::{AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, RaftId, State, Subject, VmId};
+use super::{
+    AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, Platform, RaftId, State, Subject, VmId,
+};
 use crate::util::added;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 /// The hypervisor name of a node that cannot run VMs.
 pub const NO_HYPERVISOR: &str = "none";
@@ -127,7 +131,7 @@ pub struct Node {
     pub offers: AdapterOffers,
     /// Whether it accepts new VMs and jobs.
     pub schedule: NodeScheduleState,
-    /// The VM that its drain is currently moving.
+    /// The VM that its drain is currently moving with a stop and a start.
     pub moving: Option<VmId>,
     /// Its desired role in Raft.
     pub role: NodeRole,
@@ -151,6 +155,8 @@ pub struct Node {
     /// Its degraded and unhealthy parts, as last reported; see [`State::node_health`].
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub problems: Vec<NodeProblem>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub platform: Arc<Platform>,
 }
 
 impl Node {
@@ -186,6 +192,7 @@ impl Node {
             changed_seq: seq,
             history: History::default(),
             problems: Vec::new(),
+            platform: Arc::default(),
         }
     }
 
@@ -237,10 +244,11 @@ fn scale_percent(value: u64, ratio_percent: u32) -> u64 {
 }
 
 impl State {
-    /// True if the node has no VMs, no jobs and no outgoing disk copies.
+    /// True if the node has no VMs, no jobs, no outgoing disk copies and no incoming migrations.
     pub(super) fn is_node_empty(&self, id: NodeId) -> bool {
         self.vms.on_node(id).next().is_none()
             && self.vms.outgoing_disks(id).next().is_none()
+            && self.vms.migrating_to(id).next().is_none()
             && self.jobs.on_node(id).next().is_none()
     }
 }

@@ -116,7 +116,7 @@ impl Nodes {
         timestamps.get(timestamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
-    pub(super) fn existing(&self, id: NodeId) -> Result<Node, Refusal> {
+    pub(in crate::engine::state) fn existing(&self, id: NodeId) -> Result<Node, Refusal> {
         let missing_error =
             || Refusal::not_found(format!("node {id} was not found: it has been removed or never existed"));
         self.all.get(&id).cloned().ok_or_else(missing_error)

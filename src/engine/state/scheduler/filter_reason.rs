@@ -26,6 +26,11 @@ pub(super) enum FilterReason<'a> {
     },
     /// The node cannot run VMs.
     Hypervisor,
+    Accelerator(&'a str),
+    MachineType(&'a str),
+    CpuModel(&'a str),
+    /// The node lacks the shared directory that holds the VM's disk.
+    SharedStorage,
     Image(&'a str),
     Label(&'a str),
     Affinity(&'a str),
@@ -69,6 +74,12 @@ impl FilterReason<'_> {
             FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),
             FilterReason::Architecture { requested } => format!("{node} does not have the architecture {requested}"),
             FilterReason::Hypervisor => format!("{node} cannot run VMs (see nodes/{node}/status)"),
+            FilterReason::Accelerator(name) => format!("{node} does not use the accelerator {name}"),
+            FilterReason::MachineType(name) => format!("{node} cannot run the machine type {name} (upgrade its QEMU)"),
+            FilterReason::CpuModel(name) => {
+                format!("{node} cannot run the CPU model {name} (choose a cpu-model= from nodes/{node}/status)")
+            }
+            FilterReason::SharedStorage => format!("{node} does not have the shared storage that holds its disk"),
             FilterReason::Image(image) => format!("{node} does not have the image {image}"),
             FilterReason::Label(label) => format!("{node} has no label {label}"),
             FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),

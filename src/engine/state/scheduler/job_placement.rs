@@ -68,7 +68,7 @@ impl Job {
 impl Vm {
     /// True if the VM is running and its guest is ready, so that jobs can start in it.
     pub(super) fn accepts_jobs(&self) -> bool {
-        self.guest_ready && self.actual == ActualState::Running
+        self.guest_ready && self.actual == ActualState::Running && self.migration.is_none()
     }
 }
 

@@ -5,10 +5,12 @@
 
 pub(super) mod backfill;
 pub(super) mod capacity;
+mod compatibility;
 pub(super) mod filter_reason;
 pub(super) mod invariants;
 pub(super) mod job_dispatch;
 pub(super) mod job_placement;
+mod live_drain;
 pub(super) mod parking;
 pub(super) mod reschedule;
 pub(super) mod reservation;

@@ -3,10 +3,12 @@
 //! [`settle_vms`] processes the consequences of an entry at its end, in bounded batches. Each entry examines a
 //! limited number of VMs and leaves the rest to the next entry; lease renewals guarantee that there is one.
 //!
-//! A drain moves one VM at a time, so that a service spread over several VMs stays available. It reserves capacity on
-//! another node, stops the VM and starts it there. The next VM follows only when this one is running or has failed.
+//! A drain first migrates VMs live (`live_drain`). It moves the others one at a time, so that a service spread over
+//! several VMs stays available: it reserves capacity on another node, stops the VM and starts it there. The next VM
+//! follows only when this one is running or has failed.
 
 use super::capacity::capacity_freed;
+use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
 use super::vm_placement::{VmPlacement, place};
 use crate::engine::state::node::apply::{change_node, remove_node};
@@ -116,7 +118,7 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
         if can_reserve && unplaced.len() < RESERVATION_CANDIDATES_MAX && lacks_only_capacity(tx.state, &vm) {
             unplaced.push(vm.clone());
         }
-        if vm.is_diskless() && vm.spec.constraints == Default::default() {
+        if vm.is_diskless() && vm.spec.constraints == Default::default() && vm.spec.cpu_model.is_none() {
             no_fit = Some(vm);
         }
     }
@@ -141,6 +143,10 @@ fn advance_drain(
         return Ok(false);
     }
     tx.state.nodes.set_moving_vm(id, None);
+    start_migrations(tx, id);
+    if has_migrations_left(tx.state, id) {
+        return Ok(false);
+    }
     let no_fit = match next_to_move(tx, id) {
         Ok((vm, placed)) => {
             let node_name = tx.state.nodes.get(placed.node).map(|node| node.name.clone()).unwrap_or_default();
@@ -179,14 +185,11 @@ fn is_move_over(tx: &Transaction<'_>, moving: VmId, from: NodeId) -> bool {
 fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacement), Vec<Arc<Vm>>> {
     let stays =
         |vm: &Vm| tx.state.nodes.get(id).is_some_and(|node| vm.spec.constraints.node.as_ref() == Some(&node.name));
-    // VMs with the same spec get the same result. The owner matters because affinity groups are per owner.
     let mut no_fit: Vec<&Arc<Vm>> = Vec::new();
     let is_stalled = tx.state.vms.stalled_disk_copy(id).is_some();
-    let is_movable = |vm: &&Arc<Vm>| vm.needs_new_node() && !stays(vm) && (vm.is_diskless() || !is_stalled);
+    let is_movable = |vm: &&Arc<Vm>| vm.needs_new_node() && !stays(vm) && !(vm.has_local_disk() && is_stalled);
     for vm in tx.state.vms.on_node(id).filter(is_movable).filter(|vm| tx.state.disk_use(vm).is_none()) {
-        let is_equivalent =
-            |other: &Vm| other.owner == vm.owner && other.spec == vm.spec && other.is_stopped() == vm.is_stopped();
-        if no_fit.iter().any(|other| is_equivalent(other)) {
+        if no_fit.iter().any(|other| other.is_placed_like(vm)) {
             continue;
         }
         match place_elsewhere(tx.state, vm, id) {
@@ -253,11 +256,11 @@ impl State {
         if !self.nodes.is_draining(node.id) {
             return Vec::new();
         }
-        let node_vms = self.vms.on_node(node.id).filter(|vm| Some(vm.id) != node.moving);
+        let node_vms = self.vms.on_node(node.id).filter(|vm| Some(vm.id) != node.moving && vm.migration.is_none());
         let stalled = self.vms.stalled_disk_copy(node.id);
         let blocker = |vm: &Arc<Vm>| match place_elsewhere(self, vm, node.id) {
             _ if self.disk_use(vm).is_some() => self.disk_use(vm).map(|reason| (vm.id, reason)),
-            Ok(_) if !vm.is_diskless() && vm.needs_new_node() => stalled
+            Ok(_) if vm.has_local_disk() && vm.needs_new_node() => stalled
                 .map(|stalled| (vm.id, format!("waiting for the disk of vm {stalled}, which cannot be copied yet"))),
             Err(refusal) if vm.needs_new_node() => Some((vm.id, refusal.message)),
             _ => None,

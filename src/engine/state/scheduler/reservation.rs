@@ -148,9 +148,10 @@ fn release_timelines(state: &State) -> Vec<(&Node, ReleaseTimeline)> {
 }
 
 /// True if the VM could move to or start on this node, filters aside. A drained VM must leave its node, and a VM
-/// with a disk can change nodes only if the disk is being evacuated.
+/// with a local disk can change nodes only if the disk is being evacuated.
 fn may_move_to(state: &State, node: &Node, vm: &Vm) -> bool {
-    let disk_allows = vm.disk_node().is_none_or(|at| at == node.id || state.nodes.is_evacuating_disks(at));
+    let disk_allows =
+        !vm.has_local_disk() || vm.disk_node().is_none_or(|at| at == node.id || state.nodes.is_evacuating_disks(at));
     disk_allows && (vm.node != Some(node.id) || vm.actual == ActualState::Waiting)
 }
 
@@ -162,7 +163,8 @@ fn lacks_only_capacity_on(state: &State, node: &Node, vm: &Vm) -> bool {
 
 /// True if the VM will be started or moved as soon as there is capacity.
 fn awaits_capacity(state: &State, vm: &Vm) -> bool {
-    let is_drained = || vm.node.is_some_and(|node| state.nodes.is_draining(node)) && vm.may_move();
+    let is_drained =
+        || vm.node.is_some_and(|node| state.nodes.is_draining(node)) && vm.may_move() && vm.migration.is_none();
     vm.actual == ActualState::Waiting || is_drained()
 }
 

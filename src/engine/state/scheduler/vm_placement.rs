@@ -5,12 +5,13 @@
 //! the `place=` policy. Ties go to the lowest ID.
 
 use super::capacity::free_capacity_given;
+use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::engine::state::node::{NO_HYPERVISOR, Unschedulable};
 use crate::engine::state::rules::RULES_DISK_IMAGES;
 use crate::engine::state::vm::affinity::AffinityGroup;
 use crate::engine::state::vm::spec::UNIT_BYTES;
-use crate::engine::state::{Allocation, Node, NodeId, PlacementPolicy, State, Vm};
+use crate::engine::state::{ActualState, Allocation, Node, NodeId, PlacementPolicy, State, Vm};
 use crate::text::{Refusal, size};
 use crate::util::mutants::{Mutant, injected};
 use std::cmp::Reverse;
@@ -37,21 +38,9 @@ pub(in crate::engine::state) fn place(
     excluded: Option<NodeId>,
 ) -> Result<VmPlacement, Refusal> {
     let (pinned, candidates) = candidates(state, vm);
-    let (mut eligible, mut filter_reasons, mut considered) = (Vec::new(), Vec::new(), 0_usize);
-    for node in candidates.filter(|node| Some(node.id) != excluded) {
-        considered += 1;
-        match vm_filter_reason(state, node, vm) {
-            None => eligible.push(node),
-            Some(filter_reason) if filter_reasons.len() < NODES_NAMED_MAX => filter_reasons.push((node, filter_reason)),
-            Some(_) => {}
-        }
-    }
-    let free = |node: &&Node| free_for_vm(state, node, vm, Allocation::default()).0;
-    let (best, which) = match vm.spec.place {
-        PlacementPolicy::Spread => (eligible.iter().copied().max_by_key(|node| (free(node), Reverse(node.id))), "most"),
-        PlacementPolicy::Pack => (eligible.iter().copied().min_by_key(|node| (free(node), node.id)), "least"),
-    };
-    let Some(best) = best else { return Err(no_capacity_error(vm, &filter_reasons, considered, pinned.is_some())) };
+    let candidates = candidates.filter(|node| Some(node.id) != excluded);
+    let Ranking { best, eligible, considered } = rank(state, vm, candidates, pinned.is_some(), vm_filter_reason)?;
+    let which = if vm.spec.place == PlacementPolicy::Spread { "most" } else { "least" };
     let of = |id: Option<NodeId>| eligible.iter().find(|node| Some(node.id) == id);
     let preferred = of(vm.reserved).or_else(|| of(vm.node));
     let node = preferred.map_or(best.id, |node| node.id);
@@ -65,6 +54,55 @@ pub(in crate::engine::state) fn place(
         _ => format!("the {which} free memory among {} eligible nodes of {considered}", eligible.len()),
     };
     Ok(VmPlacement { node, reason })
+}
+
+/// Chooses the target of a live migration, or checks the `wanted` one.
+///
+/// # Errors
+/// ENOSPC, with the reason for each node.
+pub(in crate::engine::state) fn place_migration<'s>(
+    state: &'s State,
+    vm: &Vm,
+    wanted: Option<&Node>,
+) -> Result<&'s Node, Refusal> {
+    let is_candidate = |node: &&Node| vm.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
+    Ok(rank(state, &vm.as_running(), state.nodes.iter().filter(is_candidate), false, migration_filter_reason)?.best)
+}
+
+fn migration_filter_reason<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
+    vm_filter_reason(state, node, vm).or_else(|| migration_mismatch(node, vm))
+}
+
+/// The candidates that pass a filter, and the one that `place=` prefers.
+struct Ranking<'s> {
+    best: &'s Node,
+    eligible: Vec<&'s Node>,
+    considered: usize,
+}
+
+fn rank<'s>(
+    state: &State,
+    vm: &Vm,
+    candidates: impl Iterator<Item = &'s Node>,
+    is_pinned: bool,
+    filter: for<'v> fn(&State, &Node, &'v Vm) -> Option<FilterReason<'v>>,
+) -> Result<Ranking<'s>, Refusal> {
+    let (mut eligible, mut filter_reasons, mut considered) = (Vec::new(), Vec::new(), 0_usize);
+    for node in candidates {
+        considered += 1;
+        match filter(state, node, vm) {
+            None => eligible.push(node),
+            Some(filter_reason) if filter_reasons.len() < NODES_NAMED_MAX => filter_reasons.push((node, filter_reason)),
+            Some(_) => {}
+        }
+    }
+    let free = |node: &&Node| free_for_vm(state, node, vm, Allocation::default()).0;
+    let best = match vm.spec.place {
+        PlacementPolicy::Spread => eligible.iter().copied().max_by_key(|node| (free(node), Reverse(node.id))),
+        PlacementPolicy::Pack => eligible.iter().copied().min_by_key(|node| (free(node), node.id)),
+    };
+    let best = best.ok_or_else(|| no_capacity_error(vm, &filter_reasons, considered, is_pinned))?;
+    Ok(Ranking { best, eligible, considered })
 }
 
 /// Checks that a VM's next generation can start on its current node.
@@ -83,14 +121,13 @@ pub(in crate::engine::state) fn place_on_current_node(state: &State, vm: &Vm) ->
         None => {
             Ok(VmPlacement { node: node.id, reason: vm.placement_reason.as_deref().unwrap_or_default().to_owned() })
         }
-        Some(filter_reason) => Err(no_capacity_error(vm, &[(node, filter_reason)], 1, !vm.is_diskless())),
+        Some(filter_reason) => Err(no_capacity_error(vm, &[(node, filter_reason)], 1, vm.has_local_disk())),
     }
 }
 
-/// The node that the VM's disk pins it to, if any, and the candidate nodes. A disk on a node that is being emptied
-/// does not pin its VM, unless it is in use.
+/// The node that the VM's disk pins it to, if any, and the candidate nodes.
 fn candidates<'s>(state: &'s State, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
-    let pinned = vm.disk_node().filter(|at| !state.nodes.is_evacuating_disks(*at) || state.disk_use(vm).is_some());
+    let pinned = state.node_pinned_by_disk(vm);
     match (pinned, &vm.spec.constraints.node) {
         (Some(id), _) => (pinned, Box::new(state.nodes.get(id).into_iter())),
         (None, Some(name)) => (None, Box::new(state.nodes.named(name).into_iter())),
@@ -137,6 +174,9 @@ pub(super) fn vm_shortage<'v>(
     if node.hypervisor == NO_HYPERVISOR {
         return Some(FilterReason::Hypervisor);
     }
+    if let Some(mismatch) = boot_mismatch(node, vm) {
+        return Some(mismatch);
+    }
     let is_available = |name: &str| state.images.named(name).is_some_and(|image| image.is_available_on(node.id));
     if let Some(missing) = vm.images().find(|name| !is_available(name)) {
         return Some(FilterReason::Image(missing));
@@ -150,7 +190,8 @@ pub(super) fn vm_shortage<'v>(
         return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });
     }
     // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
-    if disk_bytes < requested_disk && vm.node != Some(node.id) && vm.disk_node() != Some(node.id) {
+    let needs_space = vm.has_local_disk() && vm.node != Some(node.id) && vm.disk_node() != Some(node.id);
+    if needs_space && disk_bytes < requested_disk {
         return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
     }
     None
@@ -197,7 +238,7 @@ pub(in crate::engine::state) fn check_disk_resize(state: &State, vm: &Vm, wanted
         )));
     }
     // A new disk is not checked here, because it is created on a node that has space.
-    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| current > 0 && requested > current);
+    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| vm.has_local_disk() && requested > current);
     let remaining = |node: &Node| free_for_vm(state, node, vm, Allocation::default()).2;
     match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
         Some((node, remaining)) => {
@@ -222,6 +263,14 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
     }
     let pinned = if is_pinned && considered > 0 { "; its disk is there" } else { "" };
     Refusal::no_space(format!("no capacity: {}{pinned}", clauses.join("; ")))
+}
+
+impl Vm {
+    /// True if two VMs of one node fit on the same other nodes. The owner matters because affinity groups are per owner.
+    pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
+        (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
+            && (&self.hardware, &self.shared_storage) == (&other.hardware, &other.shared_storage)
+    }
 }
 
 impl State {
@@ -249,6 +298,14 @@ impl State {
                 let _ = writeln!(text, "    no other node: it requires node={name}");
             }
             (None, None) => {}
+        }
+        if vm.actual == ActualState::Running && vm.hardware.is_some() && vm.spec.constraints.node.is_none() {
+            let running = vm.as_running();
+            for node in self.nodes.iter().filter(|node| vm.node != Some(node.id)) {
+                let line = migration_filter_reason(self, node, &running)
+                    .map_or_else(|| format!("{} is eligible", node.name), |reason| reason.describe(&node.name));
+                let _ = writeln!(text, "    live migration: {line}");
+            }
         }
         text
     }

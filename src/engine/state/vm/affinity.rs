@@ -34,7 +34,7 @@ impl Vm {
     /// reservation.
     pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
         let here = self.node.filter(|_| self.allocated_bytes > 0);
-        here.into_iter().chain(self.reserved)
+        here.into_iter().chain(self.reserved).chain(self.migration_target())
     }
 
     /// Each of its groups, with each node on which it counts as a member.

@@ -2,7 +2,9 @@
 
 use super::VmTransition;
 use super::boot::{check_boot, check_image_change, resolve_boot};
+use super::disk::check_failover;
 use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use super::migration::apply as migration;
 use super::snapshot;
 use crate::engine::state::network::attachment::check_publishable;
 use crate::engine::state::network::{check_low_ports, check_service_ports};
@@ -32,6 +34,8 @@ pub(in crate::engine::state) fn create_vm(
 /// Checks a new VM against the rules and its owner's quota, and allocates its id and address. The caller stores it.
 pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Vm, Refusal> {
     spec.check()?;
+    let shared_storage = tx.state.nodes.shared_storage();
+    check_failover(spec, shared_storage.as_ref())?;
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
     }
@@ -40,6 +44,7 @@ pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &V
     check_boot(&tx.state.images, &spec, boot.as_ref())?;
     // The defaults taken from the image must be within bounds too.
     spec.check()?;
+    check_failover(&spec, shared_storage.as_ref())?;
     snapshot::check_schedule(&spec)?;
     let id = tx.state.vms.next_id()?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
@@ -48,7 +53,11 @@ pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &V
     check_publishable(tx.state, &spec)?;
     let ip = tx.state.ipam.allocate(spec.pool(), id.0, spec.ip, tx.cx.now, tx.cx.seq)?;
     tx.cx.touch(ObjectKind::Pool);
-    let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, tx.user(), ip, tx.cx.now) };
+    let vm = Vm {
+        boot: boot.map(Arc::new),
+        shared_storage: shared_storage.filter(|_| spec.disk_bytes.is_some()),
+        ..Vm::new(id, vm_name, &spec, tx.user(), ip, tx.cx.now)
+    };
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
     Ok(vm)
 }
@@ -72,7 +81,7 @@ pub(in crate::engine::state) fn vm_verb(
         }
         VmVerb::Kill => vm.stop(0),
         VmVerb::Restart => vm.restart(),
-        VmVerb::Pause => vm.pause(),
+        VmVerb::Pause => vm.check_not_migrating().and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
         VmVerb::Delete => snapshot::check_not_read(tx.state, &vm, None).and_then(|()| vm.delete()),
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
@@ -83,6 +92,8 @@ pub(in crate::engine::state) fn vm_verb(
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
         VmVerb::Revert { name } => snapshot::revert(&mut vm, name),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
+        VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
+        VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
     }?;
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     tx.state.check_user_quota(&vm.owner, needed.minus(charged))?;
@@ -106,6 +117,11 @@ fn set_vm(
     let spec = Arc::new(vm.spec.with_changes(changes));
     check_boot(&tx.state.images, &spec, vm.boot.as_deref())?;
     spec.check()?;
+    let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
+    if adds_disk {
+        vm.shared_storage = tx.state.nodes.shared_storage();
+    }
+    check_failover(&spec, vm.shared_storage.as_ref())?;
     snapshot::check_schedule(&spec)?;
     if spec.image != vm.spec.image {
         tx.state.images.check_ready(&spec.image)?;
@@ -123,9 +139,10 @@ fn set_vm(
     }
     if spec.disk_bytes != vm.spec.disk_bytes {
         vm.check_no_disk_job()?;
+        vm.check_not_migrating()?;
     }
     check_disk_resize(tx.state, vm, spec.disk_bytes)?;
-    if vm.is_diskless() && spec.disk_bytes.is_some() {
+    if adds_disk {
         vm.add_disk()?;
     }
     vm.set(name, spec)
@@ -182,6 +199,9 @@ pub(in crate::engine::state) fn vm_report(
         let change = vm.disk_write_reported(tx.cx.node, write)?;
         return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
     }
+    if let VmReport::Migration { id, report } = report {
+        return migration::reported(tx, vm, *id, report);
+    }
     if vm.node != Some(tx.cx.node) {
         return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
     }
@@ -202,6 +222,11 @@ pub(in crate::engine::state) fn vm_report(
     }
     let change = match report {
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
+        VmReport::Hardware(hardware) => {
+            hardware.check()?;
+            tx.state.vms.annotate(tx.cx, Vm { hardware: Some(Arc::new(hardware.clone())), ..vm });
+            return Ok(Reply::Done);
+        }
         _ => vm.report(report, tx.cx.now)?,
     };
     apply_vm_change(tx, vm, change, OnNoCapacity::Wait)

@@ -2,7 +2,7 @@
 
 use super::VmTransition;
 use super::spec::UNIT_BYTES;
-use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, HaPolicy, Images, Vm, VmSpec};
+use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
 use crate::text::{Refusal, size};
 use std::sync::Arc;
 
@@ -40,11 +40,6 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
             None => Ok(()),
         };
     };
-    if spec.ha == HaPolicy::Restart {
-        return Err(Refusal::invalid(format!(
-            "invalid ha=restart: a VM of the disk image '{name}' has its root disk on one node; leave out ha="
-        )));
-    }
     if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
         let (given, minimum) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
         return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {minimum}")));

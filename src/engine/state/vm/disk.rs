@@ -1,10 +1,14 @@
-//! Disk location and migration. A disk pins its VM to a node, unless the node is drained, in which case the disk moves
+//! Disk location and moves. A local disk pins its VM to a node, unless the node is drained, in which case the disk moves
 //! with the VM. The new node copies it from the old one, which keeps it until the log records that the copy is
 //! complete. There is always exactly one authoritative copy.
+//!
+//! A disk on shared storage is never copied. The VM's node is the only one that may write it, so such a VM keeps a node
+//! even while it is stopped.
 
 use super::{ActualState, ERROR_BYTES_MAX, Vm};
 use crate::engine::state::event::truncate_message;
-use crate::engine::state::{Constraints, EventKind, NodeId, VmSpec};
+use crate::engine::state::{Constraints, EventKind, HaPolicy, NodeId, State, VmSpec};
+use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -26,6 +30,27 @@ pub struct DiskMove {
     pub copy: u64,
 }
 
+/// Refuses `ha=restart` for a VM with a local disk.
+pub(super) fn check_failover(spec: &VmSpec, shared_storage: Option<&Arc<str>>) -> Result<(), Refusal> {
+    if spec.ha != HaPolicy::Restart || spec.disk_bytes.is_none() || shared_storage.is_some() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        "invalid ha=restart: the disk is stored on one node and is unavailable if that node is lost; leave out ha=, \
+         or create the VM after setting [storage] shared on the nodes",
+    ))
+}
+
+impl State {
+    /// The node that the VM's disk ties it to. A disk that is not in use can leave a node that is being emptied, and a
+    /// shared one any node.
+    pub(in crate::engine::state) fn node_pinned_by_disk(&self, vm: &Vm) -> Option<NodeId> {
+        let may_leave =
+            |at| if vm.has_local_disk() { self.nodes.is_evacuating_disks(at) } else { !vm.is_disk_being_written() };
+        vm.disk_node().filter(|at| !may_leave(*at) || self.disk_use(vm).is_some())
+    }
+}
+
 impl Vm {
     /// The node with the authoritative copy of its disk, if there is one.
     pub fn disk_node(&self) -> Option<NodeId> {
@@ -40,7 +65,7 @@ impl Vm {
 
     /// Assigns it to a node in the entry `seq`, and starts a disk move if its disk is elsewhere.
     pub(in crate::engine::state) fn assign_node(&mut self, node: NodeId, seq: u64) {
-        let from = self.disk_node().filter(|from| *from != node);
+        let from = self.disk_node().filter(|from| *from != node && self.has_local_disk());
         // A move to the same node that is in progress continues.
         if from.is_none() || self.node != Some(node) {
             (self.disk_move, self.disk_copy_error) = (from.map(|from| DiskMove { from, copy: seq }), None);

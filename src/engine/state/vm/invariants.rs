@@ -2,11 +2,12 @@
 
 use super::ERROR_BYTES_MAX;
 use super::affinity::AffinityGroup;
+use super::disk::check_failover;
 use super::snapshot::snapshot_invariants;
 use super::table::VmCounts;
 use crate::engine::state::check::{Invariant, check_all};
 use crate::engine::state::index::changed;
-use crate::engine::state::{ActualState, DesiredState, NodeId, State, Vm, VmId, Vms};
+use crate::engine::state::{ActualState, DesiredState, Node, NodeId, State, Vm, VmId, Vms};
 use crate::text::name;
 use imbl::OrdMap;
 use std::sync::Arc;
@@ -68,7 +69,18 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
             "a disk moves from another node, which exists",
         ),
         (vm.disk_copy_error.is_none() || vm.disk_move.is_some(), "only a moving disk has a transfer problem"),
-        (vm.disk_move.is_none() || !vm.is_diskless(), "only a VM that is bound to a node has a disk move"),
+        (vm.disk_move.is_none() || vm.has_local_disk(), "only a local disk moves"),
+        (vm.shared_storage.is_none() || !vm.is_diskless(), "only a disk is on shared storage"),
+        (check_failover(&vm.spec, vm.shared_storage.as_ref()).is_ok(), "a VM with a local disk does not fail over"),
+        (
+            vm.migration.is_none() || vm.actual == ActualState::Running && vm.disk_job.is_none(),
+            "only a running VM without a disk job migrates",
+        ),
+        (
+            vm.migration_target()
+                .is_none_or(|to| vm.node != Some(to) && state.nodes.get(to).is_some_and(Node::is_live)),
+            "it migrates to another node, which is live",
+        ),
         (vm.disk_move.is_none() || !is_running, "a running VM has no disk move"),
         ((vm.allocated_bytes > 0) == (vm.allocated_cpus > 0), "memory and CPUs are allocated together"),
         (!vm.is_active() || vm.allocated_bytes > 0, "an active VM has memory allocated"),

@@ -5,7 +5,7 @@ use crate::engine::state::archive::emit::archive_vm_change;
 use crate::engine::state::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::engine::state::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
 use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, HealthState, Node, NodeId, ObjectKind, Reply, Vm};
+use crate::engine::state::{ActualState, EventKind, HealthState, Node, NodeId, ObjectKind, Reply, Vm};
 use crate::text::Refusal;
 use std::sync::Arc;
 
@@ -39,6 +39,12 @@ pub(in crate::engine::state) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event
     let (old, new) = tx.state.vms.store(tx.cx, vm, event);
     archive_vm_change(tx, old.as_ref(), Some(&new));
     account_for_vm(tx, old.as_deref(), Some(&new));
+    // Every transition that ends a run passes here, so none has to remember the migration.
+    if new.migration.is_some() && new.actual != ActualState::Running {
+        let mut vm = Vm::clone(&new);
+        let event = vm.fail_migration("the VM stopped running");
+        store_vm(tx, vm, event);
+    }
 }
 
 fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {

@@ -39,6 +39,7 @@ mod health;
 pub mod health_check;
 pub(super) mod invariants;
 pub(super) mod lifecycle;
+pub(super) mod migration;
 mod node_failure;
 mod report;
 mod restore;
@@ -54,7 +55,10 @@ pub use health::{HEALTH_RESTARTS_MAX, HealthPolicy, VmHealth};
 
 use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::keyword_enum::words;
-use super::{Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, Subject, VmId, VmSpec};
+use super::{
+    Allocation, DiskImage, Event, EventKind, HaPolicy, History, Migration, NodeId, Subject, VirtualHardware, VmId,
+    VmSpec,
+};
 use crate::text::Refusal;
 use crate::util::added;
 use crate::util::clock::HybridTime;
@@ -207,6 +211,24 @@ pub struct Vm {
     /// True from its creation as a clone until its disk has been copied. It stays true if the copy fails.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_unfinished_clone: bool,
+    /// Its undecided live migration. Capacity is reserved on the target.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub migration: Option<Migration>,
+    /// Why its last migration failed, until the next one starts.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub migration_error: Option<Arc<str>>,
+    /// The id of its last successful migration; 0 if none. A process of another epoch is a stale copy.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub migration_epoch: u64,
+    /// The migrations of this generation that have failed in a row while its node was draining.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub drain_failures: u8,
+    /// The virtual hardware of its last start. None if a release without live migration started it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub hardware: Option<Arc<VirtualHardware>>,
+    /// The id of the shared storage that holds its disk; None for a local disk.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub shared_storage: Option<Arc<str>>,
 }
 
 /// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
@@ -271,6 +293,12 @@ impl Vm {
             last_snapshot_number: 0,
             last_scheduled_ms: 0,
             is_unfinished_clone: false,
+            migration: None,
+            migration_error: None,
+            migration_epoch: 0,
+            drain_failures: 0,
+            hardware: None,
+            shared_storage: None,
         }
     }
 
@@ -279,6 +307,7 @@ impl Vm {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() => false,
             _ if self.disk_job.is_some() && self.node.is_some() => false,
+            (_, ActualState::Running) if self.migration.is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,
             (DesiredState::Stopped, ActualState::Stopped | ActualState::Defined) => true,
             (_, ActualState::Failed) => self.retry_at_ms.is_none(),
@@ -313,7 +342,11 @@ impl Vm {
         }
     }
 
-    /// True if it has no disk, and so no data that exists on only one node.
+    /// True if it has data that exists on only one node.
+    pub fn has_local_disk(&self) -> bool {
+        !self.is_diskless() && self.shared_storage.is_none()
+    }
+
     pub fn is_diskless(&self) -> bool {
         self.spec.disk_bytes.is_none()
     }
@@ -322,7 +355,8 @@ impl Vm {
     pub(super) fn allocations(&self) -> impl Iterator<Item = (NodeId, Allocation)> {
         let compute =
             Allocation { memory_bytes: self.allocated_bytes, cpus: u64::from(self.allocated_cpus), disk_bytes: 0 };
-        let disk = Allocation { disk_bytes: self.spec.disk_bytes.unwrap_or_default(), ..Allocation::default() };
+        let disk_bytes = self.spec.disk_bytes.filter(|_| self.has_local_disk()).unwrap_or_default();
+        let disk = Allocation { disk_bytes, ..Allocation::default() };
         let requested = Allocation { memory_bytes: self.spec.memory_bytes, cpus: u64::from(self.spec.cpus), ..disk };
         let is_late = injected(Mutant::PromiseLate);
         let compute = if is_late && self.actual == ActualState::Starting { Allocation::default() } else { compute };
@@ -331,6 +365,7 @@ impl Vm {
         on_node
             .into_iter()
             .chain(on_disk_source)
+            .chain(self.migration_target().map(|node| (node, compute.plus(disk))))
             .chain(self.reserved.filter(|_| !is_late).map(|node| (node, requested)))
             .filter(|(_, allocation)| *allocation != Allocation::default())
     }
@@ -351,7 +386,7 @@ impl Vm {
         EventKind::Waiting(truncate_message(reason, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    /// Resets the runtime state of a VM that has no process. It keeps its node only if it has a disk there.
+    /// Resets the runtime state of a VM that has no process. It keeps its node only if it has a disk.
     fn vacate_node(&mut self) {
         self.release_resources();
         (self.pid, self.started, self.guest_ready, self.retry_at_ms) = (None, None, false, None);
@@ -372,7 +407,7 @@ impl Vm {
         (self.reserved, self.placement_reason) = (None, Some(truncate_message(reason, ERROR_BYTES_MAX)));
         (self.allocated_bytes, self.allocated_cpus) = (self.spec.memory_bytes, self.spec.cpus);
         self.fenced = self.spec.ha == HaPolicy::Restart;
-        (self.started_spec, self.cloud_init) = (None, None);
+        (self.started_spec, self.cloud_init, self.drain_failures) = (None, None, 0);
         (self.pid, self.started, self.guest_ready) = (None, None, false);
         (self.retry_at_ms, self.stop_grace_ms) = (None, self.spec.grace_ms);
         EventKind::Starting { generation: self.generation }

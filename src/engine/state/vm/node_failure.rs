@@ -2,7 +2,7 @@
 
 use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::engine::state::event::truncate_message;
-use crate::engine::state::{ActualState, DesiredState, DiskId, EventKind, RestartPolicy, Vm, frozen_messages};
+use crate::engine::state::{ActualState, DesiredState, DiskId, EventKind, Node, RestartPolicy, Vm, frozen_messages};
 use crate::util::mutants::{Mutant, injected};
 
 impl Vm {
@@ -35,7 +35,7 @@ impl Vm {
             };
         }
         let is_fenced = self.fenced && !self.unfenced_before || injected(Mutant::StayMoved);
-        if awaits_retry && self.is_diskless() || self.is_active() && is_fenced {
+        if awaits_retry && !self.has_local_disk() || self.is_active() && is_fenced {
             return self.ended();
         }
         if !self.is_active() {
@@ -54,17 +54,31 @@ impl Vm {
         }
     }
 
-    /// An operator has declared the node and all its data permanently gone.
-    pub(in crate::engine::state) fn node_forgotten(&mut self, node_name: &str, seq: u64) -> VmTransition {
+    /// An operator has declared the node and all its data permanently gone. One of `heirs` takes over a shared disk.
+    pub(in crate::engine::state) fn node_forgotten(
+        &mut self,
+        node_name: &str,
+        heirs: &[Node],
+        seq: u64,
+    ) -> VmTransition {
         let source_node = self.disk_move.map(|disk| disk.from);
-        let was_lost = !self.is_diskless() && source_node.is_none();
+        let was_lost = self.has_local_disk() && source_node.is_none();
         self.node_back(node_name);
         // The VM has failed permanently and no new start was requested.
         let failed_permanently = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
         self.vacate_node();
         self.node = source_node;
+        if self.shared_storage.is_some() {
+            let rank = |node: &&Node| (node.platform.shared_storage == self.shared_storage, node.is_live());
+            self.node = heirs.iter().max_by_key(rank).map(|node| node.id);
+            self.abandon_disk_write();
+        }
         if self.actual == ActualState::Deleting {
-            return VmTransition::Remove;
+            return if self.shared_storage.is_some() {
+                VmTransition::Changed(EventKind::Deleting)
+            } else {
+                VmTransition::Remove
+            };
         }
         if failed_permanently && !was_lost {
             return VmTransition::Changed(EventKind::Unassigned);

@@ -101,9 +101,14 @@ impl Vm {
                 _,
             ) => Ok(VmTransition::Unchanged),
             // They need more than the VM, so `vm_report` has handled them.
-            (VmReport::DiskWrite(_) | VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. }, _) => {
-                Ok(VmTransition::Unchanged)
-            }
+            (
+                VmReport::DiskWrite(_)
+                | VmReport::DiskJob { .. }
+                | VmReport::SnapshotDue { .. }
+                | VmReport::Hardware(_)
+                | VmReport::Migration { .. },
+                _,
+            ) => Ok(VmTransition::Unchanged),
         }
     }
 

@@ -43,7 +43,7 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
     let autostart = would_autostart(&vm);
     let location =
         old_node.map_or("it was waiting for capacity".to_owned(), |old_node| format!("it was on node '{old_node}'"));
-    let disk = if old_node.is_some() && !vm.is_diskless() {
+    let disk = if old_node.is_some() && vm.has_local_disk() {
         format!(
             "; its disk is on that node: copy vms/{} from that node's data directory to a new node's and set node= \
              to the new node, or {}it starts with an empty disk",
@@ -57,6 +57,7 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
         if autostart { ": make sure that it is not running in the old cluster, then start or delete it" } else { "" };
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     (vm.node, vm.disk_move, vm.disk_copy_error, vm.reserved) = (None, None, None, None);
+    vm.migration = None;
     vm.abandon_disk_write();
     // Its snapshots stay, because their files may be copied to a new node. Those may hold writes made since a revert.
     vm.abandon_disk_replacement();

@@ -36,7 +36,7 @@ pub struct Vms {
     pub(super) counts: VmCounts,
 }
 
-/// Counters that keep the cost of the status files and quota checks independent of the number of VMs.
+/// Counters that keep the cost of the status files, quota checks and drains independent of the number of VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct VmCounts {
     by_state: Counts<ActualState>,
@@ -44,6 +44,7 @@ pub(super) struct VmCounts {
     by_node: Counts<NodeId>,
     by_clone_source: Counts<VmId>,
     by_owner: UsageByOwner,
+    migrating: OrdSet<VmId>,
 }
 
 impl VmCounts {
@@ -60,6 +61,8 @@ impl VmCounts {
         let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
         self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
+        let migrating = |vm: &Vm| vm.migration.map(|_| vm.id);
+        update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));
     }
 }
 
@@ -117,6 +120,20 @@ impl Vms {
     pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
         let placed = self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX)));
         placed.filter_map(|(_, vm)| self.all.get(vm))
+    }
+
+    /// The VMs that are migrating to a node, in id order.
+    pub fn migrating_to(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.migrating().filter(move |vm| vm.migration_target() == Some(node))
+    }
+
+    /// The VMs that are migrating from a node, in id order.
+    pub fn migrating_from(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.migrating().filter(move |vm| vm.node == Some(node))
+    }
+
+    fn migrating(&self) -> impl Iterator<Item = &Arc<Vm>> {
+        self.counts.migrating.iter().filter_map(|id| self.all.get(id))
     }
 
     /// The number of VMs placed on a node.
@@ -247,7 +264,13 @@ impl Vms {
         (old, new)
     }
 
-    /// Replaces a VM in a preview, without a new version or an event.
+    /// Stores an observation, such as progress. It has no event, and does not make a user's `version=` stale.
+    pub(super) fn annotate(&mut self, cx: &mut Context, vm: Vm) {
+        self.replace(cx, Vm { changed: cx.now, changed_seq: cx.seq, ..vm });
+        cx.touch(ObjectKind::Vm);
+    }
+
+    /// Replaces a VM without a new version or an event.
     pub(in crate::engine::state) fn replace(&mut self, cx: &mut Context, vm: Vm) {
         let new = Arc::new(vm);
         let old = self.all.insert(new.id, new.clone());

@@ -22,7 +22,7 @@ pub(in crate::engine::state::vm) fn clone_vm(
     let (node, snapshot) = source.snapshot_to_copy(snapshot)?;
     // The MAC address, the UUID and the cloud-init instance derive from the new id.
     let spec = VmSpec { ip: None, publish: Vec::new(), ..VmSpec::clone(&source.spec) };
-    let vm = admit_vm(tx, name, &spec)?;
+    let vm = Vm { shared_storage: source.shared_storage.clone(), ..admit_vm(tx, name, &spec)? };
     check_disk_fits(tx.state, &vm, node)?;
     let clone = Vm {
         // Only a VM that has had a generation can have files on a node.

@@ -23,11 +23,12 @@ impl VmSpec {
 }
 
 impl Vm {
-    /// When its next scheduled snapshot is due, in cluster time. None unless it is running and has no disk job.
+    /// When its next scheduled snapshot is due, in cluster time. None unless it is running and its disk is idle.
     pub fn next_snapshot_ms(&self) -> Option<u64> {
         let every_ms = self.spec.snapshot_interval_ms()?;
         let previous_ms = self.last_scheduled_ms.max(self.created.millis());
-        (self.actual == ActualState::Running && self.disk_job.is_none()).then(|| previous_ms.saturating_add(every_ms))
+        let is_idle = self.disk_job.is_none() && self.migration.is_none();
+        (self.actual == ActualState::Running && is_idle).then(|| previous_ms.saturating_add(every_ms))
     }
 }
 

@@ -149,6 +149,7 @@ impl Vm {
             return self.being_deleted().map(drop);
         }
         self.check_not_failed_clone()?;
+        self.check_not_migrating()?;
         if self.is_diskless() {
             return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; set disk= first")));
         }

@@ -104,6 +104,9 @@ spec_and_changes! {
         /// How many scheduled snapshots are kept.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub snapshot_keep: Option<u8> = None => Option<u8>,
+        /// A CPU model of QEMU; None gives the guest its host's CPU.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub cpu_model: Option<String> = None => Option<String>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -115,16 +118,9 @@ impl VmSpec {
     /// The attributes of `vms/new` and of the verb `set`.
     pub const ATTRIBUTES: Table<VmSpec, SpecChanges> = Table(table::ROWS);
 
-    /// Checks that all attributes are within their bounds and compatible with each other (EINVAL).
+    /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
-        VmSpec::ATTRIBUTES.check(self)?;
-        if self.disk_bytes.is_some() && self.ha == HaPolicy::Restart {
-            return Err(Refusal::invalid(
-                "invalid ha=restart: a disk is stored on one node and is unavailable if that node is lost; leave out \
-                 disk= or ha=",
-            ));
-        }
-        Ok(())
+        VmSpec::ATTRIBUTES.check(self)
     }
 
     /// Checks that a grace period is within [`GRACE_MS`] (EINVAL).

@@ -10,6 +10,39 @@ use std::fmt;
 /// The most SSH keys of one VM.
 const SSH_KEYS_MAX: usize = 32;
 
+const CPU_MODEL_BYTES_MAX: usize = 64;
+
+/// The name of a CPU model. It goes on QEMU's command line, where a comma would add properties.
+pub(super) struct CpuModel;
+
+impl Syntax<String> for CpuModel {
+    fn form(&self) -> Form {
+        Form::new("NAME")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        Ok(word.text.to_owned())
+    }
+
+    fn check(&self, name: &str, model: &String) -> Result<(), Refusal> {
+        let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if (1..=CPU_MODEL_BYTES_MAX).contains(&model.len()) && model.bytes().all(is_legal) {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "invalid {name}=: expected 1 to {CPU_MODEL_BYTES_MAX} letters, digits, '-', '_' and '.', such as Nehalem"
+        )))
+    }
+
+    fn print(&self, model: &String, line: &mut Printer<'_>) -> fmt::Result {
+        line.text(model)
+    }
+
+    fn json(&self, model: &String) -> Value {
+        model.as_str().into()
+    }
+}
+
 /// Public keys. A value may be a whole authorized_keys file.
 pub(super) struct SshKeys;
 

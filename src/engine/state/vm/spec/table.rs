@@ -1,11 +1,13 @@
 //! The table of VM attributes.
 
-use super::syntax::{AllowRules, HealthChecks, PortForwards, SshKeys};
+use super::syntax::{AllowRules, CpuModel, HealthChecks, PortForwards, SshKeys};
 use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
     RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
-use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS};
+use crate::engine::state::rules::{
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS,
+};
 use crate::engine::state::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
 use crate::engine::state::{DEFAULT_POOL, Firmware, OnUnhealthy};
 use crate::text::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
@@ -69,7 +71,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "ha",
         settable!(ha, Keyword(HaPolicy::WORDS)),
-        "if its node is lost: stay, or restart on another one (not with disk=)",
+        "if its node is lost: stay, or restart on another one (not with a local disk)",
     )
     .at_next_start(),
     row("node", settable!(constraints.node, Clearable(OrEmpty(Name))), "run only on this node"),
@@ -158,6 +160,15 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .since(RULES_SNAPSHOTS)
         .default_text("7")
         .json_key("snapshot_keep"),
+    row(
+        "cpu-model",
+        settable!(cpu_model, Clearable(CpuModel)),
+        "a CPU model that nodes/NAME/status lists, for migration among different hosts",
+    )
+    .since(RULES_MIGRATION)
+    .default_text("the host's CPU")
+    .json_key("cpu_model")
+    .at_next_start(),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

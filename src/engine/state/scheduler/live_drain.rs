@@ -1,0 +1,48 @@
+//! The first stage of a drain: live migration of every VM that allows it.
+
+use super::vm_placement::place_migration;
+use crate::engine::state::transaction::Transaction;
+use crate::engine::state::vm::lifecycle::store_vm;
+use crate::engine::state::vm::migration::apply::check_migratable;
+use crate::engine::state::{Node, NodeId, State, Vm};
+
+/// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
+const MIGRATIONS_MAX: usize = 4;
+/// The failed migrations after which a drain stops the VM to move it.
+const FAILURES_MAX: u8 = 3;
+/// The most differing VMs that one search tries to place.
+const PLACEMENTS_MAX: usize = 256;
+
+/// Starts migrations from the node, up to the limit.
+pub(super) fn start_migrations(tx: &mut Transaction<'_>, id: NodeId) {
+    while tx.state.nodes.get(id).is_some_and(Node::is_live)
+        && tx.state.vms.migrating_from(id).count() < MIGRATIONS_MAX
+        && let Some((vm, target)) = next_to_migrate(tx.state, id)
+    {
+        let mut vm = vm.clone();
+        let event = vm.begin_migration(target, None, tx.cx.seq);
+        store_vm(tx, vm, event);
+    }
+}
+
+/// True while a migration from the node is running, or will start once its daemon is back.
+pub(super) fn has_migrations_left(state: &State, id: NodeId) -> bool {
+    state.vms.migrating_from(id).next().is_some() || next_to_migrate(state, id).is_some()
+}
+
+fn next_to_migrate(state: &State, id: NodeId) -> Option<(&Vm, &Node)> {
+    let is_candidate =
+        |vm: &&Vm| vm.hardware.is_some() && vm.drain_failures < FAILURES_MAX && check_migratable(state, vm).is_ok();
+    let mut no_fit: Vec<&Vm> = Vec::new();
+    for vm in state.vms.on_node(id).map(|vm| &**vm).filter(is_candidate) {
+        if no_fit.iter().any(|other| other.is_placed_like(vm) && other.started_spec == vm.started_spec) {
+            continue;
+        }
+        match place_migration(state, vm, None) {
+            Ok(target) => return Some((vm, target)),
+            Err(_) if no_fit.len() < PLACEMENTS_MAX => no_fit.push(vm),
+            Err(_) => break,
+        }
+    }
+    None
+}
