@@ -7,6 +7,7 @@ pub(crate) mod blocking;
 pub(crate) mod chunk_stream;
 pub mod clock;
 pub(crate) mod disk_reserve;
+pub(crate) mod failpoint;
 pub(crate) mod mountinfo;
 pub mod mutants;
 pub(crate) mod no_size_hints;

@@ -2,6 +2,7 @@
 //!
 //! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
 //!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
+//!   The actors of one VM on two nodes carry out its live migration.
 //! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Inputs: stores, copies and removes job input that is too large for the state.
@@ -36,6 +37,7 @@ mod local;
 mod metrics;
 mod network;
 mod options;
+mod platform;
 mod report;
 mod retention;
 mod secrets;
@@ -52,7 +54,7 @@ pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
 pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
-pub use options::{AgentOptions, CreateJoinToken, SetLogFilter};
+pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
 pub use retention::prune_history;
 pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
 pub use vm::disk::OpenRemoteDisk;
@@ -63,6 +65,7 @@ use super::Engine;
 use super::host::{HostError, HostParts};
 use super::hypervisor::{Capabilities, Hypervisor};
 use super::state::node::NO_HYPERVISOR;
+use super::state::rules::RULES_MIGRATION;
 use super::state::{Command, Principal, State, VmId};
 use crate::text::{Refusal, hex};
 use crate::util::supervisor::WeakSupervisor;
@@ -78,6 +81,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
+use vm::disk::SharedStorage;
 use vm::reconciler::ActorSlot;
 use vm::record::VmRecords;
 use vm::seed::GuestAgent;
@@ -132,6 +136,8 @@ struct AgentShared {
     disk_writes: vm::disk::WriteLocks,
     layer_locks: vm::disk::layers::LayerLocks,
     instances: Instances,
+    migrations: vm::migration::Migrations,
+    shared_storage: Option<SharedStorage>,
 }
 
 /// The pools that may have a bridge of their own.
@@ -174,6 +180,10 @@ impl Agent {
         let host_boot = host.processes.boot_id()?;
         let capabilities = hypervisor.probe(host.guest_ids(0)).await;
         let images = KernelImages::new(&options.images_dir);
+        let shared_storage = match &options.shared_dir {
+            Some(dir) => Some(SharedStorage::open(dir, &engine.state(), options.node).await.map_err(io(dir))?),
+            None => None,
+        };
         let up = Command::NodeUp {
             host_boot,
             hypervisor: if capabilities.can_run_guests() { hypervisor.name() } else { NO_HYPERVISOR }.to_owned(),
@@ -185,7 +195,12 @@ impl Agent {
         };
         // Register images before `NodeUp` restarts this node's VMs, which need them.
         let image_faults = scan_images(&engine, &images, &options).await;
-        engine.submit(Principal::Agent, vec![up]).await.map_err(AgentError::Refused)?;
+        let is_upgraded = engine.state().rules() >= RULES_MIGRATION;
+        let platform = is_upgraded.then(|| platform::command(&capabilities, shared_storage.as_ref()));
+        engine
+            .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
+            .await
+            .map_err(AgentError::Refused)?;
         let jobs = JobRunner::start(&engine, &options, &images, &supervisor, host.guest_ids(0)).await?;
         let agent = Agent(Arc::new(AgentShared {
             network: network::GuestNetwork::new(&host, &options),
@@ -209,12 +224,17 @@ impl Agent {
             disk_writes: vm::disk::WriteLocks::default(),
             layer_locks: vm::disk::layers::LayerLocks::default(),
             instances: Instances::default(),
+            migrations: vm::migration::Migrations::default(),
+            shared_storage,
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
         vm::reconciler::clean_up_orphans(&agent.0).await?;
         vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.root()))?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
+        if !is_upgraded {
+            platform::report_after_upgrade(&agent.0, &supervisor).map_err(AgentError::Task)?;
+        }
         Ok(agent)
     }
 

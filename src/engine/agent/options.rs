@@ -5,8 +5,10 @@ use super::lease::expiry::LeaseOptions;
 use super::secrets::KeyStore;
 use super::vm::disk::OpenRemoteDisk;
 use crate::engine::adapters::Adapter;
+use crate::engine::hypervisor::Channel;
 use crate::engine::state::NodeId;
 use crate::text::Refusal;
+use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,6 +20,8 @@ pub struct AgentOptions {
     pub data_dir: PathBuf,
     /// The images directory.
     pub images_dir: PathBuf,
+    /// The directory for disks that all nodes share.
+    pub shared_dir: Option<PathBuf>,
     /// The places of the `blixard-guest` executable for cloud-init seeds. The first that exists is used.
     pub guest_agent: Vec<PathBuf>,
     /// Total memory available to guests. `None` uses the amount that the hypervisor detects.
@@ -29,6 +33,7 @@ pub struct AgentOptions {
     pub set_log_filter: SetLogFilter,
     pub create_join_token: CreateJoinToken,
     pub open_remote_disk: OpenRemoteDisk,
+    pub connect_for_migration: ConnectForMigration,
     /// Without it, jobs can only read the input that is in the state.
     pub input_store: Option<Arc<InputStore>>,
     /// Without it, jobs cannot use secrets.
@@ -44,3 +49,7 @@ pub type SetLogFilter = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
 
 /// Creates a single-use join token, and returns it with the SHA-256 of its secret. The daemon's wiring supplies it.
 pub type CreateJoinToken = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;
+
+/// Opens a connection that the other node passes to [`Agent::accept_migration`](super::Agent::accept_migration). It has
+/// a deadline of its own.
+pub type ConnectForMigration = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<Channel, String>> + Send + Sync>;

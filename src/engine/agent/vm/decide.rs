@@ -1,7 +1,7 @@
 //! The VM actor's decision function: a pure mapping from desired and observed state to the next step.
 
 use crate::engine::hypervisor::{VcpuState, VmExit};
-use crate::engine::state::{ActualState, DesiredState, DiskJob, RestartPolicy, Vm, VmReport};
+use crate::engine::state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, Vm, VmReport};
 use crate::util::mutants::{Mutant, injected};
 
 /// The state of the VM's process, as the actor observes it.
@@ -51,6 +51,10 @@ pub(crate) enum VmStep {
     GrowDisk(u64),
     /// Do the disk job, then report its outcome.
     DiskJob(DiskJob),
+    /// Send the running VM to another node, until the log has decided.
+    Send(Migration),
+    /// Receive the running VM from another node, until the log has decided.
+    Receive(Migration),
     /// Nothing to do until something changes.
     Wait,
     /// Nothing to do until the retry is due.
@@ -61,7 +65,8 @@ pub(crate) enum VmStep {
     Abandon,
 }
 
-/// Chooses the next step. `pid` is the owned process, if any. `is_local` is whether the VM is placed on this node.
+/// Chooses the next step. `pid` is the owned process, if any. `is_local` is whether the VM is placed on this node,
+/// and the process is not a copy that a migration has left behind.
 pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, has_lease: bool) -> VmStep {
     match observed {
         ObservedVm::Absent if !is_local => VmStep::Abandon,
@@ -130,8 +135,9 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
             (DesiredState::Running, VcpuState::Paused, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
-            _ => match vm.disk_job {
-                Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_))) => VmStep::DiskJob(job),
+            _ => match (vm.disk_job, vm.migration) {
+                (_, Some(migration)) => VmStep::Send(migration),
+                (Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_))), _) => VmStep::DiskJob(job),
                 _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
             },
         },

@@ -5,6 +5,7 @@ mod boot;
 mod decide;
 mod directory;
 pub(super) mod disk;
+pub(super) mod migration;
 pub(super) mod reconciler;
 pub(super) mod record;
 pub(super) mod resources;

@@ -43,13 +43,15 @@ pub(crate) struct VmGoal {
     node: Option<NodeId>,
     disk: Option<DiskMove>,
     disk_job: Option<DiskJob>,
+    migration: Option<u64>,
 }
 
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
         let is_ending = matches!(vm.actual, ActualState::Stopping | ActualState::Deleting);
         let Vm { desired, generation, stop_grace_ms, node, disk_move: disk, disk_job, .. } = *vm;
-        VmGoal { desired, generation, stop_grace_ms, is_ending, node, disk, disk_job }
+        let migration = vm.migration.map(|migration| migration.id);
+        VmGoal { desired, generation, stop_grace_ms, is_ending, node, disk, disk_job, migration }
     }
 }
 
@@ -58,7 +60,7 @@ fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
     let is_retried = vm.actual == ActualState::Failed && vm.retry_at_ms.is_some();
     let has_disk_work = vm.disk_move.is_some() || vm.disk_job.is_some();
     let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || has_disk_work;
-    needs && vm.node == Some(shared.options.node)
+    needs && vm.node == Some(shared.options.node) || vm.migration_target() == Some(shared.options.node)
 }
 
 /// Starts two tasks: one watches the state, and one retries the release of leftovers.
@@ -107,9 +109,9 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                 (before, Some(vm)) => {
                     wake(shared, vm)?;
                     let this_node = Some(shared.options.node);
-                    let was_here = |before: &Arc<Vm>| before.node == this_node || before.disk_node() == this_node;
-                    let has_moved = |before: &Arc<Vm>| before.node != vm.node || before.disk_node() != vm.disk_node();
-                    if vm.node != this_node && before.is_some_and(|before| was_here(before) && has_moved(before)) {
+                    let nodes = |vm: &Vm| [vm.node, vm.disk_node(), vm.migration_target()];
+                    let has_moved = |before: &Arc<Vm>| nodes(before).contains(&this_node) && nodes(before) != nodes(vm);
+                    if vm.node != this_node && before.is_some_and(has_moved) {
                         on_vm_left(shared, vm.id)?;
                     }
                 }
@@ -146,6 +148,15 @@ fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
 
 fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {
     shared.actors.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Makes every running actor decide again.
+pub(crate) fn wake_all(shared: &AgentShared) {
+    for slot in actors(shared).values() {
+        if let ActorSlot::Running(changed) = slot {
+            changed.notify_one();
+        }
+    }
 }
 
 /// Handles the deletion of a VM.

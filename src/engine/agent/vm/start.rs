@@ -2,7 +2,7 @@
 
 use super::boot::{self, BootSource};
 use super::directory::claim_vm_dir;
-use super::disk::{self, DISK, layers};
+use super::disk;
 use super::record::VmRecord;
 use super::resources::{Resource, StartGuard};
 use super::seed::Seed;
@@ -10,7 +10,7 @@ use super::teardown::{SearchScope, kill_processes, remove_record};
 use crate::engine::agent::{AgentShared, network};
 use crate::engine::host::{HostError, Network};
 use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
-use crate::engine::state::{State, Vm, VmId};
+use crate::engine::state::{State, Vm};
 use crate::ipam::Attachment;
 use crate::text::hex;
 use sha2::{Digest, Sha256};
@@ -33,15 +33,10 @@ fn host_failed(resource: impl std::fmt::Display) -> impl FnOnce(HostError) -> Hy
 /// The inputs of a start, taken from the replicated state.
 pub(crate) struct StartPlan {
     /// The VM's configuration, except for the parts that come from its image.
-    machine: LaunchSpec,
-    source: BootSource,
+    pub(super) machine: LaunchSpec,
+    pub(super) seed: Option<Seed>,
+    vm: Vm,
     network: Option<Network>,
-    disk_bytes: Option<u64>,
-    /// The disk that the VM must use.
-    disk_label: disk::DiskLabel,
-    /// The snapshots whose layers the disk must have.
-    snapshots: Vec<u64>,
-    seed: Option<Seed>,
 }
 
 /// Starts the planned generation. Returns `None` if `cancelled` resolves first. On failure or cancellation, every
@@ -50,8 +45,8 @@ pub(crate) async fn start(
     shared: &AgentShared,
     plan: StartPlan,
     cancelled: impl Future<Output = ()>,
-) -> Result<Option<(u64, Arc<dyn Instance>)>, HypervisorError> {
-    let (vm, generation) = (plan.machine.vm, plan.machine.generation);
+) -> Result<Option<(LaunchSpec, Arc<dyn Instance>)>, HypervisorError> {
+    let vm = plan.machine.vm;
     // A record exists if a failed start could not determine which processes it left.
     let scope = if shared.records.read(vm).is_ok_and(|record| record.is_none()) {
         SearchScope::Known
@@ -65,9 +60,9 @@ pub(crate) async fn start(
         () = cancelled => Ok(None),
     };
     let error = match acquired {
-        Ok(Some(Ok(instance))) => {
+        Ok(Some(Ok(launched))) => {
             guard.keep();
-            return Ok(Some((generation, instance)));
+            return Ok(Some(launched));
         }
         Ok(Some(Err(error))) => Some(error),
         Ok(None) => None,
@@ -95,27 +90,22 @@ async fn acquire(
     shared: &AgentShared,
     plan: StartPlan,
     guard: &mut StartGuard<'_>,
-) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let StartPlan { mut machine, source, network, disk_bytes, disk_label, snapshots, seed } = plan;
-    machine.boot = source.resolve(shared, machine.vm).await?;
+) -> Result<(LaunchSpec, Arc<dyn Instance>), HypervisorError> {
+    let StartPlan { mut machine, seed, vm, network } = plan;
+    machine.boot = BootSource::of(&vm).resolve(shared, &vm).await?;
     create_run_dir(shared, &machine, guard).await?;
     // From here on, a later run of the daemon can find anything that this start leaves behind.
     write_record(shared, &machine, None).map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
     create_tap(shared, network.as_ref(), &mut machine, guard).await?;
-    let created = disk::ensure_created(shared, (disk_bytes, disk_label), &snapshots, source.backing(), &machine).await;
-    if let Some(message) = created.map_err(host_failed("its disk"))? {
-        return Err(HypervisorError::Permanent(message));
-    }
-    machine.layers = layers::files(shared, VmId(machine.vm)).frozen().map_err(io_failed("its disk"))?;
-    boot::match_backing(shared, &mut machine)?;
-    machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine-type file"))?;
+    disk::prepare(shared, &vm, &mut machine).await?;
     if let Some(seed) = seed {
         let path = seed.write(&machine, &shared.guest_agent).await.map_err(io_failed("its cloud-init seed"))?;
         machine.seed = Some(path);
     }
     let spawned = |record: &VmProcessId| write_record(shared, &machine, Some(record));
-    shared.hypervisor.launch(&machine, &spawned).await
+    let instance = shared.hypervisor.launch(&machine, &spawned).await?;
+    Ok((machine, instance))
 }
 
 /// Plans the start of the VM's current generation. `lease_epoch` must have been read before `state`.
@@ -136,7 +126,8 @@ pub(super) fn plan(
     let network = pool.map(|pool| Network {
         pool: pool.id(),
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
-        guest: vm.ip,
+        // The neighbour entry of a guest that is still on another node must keep leading there.
+        guest: vm.ip.filter(|_| vm.migration.is_none()),
         mtu: pool.mtu(),
         is_overlay: pool.attachment() == Attachment::Overlay,
         host_bridge: pool.settings().bridge().map(str::to_owned),
@@ -150,9 +141,12 @@ pub(super) fn plan(
         memory_bytes: vm.spec.memory_bytes,
         boot: Boot::default(),
         machine_type: None,
+        cpu: shared.hypervisor.cpu(vm.spec.cpu_model.as_deref()),
+        is_incoming: false,
+        migration_epoch: vm.migration_epoch,
         cdrom: boot::cdrom_path(shared, state, vm)?,
         seed: None,
-        disk: vm.spec.disk_bytes.map(|_| shared.records.vm_dir(vm.id.0).join(DISK)),
+        disk: vm.spec.disk_bytes.map(|_| disk::path(shared, vm)).transpose().map_err(HypervisorError::Permanent)?,
         layers: Vec::new(),
         nic,
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
@@ -160,9 +154,7 @@ pub(super) fn plan(
         cgroups: Vec::new(),
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
-    let (source, disk_bytes, disk_label) = (BootSource::of(vm), vm.spec.disk_bytes, disk::DiskLabel::of(vm));
-    let snapshots = layers::ready_snapshots(vm).collect();
-    Ok(StartPlan { machine, source, network, disk_bytes, disk_label, snapshots, seed: Seed::of(vm) })
+    Ok(StartPlan { machine, vm: vm.clone(), network, seed: Seed::of(vm) })
 }
 
 /// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.

@@ -17,6 +17,7 @@ impl VmActor {
     pub(super) async fn recover(&mut self, stop: &CancellationToken) -> Result<(), String> {
         // A previous actor may have died while it owned an instance.
         self.shared.instances.remove(self.id);
+        self.fail_unfinished_migration().await?;
         if injected(Mutant::RecordIgnored) {
             return Ok(());
         }
@@ -38,6 +39,10 @@ impl VmActor {
             Ok(None) if self.is_starting_here() => return Ok(()),
             // An interrupted start may have left a process that could not be killed.
             Ok(None) => return self.ensure_terminated(None, SearchScope::Known, stop).await.map(drop),
+            // The copy that a migration has left behind. Its exit is not the VM's.
+            Ok(Some(record)) if !self.is_in_epoch(record.machine.migration_epoch) => {
+                (record.process, SearchScope::Everywhere)
+            }
             Ok(Some(record)) => match self.adopt(&record, stop).await? {
                 Some(scope) => {
                     let fenced = || was_fenced(&record.machine.run_dir).then_some(VmExit::Fenced);
@@ -70,10 +75,17 @@ impl VmActor {
             return Ok(Some(SearchScope::Everywhere));
         }
         loop {
-            let reason = match with_timeout(self.shared.hypervisor.adopt(machine, process.as_ref())).await {
+            let adopted = async {
+                let instance = self.shared.hypervisor.adopt(machine, process.as_ref()).await?;
+                instance.abort_migration().await.map(|()| instance)
+            };
+            let reason = match with_timeout(adopted).await {
                 Ok(instance) => {
                     tracing::info!(vm = %self.id, generation = machine.generation, "adopted");
-                    self.take_ownership(machine.generation, instance).await;
+                    self.take_ownership(machine, instance).await;
+                    if machine.is_incoming {
+                        self.confirm_disk()?;
+                    }
                     self.clear_condition().await?;
                     return Ok(None);
                 }
@@ -101,7 +113,7 @@ impl VmActor {
     }
 
     /// Should this generation keep running on this node?
-    fn should_keep_running(&self, generation: u64) -> bool {
+    pub(super) fn should_keep_running(&self, generation: u64) -> bool {
         let state = self.shared.engine.state();
         let is_active =
             |vm: &Arc<Vm>| matches!(vm.actual, ActualState::Starting | ActualState::Running | ActualState::Paused);

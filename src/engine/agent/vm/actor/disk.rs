@@ -27,6 +27,11 @@ impl VmActor {
         // The VM may have been restarted meanwhile.
         let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
+        self.confirm_disk()
+    }
+
+    /// Marks a disk that has arrived as valid, if the log has confirmed it.
+    pub(super) fn confirm_disk(&self) -> Result<(), String> {
         disk::confirm(&self.shared, self.id).map_err(|error| format!("cannot confirm the disk marker: {error}"))
     }
 

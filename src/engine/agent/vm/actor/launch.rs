@@ -5,7 +5,8 @@ use super::{VmActor, with_timeout};
 use crate::engine::agent::network;
 use crate::engine::agent::vm::start::{plan, start};
 use crate::engine::agent::vm::teardown::{SearchScope, remove_record};
-use crate::engine::hypervisor::{HypervisorError, Instance, VcpuState};
+use crate::engine::hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState};
+use crate::engine::state::rules::RULES_MIGRATION;
 use crate::engine::state::{ActualState, DesiredState, State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -30,9 +31,10 @@ impl VmActor {
             Err(error) => Err(error),
         };
         match started {
-            Ok(Some((generation, instance))) => {
+            Ok(Some((machine, instance))) => {
                 let pid = instance.record().pid;
-                self.take_ownership(generation, instance).await;
+                self.take_ownership(&machine, instance).await;
+                self.report_hardware().await?;
                 self.report(vm.generation, VmReport::Started { pid }).await
             }
             // The cancelled start may have left a process. Kill it, or the next step would report an exit while it
@@ -54,7 +56,7 @@ impl VmActor {
                 tracing::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
                 // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
                 // at its next start.
-                if vm.is_diskless() && !self.clean_up_failed_start(stop).await? {
+                if !vm.has_local_disk() && !self.clean_up_failed_start(stop).await? {
                     return Ok(());
                 }
                 self.report(vm.generation, VmReport::Failed { message, may_retry }).await
@@ -62,20 +64,36 @@ impl VmActor {
         }
     }
 
-    pub(super) async fn take_ownership(&mut self, generation: u64, instance: Arc<dyn Instance>) {
+    pub(super) async fn take_ownership(&mut self, machine: &LaunchSpec, instance: Arc<dyn Instance>) {
         self.shared.instances.insert(self.id, instance.clone());
         network::instance_added(&self.shared, self.id);
+        let running = self.vcpu_state(&*instance).await;
+        self.owned = Some(OwnedVm::new(machine, instance, running));
+    }
+
+    /// Reports the hardware of the current process, unless the state has it.
+    pub(super) async fn report_hardware(&self) -> Result<(), String> {
+        let Some(OwnedVm { generation, hardware: Some(hardware), .. }) = &self.owned else { return Ok(()) };
+        let state = self.shared.engine.state();
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.hardware.as_deref() == Some(hardware));
+        if is_known || state.rules() < RULES_MIGRATION || !self.should_keep_running(*generation) {
+            return Ok(());
+        }
+        drop(state);
+        self.report(*generation, VmReport::Hardware((**hardware).clone())).await
+    }
+
+    pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {
         let should_pause =
             self.shared.engine.state().vms.get(self.id).is_some_and(|vm| vm.desired == DesiredState::Paused);
-        let running = match with_timeout(instance.vcpu_state()).await {
+        match with_timeout(instance.vcpu_state()).await {
             Ok(running) => running,
             // The exit will be observed next.
             Err(HypervisorError::Gone) => VcpuState::Running,
             // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
             Err(_) if should_pause => VcpuState::Running,
             Err(_) => VcpuState::Paused,
-        };
-        self.owned = Some(OwnedVm::new(generation, instance, running));
+        }
     }
 
     /// Kills any process left by a failed start and removes the record. Returns false if cancelled first.

@@ -12,6 +12,7 @@ mod disk_job;
 mod guest;
 mod images;
 mod launch;
+mod migration;
 mod owned;
 mod power;
 mod report;
@@ -20,6 +21,7 @@ use super::decide::{ObservedVm, StopPhase, VmStep, decide, grace_ms, replaces_lo
 use crate::engine::agent::{AgentShared, network};
 use crate::engine::hypervisor::{HypervisorError, VmExit};
 use crate::engine::state::{ActualState, Vm, VmId, VmReport};
+use crate::util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use owned::{OwnedVm, TapState};
@@ -64,6 +66,7 @@ impl VmActor {
             if stop.is_cancelled() {
                 return Ok(());
             }
+            Box::pin(self.report_hardware()).await?;
             // Read the epoch before the state, so that decisions are based on state no older than the lease.
             let lease_epoch = self.shared.lease.lease_epoch();
             let state = self.shared.engine.state();
@@ -100,10 +103,15 @@ impl VmActor {
         let Some(owned) = &mut self.owned else {
             let observed = match self.unreported_exit.as_deref().cloned() {
                 Some((generation, exit)) => ObservedVm::Exited { generation, exit },
-                None => ObservedVm::Absent,
+                None => match vm.migration.filter(|migration| migration.target == self.shared.options.node) {
+                    Some(migration) => return VmStep::Receive(migration),
+                    None => ObservedVm::Absent,
+                },
             };
             return decide(vm, &observed, 0, is_local, has_lease);
         };
+        let is_copy = owned.migration_epoch != vm.migration_epoch;
+        let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { is_local };
         let (generation, pid) = (owned.generation, owned.instance.record().pid);
         if let Some(exit) = &owned.exit {
             return decide(vm, &ObservedVm::Exited { generation, exit: VmExit::clone(exit) }, pid, is_local, has_lease);
@@ -145,6 +153,8 @@ impl VmActor {
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
             VmStep::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
             VmStep::DiskJob(job) => self.run_disk_job(vm, job, stop).await,
+            VmStep::Send(migration) => self.send(vm, migration, stop).await,
+            VmStep::Receive(migration) => self.receive(vm, migration, stop).await,
             VmStep::Start | VmStep::Wait | VmStep::Retry | VmStep::Finish | VmStep::Abandon => Ok(()),
         }
     }

@@ -2,7 +2,8 @@
 
 use super::or_pending;
 use crate::engine::agent::vm::decide::StopPhase;
-use crate::engine::hypervisor::{Instance, VcpuState, VmExit};
+use crate::engine::hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
+use crate::engine::state::VirtualHardware;
 use crate::util::task::LinkedTask;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -20,6 +21,9 @@ pub(super) enum TapState {
 /// The VM instance that an actor owns.
 pub(super) struct OwnedVm {
     pub(super) generation: u64,
+    pub(super) migration_epoch: u64,
+    /// None if it cannot migrate.
+    pub(super) hardware: Option<Box<VirtualHardware>>,
     pub(super) instance: Arc<dyn Instance>,
     pub(super) running: VcpuState,
     pub(super) stop_phase: StopPhase,
@@ -43,9 +47,14 @@ pub(super) struct OwnedVm {
 }
 
 impl OwnedVm {
-    pub(super) fn new(generation: u64, instance: Arc<dyn Instance>, running: VcpuState) -> OwnedVm {
+    pub(super) fn new(machine: &LaunchSpec, instance: Arc<dyn Instance>, running: VcpuState) -> OwnedVm {
+        let hardware = machine.cpu.clone().zip(machine.machine_type.clone()).map(|(cpu, machine_type)| {
+            VirtualHardware { accelerator: cpu.accelerator, machine_type, cpu_model: cpu.model }
+        });
         OwnedVm {
-            generation,
+            generation: machine.generation,
+            migration_epoch: machine.migration_epoch,
+            hardware: hardware.filter(|hardware| hardware.check().is_ok()).map(Box::new),
             instance,
             running,
             stop_phase: StopPhase::NotRequested,

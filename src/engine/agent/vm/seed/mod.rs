@@ -13,7 +13,8 @@ use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::state::Vm;
 use crate::util::blocking;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
-use std::io::{self, Cursor, Write};
+use rustix::fs::{Mode, OFlags};
+use std::io::{self, Cursor, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,11 +24,20 @@ const FILE_NAME: &str = "seed.img";
 const LABEL: [u8; 11] = *b"CIDATA     ";
 /// Large enough that the largest seed has too few clusters for FAT16, so every size has a valid FAT12 layout.
 const CLUSTER_BYTES: u32 = 16 << 10;
+/// FAT12 has at most 4,084 clusters.
+const BYTES_MAX: u64 = 64 << 20;
 /// Clusters for the boot sector, the allocation tables and the root directory.
 const METADATA_CLUSTERS: usize = 4;
 
+pub(crate) enum Seed {
+    /// A new seed, for a boot.
+    Built(SeedInputs),
+    /// The seed of a migrating VM, byte for byte, because the guest may have it mounted.
+    Copied(Vec<u8>),
+}
+
 /// The parts of a seed that come from the replicated state.
-pub(crate) struct Seed {
+pub(crate) struct SeedInputs {
     hostname: String,
     ssh_keys: Vec<String>,
     userdata: Option<Arc<str>>,
@@ -36,15 +46,40 @@ pub(crate) struct Seed {
 impl Seed {
     /// None for a VM of a kernel image.
     pub(crate) fn of(vm: &Vm) -> Option<Seed> {
-        vm.boot.as_ref().map(|_| Seed {
-            hostname: vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned),
-            ssh_keys: vm.spec.ssh_keys.clone(),
-            userdata: vm.userdata.clone(),
+        vm.boot.as_ref().map(|_| {
+            Seed::Built(SeedInputs {
+                hostname: vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned),
+                ssh_keys: vm.spec.ssh_keys.clone(),
+                userdata: vm.userdata.clone(),
+            })
         })
     }
 
     /// Writes the seed into the VM's run directory and returns its path. The NIC's configuration must be final.
     pub(crate) async fn write(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<PathBuf> {
+        let (path, owner) = (machine.run_dir.join(FILE_NAME), machine.run_as);
+        let image = match self {
+            Seed::Built(inputs) => inputs.build(machine, agent).await?,
+            Seed::Copied(image) => image,
+        };
+        blocking::run(move || write_private(&path, owner, &image).map(|()| path)).await.map_err(io::Error::other)?
+    }
+
+    /// The seed of a running VM; empty if it has none. The VM's user owns the directory, and could replace the file.
+    pub(crate) async fn read(machine: &LaunchSpec) -> io::Result<Vec<u8>> {
+        let Some(path) = machine.seed.clone() else { return Ok(Vec::new()) };
+        let read = move || {
+            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = std::fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
+            let mut image = Vec::new();
+            file.take(BYTES_MAX).read_to_end(&mut image).map(|_length| image)
+        };
+        blocking::run(read).await.map_err(io::Error::other)?
+    }
+}
+
+impl SeedInputs {
+    async fn build(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<Vec<u8>> {
         let nic = machine.nic.as_ref();
         let mut files: Vec<(&str, Vec<u8>)> = vec![
             ("meta-data", documents::meta_data(&machine.uuid, &self.hostname, &self.ssh_keys).into()),
@@ -54,9 +89,7 @@ impl Seed {
             ("resolv.conf", documents::resolv_conf(nic).into()),
         ];
         files.extend(agent.read().await.map(|executable| (executable.name, executable.bytes)));
-        let (path, owner) = (machine.run_dir.join(FILE_NAME), machine.run_as);
-        let write = move || write_private(&path, owner, &fat_image(&files)?).map(|()| path);
-        blocking::run(write).await.map_err(io::Error::other)?
+        blocking::run(move || fat_image(&files)).await.map_err(io::Error::other)?
     }
 }
 
@@ -94,7 +127,6 @@ fn write_private(path: &Path, owner: Option<(u32, u32)>, bytes: &[u8]) -> io::Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Read;
 
     #[test]
     fn seeds_of_all_sizes_can_be_read_back() {

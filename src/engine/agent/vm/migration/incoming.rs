@@ -1,0 +1,137 @@
+//! The target's side of a migration.
+
+use super::wire::{ChannelKind, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message};
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::disk;
+use crate::engine::agent::vm::seed::Seed;
+use crate::engine::agent::vm::start::{plan, start};
+use crate::engine::host::HostError;
+use crate::engine::hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
+use crate::engine::state::{Migration, Vm};
+use crate::util::failpoint;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// After a failure, how long the target waits for the source's outcome, which may name the cause.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A complete copy of the VM, whose CPUs have not run.
+pub(crate) struct Arrival {
+    pub(crate) machine: LaunchSpec,
+    pub(crate) instance: Arc<dyn Instance>,
+    /// The source gives up when this closes.
+    _control: Channel,
+}
+
+struct Receiver<'a> {
+    shared: &'a AgentShared,
+    vm: Vm,
+    id: u64,
+}
+
+/// Receives the VM. After a failure or a cancellation, the caller removes the process and the files.
+pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration) -> Result<Arrival, String> {
+    shared.migrations.begin(vm.id, migration);
+    let receiver = Receiver { shared, vm: vm.as_running(), id: migration.id };
+    receiver.await_images().await?;
+    if vm.fenced {
+        shared.lease.require();
+        shared.lease.wait_until_held().await;
+    }
+    let mut control = receiver.connect(ChannelKind::Control).await?;
+    let offer = read_message(&mut control, FRAME_TIMEOUT).await?;
+    let seed = read_frame(&mut control, FRAME_TIMEOUT).await?;
+    let (machine, instance) = confirmed(&mut control, receiver.transfer(offer, seed)).await?;
+    Ok(Arrival { machine, instance, _control: control })
+}
+
+/// Succeeds if both the transfer and the source do.
+async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    // The outcome comes at the end of the transfer, which has deadlines of its own.
+    let mut outcome = pin!(async {
+        let sent: SendOutcome = read_message(control, Duration::MAX).await?;
+        sent.map_err(|reason| format!("on the source: {reason}"))
+    });
+    let mut transfer = pin!(async { transfer.await.map_err(|reason| format!("on the target: {reason}")) });
+    let received = tokio::select! {
+        biased;
+        received = &mut transfer => received,
+        sent = &mut outcome => {
+            sent?;
+            return transfer.await;
+        }
+    };
+    let limit = if received.is_ok() { FRAME_TIMEOUT } else { EXPLANATION_TIMEOUT };
+    match (tokio::time::timeout(limit, outcome).await, received) {
+        (Ok(Err(remote)), Err(local)) => Err(format!("{remote}; {local}")),
+        (Ok(sent), received) => sent.and(received),
+        (Err(_elapsed), received) => received.and(Err("the source did not confirm the transfer".to_owned())),
+    }
+}
+
+impl Receiver<'_> {
+    /// Waits for the image store. The source enforces the deadline.
+    async fn await_images(&self) -> Result<(), String> {
+        let mut changes = self.shared.engine.coalesced_changes();
+        loop {
+            changes.mark_seen();
+            let state = self.shared.engine.state();
+            let Some(image) = state.images.missing_on(&self.vm, self.shared.options.node) else { return Ok(()) };
+            if let Some(reason) = image.failure() {
+                return Err(format!("its image '{}' has failed: {reason}", image.name));
+            }
+            drop(state);
+            changes.changed().await?;
+        }
+    }
+
+    async fn connect(&self, kind: ChannelKind) -> Result<Channel, String> {
+        let source = self.vm.node.ok_or("it has no node")?;
+        let connected = (self.shared.options.connect_for_migration)(source).await;
+        let mut channel = connected.map_err(|reason| format!("cannot connect to the source: {reason}"))?;
+        write_message(&mut channel, Header { vm: self.vm.id, migration: self.id, kind }).await?;
+        Ok(channel)
+    }
+
+    async fn transfer(&self, offer: Offer, seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
+        if self.vm.has_local_disk() {
+            self.receive_files().await?;
+        }
+        let (machine, instance) = self.launch(offer, seed).await?;
+        failpoint::reach(&self.shared.options.data_dir, "migration-launched").await;
+        let disk = if self.vm.has_local_disk() { Some(self.connect(ChannelKind::Disk).await?) } else { None };
+        let channels = MigrationChannels { memory: self.connect(ChannelKind::Memory).await?, disk };
+        instance.receive_migration(channels).await.map_err(|error| error.to_string())?;
+        Ok((machine, instance))
+    }
+
+    async fn receive_files(&self) -> Result<(), String> {
+        let chunks = stream::try_unfold(self.connect(ChannelKind::Files).await?, |mut channel| async move {
+            let frame = read_frame(&mut channel, FRAME_TIMEOUT).await.map_err(HostError)?;
+            Ok((!frame.is_empty()).then(|| (Bytes::from(frame), channel)))
+        });
+        disk::receive_frozen(self.shared, &self.vm, self.id, chunks.boxed()).await
+    }
+
+    async fn launch(&self, offer: Offer, seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
+        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap } = offer;
+        // The process runs only after a later entry of the log, so any epoch up to now is safe for its fence.
+        let lease_epoch = self.shared.lease.lease_epoch();
+        let planned = plan(self.shared, &self.shared.engine.state(), &self.vm, lease_epoch);
+        let mut plan = planned.map_err(|error| error.to_string())?;
+        let migration_epoch = self.id;
+        plan.machine =
+            LaunchSpec { cpus, memory_bytes, machine_type, cpu, is_incoming: true, migration_epoch, ..plan.machine };
+        plan.machine.nic.iter_mut().for_each(|nic| nic.mtu = mtu);
+        plan.seed = (!seed.is_empty()).then_some(Seed::Copied(seed));
+        let started = start(self.shared, plan, std::future::pending()).await.map_err(|error| error.to_string())?;
+        let (machine, instance) = started.ok_or("the launch was cancelled")?;
+        if machine.nic.as_ref().is_some_and(|nic| nic.tap.is_some()) != has_tap {
+            return Err("only one of the two nodes uses user-mode networking; run both daemons as root".to_owned());
+        }
+        Ok((machine, instance))
+    }
+}

@@ -1,0 +1,150 @@
+//! The source's side of a migration.
+
+use super::registry::Inbox;
+use super::wire::{ChannelKind, Offer, SendOutcome, write_frame, write_message};
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::disk;
+use crate::engine::agent::vm::seed::Seed;
+use crate::engine::hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
+use crate::engine::state::{
+    Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
+};
+use crate::util::failpoint;
+use futures::TryStreamExt;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+/// How long the target may take to open a connection. Before one of them it launches QEMU.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(240);
+/// The same, if the target has to fetch an image first.
+const IMAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How long the stopped guest waits for the target to flush its disk and report.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time between reports of progress. Each is an entry in the log.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Sender<'a> {
+    shared: &'a AgentShared,
+    vm: &'a Vm,
+    migration: Migration,
+    instance: &'a dyn Instance,
+    inbox: Inbox,
+    progress: watch::Sender<MigrationProgress>,
+}
+
+/// Sends the VM. Only the log can tell the source of a success, so this returns the reason to give up waiting for it.
+pub(crate) async fn send(shared: &AgentShared, vm: &Vm, migration: Migration, instance: &dyn Instance) -> String {
+    let (progress, changes) = watch::channel(migration.progress);
+    let inbox = shared.migrations.begin(vm.id, migration);
+    let mut sender = Sender { shared, vm, migration, instance, inbox, progress };
+    let Err(reason) = tokio::select! {
+        biased;
+        ended = sender.run() => ended,
+        never = report_progress(shared, vm, migration.id, changes) => Ok(never),
+    };
+    reason
+}
+
+impl Sender<'_> {
+    async fn run(&mut self) -> Result<Infallible, String> {
+        let has_images = self.shared.engine.state().images.missing_on(self.vm, self.migration.target).is_none();
+        let limit = if has_images { CONNECT_TIMEOUT } else { IMAGE_FETCH_TIMEOUT };
+        let mut control = self.accept(ChannelKind::Control, limit).await?;
+        failpoint::reach(&self.shared.options.data_dir, "migration-offer").await;
+        self.offer(&mut control).await?;
+        let outcome: SendOutcome = tokio::select! {
+            biased;
+            outcome = self.transfer() => outcome,
+            reason = closed(&mut control) => Err(reason),
+        };
+        let written = write_message(&mut control, &outcome).await;
+        outcome.and(written)?;
+        let late = |_elapsed| format!("the target did not take over within {}s", SWITCHOVER_TIMEOUT.as_secs());
+        Err(timeout(SWITCHOVER_TIMEOUT, closed(&mut control)).await.unwrap_or_else(late))
+    }
+
+    async fn accept(&mut self, kind: ChannelKind, limit: Duration) -> Result<Channel, String> {
+        let late = |_elapsed| format!("the target was not ready within {}s", limit.as_secs());
+        timeout(limit, self.inbox.take(kind)).await.map_err(late)?
+    }
+
+    async fn offer(&mut self, control: &mut Channel) -> Result<(), String> {
+        let record = self.shared.records.read(self.vm.id.0).map_err(|error| format!("cannot read its record: {error}"));
+        let machine = record?.ok_or("its record is missing")?.machine;
+        let seed = Seed::read(&machine).await.map_err(|error| format!("cannot read its cloud-init seed: {error}"))?;
+        let offer = Offer {
+            cpus: machine.cpus,
+            memory_bytes: machine.memory_bytes,
+            mtu: machine.nic.as_ref().and_then(|nic| nic.mtu),
+            has_tap: machine.nic.is_some_and(|nic| nic.tap.is_some()),
+            machine_type: machine.machine_type,
+            cpu: machine.cpu,
+        };
+        write_message(control, offer).await?;
+        write_frame(control, &seed).await
+    }
+
+    async fn transfer(&mut self) -> SendOutcome {
+        let mut disk = None;
+        if self.vm.has_local_disk() {
+            let mut files = self.accept(ChannelKind::Files, CONNECT_TIMEOUT).await?;
+            self.send_files(&mut files).await?;
+            disk = Some(self.accept(ChannelKind::Disk, CONNECT_TIMEOUT).await?);
+        }
+        let channels = MigrationChannels { memory: self.accept(ChannelKind::Memory, CONNECT_TIMEOUT).await?, disk };
+        failpoint::reach(&self.shared.options.data_dir, "migration-send").await;
+        let progress = &self.progress;
+        let on_progress = |TransferProgress { is_disk, sent_bytes, remaining_bytes, throttle_percent }| {
+            let phase = if is_disk { MigrationPhase::Disk } else { MigrationPhase::Memory };
+            progress.send_replace(MigrationProgress { phase, sent_bytes, remaining_bytes, throttle_percent });
+        };
+        let sent = self.instance.send_migration(channels, self.migration.bandwidth, &on_progress).await;
+        sent.map_err(|error| error.to_string())?;
+        failpoint::reach(&self.shared.options.data_dir, "migration-sent").await;
+        Ok(())
+    }
+
+    async fn send_files(&mut self, channel: &mut Channel) -> Result<(), String> {
+        let total_bytes: u64 = self.vm.snapshots.iter().map(|snapshot| snapshot.stored_bytes).sum();
+        let mut chunks = disk::send_frozen(self.shared, self.vm).await?;
+        let (started, mut sent_bytes) = (Instant::now(), 0_u64);
+        while let Some(chunk) = chunks.try_next().await.map_err(|error| error.0)? {
+            if !chunk.is_empty() {
+                write_frame(channel, &chunk).await?;
+            }
+            sent_bytes += chunk.len() as u64;
+            let (phase, remaining_bytes) = (MigrationPhase::Disk, total_bytes.saturating_sub(sent_bytes));
+            self.progress.send_replace(MigrationProgress { phase, sent_bytes, remaining_bytes, throttle_percent: 0 });
+            if let Some(due_ms) = self.migration.bandwidth.and_then(|limit| (sent_bytes * 1_000).checked_div(limit)) {
+                tokio::time::sleep_until(started + Duration::from_millis(due_ms)).await;
+            }
+        }
+        write_frame(channel, &[]).await
+    }
+}
+
+/// Resolves when the control connection ends. The target writes nothing after its header.
+async fn closed(control: &mut Channel) -> String {
+    let _ended = control.read_u8().await;
+    "the connection to the target was lost".to_owned()
+}
+
+async fn report_progress(
+    shared: &AgentShared,
+    vm: &Vm,
+    id: u64,
+    mut changes: watch::Receiver<MigrationProgress>,
+) -> Infallible {
+    while changes.changed().await.is_ok() {
+        let report = VmReport::Migration { id, report: MigrationReport::Progress(*changes.borrow_and_update()) };
+        let command = Command::VmReport { vm: vm.id, generation: vm.generation, report };
+        if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
+            tracing::debug!(vm = %vm.id, %refusal, "cannot report the migration's progress");
+        }
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+    }
+    std::future::pending().await
+}

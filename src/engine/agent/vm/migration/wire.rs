@@ -1,0 +1,86 @@
+//! The messages between the daemons. A frame is a big-endian 32-bit length and that many bytes; a message is a frame of
+//! JSON. Nodes of different releases exchange them, so fields are only added.
+
+use crate::engine::hypervisor::{Channel, CpuSpec};
+use crate::engine::state::VmId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// The deadline on progress. The receiver may be syncing a layer to its disk.
+pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+/// The largest frame is a cloud-init seed.
+const FRAME_BYTES_MAX: u32 = 64 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ChannelKind {
+    Control,
+    /// The disk's frozen files, in frames that end with an empty one.
+    Files,
+    Memory,
+    /// The disk's active layer.
+    Disk,
+}
+
+/// The target's first message on each connection.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) vm: VmId,
+    pub(super) migration: u64,
+    pub(super) kind: ChannelKind,
+}
+
+/// The parts of the source's launch that the target must repeat, and cannot derive from the replicated state.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Offer {
+    pub(super) cpus: u32,
+    pub(super) memory_bytes: u64,
+    pub(super) machine_type: Option<String>,
+    pub(super) cpu: Option<CpuSpec>,
+    pub(super) mtu: Option<u16>,
+    pub(super) has_tap: bool,
+}
+
+/// The source's last message. `Ok` promises that its guest stays stopped until the log decides.
+pub(super) type SendOutcome = Result<(), String>;
+
+pub(super) async fn write_frame(channel: &mut Channel, bytes: &[u8]) -> Result<(), String> {
+    within(FRAME_TIMEOUT, async {
+        channel.write_u32(u32::try_from(bytes.len()).map_err(io::Error::other)?).await?;
+        channel.write_all(bytes).await?;
+        channel.flush().await
+    })
+    .await
+}
+
+pub(super) async fn read_frame(channel: &mut Channel, timeout: Duration) -> Result<Vec<u8>, String> {
+    within(timeout, async {
+        let length = channel.read_u32().await?;
+        if length > FRAME_BYTES_MAX {
+            return Err(io::Error::other(format!("a frame of {length} bytes exceeds the limit of {FRAME_BYTES_MAX}")));
+        }
+        let mut bytes = vec![0; length as usize];
+        channel.read_exact(&mut bytes).await?;
+        Ok(bytes)
+    })
+    .await
+}
+
+pub(super) async fn write_message(channel: &mut Channel, message: impl Serialize) -> Result<(), String> {
+    write_frame(channel, &serde_json::to_vec(&message).map_err(|error| error.to_string())?).await
+}
+
+pub(super) async fn read_message<T: DeserializeOwned>(channel: &mut Channel, timeout: Duration) -> Result<T, String> {
+    let frame = read_frame(channel, timeout).await?;
+    serde_json::from_slice(&frame).map_err(|error| format!("the other node sent an invalid message: {error}"))
+}
+
+async fn within<T>(timeout: Duration, transfer: impl Future<Output = io::Result<T>>) -> Result<T, String> {
+    let stalled = |_elapsed| format!("the connection between the nodes made no progress for {}s", timeout.as_secs());
+    tokio::time::timeout(timeout, transfer).await.map_err(stalled)?.map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => "the connection between the nodes was closed".to_owned(),
+        _ => format!("the connection between the nodes failed: {error}"),
+    })
+}
