@@ -4,10 +4,12 @@
 //! [`LaunchSpec`] and returns an [`Instance`].
 
 mod boot;
+mod migration;
 pub mod qemu;
 pub mod simulated;
 
 pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
+pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 
@@ -60,6 +62,15 @@ pub struct LaunchSpec {
     /// If set, the VM is killed when its node's lease expires.
     #[serde(default)]
     pub fence: Option<FenceSpec>,
+    /// None selects the host's default CPU. Such a VM cannot migrate.
+    #[serde(default)]
+    pub cpu: Option<CpuSpec>,
+    /// The process does not boot the guest, but waits for [`Instance::receive_migration`].
+    #[serde(default)]
+    pub is_incoming: bool,
+    /// Distinguishes the processes that one generation has as it migrates. Opaque to the hypervisor.
+    #[serde(default)]
+    pub migration_epoch: u64,
 }
 
 /// The settings of the fence that kills a VM when its node's lease expires.
@@ -159,6 +170,10 @@ pub struct Capabilities {
     pub warnings: Vec<String>,
     /// Memory available to guests on this host.
     pub memory_bytes: u64,
+    /// The versioned machine types that this host can run.
+    pub machine_types: Vec<String>,
+    /// The CPU models that this host can run, including its default.
+    pub cpu_models: Vec<String>,
 }
 
 impl Capabilities {
@@ -177,6 +192,10 @@ fn record_write_error(error: &std::io::Error) -> HypervisorError {
     ))
 }
 
+fn migration_unsupported() -> HypervisorError {
+    HypervisorError::Permanent("this hypervisor does not support live migration".to_owned())
+}
+
 /// Launches VMs and adopts running ones.
 #[async_trait]
 pub trait Hypervisor: Send + Sync + 'static {
@@ -193,6 +212,12 @@ pub trait Hypervisor: Send + Sync + 'static {
 
     /// The newest versioned machine type that the probe found, such as `pc-q35-7.2`.
     fn machine_type(&self) -> Option<String> {
+        None
+    }
+
+    /// The CPU for a cold start with this model, or with the host's default. A VM can migrate only if both this and
+    /// [`Hypervisor::machine_type`] are known.
+    fn cpu(&self, _model: Option<&str>) -> Option<CpuSpec> {
         None
     }
 
@@ -309,6 +334,28 @@ pub trait Instance: Send + Sync + 'static {
     /// cancelled. Errors mean the same as for [`Instance::add_disk_layer`].
     async fn merge_disk_layer(&self, _merge: &LayerMerge) -> Result<(), HypervisorError> {
         Ok(())
+    }
+    /// Sends the guest's memory and the active layer of its disk, at most at `bandwidth` bytes a second until the guest
+    /// stops. On success the target has loaded the guest, and here the guest stays stopped until
+    /// [`Instance::resume`]. Fails if the transfer stalls or does not converge, and may be cancelled at any point.
+    /// Either can leave the guest stopped too.
+    async fn send_migration(
+        &self,
+        _channels: MigrationChannels,
+        _bandwidth: Option<u64>,
+        _progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
+    }
+    /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a
+    /// guest that was sent, and after an adoption. It never resumes a guest whose send completed.
+    async fn abort_migration(&self) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Receives a guest into a process that was launched with `is_incoming`. On success the disk is complete and
+    /// durable, and the guest needs only [`Instance::resume`], also after an adoption.
+    async fn receive_migration(&self, _channels: MigrationChannels) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
     }
     /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).
     async fn forward_ports(&self, _ports: &[crate::engine::host::net::Port]) -> Result<(), HypervisorError> {

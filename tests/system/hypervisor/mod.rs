@@ -1,6 +1,7 @@
 //! Hypervisor conformance tests, run against QEMU with real guests and against the simulated hypervisor.
 
 mod guest;
+mod migration;
 
 use crate::support::images::images;
 use crate::support::wait::with_timeout;

@@ -3,7 +3,7 @@
 use super::drives::{self, INITRD_FD, KERNEL_FD};
 use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
 use crate::engine::host::process::command_line::VM_NAME_PREFIX;
-use crate::engine::hypervisor::{Boot, LaunchSpec, Nic};
+use crate::engine::hypervisor::{Boot, CpuSpec, LaunchSpec, Nic};
 use crate::guest::CHANNEL_NAME_PREFIX;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,6 +15,9 @@ pub(super) const CHANNEL_FD: u32 = 5;
 /// The alias of the newest machine type. A VM is pinned to the versioned type behind it.
 pub(super) const MACHINE_ALIAS: &str = "q35";
 
+/// A CPU model with this prefix stands for the host's default CPU.
+pub(super) const DEFAULT_CPU_PREFIX: &str = "host-";
+
 /// The limit on TCG's translation cache. The default of up to 1 GiB would not fit in the VM's cgroup.
 pub const TCG_CACHE_MIB: u64 = 128;
 
@@ -24,7 +27,10 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
     let mut args = ArgList(Vec::new());
     args.add("-name", format!("{VM_NAME_PREFIX}{}", escape(&spec.run_dir.display().to_string())));
     args.add("-uuid", spec.uuid.clone());
-    args.base(accelerator, spec.memory_bytes, spec.cpus);
+    args.base(accelerator, spec.memory_bytes, spec.cpus, spec.cpu.as_ref());
+    if spec.is_incoming {
+        args.flag("-S").add("-incoming", "defer");
+    }
     args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(spec));
     // QEMU stays alive after a power-off or panic, so that the daemon can query the reason later. A reset reboots.
     args.add("-action", "reboot=reset,shutdown=pause,panic=pause");
@@ -63,15 +69,23 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
 /// A VM that only shows whether KVM works. Its monitor is on standard input.
 pub(super) fn for_kvm_probe() -> Vec<String> {
     let mut args = ArgList(Vec::new());
-    args.base(Accelerator::Kvm, 16 << 20, 1).board(MACHINE_ALIAS, "sata=off");
+    args.base(Accelerator::Kvm, 16 << 20, 1, None).board(MACHINE_ALIAS, "sata=off");
     args.flag("-S").add("-qmp", "stdio");
+    args.0
+}
+
+/// A QEMU without a machine, which only answers queries on standard input.
+pub(super) fn for_queries(accelerator: Accelerator) -> Vec<String> {
+    let mut args = ArgList(Vec::new());
+    args.flag("-nodefaults").flag("-no-user-config").add("-display", "none").add("-machine", "none");
+    args.add("-accel", if accelerator == Accelerator::Kvm { "kvm" } else { "tcg,tb-size=1" }).add("-qmp", "stdio");
     args.0
 }
 
 /// The arguments of a single-job VM. Its files are in the job's sandbox.
 pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> {
     let mut args = ArgList(Vec::new());
-    args.base(accelerator, job.memory_bytes, job.cpus).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
+    args.base(accelerator, job.memory_bytes, job.cpus, None).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
     args.add("-kernel", job.kernel).add("-initrd", job.initrd);
     // With `panic=-1`, a kernel panic stops the VM and so ends the job.
     let mut kernel_args = format!("console=ttyS0 {} panic=-1 blixard.job", tuned_cmdline(job.cmdline, accelerator));
@@ -147,18 +161,25 @@ impl ArgList {
     }
 
     /// The sandbox, CPUs and memory of every guest.
-    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32) -> &mut ArgList {
+    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32, cpu: Option<&CpuSpec>) -> &mut ArgList {
         self.flag("-nodefaults").flag("-no-user-config").add("-display", "none");
         self.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
-        let (accel, cpu) = match accelerator {
+        let (accel, default_model) = match accelerator {
             Accelerator::Kvm => ("kvm".to_owned(), "host"),
             // Without SVM, QEMU omits the CPUID leaf with the address sizes. Linux then assumes 48 bits although it
             // uses 5-level paging, and returns corrupt paths in /proc.
             Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TCG_CACHE_MIB}"), "max,min-xlevel=0x8000000a"),
         };
+        let named = cpu.filter(|cpu| !cpu.model.starts_with(DEFAULT_CPU_PREFIX));
+        // Without `enforce`, QEMU drops the features that the host lacks, even if a migrated guest is using them.
+        let model = named.map_or_else(|| default_model.to_owned(), |cpu| format!("{},enforce=on", cpu.model));
+        let memory = match cpu.map_or(0, |cpu| cpu.memory_padding_bytes) {
+            0 => format!("{}M", memory_bytes >> 20),
+            padding_bytes => format!("{}K", memory_bytes.saturating_add(padding_bytes) >> 10),
+        };
         // Nested virtualisation would expose much more of the host's kernel to an untrusted guest.
-        self.add("-accel", accel).add("-cpu", format!("{cpu},vmx=off,svm=off"));
-        self.add("-m", format!("{}M", memory_bytes >> 20)).add("-smp", cpus.to_string())
+        self.add("-accel", accel).add("-cpu", format!("{model},vmx=off,svm=off"));
+        self.add("-m", memory).add("-smp", cpus.to_string())
     }
 
     /// With `graphics=off` SeaBIOS uses the serial port as its screen.

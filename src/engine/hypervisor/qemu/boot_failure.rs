@@ -72,12 +72,14 @@ impl BootWatch {
     }
 
     /// Resolves with the error message when a boot fails. It never resolves for a guest that boots.
-    pub(super) async fn failure(mut self) -> String {
+    ///
+    /// The log of a guest that `has_booted` on another host holds no firmware output until the guest resets.
+    pub(super) async fn failure(mut self, mut has_booted: bool) -> String {
         let (mut events, mut start) = (self.monitor.events(), 0);
         loop {
             tokio::select! {
-                Some(message) = self.watch_boot(start) => return message.to_owned(),
-                () = next_reset(&mut events) => {}
+                Some(message) = self.watch_boot(start), if !has_booted => return message.to_owned(),
+                () = next_reset(&mut events) => has_booted = false,
             }
             let length = std::fs::symlink_metadata(&self.log).map_or(0, |log| log.len());
             start = length.saturating_sub(RESET_LAG_BYTES);

@@ -51,4 +51,6 @@ pub(super) const CONSOLE_LOG: &str = "console.out";
 pub(super) const CHANNEL: &str = "channel";
 /// The prefix of the numbered sockets for jobs that exec in the VM.
 pub(super) const EXEC_SOCKET: &str = "visit";
+/// The NBD server of an incoming migration. The name exists only until the daemon has connected.
+pub(super) const NBD: &str = "nbd";
 pub(super) const STDERR: &str = "errors";

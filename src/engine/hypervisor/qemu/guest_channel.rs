@@ -24,17 +24,21 @@ pub(super) struct GuestChannel {
     /// How often the guest has reset while its agent was connected.
     resets: watch::Receiver<u32>,
     reset: Arc<Notify>,
+    start: Arc<Notify>,
     pub(super) task: LinkedTask,
 }
 
 impl GuestChannel {
-    /// Connects through the socket in this run directory.
+    /// Connects through the socket in this run directory, once [`GuestChannel::start`] is notified.
     pub(super) fn new(dir: OwnedFd) -> GuestChannel {
         let (current, guest) = watch::channel(None);
         let (reset_count, resets) = watch::channel(0);
         let reset = Arc::new(Notify::new());
         let reset_signal = reset.clone();
+        let start = Arc::new(Notify::new());
+        let start_signal = start.clone();
         let task = GUEST_CHANNEL.link(async move {
+            start_signal.notified().await;
             // Reconnect after each guest restart, until QEMU no longer listens on the socket.
             loop {
                 let stream = match connect(&dir, files::CHANNEL).await {
@@ -66,7 +70,12 @@ impl GuestChannel {
                 }
             }
         });
-        GuestChannel { guest, resets, reset, task }
+        GuestChannel { guest, resets, reset, start, task }
+    }
+
+    /// Notify this when the guest may receive input. QEMU would deliver it even to a guest that is partly loaded.
+    pub(super) fn start(&self) -> Arc<Notify> {
+        self.start.clone()
     }
 
     /// Notify this when the guest resets. A reset ends the guest agent without closing the channel.

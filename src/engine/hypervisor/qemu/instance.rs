@@ -5,13 +5,16 @@ use super::console::SerialConsole;
 use super::disk_chain;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
+use super::migration::{self, INCOMING_STATE};
 use super::qmp::{Monitor, QmpEvent};
 use super::stderr;
 use crate::engine::host::net::Port;
 use crate::engine::host::process::Process;
 use crate::engine::host::stats::of_process;
+use crate::engine::hypervisor::migration::incomplete_error;
 use crate::engine::hypervisor::{
-    Console, DiskStats, HypervisorError, Instance, LayerMerge, VcpuState, VmExit, VmProcessId, VmStats,
+    Console, DiskStats, HypervisorError, Instance, LayerMerge, MigrationChannels, ProgressCallback, VcpuState, VmExit,
+    VmProcessId, VmStats,
 };
 use crate::guest::client::GuestClient;
 use crate::util::task::{LinkedTask, TaskKind};
@@ -36,6 +39,10 @@ pub(super) struct InstanceParts {
     pub(super) cgroups: Vec<PathBuf>,
     /// True if firmware boots it from its disks.
     pub(super) has_firmware: bool,
+    /// True if the process was launched as the target of a migration.
+    pub(super) is_incoming: bool,
+    /// The file of the active layer.
+    pub(super) disk: Option<PathBuf>,
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
@@ -50,6 +57,8 @@ pub(super) struct InstanceParts {
 pub(super) struct QemuInstance {
     record: VmProcessId,
     run_dir: PathBuf,
+    is_incoming: bool,
+    disk: Option<PathBuf>,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -68,6 +77,8 @@ impl QemuInstance {
             run_dir,
             cgroups,
             has_firmware,
+            is_incoming,
+            disk,
             process,
             fence,
             monitor,
@@ -77,7 +88,12 @@ impl QemuInstance {
         } = parts;
         // Subscribe before querying, so that a shutdown in between is not missed.
         let events = monitor.events();
-        let initial_exit = terminal_exit(&status(&monitor).await?);
+        let run_state = monitor.run_state().await?;
+        let initial_exit = terminal_exit(&run_state);
+        let start_channel = channel.start();
+        if !is_incoming || run_state == "running" {
+            start_channel.notify_one();
+        }
         let (process, monitor, killed) = (Arc::new(process), Arc::new(monitor), Arc::new(AtomicBool::new(false)));
         let (exit_sender, exit) = watch::channel(None);
         let fence = fence.map(Arc::new);
@@ -98,15 +114,19 @@ impl QemuInstance {
                 (None, None) => watching.await,
                 (None, Some(boot_watch)) => tokio::select! {
                     exit = watching => exit,
-                    message = boot_watch.failure() => VmExit::Unbootable(message),
+                    message = boot_watch.failure(is_incoming) => VmExit::Unbootable(message),
                 },
             };
             exit_sender.send_replace(Some(exit));
+            // A channel that is still waiting must notice the exit too.
+            start_channel.notify_one();
             Ok(())
         });
         Ok(QemuInstance {
             record,
             run_dir,
+            is_incoming,
+            disk,
             process,
             fence,
             monitor,
@@ -118,12 +138,6 @@ impl QemuInstance {
             watcher,
         })
     }
-}
-
-/// QEMU's run state, from `query-status`.
-async fn status(monitor: &Monitor) -> Result<String, HypervisorError> {
-    let output = monitor.execute("query-status").await?;
-    Ok(output.get("status").and_then(serde_json::Value::as_str).unwrap_or_default().to_owned())
 }
 
 /// Sums the counters of all disks in a `query-blockstats` response.
@@ -206,10 +220,10 @@ async fn watch_exit(
                     tracing::info!(run_dir = %run_dir.display(), "the guest has reset itself");
                     reset.notify_waiters();
                 }
-                Ok(QmpEvent::JobChanged) => {}
+                Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged) => {}
                 // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
-                    if let Some(exit) = status(&monitor).await.ok().and_then(|status| terminal_exit(&status)) {
+                    if let Some(exit) = monitor.run_state().await.ok().and_then(|status| terminal_exit(&status)) {
                         return exit;
                     }
                 }
@@ -247,7 +261,7 @@ impl Instance for QemuInstance {
     }
 
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
-        match status(&self.monitor).await?.as_str() {
+        match self.monitor.run_state().await?.as_str() {
             "running" => Ok(VcpuState::Running),
             status if terminal_exit(status).is_some() => Err(HypervisorError::Gone),
             _ => Ok(VcpuState::Paused),
@@ -259,7 +273,17 @@ impl Instance for QemuInstance {
     }
 
     async fn resume(&self) -> Result<(), HypervisorError> {
-        self.monitor.execute("cont").await.map(drop)
+        // QEMU would accept `cont`, and run the guest as soon as it has arrived.
+        if self.is_incoming && self.monitor.run_state().await? == INCOMING_STATE {
+            return Err(incomplete_error());
+        }
+        self.channel.start().notify_one();
+        self.monitor.execute("cont").await?;
+        // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
+        if self.is_incoming {
+            migration::announce(&self.monitor).await;
+        }
+        Ok(())
     }
 
     async fn power_down(&self) -> Result<(), HypervisorError> {
@@ -354,6 +378,23 @@ impl Instance for QemuInstance {
         disk_chain::merge_layer(&self.monitor, &self.run_dir, merge).await
     }
 
+    async fn send_migration(
+        &self,
+        channels: MigrationChannels,
+        bandwidth: Option<u64>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        migration::send(&self.monitor, self.disk.as_deref(), channels, bandwidth, progress).await
+    }
+
+    async fn abort_migration(&self) -> Result<(), HypervisorError> {
+        migration::abort(&self.monitor).await
+    }
+
+    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
+        migration::receive(&self.monitor, &self.run_dir, self.disk.as_deref(), channels).await
+    }
+
     async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {
         super::network::forward_ports(&self.monitor, ports).await
     }
@@ -411,6 +452,8 @@ mod tests {
             run_dir: run_dir.to_owned(),
             cgroups: Vec::new(),
             has_firmware: false,
+            is_incoming: false,
+            disk: None,
             process: Process::open(pid, start_ticks).unwrap().unwrap(),
             fence: None,
             monitor: Monitor::connect(ours).await.unwrap(),

@@ -164,6 +164,8 @@ pub(super) async fn attach(
         run_dir,
         cgroups,
         has_firmware,
+        is_incoming: spec.is_incoming,
+        disk: spec.disk.clone(),
         process,
         fence,
         monitor,

@@ -6,10 +6,12 @@
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
-//! - `probe`, `kvm`: the capabilities of this host
+//! - `migration`: sends and receives a running guest
+//! - `probe`, `catalog`, `kvm`: the capabilities of this host
 
 mod arguments;
 mod boot_failure;
+mod catalog;
 mod console;
 mod disk_chain;
 pub(crate) mod disk_links;
@@ -22,6 +24,7 @@ mod guest_channel;
 mod instance;
 mod kvm;
 mod launch;
+mod migration;
 mod network;
 mod probe;
 mod processes;
@@ -32,11 +35,15 @@ mod stderr;
 pub use arguments::TCG_CACHE_MIB;
 pub use firmware::missing_firmware;
 
-use super::{Capabilities, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId};
+use super::{Capabilities, CpuSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId};
 use async_trait::async_trait;
 use processes::{find_unrecorded, record_of, vm_processes_below};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+
+/// Under TCG, QEMU before 9.0 loses dirty pages in a migration if the size of memory is a multiple of 256 KiB. Newer
+/// versions get the padding too, because their guests may migrate to an older one and on from there.
+const TCG_MEMORY_PADDING_BYTES: u64 = 8 << 10;
 
 /// The accelerator that VMs run with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +54,15 @@ pub enum Accelerator {
     Tcg,
 }
 
+impl Accelerator {
+    fn name(self) -> &'static str {
+        match self {
+            Accelerator::Kvm => "kvm",
+            Accelerator::Tcg => "tcg",
+        }
+    }
+}
+
 /// QEMU on this host.
 #[derive(Debug)]
 pub struct Qemu {
@@ -55,8 +71,8 @@ pub struct Qemu {
     fence_binary: Option<PathBuf>,
     /// Set by the first probe. Until then TCG is used, which always works.
     accelerator: OnceLock<Accelerator>,
-    /// The versioned type behind the machine alias, once a probe has found it.
-    machine_type: OnceLock<String>,
+    /// Set by the first probe that QEMU answers.
+    catalog: OnceLock<catalog::Catalog>,
     file_watcher: file_watch::FileWatcher,
 }
 
@@ -67,7 +83,7 @@ impl Qemu {
             binary: binary.into(),
             fence_binary: None,
             accelerator: OnceLock::new(),
-            machine_type: OnceLock::new(),
+            catalog: OnceLock::new(),
             file_watcher: file_watch::FileWatcher::default(),
         }
     }
@@ -152,10 +168,9 @@ impl Hypervisor for Qemu {
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
-        let ((accelerator, capabilities), machine_type) =
-            tokio::join!(probe::probe(&self.binary, run_as), probe::machine_type(&self.binary));
-        if let Some(machine_type) = machine_type {
-            self.machine_type.get_or_init(|| machine_type);
+        let (accelerator, catalog, capabilities) = probe::probe(&self.binary, run_as).await;
+        if let Some(catalog) = catalog {
+            self.catalog.get_or_init(|| catalog);
         }
         // Running VMs keep their accelerator, so a later probe does not change it until the daemon restarts.
         let _ = self.accelerator.set(accelerator);
@@ -163,10 +178,19 @@ impl Hypervisor for Qemu {
     }
 
     fn machine_type(&self) -> Option<String> {
-        self.machine_type.get().cloned()
+        Some(self.catalog.get()?.newest_machine_type.clone())
+    }
+
+    fn cpu(&self, model: Option<&str>) -> Option<CpuSpec> {
+        let model = model.or(self.catalog.get().map(|catalog| catalog.default_cpu_model.as_str()))?.to_owned();
+        let memory_padding_bytes = if self.accelerator() == Accelerator::Tcg { TCG_MEMORY_PADDING_BYTES } else { 0 };
+        Some(CpuSpec { accelerator: self.accelerator().name().to_owned(), model, memory_padding_bytes })
     }
 
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
+        if let Some(cpu) = &vm.cpu {
+            catalog::check_cpu(self.catalog.get(), self.accelerator(), cpu)?;
+        }
         let programs = launch::Programs { qemu: &self.binary, fence: self.fence_binary.as_deref() };
         launch::launch(&programs, self.accelerator(), &self.file_watcher, vm, on_spawn).await
     }

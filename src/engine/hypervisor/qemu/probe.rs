@@ -1,19 +1,21 @@
-//! Probes the host: whether QEMU is installed, and whether KVM can really run a VM.
+//! Probes the host: whether QEMU is installed, whether KVM can really run a VM, and which models QEMU offers.
 
-use super::arguments::{MACHINE_ALIAS, for_kvm_probe};
+use super::arguments::{for_kvm_probe, for_queries};
+use super::catalog::Catalog;
 use super::kvm::KVM;
 use super::{Accelerator, setpriv_prefix};
 use crate::engine::host::command::{package, run};
 use crate::engine::hypervisor::Capabilities;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long the KVM test may take. It usually needs 0.1 s, but far longer on a busy host that has just booted. A false
+/// How long a test run may take. It usually needs 0.1 s, but far longer on a busy host that has just booted. A false
 /// negative would leave VMs emulated until the daemon restarts.
-const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The only supported guest architecture.
 const GUEST_ARCH: &str = "x86_64";
 /// How much of QEMU's error output goes into a warning, in characters.
@@ -24,25 +26,32 @@ const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/k
 /// The host keeps 1/8 of its memory for itself.
 const HOST_MEMORY_DIVISOR: u64 = 8;
 
-pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Capabilities) {
+pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Option<Catalog>, Capabilities) {
     let mut capabilities = Capabilities { memory_bytes: memory_for_guests(), ..Capabilities::default() };
-    match usable_version(binary, std::env::consts::ARCH).await {
+    let hardware = async {
+        let kvm = kvm_works(binary, run_as).await;
+        let accelerator = if kvm.is_ok() { Accelerator::Kvm } else { Accelerator::Tcg };
+        (kvm, accelerator, query_catalog(binary, accelerator).await)
+    };
+    let (version, (kvm, accelerator, catalog)) = tokio::join!(usable_version(binary, std::env::consts::ARCH), hardware);
+    match version {
         Ok(version) => capabilities.version = version,
         Err(reason) => {
             capabilities.warnings.push(format!("no VM can run here: {reason}"));
             "none".clone_into(&mut capabilities.accelerator);
-            return (Accelerator::Tcg, capabilities);
+            return (Accelerator::Tcg, None, capabilities);
         }
     }
-    let accelerator = match kvm_works(binary, run_as).await {
-        Ok(()) => Accelerator::Kvm,
-        Err(reason) => {
-            capabilities.warnings.push(format!("guests are emulated (TCG) and slow: {reason}"));
-            Accelerator::Tcg
+    accelerator.name().clone_into(&mut capabilities.accelerator);
+    capabilities.warnings.extend(kvm.err().map(|reason| format!("guests are emulated (TCG) and slow: {reason}")));
+    match &catalog {
+        Ok(catalog) => {
+            capabilities.machine_types.clone_from(&catalog.machine_types);
+            capabilities.cpu_models.clone_from(&catalog.cpu_models);
         }
-    };
-    (if accelerator == Accelerator::Kvm { "kvm" } else { "tcg" }).clone_into(&mut capabilities.accelerator);
-    (accelerator, capabilities)
+        Err(reason) => capabilities.warnings.push(format!("live migration and cpu-model are unavailable: {reason}")),
+    }
+    (accelerator, catalog.ok(), capabilities)
 }
 
 /// QEMU's version, if it can run guests on a host of this architecture. A node advertises the host's architecture, so
@@ -57,15 +66,10 @@ async fn usable_version(binary: &str, host_arch: &str) -> Result<String, String>
     }
 }
 
-/// The versioned machine type that the alias stands for in this QEMU.
-pub(super) async fn machine_type(binary: &str) -> Option<String> {
-    let list = run(binary, &["-machine", "help"]).await.ok()?;
-    resolve_alias(&String::from_utf8_lossy(&list)).map(str::to_owned)
-}
-
-fn resolve_alias(list: &str) -> Option<&str> {
-    let line = list.lines().find(|line| line.split_whitespace().next() == Some(MACHINE_ALIAS))?;
-    Some(line.split_once("(alias of ")?.1.split_once(')')?.0)
+async fn query_catalog(binary: &str, accelerator: Accelerator) -> Result<Catalog, String> {
+    let output = run_qmp(Command::new(binary).args(for_queries(accelerator)), &Catalog::queries()).await;
+    let output = output.map_err(|failure| format!("QEMU {failure}"))?;
+    Catalog::parse(&output, accelerator).ok_or_else(|| "QEMU did not list its machine types and CPU models".to_owned())
 }
 
 /// Shortens "QEMU emulator version 7.2.22 (Debian ...)" to "QEMU 7.2.22".
@@ -89,27 +93,34 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
     let mut args = user.iter().map(String::as_str).chain([binary]);
     let mut command = Command::new(args.next().unwrap_or(binary));
     command.args(args).args(for_kvm_probe());
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    let output = run_qmp(&mut command, &[json!({"execute": "cont"})]).await;
+    output.map(drop).map_err(|failure| format!("{KVM} is present, but a test VM {failure}"))
+}
+
+/// Runs these commands in a QEMU whose monitor is on standard input, and returns its output.
+async fn run_qmp(qemu: &mut Command, commands: &[Value]) -> Result<String, String> {
+    qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let commands: String = commands.iter().map(Value::to_string).collect();
+    let input = format!("{}{commands}{}\n", json!({"execute": "qmp_capabilities"}), json!({"execute": "quit"}));
     let attempt = async {
-        let mut child = command.spawn()?;
-        if let Some(mut stdin) = child.stdin.take() {
+        let mut child = qemu.spawn()?;
+        // It stays open, because QEMU drops pending commands at EOF.
+        let mut stdin = child.stdin.take();
+        if let Some(stdin) = &mut stdin {
             // If the process has already exited, its exit status reports the failure.
-            let _ = stdin
-                .write_all(b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"cont\"}{\"execute\":\"quit\"}\n")
-                .await;
-            return child.wait_with_output().await;
+            let _ = stdin.write_all(input.as_bytes()).await;
         }
         child.wait_with_output().await
     };
-    match tokio::time::timeout(KVM_PROBE_TIMEOUT, attempt).await {
-        Ok(Ok(output)) if output.status.success() => Ok(()),
+    match tokio::time::timeout(PROBE_TIMEOUT, attempt).await {
+        Ok(Ok(output)) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(Ok(output)) => {
             let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
             let stderr: String = stderr.chars().take(STDERR_CHARS_MAX).collect();
-            Err(format!("{KVM} is present, but a test VM ended with {}: {stderr}", output.status))
+            Err(format!("ended with {}: {stderr}", output.status))
         }
-        Ok(Err(error)) => Err(format!("cannot start a test VM with KVM: {error}")),
-        Err(_elapsed) => Err(format!("{KVM} is present, but a test VM hung for {}s", KVM_PROBE_TIMEOUT.as_secs())),
+        Ok(Err(error)) => Err(format!("could not be started: {error}")),
+        Err(_elapsed) => Err(format!("hung for {}s", PROBE_TIMEOUT.as_secs())),
     }
 }
 
@@ -124,14 +135,6 @@ fn memory_for_guests() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_alias_is_resolved_to_a_versioned_type() {
-        let list = "pc    Standard PC (i440FX + PIIX, 1996) (alias of pc-i440fx-7.2)\n\
-                    q35   Standard PC (Q35 + ICH9, 2009) (alias of pc-q35-7.2)\n";
-        assert_eq!(resolve_alias(list), Some("pc-q35-7.2"));
-        assert_eq!(resolve_alias("none  empty machine\n"), None);
-    }
 
     #[tokio::test]
     async fn a_host_of_another_architecture_runs_no_guests() {

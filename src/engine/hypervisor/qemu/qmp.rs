@@ -5,11 +5,16 @@
 
 use crate::engine::hypervisor::HypervisorError;
 use crate::util::task::{LinkedTask, TaskKind};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
+use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 static QMP: TaskKind = TaskKind::new("qmp");
@@ -26,12 +31,14 @@ type QmpResult = Result<Value, String>;
 struct QmpCall {
     command: &'static str,
     arguments: Value,
+    /// Sent along with the command.
+    fd: Option<OwnedFd>,
     reply: oneshot::Sender<QmpResult>,
 }
 
 /// A QMP connection.
 #[derive(Debug)]
-pub(super) struct Monitor {
+pub(crate) struct Monitor {
     calls: mpsc::Sender<QmpCall>,
     events: broadcast::Sender<QmpEvent>,
     task: LinkedTask,
@@ -50,6 +57,8 @@ pub(super) enum QmpEvent {
     Stopped,
     /// A block job has a new status.
     JobChanged,
+    /// A migration has a new status.
+    MigrationChanged,
 }
 
 impl Monitor {
@@ -58,7 +67,7 @@ impl Monitor {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         let greeting = tokio::time::timeout(RESPONSE_TIMEOUT, read_message(&mut reader)).await;
-        let greeting = greeting.map_err(|_| timeout_error("the connection attempt"))?;
+        let greeting = greeting.map_err(|_| timeout_error("the connection attempt", RESPONSE_TIMEOUT))?;
         let greeting = greeting.map_err(HypervisorError::Transient)?.ok_or(HypervisorError::Gone)?;
         if greeting.get("QMP").is_none() {
             return Err(HypervisorError::Transient(format!(
@@ -80,10 +89,40 @@ impl Monitor {
 
     /// Runs a command with these arguments, a JSON object.
     pub(super) async fn execute_with(&self, command: &'static str, arguments: Value) -> Result<Value, HypervisorError> {
+        self.execute_within(RESPONSE_TIMEOUT, command, arguments).await
+    }
+
+    /// Like [`Monitor::execute_with`], with another timeout.
+    pub(super) async fn execute_within(
+        &self,
+        timeout: Duration,
+        command: &'static str,
+        arguments: Value,
+    ) -> Result<Value, HypervisorError> {
+        self.call(timeout, command, arguments, None).await
+    }
+
+    /// Gives QEMU a descriptor, which a later command takes by this name.
+    pub(super) async fn pass_fd(&self, name: &str, fd: OwnedFd) -> Result<(), HypervisorError> {
+        self.call(RESPONSE_TIMEOUT, "getfd", json!({"fdname": name}), Some(fd)).await.map(drop)
+    }
+
+    /// QEMU's run state, such as `running`.
+    pub(super) async fn run_state(&self) -> Result<String, HypervisorError> {
+        Ok(text(&self.execute("query-status").await?, "status").to_owned())
+    }
+
+    async fn call(
+        &self,
+        timeout: Duration,
+        command: &'static str,
+        arguments: Value,
+        fd: Option<OwnedFd>,
+    ) -> Result<Value, HypervisorError> {
         let call = async {
             let (reply, response) = oneshot::channel();
             // If the task has ended, this drops `reply`.
-            let _ = self.calls.send(QmpCall { command, arguments, reply }).await;
+            let _ = self.calls.send(QmpCall { command, arguments, fd, reply }).await;
             match response.await {
                 Ok(response) => Ok(response),
                 Err(_closed) => {
@@ -91,10 +130,10 @@ impl Monitor {
                 }
             }
         };
-        match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
+        match tokio::time::timeout(timeout, call).await {
             Ok(reply) => reply?
                 .map_err(|description| HypervisorError::Transient(format!("QEMU refused {command}: {description}"))),
-            Err(_elapsed) => Err(timeout_error(command)),
+            Err(_elapsed) => Err(timeout_error(command, timeout)),
         }
     }
 
@@ -109,8 +148,18 @@ impl Monitor {
     }
 }
 
-fn timeout_error(operation: &str) -> HypervisorError {
-    HypervisorError::Transient(format!("QEMU hangs: no response to {operation} within {}s", RESPONSE_TIMEOUT.as_secs()))
+/// The items of a list in a response.
+pub(super) fn entries(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// A string in a response. Empty if it is missing.
+pub(super) fn text<'v>(object: &'v Value, key: &str) -> &'v str {
+    object.get(key).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn timeout_error(operation: &str, timeout: Duration) -> HypervisorError {
+    HypervisorError::Transient(format!("QEMU hangs: no response to {operation} within {}s", timeout.as_secs()))
 }
 
 /// Reads the next message. Returns None on EOF. Fails on malformed JSON or an oversized message; the connection is then
@@ -133,10 +182,23 @@ async fn read_message(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option
     }
 }
 
+async fn write_message(writer: &mut OwnedWriteHalf, message: &[u8], fd: Option<OwnedFd>) -> io::Result<()> {
+    let Some(fd) = fd else { return writer.write_all(message).await };
+    let socket: &UnixStream = writer.as_ref();
+    let send = || {
+        let (fds, mut space) = ([fd.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&fds));
+        Ok(sendmsg(socket, &[IoSlice::new(message)], &mut control, SendFlags::NOSIGNAL)?)
+    };
+    let sent = socket.async_io(Interest::WRITABLE, send).await?;
+    writer.write_all(message.get(sent..).unwrap_or_default()).await
+}
+
 /// Runs the connection until it closes or the [`Monitor`] is dropped.
 async fn serve(
     mut reader: impl AsyncBufRead + Unpin,
-    mut writer: impl AsyncWriteExt + Unpin,
+    mut writer: OwnedWriteHalf,
     mut call_queue: mpsc::Receiver<QmpCall>,
     events: broadcast::Sender<QmpEvent>,
 ) -> Result<(), String> {
@@ -161,7 +223,7 @@ async fn serve(
                     last_id += 1;
                     let message = json!({ "execute": call.command, "arguments": call.arguments, "id": last_id });
                     let text = format!("{message}\n");
-                    if writer.write_all(text.as_bytes()).await.is_err() {
+                    if write_message(&mut writer, text.as_bytes(), call.fd).await.is_err() {
                         return;
                     }
                     pending.insert(last_id, call.reply);
@@ -192,6 +254,7 @@ fn dispatch(
             "GUEST_PANICKED" => QmpEvent::GuestPanicked,
             "STOP" => QmpEvent::Stopped,
             "JOB_STATUS_CHANGE" => QmpEvent::JobChanged,
+            "MIGRATION" => QmpEvent::MigrationChanged,
             _ => return,
         };
         // Sending fails only if there are no subscribers.

@@ -5,7 +5,6 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::process::Stdio;
 use tokio::net::UnixStream;
 
 /// Opens the run directory. Socket paths are limited to 107 bytes, and paths through this descriptor are short.
@@ -22,8 +21,8 @@ pub(super) async fn connect(dir: &OwnedFd, file: &str) -> Result<UnixStream, Hyp
     })
 }
 
-/// Creates a listening socket for QEMU to inherit.
-pub(super) fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<Stdio, HypervisorError> {
+/// Creates a listening socket to pass to QEMU.
+pub(super) fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<OwnedFd, HypervisorError> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::AddrInUse => HypervisorError::Permanent(format!(
             "the socket {} is in use by another VM or left over from one; delete the file if nothing uses it",
@@ -32,7 +31,7 @@ pub(super) fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<Stdio,
         _ => HypervisorError::Transient(format!("cannot listen on {}: {error}", run_dir.join(file).display())),
     };
     let listener = UnixListener::bind(short_path(dir, file)).map_err(failed)?;
-    Ok(Stdio::from(OwnedFd::from(listener)))
+    Ok(listener.into())
 }
 
 fn short_path(dir: &OwnedFd, file: &str) -> String {

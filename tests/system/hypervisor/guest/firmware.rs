@@ -11,18 +11,18 @@ use blixard::engine::hypervisor::{
 use std::path::Path;
 
 /// Boots under a BIOS only.
-const GRUB_ISO: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
+pub const GRUB_ISO: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
 /// Boots under both firmwares.
-const IPXE_ISO: &str = "/usr/lib/ipxe/ipxe.iso";
+pub const IPXE_ISO: &str = "/usr/lib/ipxe/ipxe.iso";
 
 #[derive(Clone, Copy, PartialEq)]
-enum Firmware {
+pub enum Firmware {
     Bios,
     Uefi,
 }
 
 /// A VM of this image with an 8 MiB root disk. It has no network card, so no guest tries a network boot.
-async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: ImageFormat) -> LaunchSpec {
+pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: ImageFormat) -> LaunchSpec {
     let machine = fixture.machine(1);
     let disk = machine.run_dir.with_file_name("disk.qcow2");
     // QEMU must open the image that it is given, regardless of the backing file in the header.
@@ -36,7 +36,7 @@ async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: Im
     LaunchSpec { boot: Boot::Firmware { firmware }, disk: Some(disk), nic: None, ..machine }
 }
 
-async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: &str) {
+pub async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: &str) {
     let mut console = instance.console().await.unwrap();
     let log = || String::from_utf8_lossy(&qemu().console_log(&machine.run_dir).unwrap()).into_owned();
     with_timeout(text, async {

@@ -6,12 +6,6 @@ use blixard::text::Code;
 /// Longer than the test waits for anything, so that only the cause under test can thaw the guest.
 const LONG: Duration = Duration::from_secs(600);
 
-/// Runs a script that must succeed.
-async fn sh(instance: &dyn Instance, script: &str) {
-    let (status, output) = run(instance, &format!("exec 2>&1; {script}")).await;
-    assert_eq!(status, GuestExitReason::Code(0), "{script}: {output}");
-}
-
 #[tokio::test]
 async fn a_freeze_holds_until_it_is_thawed_or_abandoned() {
     let (fixture, qemu) = (Fixture::new(), qemu());

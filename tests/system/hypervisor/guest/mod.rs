@@ -6,6 +6,7 @@ use std::time::Duration;
 mod fence;
 mod firmware;
 mod freeze;
+mod migration;
 
 /// Runs a shell command through the guest agent. Returns its exit status and stdout.
 async fn run(instance: &dyn Instance, line: &str) -> (GuestExitReason, String) {
@@ -29,6 +30,12 @@ async fn run(instance: &dyn Instance, line: &str) -> (GuestExitReason, String) {
         output.extend_from_slice(&chunk);
     }
     (with_timeout("the exit", running.wait()).await.unwrap().reason, String::from_utf8(output).unwrap())
+}
+
+/// Runs a script that must succeed.
+async fn sh(instance: &dyn Instance, script: &str) {
+    let (status, output) = run(instance, &format!("exec 2>&1; {script}")).await;
+    assert_eq!(status, GuestExitReason::Code(0), "{script}: {output}");
 }
 
 fn qemu() -> Qemu {

@@ -3,9 +3,12 @@
 //! All state is in the handle. An agent that restarts with the same handle adopts its VMs, as it would adopt processes.
 //! Faults are configured in advance with [`Simulated::set_behaviour`].
 
+mod transfer;
+
+use super::migration::incomplete_error;
 use super::{
-    Capabilities, Console, FenceSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VcpuState,
-    VmExit, VmProcessId,
+    Capabilities, Console, CpuSpec, FenceSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, MigrationChannels,
+    ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use crate::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
 use crate::engine::host::{BootClock, HostClock, HostError, Processes};
@@ -15,6 +18,7 @@ use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -24,6 +28,9 @@ static KILL: TaskKind = TaskKind::new("simulated-kill");
 
 /// The simulated host's memory: enough for 100,000 VMs.
 const MEMORY_BYTES: u64 = 1 << 50;
+const MACHINE_TYPE: &str = "simulated";
+const DEFAULT_CPU_MODEL: &str = "host-simulated";
+const CPU_MODELS: [&str; 3] = [DEFAULT_CPU_MODEL, "Nehalem", "qemu64"];
 
 /// The timing and faults of a simulated VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -60,7 +67,11 @@ struct SimulatedVm {
     fence: Option<FenceSpec>,
     behaviour: Behaviour,
     state: watch::Sender<(Option<VmExit>, bool)>,
-    launched: tokio::time::Instant,
+    /// When the guest agent first responds.
+    ready_at: tokio::time::Instant,
+    memory_bytes: u64,
+    /// False while the target of a migration waits for its guest.
+    has_guest: AtomicBool,
 }
 
 impl Default for Simulated {
@@ -109,6 +120,12 @@ impl Simulated {
     pub fn run_dirs(&self) -> Vec<PathBuf> {
         self.fence_all();
         self.shared().vms.keys().cloned().collect()
+    }
+
+    /// The run directories of the VMs whose CPUs are running.
+    pub fn running_dirs(&self) -> Vec<PathBuf> {
+        self.fence_all();
+        self.shared().vms.iter().filter(|(_, vm)| !vm.state.borrow().1).map(|(dir, _)| dir.clone()).collect()
     }
 
     /// Stops every VM whose lease has expired. Fence tasks do this at their deadlines, but unlike real fence processes
@@ -178,7 +195,18 @@ impl Hypervisor for Simulated {
             accelerator: "simulated".to_owned(),
             warnings: vec!["VMs are simulated: there are no guests, and no job's command is run".to_owned()],
             memory_bytes: MEMORY_BYTES,
+            machine_types: vec![MACHINE_TYPE.to_owned()],
+            cpu_models: CPU_MODELS.map(str::to_owned).into(),
         }
+    }
+
+    fn machine_type(&self) -> Option<String> {
+        Some(MACHINE_TYPE.to_owned())
+    }
+
+    fn cpu(&self, model: Option<&str>) -> Option<CpuSpec> {
+        let model = model.unwrap_or(DEFAULT_CPU_MODEL).to_owned();
+        Some(CpuSpec { accelerator: "simulated".to_owned(), model, memory_padding_bytes: 0 })
     }
 
     async fn launch(
@@ -197,12 +225,15 @@ impl Hypervisor for Simulated {
                 start_ticks: u64::from(shared.last_pid),
                 boot_id: "simulated".to_owned(),
             };
+            let boot = if spec.is_incoming { Duration::ZERO } else { shared.behaviour.boot };
             Arc::new(SimulatedVm {
                 record,
                 fence: spec.fence.clone(),
                 behaviour: shared.behaviour,
-                state: watch::channel((None, false)).0,
-                launched: tokio::time::Instant::now(),
+                state: watch::channel((None, spec.is_incoming)).0,
+                ready_at: tokio::time::Instant::now() + boot,
+                memory_bytes: spec.memory_bytes,
+                has_guest: AtomicBool::new(!spec.is_incoming),
             })
         };
         // Like a real process, the VM exists before it is recorded.
@@ -284,7 +315,34 @@ impl Instance for SimulatedInstance {
     }
 
     async fn resume(&self) -> Result<(), HypervisorError> {
+        if !self.vm.has_guest.load(Ordering::Relaxed) {
+            return self.check_alive().and(Err(incomplete_error()));
+        }
         self.set_paused(false)
+    }
+
+    async fn send_migration(
+        &self,
+        channels: MigrationChannels,
+        bandwidth: Option<u64>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        let stop_guest = || self.set_paused(true);
+        tokio::select! {
+            biased;
+            _ = self.exited() => Err(HypervisorError::Gone),
+            sent = transfer::send(channels, self.vm.memory_bytes, bandwidth, progress, stop_guest) => sent,
+        }
+    }
+
+    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
+        tokio::select! {
+            biased;
+            _ = self.exited() => Err(HypervisorError::Gone),
+            received = transfer::receive(channels) => received,
+        }?;
+        self.vm.has_guest.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn power_down(&self) -> Result<(), HypervisorError> {
@@ -316,7 +374,7 @@ impl Instance for SimulatedInstance {
             return Err(HypervisorError::Gone);
         }
         tokio::select! {
-            () = tokio::time::sleep_until(self.vm.launched + self.vm.behaviour.boot) => Ok(()),
+            () = tokio::time::sleep_until(self.vm.ready_at) => Ok(()),
             _ = self.exited() => Err(HypervisorError::Gone),
         }
     }

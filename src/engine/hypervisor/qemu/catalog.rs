@@ -1,0 +1,116 @@
+//! The machine types and CPU models that QEMU can run on this host.
+
+use super::Accelerator;
+use super::arguments::{DEFAULT_CPU_PREFIX, MACHINE_ALIAS};
+use super::qmp::{entries, text};
+use crate::engine::hypervisor::{CpuSpec, HypervisorError};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// The lists go into the replicated state, which bounds them.
+const NAMES_MAX: usize = 512;
+const NAME_BYTES_MAX: usize = 64;
+/// The prefixes of the models that cannot run a 64-bit guest. QEMU's list does not mark them.
+const MODELS_32_BIT: [&str; 8] = ["486", "athlon", "base", "coreduo", "kvm32", "n270", "pentium", "qemu32"];
+
+/// The result of probing QEMU with one accelerator.
+#[derive(Debug)]
+pub(super) struct Catalog {
+    /// The versioned type behind the machine alias.
+    pub(super) newest_machine_type: String,
+    pub(super) machine_types: Vec<String>,
+    /// `host-HASH`. Two hosts have the same name if their default CPUs are interchangeable.
+    pub(super) default_cpu_model: String,
+    pub(super) cpu_models: Vec<String>,
+}
+
+impl Catalog {
+    /// The QMP commands whose output [`Catalog::parse`] reads.
+    pub(super) fn queries() -> [Value; 3] {
+        // With KVM, `max` has the features of `host`.
+        let default_cpu = json!({"type": "static", "model": {"name": "max"}});
+        [
+            json!({"execute": "query-machines", "id": "machines"}),
+            json!({"execute": "query-cpu-definitions", "id": "models"}),
+            json!({"execute": "query-cpu-model-expansion", "arguments": default_cpu, "id": "default"}),
+        ]
+    }
+
+    pub(super) fn parse(output: &str, accelerator: Accelerator) -> Option<Catalog> {
+        let messages: Vec<Value> = output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+        let response = |id: &str| messages.iter().find(|message| text(message, "id") == id)?.get("return");
+        let machines = response("machines")?;
+        let newest = entries(machines).find(|machine| text(machine, "alias") == MACHINE_ALIAS)?;
+        let machine_types = entries(machines).filter(|machine| text(machine, "name").contains(MACHINE_ALIAS));
+        let default_cpu_model = default_cpu_name(response("default")?, accelerator)?;
+        let named_models = names(entries(response("models")?).filter(|model| is_usable(model)));
+        Some(Catalog {
+            newest_machine_type: text(newest, "name").to_owned(),
+            machine_types: names(machine_types).take(NAMES_MAX).collect(),
+            cpu_models: [default_cpu_model.clone()].into_iter().chain(named_models).take(NAMES_MAX).collect(),
+            default_cpu_model,
+        })
+    }
+}
+
+/// Refuses a CPU that this host cannot reproduce. QEMU would not notice that another host's default differs.
+pub(super) fn check_cpu(
+    catalog: Option<&Catalog>,
+    accelerator: Accelerator,
+    cpu: &CpuSpec,
+) -> Result<(), HypervisorError> {
+    if cpu.accelerator == accelerator.name() && catalog.is_some_and(|catalog| catalog.cpu_models.contains(&cpu.model)) {
+        return Ok(());
+    }
+    Err(HypervisorError::Permanent(format!(
+        "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
+        cpu.model, cpu.accelerator
+    )))
+}
+
+/// Sorted, because QEMU's order is arbitrary.
+fn names<'v>(objects: impl Iterator<Item = &'v Value>) -> impl Iterator<Item = String> {
+    let names: BTreeSet<&str> = objects.map(|object| text(object, "name")).collect();
+    names.into_iter().filter(|name| name.len() <= NAME_BYTES_MAX).map(str::to_owned)
+}
+
+fn is_usable(model: &Value) -> bool {
+    let lacks_nothing = |missing| entries(missing).filter_map(Value::as_str).all(is_nested_virtualisation);
+    model.get("migration-safe") == Some(&Value::Bool(true))
+        && model.get("unavailable-features").is_some_and(lacks_nothing)
+        && !MODELS_32_BIT.iter().any(|prefix| text(model, "name").starts_with(prefix))
+}
+
+/// No guest gets these features, so hosts may differ in them.
+fn is_nested_virtualisation(feature: &str) -> bool {
+    feature.starts_with("vmx") || feature.starts_with("svm") || ["npt", "nrip-save"].contains(&feature)
+}
+
+fn default_cpu_name(expansion: &Value, accelerator: Accelerator) -> Option<String> {
+    // Disabled features are left out, so that a QEMU that merely knows more of them yields the same name.
+    let matters = |(name, value): &(&String, &Value)| {
+        **value != Value::Bool(false) && *name != "model-id" && !is_nested_virtualisation(name)
+    };
+    let properties = expansion.pointer("/model/props")?.as_object()?.iter().filter(matters);
+    let mut lines: BTreeSet<String> = properties.map(|(name, value)| format!("{name}={value}\n")).collect();
+    if accelerator == Accelerator::Kvm {
+        // The guest sees the host's physical address width, which the expansion omits.
+        let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        lines.extend(info.lines().find(|line| line.starts_with("address sizes")).map(str::to_owned));
+    }
+    let hash = xxhash_rust::xxh3::xxh3_64(String::from_iter(lines).as_bytes());
+    Some(format!("{DEFAULT_CPU_PREFIX}{hash:016x}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_features_that_a_guest_gets_change_the_default_name() {
+        let name = |props: Value| default_cpu_name(&json!({"model": {"props": props}}), Accelerator::Tcg).unwrap();
+        let plain = name(json!({"avx": true}));
+        assert_eq!(plain, name(json!({"avx": true, "avx2": false, "vmx-ept": true, "model-id": "a faster one"})));
+        assert_ne!(plain, name(json!({"avx": true, "avx2": true})));
+    }
+}

@@ -1,0 +1,155 @@
+//! The block job that copies the disk's active layer to the target, and then repeats each guest write there.
+
+use super::control::{Control, DISK_FD, EXPORT, number};
+use crate::engine::hypervisor::HypervisorError;
+use crate::engine::hypervisor::qemu::drives::DISK_NODE;
+use crate::engine::hypervisor::qemu::qmp::{entries, text};
+use serde_json::{Value, json};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+const JOB: &str = "migration";
+/// The NBD client. Its name must not start like those of the disk's layers.
+const TARGET_NODE: &str = "migration-target";
+/// The bounds of the data in flight. A guest write queues behind it.
+const BUFFER_BYTES_MIN: u64 = 128 << 10;
+const BUFFER_BYTES_MAX: u64 = 4 << 20;
+/// A mirror first scans the layer for allocated clusters. QEMU 10.0 loses the guest's writes to the part that it has
+/// already scanned; 7.2 does not. From this major version on, the guest is stopped for the scan.
+const LOSSY_SCAN_SINCE_VERSION: u64 = 8;
+/// How long the guest may be stopped for it. The scan reads 128 KiB of tables for each GiB in use.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// No event reports the end of the scan.
+const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The state of a job that has not failed.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MirrorStatus {
+    /// Both copies are equal, and stay so.
+    pub(super) is_ready: bool,
+    pub(super) sent_bytes: u64,
+    pub(super) remaining_bytes: u64,
+}
+
+impl MirrorStatus {
+    /// The job reports no figures until it has scanned the layer.
+    pub(super) fn is_scanning(self) -> bool {
+        self == MirrorStatus::default()
+    }
+}
+
+/// The guest may be left stopped if this fails.
+pub(super) async fn start(control: &Control<'_>, socket: OwnedFd, bandwidth: u64) -> Result<(), HypervisorError> {
+    // Each live snapshot gives the active layer a new name.
+    let devices = control.query("query-blockstats").await?;
+    let active = entries(&devices).map(|device| text(device, "node-name")).find(|name| name.starts_with(DISK_NODE));
+    let active = active.ok_or_else(|| failure("QEMU reports no writable disk"))?;
+    control.monitor.pass_fd(DISK_FD, socket).await?;
+    let target = json!({
+        "driver": "nbd", "node-name": TARGET_NODE, "server": {"type": "fd", "str": DISK_FD}, "export": EXPORT,
+        "discard": "unmap",
+    });
+    control.execute("blockdev-add", target).await?;
+    // QEMU limits the rate by sleeping after each buffer, and a long sleep would look like a stall.
+    let buffer_bytes = (bandwidth / 8).clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
+    // With write-blocking, the copy converges however fast the guest writes.
+    let job = json!({
+        "job-id": JOB, "device": active, "target": TARGET_NODE, "sync": "top", "copy-mode": "write-blocking",
+        "speed": bandwidth, "buf-size": buffer_bytes, "auto-dismiss": false,
+    });
+    let must_stop = number(&control.query("query-version").await?, "/qemu/major") >= LOSSY_SCAN_SINCE_VERSION;
+    if must_stop {
+        control.execute("stop", json!({})).await?;
+    }
+    control.execute("blockdev-mirror", job).await?;
+    if must_stop {
+        wait_for_scan(control).await?;
+        control.execute("cont", json!({})).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_scan(control: &Control<'_>) -> Result<(), HypervisorError> {
+    let started = tokio::time::Instant::now();
+    while status(control).await?.is_scanning() {
+        if started.elapsed() > SCAN_TIMEOUT {
+            let seconds = SCAN_TIMEOUT.as_secs();
+            return Err(failure(&format!(
+                "starting the copy would stop the guest for more than {seconds}s; try again"
+            )));
+        }
+        tokio::time::sleep(SCAN_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Fails if the job has ended.
+pub(super) async fn status(control: &Control<'_>) -> Result<MirrorStatus, HypervisorError> {
+    let job = find_job(control).await?.ok_or_else(job_missing)?;
+    if is_concluded(&job) {
+        return Err(failure(text(&job, "error")));
+    }
+    let sent_bytes = number(&job, "/current-progress");
+    let remaining_bytes = number(&job, "/total-progress").saturating_sub(sent_bytes);
+    Ok(MirrorStatus { is_ready: text(&job, "status") == "ready", sent_bytes, remaining_bytes })
+}
+
+/// Ends a ready job while the guest is stopped. The target's copy is then complete, and QEMU has flushed it.
+pub(super) async fn finish(control: &mut Control<'_>) -> Result<(), HypervisorError> {
+    // Cancelling a ready mirror completes it, without switching the guest to the copy.
+    let cancelled = control.execute("block-job-cancel", json!({"device": JOB})).await;
+    if cancelled.is_err() {
+        return status(control).await.and(cancelled).map(drop);
+    }
+    match text(&dismiss(control).await?, "error") {
+        "" => close_target(control).await,
+        error => Err(failure(error)),
+    }
+}
+
+/// Removes the job and the NBD client, if they exist. Their socket must be closed, or QEMU could hang.
+pub(super) async fn remove(control: &mut Control<'_>) -> Result<(), HypervisorError> {
+    if find_job(control).await?.is_some() {
+        // QEMU refuses this if the job has already failed.
+        let _ = control.execute("block-job-cancel", json!({"device": JOB, "force": true})).await;
+        dismiss(control).await?;
+    }
+    let nodes = control.execute("query-named-block-nodes", json!({"flat": true})).await?;
+    if entries(&nodes).any(|node| text(node, "node-name") == TARGET_NODE) {
+        close_target(control).await?;
+    }
+    Ok(())
+}
+
+/// Waits for the job to end, and returns its last state.
+async fn dismiss(control: &mut Control<'_>) -> Result<Value, HypervisorError> {
+    loop {
+        let job = find_job(control).await?.ok_or_else(job_missing)?;
+        if is_concluded(&job) {
+            control.execute("job-dismiss", json!({"id": JOB})).await?;
+            return Ok(job);
+        }
+        control.changed().await;
+    }
+}
+
+async fn close_target(control: &Control<'_>) -> Result<(), HypervisorError> {
+    control.execute("blockdev-del", json!({"node-name": TARGET_NODE})).await.map(drop)
+}
+
+async fn find_job(control: &Control<'_>) -> Result<Option<Value>, HypervisorError> {
+    let jobs = control.query("query-jobs").await?;
+    Ok(entries(&jobs).find(|job| text(job, "id") == JOB).cloned())
+}
+
+fn is_concluded(job: &Value) -> bool {
+    text(job, "status") == "concluded"
+}
+
+fn job_missing() -> HypervisorError {
+    failure("QEMU has no such job")
+}
+
+fn failure(reason: &str) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot copy the disk to the target: {reason}"))
+}

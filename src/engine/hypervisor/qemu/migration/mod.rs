@@ -1,0 +1,28 @@
+//! Pre-copy live migration, with an NBD mirror of the disk's active layer.
+//!
+//! ```text
+//! source QEMU ── socket ── daemon ══ memory channel ══ daemon ── socket ── target QEMU
+//!  mirror job ── socket ── daemon ═══ disk channel ═══ daemon ── socket ── NBD server
+//! ```
+//!
+//! The mirror makes each guest write wait for the target, and QEMU cannot cancel a request on a dead link. So QEMU gets
+//! only local sockets, whose other ends the transfer owns. When the transfer fails, is dropped or dies with its daemon,
+//! they close, and the guest's writes continue.
+//!
+//! - `source`, `target`: the two sides; `mirror` is the source's block job, and `control` has their QMP helpers
+//! - `relay`: copies between sockets and channels; `reply`: the target's messages to the source
+//! - `watchdog`, `convergence`: the two reasons to give up
+//! - `writeback`: keeps the final flush short
+
+mod control;
+mod convergence;
+mod mirror;
+mod relay;
+mod reply;
+mod source;
+mod target;
+mod watchdog;
+mod writeback;
+
+pub(super) use source::{abort, send};
+pub(super) use target::{INCOMING_STATE, announce, receive};

@@ -1,0 +1,55 @@
+//! Copies bytes between QEMU's sockets and the channels.
+//!
+//! Only a channel's failure is an error here. When QEMU closes a socket, its monitor reports the outcome.
+
+use crate::engine::hypervisor::HypervisorError;
+use crate::engine::hypervisor::migration::channel_error;
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::OwnedFd;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+/// More than a Unix socket holds by default, so that one read empties it.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The daemon's end and QEMU's.
+pub(super) fn socket_pair() -> Result<(UnixStream, OwnedFd), HypervisorError> {
+    let create = || {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, theirs.into()))
+    };
+    create().map_err(|error: io::Error| HypervisorError::Transient(format!("cannot create a socket: {error}")))
+}
+
+/// Returns when QEMU has closed the socket. Calls `on_data` before each write, so before any response to it.
+pub(super) async fn from_qemu(
+    mut socket: impl AsyncRead + Unpin,
+    mut channel: impl AsyncWrite + Unpin,
+    on_data: impl Fn(),
+) -> Result<(), HypervisorError> {
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    while let Ok(1..) = socket.read_buf(&mut buffer).await {
+        on_data();
+        channel.write_all(&buffer).await.map_err(channel_error)?;
+        channel.flush().await.map_err(channel_error)?;
+        buffer.clear();
+    }
+    Ok(())
+}
+
+/// Runs until the channel fails or closes.
+pub(super) async fn to_qemu(
+    mut channel: impl AsyncRead + Unpin,
+    mut socket: impl AsyncWrite + Unpin,
+    on_data: impl Fn(),
+) -> Result<Infallible, HypervisorError> {
+    let (mut buffer, mut is_open) = (Vec::with_capacity(BUFFER_BYTES), true);
+    while channel.read_buf(&mut buffer).await.map_err(channel_error)? > 0 {
+        on_data();
+        is_open = is_open && socket.write_all(&buffer).await.is_ok();
+        buffer.clear();
+    }
+    Err(channel_error(io::ErrorKind::UnexpectedEof.into()))
+}

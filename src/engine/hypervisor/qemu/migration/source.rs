@@ -1,0 +1,226 @@
+//! The source of a migration: mirrors the disk, copies memory until little remains, stops the guest, ends the mirror,
+//! and sends the rest.
+
+use super::control::{Control, DISK_FD, MEMORY_FD, number};
+use super::convergence::{Convergence, THROTTLE_PERCENT_MAX};
+use super::mirror::{self, MirrorStatus};
+use super::reply::Reply;
+use super::target::INCOMING_STATE;
+use super::watchdog::Watchdog;
+use super::{relay, writeback};
+use crate::engine::hypervisor::migration::{STALL_TIMEOUT, stall_error};
+use crate::engine::hypervisor::qemu::qmp::{Monitor, text};
+use crate::engine::hypervisor::{Channel, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
+use serde_json::{Value, json};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+use tokio::io::{AsyncRead, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::Notify;
+
+/// QEMU stops the guest once it expects to send the rest within this time.
+const DOWNTIME_MS: u64 = 50;
+/// The limit at full throttle, when a longer pause harms the guest less than further passes.
+const THROTTLED_DOWNTIME_MS: u64 = 500;
+/// The first throttle, and each increase. QEMU's defaults need nine steps of two passes each.
+const THROTTLE_STEP_PERCENT: u8 = 25;
+/// In bytes a second. QEMU's default is 128 MiB.
+const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
+/// With its sockets closed, QEMU needs only milliseconds to give up a migration, unless it is flushing the disk.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// QEMU leaves the run state `finish-migrate` just after it has reported the outcome, without an event.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Each channel can stall while the other one moves.
+struct Watchdogs {
+    /// The bulk copy: first the disk, then memory.
+    copy: Watchdog,
+    /// Armed while an NBD request, and so possibly the guest, waits for a response.
+    request: Watchdog,
+}
+
+impl Watchdogs {
+    fn reset(&self) {
+        self.copy.reset();
+        self.request.reset();
+    }
+}
+
+/// `disk` is the file of the active layer, whether it is copied or shared.
+pub(crate) async fn send(
+    monitor: &Monitor,
+    disk: Option<&Path>,
+    channels: MigrationChannels,
+    bandwidth: Option<u64>,
+    progress: ProgressCallback<'_>,
+) -> Result<(), HypervisorError> {
+    let (memory_socket, memory_fd) = relay::socket_pair()?;
+    let (disk_socket, disk_fd) = channels.disk.is_some().then(relay::socket_pair).transpose()?.unzip();
+    let (replies, mut memory_channel) = tokio::io::split(channels.memory);
+    let watchdogs = Watchdogs { copy: Watchdog::armed(), request: Watchdog::default() };
+    let target_ready = Notify::new();
+    let steps = async {
+        writeback::flush_once(disk, || watchdogs.reset()).await?;
+        // QEMU blocks the guest during the NBD handshake, so the server must be there first.
+        target_ready.notified().await;
+        let bandwidth = bandwidth.unwrap_or(u64::MAX).min(UNLIMITED_BANDWIDTH);
+        let mut sender = Sender { control: Control::new(monitor), bandwidth, progress, mirror: None };
+        if let Some(disk_fd) = disk_fd {
+            sender.copy_disk(disk_fd, &watchdogs.copy).await?;
+        }
+        sender.start_memory(memory_fd).await?;
+        sender.follow_memory().await
+    };
+    tokio::select! {
+        sent = futures::future::try_join(read_replies(replies, &target_ready, &watchdogs), steps) => sent.map(drop),
+        Err(error) = relay::from_qemu(memory_socket, &mut memory_channel, || watchdogs.copy.reset()) => Err(error),
+        Err(error) = relay_disk(disk_socket.zip(channels.disk), &watchdogs.request) => Err(error),
+        Err(error) = writeback::run(disk, || watchdogs.reset()) => Err(error),
+        () = watchdogs.copy.expired(STALL_TIMEOUT) => Err(stall_error()),
+        () = watchdogs.request.expired(STALL_TIMEOUT) => Err(stall_error()),
+    }
+}
+
+/// Returns when the target has loaded the guest.
+async fn read_replies(
+    channel: impl AsyncRead + Unpin,
+    target_ready: &Notify,
+    watchdogs: &Watchdogs,
+) -> Result<(), HypervisorError> {
+    let mut channel = BufReader::new(channel);
+    loop {
+        match Reply::read(&mut channel).await? {
+            Reply::Ready => target_ready.notify_one(),
+            Reply::Flushing => {}
+            Reply::Loaded => return Ok(()),
+            Reply::Failed(reason) => return Err(HypervisorError::Transient(format!("on the target: {reason}"))),
+        }
+        watchdogs.reset();
+    }
+}
+
+async fn relay_disk(ends: Option<(UnixStream, Channel)>, watchdog: &Watchdog) -> Result<(), HypervisorError> {
+    let Some((mut socket, channel)) = ends else { return Ok(()) };
+    let ((from_qemu, to_qemu), (from_target, mut to_target)) = (socket.split(), tokio::io::split(channel));
+    let requests = async {
+        relay::from_qemu(from_qemu, &mut to_target, || watchdog.set_armed(true)).await?;
+        // The request to disconnect has no response.
+        watchdog.set_armed(false);
+        Ok(())
+    };
+    tokio::try_join!(requests, relay::to_qemu(from_target, to_qemu, || watchdog.set_armed(false))).map(drop)
+}
+
+/// Drives the source's QEMU.
+struct Sender<'a> {
+    control: Control<'a>,
+    bandwidth: u64,
+    progress: ProgressCallback<'a>,
+    /// The last sample of the mirror. None if the disk is not copied.
+    mirror: Option<MirrorStatus>,
+}
+
+impl Sender<'_> {
+    async fn copy_disk(&mut self, socket: OwnedFd, watchdog: &Watchdog) -> Result<(), HypervisorError> {
+        mirror::start(&self.control, socket, self.bandwidth).await?;
+        let started = tokio::time::Instant::now();
+        loop {
+            let status = mirror::status(&self.control).await?;
+            let is_scanning = status.is_scanning() && started.elapsed() < writeback::FLUSH_TIMEOUT;
+            if self.mirror.replace(status) != Some(status) || is_scanning {
+                watchdog.reset();
+            }
+            let MirrorStatus { is_ready, sent_bytes, remaining_bytes } = status;
+            (self.progress)(TransferProgress { is_disk: true, sent_bytes, remaining_bytes, throttle_percent: 0 });
+            if is_ready {
+                return Ok(());
+            }
+            self.control.changed().await;
+        }
+    }
+
+    async fn start_memory(&self, socket: OwnedFd) -> Result<(), HypervisorError> {
+        // The mirror must end after the guest has stopped, and before QEMU deactivates the disk.
+        let pause = ("pause-before-switchover", self.mirror.is_some());
+        self.control.set_capabilities(&[("events", true), ("auto-converge", true), pause]).await?;
+        let parameters = json!({
+            "max-bandwidth": self.bandwidth, "downtime-limit": DOWNTIME_MS, "max-cpu-throttle": THROTTLE_PERCENT_MAX,
+            "cpu-throttle-initial": THROTTLE_STEP_PERCENT, "cpu-throttle-increment": THROTTLE_STEP_PERCENT,
+        });
+        self.control.execute("migrate-set-parameters", parameters).await?;
+        self.control.monitor.pass_fd(MEMORY_FD, socket).await?;
+        self.control.execute("migrate", json!({"uri": format!("fd:{MEMORY_FD}")})).await.map(drop)
+    }
+
+    async fn follow_memory(&mut self) -> Result<(), HypervisorError> {
+        let mut convergence = Convergence::default();
+        loop {
+            let info = self.control.query("query-migrate").await?;
+            match text(&info, "status") {
+                "completed" => return Ok(()),
+                status @ ("failed" | "cancelled") => {
+                    let reason = info.get("error-desc").and_then(Value::as_str).unwrap_or(status);
+                    return Err(HypervisorError::Transient(format!("QEMU cannot send the guest: {reason}")));
+                }
+                // QEMU may still report this state just after `migrate-continue`.
+                "pre-switchover" if self.mirror.is_some() => {
+                    self.mirror = None;
+                    mirror::finish(&mut self.control).await?;
+                    self.control.execute("migrate-continue", json!({"state": "pre-switchover"})).await?;
+                }
+                "active" => self.sample_memory(&info, &mut convergence).await?,
+                _ => {}
+            }
+            self.control.changed().await;
+        }
+    }
+
+    async fn sample_memory(&mut self, info: &Value, convergence: &mut Convergence) -> Result<(), HypervisorError> {
+        if let Some(status) = &mut self.mirror {
+            *status = mirror::status(&self.control).await?;
+        }
+        let sent_bytes = number(info, "/ram/transferred").saturating_add(self.mirror.unwrap_or_default().sent_bytes);
+        let remaining_bytes = number(info, "/ram/remaining");
+        let throttle_percent = u8::try_from(number(info, "/cpu-throttle-percentage")).unwrap_or(THROTTLE_PERCENT_MAX);
+        (self.progress)(TransferProgress { is_disk: false, sent_bytes, remaining_bytes, throttle_percent });
+        convergence.record(number(info, "/ram/dirty-sync-count"), remaining_bytes, throttle_percent);
+        if convergence.has_failed() {
+            return Err(HypervisorError::Transient(format!(
+                "the migration does not converge: the guest changes its memory faster than it is sent, even when \
+                 throttled by {throttle_percent}%; allow more bandwidth, or retry when the guest is less busy"
+            )));
+        }
+        if convergence.is_fully_throttled() {
+            self.control.execute("migrate-set-parameters", json!({"downtime-limit": THROTTLED_DOWNTIME_MS})).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the remains of a send, whose sockets are closed. QEMU itself resumes a guest whose last pass failed.
+pub(crate) async fn abort(monitor: &Monitor) -> Result<(), HypervisorError> {
+    let mut control = Control::new(monitor);
+    let steps = async {
+        if text(&control.query("query-status").await?, "status") == INCOMING_STATE {
+            return Ok(());
+        }
+        while !["", "none", "completed", "failed", "cancelled"]
+            .contains(&text(&control.query("query-migrate").await?, "status"))
+        {
+            control.execute("migrate_cancel", json!({})).await?;
+            control.changed().await;
+        }
+        while monitor.run_state().await? == "finish-migrate" {
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+        for name in [MEMORY_FD, DISK_FD] {
+            // QEMU refuses this unless the send ended between passing the socket and using it.
+            let _ = control.execute("closefd", json!({"fdname": name})).await;
+        }
+        mirror::remove(&mut control).await
+    };
+    tokio::time::timeout(ABORT_TIMEOUT, steps).await.map_err(|_| {
+        HypervisorError::Transient(format!("QEMU did not cancel the migration within {}s", ABORT_TIMEOUT.as_secs()))
+    })?
+}

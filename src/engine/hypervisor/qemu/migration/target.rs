@@ -1,0 +1,138 @@
+//! The target of a migration: exports the empty active layer over NBD, and loads the guest without running it.
+
+use super::control::{Control, DISK_FD, EXPORT, MEMORY_FD};
+use super::reply::Reply;
+use super::watchdog::Watchdog;
+use super::{relay, writeback};
+use crate::engine::hypervisor::migration::STALL_TIMEOUT;
+use crate::engine::hypervisor::qemu::drives::DISK_NODE;
+use crate::engine::hypervisor::qemu::qmp::{Monitor, text};
+use crate::engine::hypervisor::qemu::{files, sockets, stderr};
+use crate::engine::hypervisor::{Channel, HypervisorError, MigrationChannels};
+use serde_json::json;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::sync::Notify;
+
+/// QEMU's run state until the guest has been loaded.
+pub(crate) const INCOMING_STATE: &str = "inmigrate";
+/// A last resort. The source enforces the deadline on progress, since only it knows whether its own disk is flushing.
+const IDLE_TIMEOUT: Duration = writeback::FLUSH_TIMEOUT.saturating_add(STALL_TIMEOUT);
+
+/// `disk` is the file of the active layer.
+pub(crate) async fn receive(
+    monitor: &Monitor,
+    run_dir: &Path,
+    disk: Option<&Path>,
+    mut channels: MigrationChannels,
+) -> Result<(), HypervisorError> {
+    let copied_disk = disk.filter(|_| channels.disk.is_some());
+    let received = transfer(monitor, run_dir, copied_disk, &mut channels).await.map_err(|error| match error {
+        // QEMU exits if it cannot load the guest.
+        HypervisorError::Gone => HypervisorError::Transient(format!(
+            "QEMU exited while it received the guest: {}",
+            stderr::tail(run_dir).unwrap_or_else(|| "no error output".to_owned())
+        )),
+        error => error,
+    });
+    let reply = received.as_ref().map_or_else(|error| Reply::Failed(error.to_string()), |()| Reply::Loaded);
+    // The source closes first. Closing here could reset the connection before the reply has arrived.
+    let linger = async {
+        reply.write(&mut channels.memory).await?;
+        relay::to_qemu(&mut channels.memory, tokio::io::sink(), || ()).await
+    };
+    // A source that misses the reply fails the migration.
+    let _ = tokio::time::timeout(STALL_TIMEOUT, linger).await;
+    received
+}
+
+async fn transfer(
+    monitor: &Monitor,
+    run_dir: &Path,
+    copied_disk: Option<&Path>,
+    channels: &mut MigrationChannels,
+) -> Result<(), HypervisorError> {
+    let mut control = Control::new(monitor);
+    let disk_socket = if channels.disk.is_some() { Some(export_disk(&control, run_dir).await?) } else { None };
+    let (memory_socket, memory_fd) = relay::socket_pair()?;
+    start_incoming(&control, memory_fd).await?;
+    Reply::Ready.write(&mut channels.memory).await?;
+
+    let (memory_channel, mut replies) = tokio::io::split(&mut channels.memory);
+    let (watchdog, slow_flush) = (Watchdog::armed(), Notify::new());
+    let report_slow_flushes = async {
+        loop {
+            slow_flush.notified().await;
+            if let Err(error) = Reply::Flushing.write(&mut replies).await {
+                return error;
+            }
+        }
+    };
+    tokio::select! {
+        loaded = wait_until_loaded(&mut control) => loaded,
+        Err(error) = relay::to_qemu(memory_channel, memory_socket, || watchdog.reset()) => Err(error),
+        Err(error) = relay_disk(disk_socket.zip(channels.disk.as_mut()), &watchdog) => Err(error),
+        Err(error) = writeback::run(copied_disk, || slow_flush.notify_one()) => Err(error),
+        error = report_slow_flushes => Err(error),
+        () = watchdog.expired(IDLE_TIMEOUT) => {
+            Err(HypervisorError::Transient(format!("the source sent nothing for {}s", IDLE_TIMEOUT.as_secs())))
+        }
+    }?;
+    // The source had completed and flushed the disk before it sent the end of the memory.
+    if channels.disk.is_some() {
+        control.execute("nbd-server-stop", json!({})).await?;
+    }
+    Ok(())
+}
+
+/// Starts the NBD server, and returns the only connection that it will ever have.
+async fn export_disk(control: &Control<'_>, run_dir: &Path) -> Result<UnixStream, HypervisorError> {
+    let dir = sockets::open_run_dir(run_dir)?;
+    let listener = sockets::listen(&dir, run_dir, files::NBD)?;
+    let connection = sockets::connect(&dir, files::NBD).await?;
+    let path = run_dir.join(files::NBD);
+    std::fs::remove_file(&path).map_err(|error| HypervisorError::Transient(format!("{}: {error}", path.display())))?;
+    control.monitor.pass_fd(DISK_FD, listener).await?;
+    let server = json!({"addr": {"type": "fd", "data": {"str": DISK_FD}}, "max-connections": 1});
+    control.execute("nbd-server-start", server).await?;
+    let export = json!({"type": "nbd", "id": "migration", "node-name": DISK_NODE, "name": EXPORT, "writable": true});
+    control.execute("block-export-add", export).await?;
+    Ok(connection)
+}
+
+async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
+    // The source may still resume the guest. So until `cont`, QEMU must neither lock and cache a shared disk, nor draw
+    // the guest's traffic to this host.
+    control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
+    control.execute("migrate-set-parameters", json!({"announce-rounds": 0})).await?;
+    control.monitor.pass_fd(MEMORY_FD, socket).await?;
+    control.execute("migrate-incoming", json!({"uri": format!("fd:{MEMORY_FD}")})).await.map(drop)
+}
+
+async fn wait_until_loaded(control: &mut Control<'_>) -> Result<(), HypervisorError> {
+    loop {
+        match text(&control.query("query-status").await?, "status") {
+            INCOMING_STATE => control.changed().await,
+            "paused" => return Ok(()),
+            state => return Err(HypervisorError::Transient(format!("the guest arrived in QEMU's state '{state}'"))),
+        }
+    }
+}
+
+async fn relay_disk(ends: Option<(UnixStream, &mut Channel)>, watchdog: &Watchdog) -> Result<(), HypervisorError> {
+    let Some((mut socket, channel)) = ends else { return Ok(()) };
+    let ((from_qemu, to_qemu), (from_source, to_source)) = (socket.split(), tokio::io::split(channel));
+    let requests = relay::to_qemu(from_source, to_qemu, || watchdog.reset());
+    tokio::try_join!(requests, relay::from_qemu(from_qemu, to_source, || ())).map(drop)
+}
+
+/// Updates switches and neighbours: QEMU sends RARP, and asks the guest's driver for gratuitous ARP and NA. The rounds
+/// span 1.3 s, since other hosts may learn of the move a little later.
+pub(crate) async fn announce(monitor: &Monitor) {
+    let schedule = json!({"initial": 50, "step": 100, "max": 550, "rounds": 6});
+    if let Err(error) = monitor.execute_with("announce-self", schedule).await {
+        tracing::warn!(%error, "cannot announce a migrated guest; switches will find it when it sends a packet");
+    }
+}

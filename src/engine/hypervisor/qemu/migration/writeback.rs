@@ -1,0 +1,58 @@
+//! Continuous writeback of the disk during a migration.
+//!
+//! QEMU flushes both copies while the guest is stopped, so dirty pages on either host add to the downtime.
+
+use crate::engine::hypervisor::HypervisorError;
+use crate::util::blocking;
+use rustix::fs::{Mode, OFlags};
+use std::convert::Infallible;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a slow flush may hold up a migration.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+const SLOW_FLUSH: Duration = Duration::from_secs(1);
+
+/// Flushes the file repeatedly. Calls `on_slow` every second during a slow flush: QEMU's own flush waits for the same
+/// pages, so an idle link is no stall then.
+pub(super) async fn run(disk: Option<&Path>, on_slow: impl Fn()) -> Result<Infallible, HypervisorError> {
+    let Some(disk) = disk else { return std::future::pending().await };
+    // The file stays open, so that it also reports the errors of writeback between two flushes.
+    let file = open(disk).await?;
+    loop {
+        sleep(FLUSH_INTERVAL).await;
+        flush(file.clone(), &on_slow).await?;
+    }
+}
+
+/// Writes back the pages that the guest dirtied before the migration.
+pub(super) async fn flush_once(disk: Option<&Path>, on_slow: impl Fn()) -> Result<(), HypervisorError> {
+    let Some(disk) = disk else { return Ok(()) };
+    flush(open(disk).await?, on_slow).await
+}
+
+async fn open(disk: &Path) -> Result<Arc<File>, HypervisorError> {
+    let (path, flags) = (disk.to_owned(), OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC);
+    let opened = blocking::run(move || rustix::fs::open(path, flags, Mode::empty())).await;
+    Ok(Arc::new(opened.map_err(failure)?.map_err(failure)?.into()))
+}
+
+async fn flush(file: Arc<File>, on_slow: impl Fn()) -> Result<(), HypervisorError> {
+    let started = Instant::now();
+    let mut flushing = std::pin::pin!(blocking::run(move || file.sync_data()));
+    loop {
+        match timeout(SLOW_FLUSH, &mut flushing).await {
+            Ok(flushed) => return flushed.map_err(failure)?.map_err(failure),
+            Err(_elapsed) if started.elapsed() < FLUSH_TIMEOUT => on_slow(),
+            Err(_elapsed) => {}
+        }
+    }
+}
+
+fn failure(error: impl std::fmt::Display) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot flush the VM's disk: {error}"))
+}
