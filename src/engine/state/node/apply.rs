@@ -9,7 +9,7 @@ use crate::engine::state::secret::keys::lose_keys_on;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::vm::constraints::check_labels;
 use crate::engine::state::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
-use crate::engine::state::vm::migration::apply::fail_migrations_of;
+use crate::engine::state::vm::migration::apply::{fail_migrations_of, prepare_drain};
 use crate::engine::state::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Operation,
     OvercommitRatios, Reply, Vm,
@@ -140,6 +140,9 @@ fn set_schedule_state(
 ) -> Result<Reply, Refusal> {
     if schedule == node.schedule {
         return Ok(Reply::Unchanged);
+    }
+    if schedule.is_draining() && !node.schedule.is_draining() {
+        prepare_drain(tx, node.id);
     }
     // A move that is in progress completes without being tracked.
     let moving = node.moving.filter(|_| schedule.is_draining() || injected(Mutant::DrainGoesOn));

@@ -12,8 +12,9 @@ pub(super) fn boot_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<
     if let Some(model) = vm.spec.cpu_model.as_ref().filter(|model| !cpu_models.contains(model)) {
         return Some(FilterReason::CpuModel(model));
     }
-    // The pin is a file that moves with a root disk. On the disk's own node, an operator may have removed it.
-    let moves_pin = vm.boot.is_some() && vm.disk_node().is_some_and(|at| at != node.id);
+    // The pin is a file that moves with a root or shared disk. On its own node, an operator may have removed it.
+    let moves_pin =
+        (vm.boot.is_some() || vm.shared_storage.is_some()) && vm.disk_node().is_some_and(|at| at != node.id);
     let pinned = &vm.hardware.as_ref().filter(|_| moves_pin)?.machine_type;
     (!machine_types.contains(pinned)).then_some(FilterReason::MachineType(pinned))
 }

@@ -3,13 +3,11 @@
 use super::vm_placement::place_migration;
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::vm::lifecycle::store_vm;
-use crate::engine::state::vm::migration::apply::check_migratable;
+use crate::engine::state::vm::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
 use crate::engine::state::{Node, NodeId, State, Vm};
 
 /// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
 const MIGRATIONS_MAX: usize = 4;
-/// The failed migrations after which a drain stops the VM to move it.
-const FAILURES_MAX: u8 = 3;
 /// The most differing VMs that one search tries to place.
 const PLACEMENTS_MAX: usize = 256;
 
@@ -31,8 +29,9 @@ pub(super) fn has_migrations_left(state: &State, id: NodeId) -> bool {
 }
 
 fn next_to_migrate(state: &State, id: NodeId) -> Option<(&Vm, &Node)> {
-    let is_candidate =
-        |vm: &&Vm| vm.hardware.is_some() && vm.drain_failures < FAILURES_MAX && check_migratable(state, vm).is_ok();
+    let is_candidate = |vm: &&Vm| {
+        vm.hardware.is_some() && vm.failed_targets.len() < DRAIN_FAILURES_MAX && check_migratable(state, vm).is_ok()
+    };
     let mut no_fit: Vec<&Vm> = Vec::new();
     for vm in state.vms.on_node(id).map(|vm| &**vm).filter(is_candidate) {
         if no_fit.iter().any(|other| other.is_placed_like(vm) && other.started_spec == vm.started_spec) {

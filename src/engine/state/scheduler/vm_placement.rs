@@ -97,9 +97,12 @@ fn rank<'s>(
         }
     }
     let free = |node: &&Node| free_for_vm(state, node, vm, Allocation::default()).0;
+    let failures = |node: &&Node| vm.failed_targets.iter().filter(|id| **id == node.id).count();
     let best = match vm.spec.place {
-        PlacementPolicy::Spread => eligible.iter().copied().max_by_key(|node| (free(node), Reverse(node.id))),
-        PlacementPolicy::Pack => eligible.iter().copied().min_by_key(|node| (free(node), node.id)),
+        PlacementPolicy::Spread => {
+            eligible.iter().copied().max_by_key(|node| (Reverse(failures(node)), free(node), Reverse(node.id)))
+        }
+        PlacementPolicy::Pack => eligible.iter().copied().min_by_key(|node| (failures(node), free(node), node.id)),
     };
     let best = best.ok_or_else(|| no_capacity_error(vm, &filter_reasons, considered, is_pinned))?;
     Ok(Ranking { best, eligible, considered })

@@ -12,8 +12,8 @@ use crate::engine::state::scheduler::capacity::capacity_freed;
 use crate::engine::state::scheduler::vm_placement::{check_disk_resize, place};
 use crate::engine::state::transaction::Transaction;
 use crate::engine::state::{
-    AccessTarget, ActualState, Conditions, DesiredState, EventKind, ObjectKind, Operation, Reply, SpecChanges, Vm,
-    VmId, VmReport, VmSpec, VmVerb,
+    AccessTarget, ActualState, Conditions, DesiredState, EventKind, Node, ObjectKind, Operation, Reply, SpecChanges,
+    Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use crate::text::Refusal;
 use crate::util::mutants::{Mutant, injected};
@@ -72,6 +72,11 @@ pub(in crate::engine::state) fn vm_verb(
     tx.check_permission(AccessTarget::Vm(id), Operation::Control, format_args!("vm {id}"))?;
     conditions.check_version(format_args!("vm {id}"), vm.version)?;
     let charged = vm.usage();
+    // After the restore of a cluster backup a shared disk has no node, and only a node can remove its files.
+    if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) && vm.node.is_none() && vm.generation > 0 {
+        let has_disk = |node: &&Node| vm.shared_storage.is_some() && node.platform.shared_storage == vm.shared_storage;
+        vm.node = tx.state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
+    }
     let change = match verb {
         VmVerb::Start => vm.start(),
         VmVerb::Stop { grace_ms } => {
@@ -197,6 +202,10 @@ pub(in crate::engine::state) fn vm_report(
     let mut vm = tx.state.vms.existing(id)?;
     if let VmReport::DiskWrite(write) = report {
         let change = vm.disk_write_reported(tx.cx.node, write)?;
+        // The write tied a shared disk to its node.
+        if vm.shared_storage.is_some() {
+            capacity_freed(tx);
+        }
         return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
     }
     if let VmReport::Migration { id, report } = report {

@@ -220,9 +220,9 @@ pub struct Vm {
     /// The id of its last successful migration; 0 if none. A process of another epoch is a stale copy.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub migration_epoch: u64,
-    /// The migrations of this generation that have failed in a row while its node was draining.
+    /// The target of each migration that has failed during the drain of its node. Placement ranks them last.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub drain_failures: u8,
+    pub failed_targets: Vec<NodeId>,
     /// The virtual hardware of its last start. None if a release without live migration started it.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub hardware: Option<Arc<VirtualHardware>>,
@@ -296,7 +296,7 @@ impl Vm {
             migration: None,
             migration_error: None,
             migration_epoch: 0,
-            drain_failures: 0,
+            failed_targets: Vec::new(),
             hardware: None,
             shared_storage: None,
         }
@@ -407,7 +407,7 @@ impl Vm {
         (self.reserved, self.placement_reason) = (None, Some(truncate_message(reason, ERROR_BYTES_MAX)));
         (self.allocated_bytes, self.allocated_cpus) = (self.spec.memory_bytes, self.spec.cpus);
         self.fenced = self.spec.ha == HaPolicy::Restart;
-        (self.started_spec, self.cloud_init, self.drain_failures) = (None, None, 0);
+        (self.started_spec, self.cloud_init, self.failed_targets) = (None, None, Vec::new());
         (self.pid, self.started, self.guest_ready) = (None, None, false);
         (self.retry_at_ms, self.stop_grace_ms) = (None, self.spec.grace_ms);
         EventKind::Starting { generation: self.generation }

@@ -1,7 +1,7 @@
 //! An actor's steps as the source or the target of a live migration.
 //!
-//! Neither step returns before the log has decided, unless the actor ends. So no other step can resume a guest whose
-//! place is still open.
+//! Neither step returns before the log has decided, unless the actor or the process ends. So no other step can resume a
+//! guest whose place is still open.
 
 use super::{VmActor, with_timeout};
 use crate::engine::agent::vm::migration::incoming::{self, Arrival};
@@ -21,20 +21,25 @@ const TARGET_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 impl VmActor {
     pub(super) async fn send(&mut self, vm: &Vm, migration: Migration, stop: &CancellationToken) -> Result<(), String> {
         let Some(instance) = self.owned.as_ref().map(|owned| owned.instance.clone()) else { return Ok(()) };
-        let id = migration.id;
+        let (id, shared, mut is_handed_over) = (migration.id, self.shared.clone(), false);
         let failure = tokio::select! {
             biased;
-            () = stop.cancelled() => return abort(&*instance).await,
+            () = stop.cancelled() => None,
+            exit = instance.exited() => {
+                // The report of the exit decides the migration.
+                self.set_exited(exit);
+                shared.migrations.end(self.id);
+                return Ok(());
+            }
             () = self.until_decided(id) => None,
-            _exit = instance.exited() => Some("the VM stopped running".to_owned()),
-            reason = outgoing::send(&self.shared, vm, migration, &*instance).boxed() => Some(reason),
+            reason = outgoing::send(&shared, vm, migration, &*instance, &mut is_handed_over).boxed() => Some(reason),
         };
         if self.is_in_epoch(vm.migration_epoch) {
-            // This comes before the report: a guest that was not sent completely runs on even without a quorum.
             abort(&*instance).await?;
-        }
-        if injected(Mutant::SourceResumesEarly) && failure.is_some() {
-            let _resumed = instance.resume().await;
+            // This needs no quorum. If it fails, the actor's next step repeats it.
+            if !is_handed_over || injected(Mutant::SourceResumesEarly) {
+                let _resumed = with_timeout(instance.resume()).await;
+            }
         }
         if let Some(reason) = failure
             && tokio::time::timeout(TARGET_REPORT_TIMEOUT, self.until_decided(id)).await.is_err()

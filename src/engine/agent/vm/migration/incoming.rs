@@ -15,6 +15,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The pause before a drain's next attempt with this node, so that a brief fault does not use up all attempts.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// After a failure, how long the target waits for the source's outcome, which may name the cause.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,6 +38,9 @@ struct Receiver<'a> {
 pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration) -> Result<Arrival, String> {
     shared.migrations.begin(vm.id, migration);
     let receiver = Receiver { shared, vm: vm.as_running(), id: migration.id };
+    if vm.failed_targets.contains(&migration.target) {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
     receiver.await_images().await?;
     if vm.fenced {
         shared.lease.require();
@@ -51,10 +56,7 @@ pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration)
 /// Succeeds if both the transfer and the source do.
 async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     // The outcome comes at the end of the transfer, which has deadlines of its own.
-    let mut outcome = pin!(async {
-        let sent: SendOutcome = read_message(control, Duration::MAX).await?;
-        sent.map_err(|reason| format!("on the source: {reason}"))
-    });
+    let mut outcome = pin!(async { read_message::<SendOutcome>(control, Duration::MAX).await? });
     let mut transfer = pin!(async { transfer.await.map_err(|reason| format!("on the target: {reason}")) });
     let received = tokio::select! {
         biased;
@@ -66,7 +68,8 @@ async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Resu
     };
     let limit = if received.is_ok() { FRAME_TIMEOUT } else { EXPLANATION_TIMEOUT };
     match (tokio::time::timeout(limit, outcome).await, received) {
-        (Ok(Err(remote)), Err(local)) => Err(format!("{remote}; {local}")),
+        // The hypervisor may have passed this node's error to the source already.
+        (Ok(Err(remote)), Err(local)) if !remote.contains(&local) => Err(format!("{remote}; {local}")),
         (Ok(sent), received) => sent.and(received),
         (Err(_elapsed), received) => received.and(Err("the source did not confirm the transfer".to_owned())),
     }

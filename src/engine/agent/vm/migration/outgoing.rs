@@ -31,15 +31,24 @@ struct Sender<'a> {
     vm: &'a Vm,
     migration: Migration,
     instance: &'a dyn Instance,
+    is_handed_over: &'a mut bool,
     inbox: Inbox,
     progress: watch::Sender<MigrationProgress>,
 }
 
 /// Sends the VM. Only the log can tell the source of a success, so this returns the reason to give up waiting for it.
-pub(crate) async fn send(shared: &AgentShared, vm: &Vm, migration: Migration, instance: &dyn Instance) -> String {
+///
+/// `is_handed_over` is set before the target is told that the guest is stopped. Until then, it cannot take over.
+pub(crate) async fn send(
+    shared: &AgentShared,
+    vm: &Vm,
+    migration: Migration,
+    instance: &dyn Instance,
+    is_handed_over: &mut bool,
+) -> String {
     let (progress, changes) = watch::channel(migration.progress);
     let inbox = shared.migrations.begin(vm.id, migration);
-    let mut sender = Sender { shared, vm, migration, instance, inbox, progress };
+    let mut sender = Sender { shared, vm, migration, instance, is_handed_over, inbox, progress };
     let Err(reason) = tokio::select! {
         biased;
         ended = sender.run() => ended,
@@ -60,6 +69,7 @@ impl Sender<'_> {
             outcome = self.transfer() => outcome,
             reason = closed(&mut control) => Err(reason),
         };
+        *self.is_handed_over = outcome.is_ok();
         let written = write_message(&mut control, &outcome).await;
         outcome.and(written)?;
         let late = |_elapsed| format!("the target did not take over within {}s", SWITCHOVER_TIMEOUT.as_secs());

@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 /// The lowest `bandwidth=`, in bytes per second.
 const BANDWIDTH_MIN: u64 = 1 << 20;
+/// The failed migrations after which a drain stops the VM to move it.
+pub(in crate::engine::state) const DRAIN_FAILURES_MAX: usize = 3;
 
 /// The verb `migrate`. Without `node`, the scheduler chooses the target.
 pub(in crate::engine::state::vm) fn migrate(
@@ -30,18 +32,27 @@ pub(in crate::engine::state::vm) fn migrate(
     if wanted.is_some_and(|node| vm.node == Some(node.id)) {
         return Ok(VmTransition::Unchanged);
     }
-    if let Some(pinned) = &vm.spec.constraints.node
-        && tx.state.nodes.named(pinned).map(|node| node.id) == vm.node
-    {
-        let vm = vm.display_name();
-        return Err(Refusal::busy(format!("{vm} is busy: node={pinned} keeps it there; write 'set node=' first")));
-    }
-    if let Some(source) = vm.node.and_then(|id| tx.state.nodes.get(id)).filter(|node| !node.is_live()) {
-        let (vm, node) = (vm.display_name(), &source.name);
-        return Err(Refusal::busy(format!("{vm} is busy: its node '{node}' is down; bring it back first")));
-    }
+    check_may_leave(tx.state, vm, bandwidth)?;
     let target = place_migration(tx.state, vm, wanted)?;
     Ok(VmTransition::Changed(vm.begin_migration(target, bandwidth, tx.cx.seq)))
+}
+
+/// Checks the conditions on the VM's node for a migration that a user requests.
+fn check_may_leave(state: &State, vm: &Vm, bandwidth: Option<u64>) -> Result<(), Refusal> {
+    let Some(source) = vm.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
+    let node = &source.name;
+    let reason = if vm.spec.constraints.node.as_ref() == Some(node) {
+        format!("node={node} keeps it there; write 'set node=' first")
+    } else if !source.is_live() {
+        format!("its node '{node}' is down; bring it back first")
+    } else if bandwidth.is_some() && is_being_drained(state, vm) {
+        format!("its node '{node}' is draining; leave out bandwidth=")
+    } else if let Some(job) = state.jobs.on_node(source.id).find(|job| job.spec.vm == Some(vm.id)) {
+        format!("job {} is running in it; wait for that, or cancel the job", job.id)
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
 }
 
 fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
@@ -108,7 +119,12 @@ pub(in crate::engine::state::vm) fn reported(
             let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
             store_vm(tx, vm, event);
         }
-        MigrationReport::Failed { reason } if is_source || is_target => fail(tx, vm, reason),
+        MigrationReport::Failed { reason } if is_source || is_target => {
+            if is_being_drained(tx.state, &vm) && vm.failed_targets.len() < DRAIN_FAILURES_MAX {
+                vm.failed_targets.push(migration.target);
+            }
+            fail(tx, vm, reason);
+        }
         MigrationReport::Progress(_) | MigrationReport::Received { .. } | MigrationReport::Failed { .. } => {
             let id = vm.id;
             return Err(Refusal::denied(format!("no permission: node {from} cannot report this about vm {id}")));
@@ -126,8 +142,20 @@ pub(in crate::engine::state) fn fail_migrations_of(tx: &mut Transaction<'_>, id:
     }
 }
 
+/// Prepares a drain: fails the migrations that would hold it up, and forgets the failures of an earlier one.
+pub(in crate::engine::state) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
+    let is_limited = |vm: &&Arc<Vm>| vm.migration.is_some_and(|migration| migration.bandwidth.is_some());
+    let obstacles = tx.state.vms.migrating_from(id).filter(is_limited).chain(tx.state.vms.migrating_to(id));
+    for vm in obstacles.cloned().collect::<Vec<_>>() {
+        fail(tx, Vm::clone(&vm), "one of its nodes is being drained");
+    }
+    let tried = tx.state.vms.on_node(id).filter(|vm| !vm.failed_targets.is_empty());
+    for vm in tried.cloned().collect::<Vec<_>>() {
+        tx.state.vms.annotate(tx.cx, Vm { failed_targets: Vec::new(), ..Vm::clone(&vm) });
+    }
+}
+
 fn fail(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) {
-    vm.drain_failures = if is_being_drained(tx.state, &vm) { vm.drain_failures.saturating_add(1) } else { 0 };
     let event = vm.fail_migration(reason);
     store_vm(tx, vm, event);
 }
@@ -149,7 +177,7 @@ impl Vm {
     }
 
     fn switch_over(&mut self, id: u64, target: &Node, pid: u32) -> EventKind {
-        (self.migration, self.migration_epoch, self.drain_failures) = (None, id, 0);
+        (self.migration, self.migration_epoch, self.failed_targets) = (None, id, Vec::new());
         (self.node, self.pid) = (Some(target.id), Some(pid));
         self.placement_reason = Some("it was migrated there".into());
         if self.has_local_disk() {
