@@ -57,6 +57,8 @@ pub(crate) enum VmStep {
     Receive(Migration),
     /// Nothing to do until something changes.
     Wait,
+    /// Nothing to do until the node holds its lease.
+    AwaitLease,
     /// Nothing to do until the retry is due.
     Retry,
     /// Nothing to do or watch: the actor exits.
@@ -165,7 +167,7 @@ fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
         }
         ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
         // The fence would prevent the start. Waiting for the lease does not count as a failure.
-        ActualState::Starting if vm.fenced && !has_lease => VmStep::Wait,
+        ActualState::Starting if vm.fenced && !has_lease => VmStep::AwaitLease,
         ActualState::Starting => VmStep::Start,
         ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
             message: "its process is gone and no exit status was recorded: check the host's log, then start it"

@@ -143,6 +143,7 @@ fn advance_drain(
         return Ok(false);
     }
     tx.state.nodes.set_moving_vm(id, None);
+    hand_over_shared_disks(tx, id);
     start_migrations(tx, id);
     if has_migrations_left(tx.state, id) {
         return Ok(false);
@@ -203,6 +204,18 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
     }
     let lack_capacity = no_fit.into_iter().filter(|vm| vm.may_move() && lacks_only_capacity(tx.state, vm));
     Err(lack_capacity.take(RESERVATION_CANDIDATES_MAX).cloned().collect())
+}
+
+/// Gives stopped VMs with a shared disk another node. Nothing is copied, so they need not go one at a time.
+fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
+    let is_idle = |vm: &&Arc<Vm>| vm.shared_storage.is_some() && vm.is_stopped();
+    for vm in tx.state.vms.on_node(id).filter(is_idle).take(VM_BATCH_MAX).cloned().collect::<Vec<_>>() {
+        if let Some(node) = place_elsewhere(tx.state, &vm, id).ok().and_then(|placed| tx.state.nodes.get(placed.node)) {
+            let mut vm = Vm::clone(&vm);
+            let event = vm.move_stopped_to(node.id, &node.name, tx.cx.seq);
+            store_vm(tx, vm, event);
+        }
+    }
 }
 
 /// Unassigns stopped VMs that have no disk on this node. Returns true if there may be more.

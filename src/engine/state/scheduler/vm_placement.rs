@@ -269,7 +269,7 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
 }
 
 impl Vm {
-    /// True if two VMs of one node fit on the same other nodes. The owner matters because affinity groups are per owner.
+    /// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
     pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
         (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
             && (&self.hardware, &self.shared_storage) == (&other.hardware, &other.shared_storage)

@@ -1,4 +1,4 @@
-//! Disk location and moves. A local disk pins its VM to a node, unless the node is drained, in which case the disk moves
+//! Disk location. A local disk pins its VM to a node, unless the node is drained, in which case the disk moves
 //! with the VM. The new node copies it from the old one, which keeps it until the log records that the copy is
 //! complete. There is always exactly one authoritative copy.
 //!

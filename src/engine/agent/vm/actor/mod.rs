@@ -76,6 +76,10 @@ impl VmActor {
             match self.decide(&vm) {
                 VmStep::Finish => return Ok(()),
                 VmStep::Abandon => return Box::pin(self.abandon(&stop)).await,
+                VmStep::AwaitLease => {
+                    drop(state);
+                    Box::pin(self.wait_for_lease(&stop)).await?;
+                }
                 VmStep::Wait | VmStep::Retry => {
                     // Do not hold the state while waiting: it would keep all its objects alive.
                     drop(state);
@@ -155,7 +159,9 @@ impl VmActor {
             VmStep::DiskJob(job) => self.run_disk_job(vm, job, stop).await,
             VmStep::Send(migration) => self.send(vm, migration, stop).await,
             VmStep::Receive(migration) => self.receive(vm, migration, stop).await,
-            VmStep::Start | VmStep::Wait | VmStep::Retry | VmStep::Finish | VmStep::Abandon => Ok(()),
+            VmStep::Start | VmStep::Wait | VmStep::AwaitLease | VmStep::Retry | VmStep::Finish | VmStep::Abandon => {
+                Ok(())
+            }
         }
     }
 
@@ -194,9 +200,6 @@ impl VmActor {
             // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.
             now + Duration::from_millis(at_ms.saturating_sub(vm.changed.millis()))
         });
-        if self.owned.is_none() && vm.fenced && vm.actual == ActualState::Starting {
-            return Box::pin(self.wait_for_lease(stop)).await;
-        }
         let (exit, ready, reset, deadline) = match &self.owned {
             Some(owned) => {
                 let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
