@@ -1,0 +1,142 @@
+//! Benchmark of the downtime and the total time of a live migration, beside plain QEMU driven by QMP. It needs root.
+//!
+//! A guest's clock stops with the guest, so the host measures. The guest prints to its console every few milliseconds,
+//! and the downtime lasts from its last output on the source to its first on the target.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+#[expect(dead_code, reason = "the tests use all of it")]
+#[path = "../../tests/system/cluster/lab.rs"]
+mod lab;
+mod plain;
+#[path = "../../tests/support/mod.rs"]
+mod support;
+
+use lab::{Lab, NAMES, Node, wait_for};
+use plain::Qemu;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const ROUNDS: usize = 9;
+const MEMORY_MIB: u64 = 512;
+const DISK_MIB: u64 = 256;
+/// Fills 128 MiB of memory and of the disk, and then prints dots. `read` sleeps without starting a process.
+const WORKLOAD: &str = "\nhead -c 1048576 /dev/urandom > /seed; for i in $(seq 128); do cat /seed; done > /data && \
+    dd if=/data of=/dev/vda bs=1M oflag=direct conv=fsync && echo filled-$((40 + 2)); \
+    while :; do echo -n .; read -t 0.004; done\n";
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Lets the source finish its clean-up before the next measurement.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+struct Timing {
+    downtime_ms: f64,
+    /// From the request to the guest's first output on the target.
+    total_ms: f64,
+}
+
+fn measure(source_log: &Path, target_log: &Path, migrate: impl FnOnce()) -> Timing {
+    wait_for("the previous copy to be removed", || !target_log.exists());
+    std::thread::sleep(SETTLE_TIME);
+    let length = |log: &Path| log.metadata().map_or(0, |log| log.len());
+    let start = Instant::now();
+    let watch = || {
+        let (mut source_length, mut last_output) = (0, start);
+        while length(target_log) == 0 {
+            assert!(start.elapsed() < MIGRATION_TIMEOUT, "the guest did not arrive");
+            let now = length(source_log);
+            if now > source_length {
+                (source_length, last_output) = (now, Instant::now());
+            }
+            std::thread::sleep(SAMPLE_INTERVAL);
+        }
+        let [downtime_ms, total_ms] = [last_output, start].map(|since| since.elapsed().as_secs_f64() * 1e3);
+        Timing { downtime_ms, total_ms }
+    };
+    std::thread::scope(|scope| {
+        let watcher = scope.spawn(watch);
+        migrate();
+        watcher.join().unwrap()
+    })
+}
+
+fn wait_for_output(log: &Path, text: &str) {
+    wait_for(text, || String::from_utf8_lossy(&std::fs::read(log).unwrap()).contains(text));
+}
+
+/// The cluster and its VM. The VM would outlive the daemons, so dropping this kills it.
+struct Cluster {
+    nodes: Vec<Node>,
+    vm: String,
+}
+
+impl Cluster {
+    /// Returns the host of the VM too.
+    fn start(lab: &Lab) -> (Cluster, usize) {
+        let nodes = lab::cluster_with_hypervisor("qemu", lab, 2);
+        nodes[0].write("ipam/new", "name=wide network=10.77.0.0/24 overlay=yes\n").unwrap();
+        let spec = format!("name=web image=tiny memory={MEMORY_MIB}M disk={DISK_MIB}M pool=wide");
+        let cluster = Cluster { vm: nodes[0].new_object("vms/new", &spec).unwrap(), nodes };
+        cluster.nodes[0].write("vms/web/ctl", "start\n").unwrap();
+        assert_eq!(cluster.nodes[0].read("vms/web/ready"), "ready\n");
+        let host = usize::from(cluster.console_log(1).exists());
+        cluster.nodes[host].write("vms/web/console", WORKLOAD).unwrap();
+        wait_for_output(&cluster.console_log(host), "filled-42");
+        (cluster, host)
+    }
+
+    fn console_log(&self, host: usize) -> PathBuf {
+        self.nodes[host].data().join(format!("vms/{}/1/console.out", self.vm))
+    }
+
+    fn migrate(&self, from: usize, to: usize) -> Timing {
+        measure(&self.console_log(from), &self.console_log(to), || {
+            self.nodes[0].write("vms/web/ctl", &format!("migrate node={}\n", NAMES[to])).unwrap();
+            assert_eq!(self.nodes[0].settled_state("web"), "running");
+        })
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let _ = self.nodes[0].command(&["kill", "web"]).output();
+    }
+}
+
+fn report(title: &str, rounds: &[[Timing; 2]], figure: fn(&Timing) -> f64) -> [f64; 2] {
+    println!("{title}, median and maximum of {ROUNDS}");
+    [(0, "blixard"), (1, "plain QEMU")].map(|(column, contender)| {
+        let mut values: Vec<f64> = rounds.iter().map(|round| figure(&round[column])).collect();
+        values.sort_by(f64::total_cmp);
+        println!("  {contender:<12} {:>6.0} ms {:>6.0} ms", values[ROUNDS / 2], values[ROUNDS - 1]);
+        values[ROUNDS / 2]
+    })
+}
+
+fn main() {
+    let lab = Lab::new(2);
+    let (cluster, first_host) = Cluster::start(&lab);
+    let status = cluster.nodes[0].read("nodes/alpha/status");
+    let kvm = status.lines().any(|line| line.split_whitespace().eq(["accelerator", "kvm"]));
+    let logs = [0, 1].map(|host| plain::console_log(&lab, host));
+    let mut qemu = Qemu::start(&lab, first_host, kvm, &[]);
+    wait_for_output(&logs[first_host], "blixard: ready");
+    qemu.type_text(WORKLOAD);
+    wait_for_output(&logs[first_host], "filled-42");
+    // Interleaved, so that a change of the host's load affects both alike.
+    let round = |round: usize| {
+        let (from, to) = ((first_host + round) % 2, (first_host + round + 1) % 2);
+        let ours = cluster.migrate(from, to);
+        let mut target = None;
+        let theirs = measure(&logs[from], &logs[to], || {
+            qemu.migrate_to(target.insert(Qemu::start(&lab, to, kvm, &["-S", "-incoming", "defer"])));
+        });
+        qemu = target.unwrap();
+        std::fs::remove_file(&logs[from]).unwrap();
+        [ours, theirs]
+    };
+    let rounds: Vec<[Timing; 2]> = (0..ROUNDS).map(round).collect();
+    let [ours, theirs] = report("downtime", &rounds, |timing| timing.downtime_ms);
+    println!("  difference   {:>6.0} ms (target: at most 50 ms)", ours - theirs);
+    let [ours, theirs] = report("total time", &rounds, |timing| timing.total_ms);
+    println!("  ratio        {:>6.2} (target: at most 1.3)", ours / theirs);
+}
