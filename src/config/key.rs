@@ -269,6 +269,15 @@ pub(super) const KEYS: &[ConfigKey] = &[
         set: |config, texts| set_scalar(&mut config.http.key, texts, |text| parse_path(text).map(Some)),
         get: |config| config.http.key.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
     },
+    ConfigKey {
+        name: "storage.shared",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a directory, such as \"/srv/blixard\"",
+        set: |config, texts| set_scalar(&mut config.shared_dir, texts, |text| parse_path(text).map(Some)),
+        get: |config| config.shared_dir.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
+    },
 ];
 
 impl ConfigKey {

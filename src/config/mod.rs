@@ -135,6 +135,8 @@ pub struct Config {
     /// The resolvers that guests' DNS queries are forwarded to. Empty means the host's.
     pub dns_upstream: Vec<std::net::SocketAddr>,
     pub http: HttpConfig,
+    /// The directory for disks that this node shares with others, absolute.
+    pub shared_dir: Option<PathBuf>,
     /// The source of each key that was set.
     sources: BTreeMap<&'static str, ConfigSource>,
 }
@@ -245,6 +247,7 @@ impl Config {
             lease: DEFAULT_LEASE,
             dns_upstream: Vec::new(),
             http: HttpConfig::default(),
+            shared_dir: None,
             sources: BTreeMap::new(),
         }
     }
@@ -322,6 +325,10 @@ impl Config {
                 errors.push(self.error_for(key, format!("invalid setting: it needs {other}; set both or neither")));
             }
         }
+        if let Some(dir) = self.shared_dir.as_ref().filter(|dir| dir.starts_with(&self.data_dir)) {
+            let message = format!("invalid directory {}: it must be outside the data directory", dir.display());
+            errors.push(self.error_for("storage.shared", message));
+        }
         let named = |key| move |dial| (key, dial);
         let all =
             self.listen.iter().map(named("listen")).chain(self.insecure_listen.iter().map(named("insecure_listen")));
@@ -371,7 +378,8 @@ impl Config {
             Dial::Unix(path) => Some(("listen", path.as_path())),
             Dial::Tcp { .. } | Dial::Tls { .. } => None,
         });
-        [("data", self.data_dir.as_path()), ("images", self.images.as_path())].into_iter().chain(sockets)
+        let shared = self.shared_dir.as_deref().map(|dir| ("storage.shared", dir));
+        [("data", self.data_dir.as_path()), ("images", self.images.as_path())].into_iter().chain(sockets).chain(shared)
     }
 }
 

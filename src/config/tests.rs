@@ -80,7 +80,9 @@ fn a_file_can_set_every_key() {
          [http]\n\
          listen = 'localhost:5680'\n\
          certificate = '/c'\n\
-         key = '/k'\n";
+         key = '/k'\n\
+         [storage]\n\
+         shared = '/srv/b'\n";
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
@@ -106,6 +108,12 @@ fn a_file_can_set_every_key() {
     let printed = config.print();
     let line = printed.lines().find(|line| line.starts_with("limits.cpus")).unwrap();
     assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["limits.cpus", "4", &format!("{}:14:8", path.display())]);
+}
+
+#[test]
+fn shared_storage_is_outside_the_data_directory_and_the_tree() {
+    assert!(only_error_in("storage.shared = '/var/lib/blixard'").contains("outside the data directory"));
+    assert!(only_error_in("storage.shared = '/n/blixard/disks'").contains("hidden by the tree"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::engine::state::{SnapshotId, VmId};
 use crate::text::Refusal;
 use async_trait::async_trait;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// The largest UEFI variable store. OVMF's has 528 KiB.
 pub const UEFI_VARS_BYTES_MAX: u64 = 1 << 20;
@@ -21,11 +22,13 @@ pub trait VmDisks: Send + Sync + 'static {
     /// A copy of the disk as of a snapshot, to be read in chunks.
     async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<ChunkedDisk, Refusal>;
     /// The UEFI variable store; empty if there is none.
-    fn uefi_vars(&self, vm: VmId) -> Result<Vec<u8>, Refusal>;
+    async fn uefi_vars(&self, vm: VmId) -> Result<Vec<u8>, Refusal>;
     /// Replaces the UEFI variable store of a stopped VM.
     async fn replace_uefi_vars(&self, vm: VmId, store: &[u8]) -> Result<(), Refusal>;
     /// Starts to replace the disk. The outcome is reported in the VM's `disk_write`.
     async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal>;
+    /// The blobs under the disks on shared storage.
+    async fn shared_bases(&self) -> Result<BTreeSet<String>, String>;
 }
 
 /// The sending end of a new disk. Dropping it ends the data, which is then checked and committed.

@@ -83,7 +83,7 @@ impl Handle for EfivarsHandle {
             if unread.is_none()
                 && let Some(disks) = open.server.host().disks()
             {
-                *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)))?.into());
+                *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)).await)?.into());
             }
             Ok(unread.as_mut().map(|rest| rest.split_to(count.min(rest.len()))).unwrap_or_default())
         }))

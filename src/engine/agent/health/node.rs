@@ -28,7 +28,8 @@ pub(super) async fn run(shared: Arc<AgentShared>, options: HealthOptions) -> Res
     let mut better_scans = RECOVERY_SCANS;
     loop {
         let (scanned, options) = (shared.clone(), options.clone());
-        let problems = blocking::run(move || scan(&scanned, &options)).await?;
+        let storage = scan_shared_storage(&shared).await;
+        let problems = blocking::run(move || scan(&scanned, &options, &storage)).await?;
         let is_due = {
             let state = shared.engine.state();
             let reported = state.nodes.get(shared.options.node).map_or(&[][..], |node| node.problems.as_slice());
@@ -51,10 +52,10 @@ fn has_worse(problems: &[NodeProblem], others: &[NodeProblem]) -> bool {
     !problems.iter().all(is_matched)
 }
 
-fn scan(shared: &AgentShared, options: &HealthOptions) -> Vec<NodeProblem> {
+fn scan(shared: &AgentShared, options: &HealthOptions, storage: &Finding) -> Vec<NodeProblem> {
     let judge = |part: &NodePart| {
         let (state, reason) = match part {
-            NodePart::Disk => scan_disk(shared),
+            NodePart::Disk => scan_disk(shared).or_else(|| storage.clone()),
             NodePart::Memory => stats::of_host().ok().and_then(|host| memory(host.available_bytes, host.memory_bytes)),
             NodePart::Clock => {
                 let offset = *shared.clock_offset.borrow();
@@ -79,6 +80,12 @@ fn scan_disk(shared: &AgentShared) -> Finding {
         Ok(stat) => disk(stat.f_bavail.saturating_mul(stat.f_frsize)),
         Err(error) => Some((HealthState::Unhealthy, format!("the data directory is not accessible: {error}"))),
     }
+}
+
+/// A node without its shared storage still votes and runs other guests, so it is only degraded.
+async fn scan_shared_storage(shared: &AgentShared) -> Finding {
+    let usable = shared.shared_storage.as_ref()?.check_usable(shared.host.guest_uid_base.is_some()).await;
+    Some((HealthState::Degraded, usable.err()?))
 }
 
 /// A node without its archive still votes and runs guests, so it is only degraded.

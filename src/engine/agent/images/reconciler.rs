@@ -7,7 +7,7 @@ use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
 use crate::engine::agent::report::report;
-use crate::engine::agent::vm::disk::layers::LayerFiles;
+use crate::engine::agent::vm::disk::layers;
 use crate::engine::state::image::{ImageSource, ImportStatus};
 use crate::engine::state::{Command, Image, ObjectKind, State};
 use crate::util::blocking;
@@ -100,11 +100,15 @@ impl ImageStore {
     /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
     fn fetch_tasks(&self, state: &State) -> Vec<ImageTask> {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
+        // A VM with a shared disk may fail over to this node when the only other copy of its image is lost.
+        let storage = state.nodes.get(self.node).and_then(|node| node.platform.shared_storage.as_ref());
+        let shared =
+            || storage.into_iter().flat_map(|_| state.vms.iter()).filter(|vm| vm.shared_storage.as_ref() == storage);
+        let vms = || state.vms.on_node(self.node).chain(state.vms.migrating_to(self.node)).chain(shared());
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
             false => {
-                state.image_handover_target(image) == Some(self.node)
-                    || state.vms.on_node(self.node).any(|vm| vm.uses_image(&image.name))
+                state.image_handover_target(image) == Some(self.node) || vms().any(|vm| vm.uses_image(&image.name))
             }
         };
         let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
@@ -115,9 +119,9 @@ impl ImageStore {
 
     /// Removes the blobs that no image and no disk refers to, and reports copies whose files are gone.
     async fn sweep(self: &Arc<Self>) {
-        let store = self.clone();
+        let (store, shared_bases) = (self.clone(), self.disks.shared_bases().await);
         let lost = blocking::run(move || {
-            let collected = store.bases_of_disks().and_then(|mut live| {
+            let collected = store.bases_of_disks(shared_bases).and_then(|mut live| {
                 store.blobs.collect(|| {
                     live.extend(
                         store.engine.state().images.iter().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())),
@@ -138,13 +142,12 @@ impl ImageStore {
         }
     }
 
-    /// The blobs under the overlays on this node. The state does not know the disks that were set aside when the node
+    /// The blobs under local and shared overlays. The state does not know the disks that were left behind when the node
     /// left a cluster or lost part of its log, and they are unreadable without their base.
-    fn bases_of_disks(&self) -> io::Result<BTreeSet<String>> {
-        let mut bases = BTreeSet::new();
-        for directory in std::fs::read_dir(&self.vms_dir)? {
-            bases.extend(LayerFiles::in_directory(directory?.path()).image_name());
-        }
+    fn bases_of_disks(&self, shared_bases: Result<BTreeSet<String>, String>) -> io::Result<BTreeSet<String>> {
+        let mut bases = shared_bases.map_err(io::Error::other)?;
+        // A missing directory may be on a file system that is not mounted.
+        bases.extend(self.vms_dir.metadata().and_then(|_| layers::bases(&self.vms_dir))?);
         Ok(bases)
     }
 

@@ -3,7 +3,7 @@
 use super::compare::{Expected, Kind, Owner};
 use crate::engine::adapters::SIMULATED;
 use crate::engine::agent::network;
-use crate::engine::agent::vm::disk::{DISK, layers};
+use crate::engine::agent::vm::disk::{DISK, layers, shared_name};
 use crate::engine::host::net::{Names, inventory};
 use crate::engine::hypervisor::qemu::CONTROL_SOCKETS;
 use crate::engine::state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
@@ -13,6 +13,8 @@ use std::sync::Arc;
 /// The blob stores of images and of job input, relative to the data directory.
 pub(super) const IMAGE_BLOBS: &str = "blobs";
 pub(super) const INPUT_BLOBS: &str = "inputs/blobs";
+/// Stands for the shared directory in a name.
+pub(super) const SHARED: &str = "shared";
 
 /// The properties of a host that decide which resources its VMs have.
 #[derive(Debug)]
@@ -23,14 +25,14 @@ pub(super) struct HostProfile {
     pub(super) names: Option<Names>,
     /// The parent of the VMs' cgroups, relative to a hierarchy's root. None if guests have no cgroups.
     pub(super) cgroup_base: Option<String>,
-    /// The VMs whose disk was created here. The state does not record whether a failed start got that far.
-    pub(super) created_disks: BTreeSet<u64>,
+    /// The creation markers of disks. The state does not record whether a failed start got that far.
+    pub(super) markers: BTreeSet<String>,
 }
 
 pub(super) fn of_node(state: &Arc<State>, node: NodeId, host: &HostProfile) -> Expected {
     let mut expected = Expected::default();
     for vm in state.vms.iter() {
-        add_vm(&mut expected, vm, node, host);
+        add_vm(&mut expected, state, vm, node, host);
     }
     if let Some(names) = &host.names {
         add_network(&mut expected, state, node, names);
@@ -50,10 +52,20 @@ fn describe(vm: &Vm) -> String {
     format!("vm {} is {actual} (generation {})", vm.id, vm.generation)
 }
 
-fn add_vm(expected: &mut Expected, vm: &Vm, node: NodeId, host: &HostProfile) {
+fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &HostProfile) {
     let (id, is_here) = (vm.id.0, vm.node == Some(node));
+    let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
+    if vm.shared_storage.is_some() {
+        let name = shared_name(state, vm);
+        (disk_dir, marker) = (format!("{SHARED}/vms/{name}"), format!("{SHARED}/disks/{name}"));
+        expected.allow_owner(&[Kind::Disk], Owner::SharedDisk(id, vm.created.0));
+    }
+    if vm.migration.is_some_and(|migration| migration.target == node) {
+        let kinds = [Kind::Process, Kind::Tap, Kind::Cgroup, Kind::Disk, Kind::Socket, Kind::Directory];
+        expected.allow_owner(&kinds, Owner::Vm(id));
+    }
     // While the state does not know where a disk is, every node keeps its copy.
-    if is_here || (!vm.is_diskless() && vm.disk_node().is_none_or(|holder| holder == node)) {
+    if is_here || (vm.has_local_disk() && vm.disk_node().is_none_or(|holder| holder == node)) {
         // Run directories are kept for their console logs, and the socket files in them stay too.
         expected.allow_owner(&[Kind::Disk, Kind::Socket, Kind::Directory], Owner::Vm(id));
     }
@@ -63,10 +75,10 @@ fn add_vm(expected: &mut Expected, vm: &Vm, node: NodeId, host: &HostProfile) {
     let reason = describe(vm);
     if matches!(vm.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
-    } else if host.has_qemu && has_disk(vm, host) {
-        expected.require(Kind::Disk, format!("vms/{id}/{DISK}"), &reason);
+    } else if host.has_qemu && has_disk(vm, host.markers.contains(&marker)) {
+        expected.require(Kind::Disk, format!("{disk_dir}/{DISK}"), &reason);
         for snapshot in layers::ready_snapshots(vm) {
-            expected.require(Kind::Disk, format!("vms/{id}/{}", layers::layer_name(snapshot)), &reason);
+            expected.require(Kind::Disk, format!("{disk_dir}/{}", layers::layer_name(snapshot)), &reason);
         }
     }
     if is_running(vm) {
@@ -83,9 +95,9 @@ fn add_vm(expected: &mut Expected, vm: &Vm, node: NodeId, host: &HostProfile) {
 }
 
 /// Must the disk of this VM, which is on this node and not in transition, exist?
-fn has_disk(vm: &Vm, host: &HostProfile) -> bool {
+fn has_disk(vm: &Vm, was_created: bool) -> bool {
     let is_at_rest = vm.disk_move.is_none() && !vm.is_disk_being_written();
-    vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || host.created_disks.contains(&vm.id.0))
+    vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || was_created)
 }
 
 fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names: &Names) {
@@ -96,7 +108,8 @@ fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names:
         expected.allow(Kind::Nftables, entry.name);
     }
     let running = |id: u64| state.vms.get(VmId(id)).filter(|vm| is_running(vm)).map(|vm| describe(vm));
-    topology.guests.retain(|id, _| running(*id).is_some());
+    // The tap of an incoming VM may not exist yet.
+    topology.guests.retain(|id, _| !topology.incoming.contains(id) && running(*id).is_some());
     topology.overlay.endpoints.retain(|_, vms| vms.keys().any(|id| running(*id).is_some()));
     let shared_reason = "running VMs need it";
     for (pool, _) in topology.tunnelled_pools() {

@@ -4,11 +4,11 @@
 //! Files are named relative to the data directory, and cgroups relative to the root of their hierarchy.
 
 use super::compare::{Found, Inventory, Kind, Owner};
-use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS};
+use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS, SHARED};
 use crate::engine::adapters::process::{SHIMS_CGROUP, cgroup_of};
 use crate::engine::adapters::vm::pool::is_warm_dir;
-use crate::engine::agent::vm::disk::DISK;
-use crate::engine::agent::vm::disk::layers::{LayerFiles, is_layer};
+use crate::engine::agent::vm::disk::layers::{bases, is_layer};
+use crate::engine::agent::vm::disk::{DISK, shared_bases};
 use crate::engine::agent::{AgentShared, disk_markers_dir};
 use crate::engine::host::ServiceMode;
 use crate::engine::host::net::{Names, inventory};
@@ -45,9 +45,9 @@ pub(super) async fn scan(shared: &AgentShared) -> (Inventory, HostProfile) {
     let mut scans: Vec<(Kind, BoxFuture<'_, Listing>)> = vec![
         (Kind::Process, processes(shared, &files).boxed()),
         (Kind::Cgroup, files.run(FileScanner::cgroups)),
-        (Kind::Disk, files.run(FileScanner::disks)),
+        (Kind::Disk, disks(shared, &files).boxed()),
         (Kind::Socket, files.run(FileScanner::sockets)),
-        (Kind::Blob, files.run(FileScanner::blobs)),
+        (Kind::Blob, blobs(shared, &files).boxed()),
         (Kind::Directory, files.run(FileScanner::directories)),
     ];
     if let Some(names) = &names {
@@ -69,7 +69,7 @@ pub(super) async fn scan(shared: &AgentShared) -> (Inventory, HostProfile) {
         has_qemu: shared.hypervisor.name() == "qemu",
         names,
         cgroup_base: files.cgroup_bases.first().map(|base| cgroup_name(base)),
-        created_disks: disks.filter_map(|found| found.name.strip_prefix("disks/")?.parse().ok()).collect(),
+        markers: disks.map(|found| &found.name).filter(|name| name.contains("disks/")).cloned().collect(),
     };
     (inventory, host)
 }
@@ -92,6 +92,41 @@ async fn processes(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
         let owner = vm_owner(dir.split('/').next().unwrap_or_default());
         found.push(Found { name: format!("vms/{dir}"), owner, pids });
     }
+    Ok(found)
+}
+
+async fn disks(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
+    let mut found = files.run(FileScanner::disks).await?;
+    if let Some(storage) = &shared.shared_storage {
+        let cluster = shared.engine.state().cluster().unwrap_or_default().to_owned();
+        found.extend(storage.access(move |root| Ok(shared_disks(root, &cluster))).await??);
+    }
+    Ok(found)
+}
+
+/// The disks on shared storage and their markers, except for those of a cluster with another name.
+fn shared_disks(root: &Path, cluster: &str) -> Listing {
+    let with_owner = |(name, _): (String, FileType)| {
+        let (vm, created) = name.strip_suffix(cluster)?.strip_suffix('-')?.split_once('-')?;
+        Some((Owner::SharedDisk(vm.parse().ok()?, created.parse().ok()?), name))
+    };
+    let markers = entries(&disk_markers_dir(root))?.into_iter().filter_map(with_owner);
+    let mut found: Vec<_> = markers.map(|(owner, vm)| Found::new(format!("{SHARED}/disks/{vm}"), owner)).collect();
+    for (owner, vm) in entries(&root.join("vms"))?.into_iter().filter_map(with_owner) {
+        let names = layer_names(&root.join("vms").join(&vm))?;
+        found.extend(names.iter().map(|name| Found::new(format!("{SHARED}/vms/{vm}/{name}"), owner)));
+    }
+    Ok(found)
+}
+
+fn layer_names(dir: &Path) -> Result<Vec<String>, String> {
+    Ok(entries(dir)?.into_iter().map(|(name, _)| name).filter(|name| name == DISK || is_layer(name)).collect())
+}
+
+async fn blobs(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
+    let used: BTreeSet<_> = shared_bases(shared).await?.iter().map(|base| format!("{IMAGE_BLOBS}/{base}")).collect();
+    let mut found = files.run(FileScanner::blobs).await?;
+    found.iter_mut().filter(|blob| used.contains(&blob.name)).for_each(|blob| blob.owner = Owner::InUse);
     Ok(found)
 }
 
@@ -156,8 +191,7 @@ impl FileScanner {
         let markers = entries(&disk_markers_dir(&self.data))?;
         let mut found: Vec<_> = markers.iter().map(|(vm, _)| Found::new(format!("disks/{vm}"), vm_owner(vm))).collect();
         for vm in self.vm_dirs()? {
-            let files = self.entries(&format!("vms/{vm}"))?.into_iter().map(|(name, _)| name);
-            for name in files.filter(|name| name == DISK || is_layer(name)) {
+            for name in layer_names(&self.data.join("vms").join(&vm))? {
                 found.push(Found::new(format!("vms/{vm}/{name}"), vm_owner(&vm)));
             }
         }
@@ -178,8 +212,7 @@ impl FileScanner {
     }
 
     fn blobs(&self) -> Listing {
-        let disks = self.vm_dirs()?.into_iter().map(|vm| LayerFiles::in_directory(self.data.join("vms").join(vm)));
-        let bases: BTreeSet<String> = disks.filter_map(|disk| disk.image_name()).collect();
+        let bases = bases(&self.data.join("vms")).map_err(|error| error.to_string())?;
         let mut found = Vec::new();
         for (store, owner) in [(IMAGE_BLOBS, Owner::Image), (INPUT_BLOBS, Owner::Unknown)] {
             for dir in [store.to_owned(), format!("{store}/partial")] {

@@ -1,5 +1,6 @@
 //! What a VM boots from on this host: its kernel or disk image, its CD-ROM, and its pinned machine type.
 
+use super::directory::DiskDir;
 use crate::engine::agent::AgentShared;
 use crate::engine::host::disks::Backing;
 use crate::engine::hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, LaunchSpec};
@@ -7,12 +8,12 @@ use crate::engine::state::{DiskFormat, DiskImage, Firmware, State, Vm};
 use crate::engine::storage::blobs;
 use crate::util::atomic_file;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The UEFI variable store, in the VM's directory.
+/// The UEFI variable store, beside the disk.
 pub(super) const UEFI_VARS: &str = "efivars.fd";
-/// The versioned machine type of the VM's first start, in its directory.
+/// The versioned machine type of the VM's first start, beside the disk.
 pub(super) const MACHINE_TYPE: &str = "machine-type";
 
 /// The image that a start uses.
@@ -41,7 +42,7 @@ impl BootSource {
     }
 
     /// How the hypervisor boots the VM, with the image attached.
-    pub(crate) async fn resolve(&self, shared: &AgentShared, vm: u64) -> Result<Boot, HypervisorError> {
+    pub(crate) async fn resolve(&self, shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
         match self {
             BootSource::Kernel(name) => {
                 let image = shared.images.read(name).await?;
@@ -54,7 +55,8 @@ impl BootSource {
                     DiskFormat::Iso => ImageFormat::Iso,
                 };
                 let image = Some(BootImage { path: image_path(shared, image), format });
-                let uefi_vars = (*firmware == Firmware::Uefi).then(|| shared.records.vm_dir(vm).join(UEFI_VARS));
+                let dir = DiskDir::locate(shared, vm).map_err(HypervisorError::Transient)?;
+                let uefi_vars = (*firmware == Firmware::Uefi).then(|| dir.path.join(UEFI_VARS));
                 Ok(Boot::Firmware { firmware: FirmwareBoot { image, uefi_vars } })
             }
         }
@@ -95,9 +97,9 @@ pub(super) fn match_backing(shared: &AgentShared, machine: &mut LaunchSpec) -> R
 }
 
 /// The machine type of the VM's first start, so that a QEMU upgrade does not change its virtual hardware.
-pub(super) fn pin_machine_type(shared: &AgentShared, vm: u64) -> io::Result<Option<String>> {
+pub(super) fn pin_machine_type(shared: &AgentShared, dir: &Path) -> io::Result<Option<String>> {
     let Some(newest) = shared.hypervisor.machine_type() else { return Ok(None) };
-    let path = shared.records.vm_dir(vm).join(MACHINE_TYPE);
+    let path = dir.join(MACHINE_TYPE);
     match std::fs::read_to_string(&path) {
         Ok(pinned) if !pinned.trim().is_empty() => return Ok(Some(pinned.trim().to_owned())),
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -9,7 +9,7 @@ use crate::engine::host::HostParts;
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::qemu::disk_links;
 use crate::engine::hypervisor::{Hypervisor, HypervisorError, VmProcessId};
-use crate::engine::state::VmId;
+use crate::engine::state::{ActualState, VmId};
 use std::path::{Path, PathBuf};
 
 /// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
@@ -115,12 +115,19 @@ pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
 }
 
 /// Removes all of a VM's processes, resources and files. Anything that cannot be removed is listed as a leftover.
+///
+/// A shared disk is removed only if the VM is being deleted, and only by its node.
 pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> {
     // Kill first: the disk and the address are in use while the VM runs.
     kill_processes(shared, vm, None, SearchScope::Known).await?;
     let released = release(shared, vm).await;
     let of_vm = shared.records.vm_dir(vm);
-    if let Some(vm) = shared.engine.state().vms.get(VmId(vm)) {
+    let current = shared.engine.state().vms.get(VmId(vm)).cloned();
+    if let Some(vm) = &current {
+        if vm.shared_storage.is_some() && vm.actual == ActualState::Deleting && vm.node == Some(shared.options.node) {
+            let removed = disk::remove_shared(shared, vm).await;
+            removed.map_err(|reason| format!("its disk could not be removed; retrying: {reason}"))?;
+        }
         let preserved = disk::preserve_foreign_disk(shared, vm);
         preserved
             .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;

@@ -19,7 +19,7 @@ use futures::stream::BoxStream;
 use qcow2::Header;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -96,12 +96,32 @@ impl Disks for NoDisks {
 
 /// The free space that incoming disks must leave on the file system. A node cannot write its log to a full disk.
 const RESERVED_FREE_BYTES: u64 = 1 << 30;
+/// An incoming file is synced at this interval, so that the last sync does not outlast the sender's deadline.
+const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 /// How much a resize may add to a file, in bytes: twice the largest L1 table that QEMU allows.
 const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
 
 /// How much a copy of a disk may take on the file system of this file.
 pub(crate) fn usable_bytes(path: &Path) -> io::Result<u64> {
     sparse::usable_bytes(&File::open(path)?, RESERVED_FREE_BYTES)
+}
+
+/// Checks that a disk that takes `bytes` fits into this directory.
+pub(crate) fn check_space(dir: &Path, bytes: u64) -> Result<(), HostError> {
+    let usable = usable_bytes(dir).map_err(|error| HostError::io(dir.display(), error))?;
+    if bytes <= usable {
+        return Ok(());
+    }
+    let (needed, usable, reserved) = (bytes.div_ceil(1 << 20), usable >> 20, size::print(RESERVED_FREE_BYTES));
+    Err(HostError(format!(
+        "no space left for the disk: it needs {needed} MiB, and {} has {usable} MiB beyond the reserved {reserved}",
+        dir.display()
+    )))
+}
+
+/// The space that a file takes.
+pub(crate) fn stored_bytes(file: &Path) -> u64 {
+    file.metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
 }
 
 /// Writes the stream to a new sparse file and syncs it. Returns its size.
@@ -114,7 +134,12 @@ pub(crate) async fn write_sparse<E: From<HostError>>(
     let file = Arc::new(blocking::run(move || File::create(created)).await.map_err(HostError)?.map_err(failed)?);
     let mut writer = SparseWriter::new(file.clone(), RESERVED_FREE_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        let appended = blocking::run(move || writer.append(&chunk).map(|()| writer));
+        let is_sync_due = writer.size_bytes() % SYNC_INTERVAL_BYTES + chunk.len() as u64 >= SYNC_INTERVAL_BYTES;
+        let to_sync = is_sync_due.then(|| file.clone());
+        let appended = blocking::run(move || {
+            writer.append(&chunk)?;
+            to_sync.map_or(Ok(()), |file| file.sync_data()).map(|()| writer)
+        });
         writer = appended.await.map_err(HostError)?.map_err(failed)?;
     }
     let synced = blocking::run(move || writer.finish().and_then(|size| file.sync_all().map(|()| size)));
@@ -263,7 +288,6 @@ impl Disks for QemuImg {
 mod tests {
     use super::*;
     use futures::{StreamExt, stream};
-    use std::os::unix::fs::MetadataExt;
 
     #[tokio::test]
     async fn a_disk_is_received_atomically() {
@@ -284,6 +308,12 @@ mod tests {
         let other = dir.path().join("other.qcow2");
         assert!(!QemuImg.receive(&other, stream::empty().boxed(), None).await.unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_disk_that_does_not_fit_is_refused() {
+        check_space(&std::env::temp_dir(), 0).unwrap();
+        assert!(check_space(&std::env::temp_dir(), 1 << 60).unwrap_err().0.starts_with("no space left"));
     }
 
     #[tokio::test]

@@ -2,12 +2,20 @@
 //!
 //! QEMU opens a file again by name whenever a node's permissions change, and snapshots rename the files. Without a
 //! stable name it would go on with another layer's file.
+//!
+//! A hard link cannot leave its file system. A shared disk therefore has its links in [`LINKS_DIR`], and the run
+//! directory has symbolic links to those. They are named by inode, so both processes of a migration use the same ones,
+//! and a node that the VM has left has none to remove.
 
 use super::drives::{DISK_NODE, LINK_SUFFIX, disk_nodes, from_run_dir};
-use crate::engine::host::files::remove_if_exists;
+use crate::engine::host::files::{ignore_missing, remove_if_exists};
 use crate::engine::hypervisor::LaunchSpec;
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+/// The directory of hard links beside the layers of a shared disk. A local disk has none.
+pub(crate) const LINKS_DIR: &str = "links";
 
 /// A node's link, relative to the run directory.
 fn name(node: &str) -> String {
@@ -23,15 +31,37 @@ pub(super) fn create_all(spec: &LaunchSpec) -> io::Result<()> {
 pub(super) fn create(run_dir: &Path, node: &str, file: &Path) -> io::Result<()> {
     let link = run_dir.join(name(node));
     remove_if_exists(&link)?;
+    if is_regular(file) && file.with_file_name(LINKS_DIR).try_exists()? {
+        return symlink(link_beside(file)?, link);
+    }
     if is_regular(file) && std::fs::hard_link(file, &link).is_ok() {
         return Ok(());
     }
-    std::os::unix::fs::symlink(from_run_dir(file, run_dir), link)
+    symlink(from_run_dir(file, run_dir), link)
+}
+
+fn link_beside(file: &Path) -> io::Result<PathBuf> {
+    let inode = file.metadata()?.ino();
+    let link = file.with_file_name(LINKS_DIR).join(inode.to_string());
+    // In a copy of the storage, the name may belong to another file.
+    if !link.metadata().is_ok_and(|found| found.ino() == inode) {
+        remove_if_exists(&link)?;
+        std::fs::hard_link(file, &link)?;
+    }
+    Ok(link)
+}
+
+/// Removes the links of a shared disk that are the last name of their file.
+pub(crate) fn remove_unused(disk_dir: &Path) -> io::Result<()> {
+    let remove = |link: PathBuf| if link.metadata()?.nlink() == 1 { remove_if_exists(&link) } else { Ok(()) };
+    let links = std::fs::read_dir(disk_dir.join(LINKS_DIR));
+    ignore_missing(links.and_then(|mut links| links.try_for_each(|link| remove(link?.path()))))
 }
 
 /// May the node's file be renamed? A QEMU that an older release started has no links.
 pub(super) fn is_stable(run_dir: &Path, node: &str) -> bool {
-    is_regular(&run_dir.join(name(node)))
+    let link = run_dir.join(name(node));
+    is_regular(&link) || link.read_link().is_ok_and(|to| to.parent().is_some_and(|dir| dir.ends_with(LINKS_DIR)))
 }
 
 fn is_regular(path: &Path) -> bool {

@@ -1,17 +1,17 @@
 //! Exporting a VM's disk, or a snapshot of it, as a self-contained qcow2 file.
 
-use super::{DISK, admit_reader, layers, stream_file, unreadable};
+use super::{DISK, admit_reader, current, layers, open, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
+use crate::engine::agent::vm::directory::{DiskDir, claim_vm_dir};
 use crate::engine::host::disks::chunked::ChunkedDisk;
 use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{SnapshotId, Vm, VmId};
+use crate::engine::state::{SnapshotId, VmId};
 use crate::text::{Code, Refusal};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -20,8 +20,8 @@ const EXPORT_PREFIX: &str = "disk.export-";
 
 /// Streams the whole disk. Returns `None` for the data disk of a VM that never ran.
 pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
-    let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
-    let vm = current(shared, id)?;
+    let (vm, dir) = open(shared, id).await?;
+    let (permit, disk) = (admit_reader(shared, &vm, &dir)?, dir.path.join(DISK));
     vm.check_not_failed_clone()?;
     if let Some(job) = vm.disk_job_text() {
         return Err(Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")));
@@ -31,7 +31,7 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Refusal::busy(format!("the disk of vm {id} is busy: it is created at the first start"))),
         (Some(_), _) if is_overlay.map_err(|error| unreadable(id, error))? => {
-            stream_copy(permit, id, flatten(shared, id, None).await?).map(Some)
+            stream_copy(permit, id, flatten(shared, id, &dir, None).await?).map(Some)
         }
         (Some(file), _) => {
             let length = disk.metadata().map_err(|error| unreadable(id, error))?.len();
@@ -49,8 +49,9 @@ pub(super) async fn export_snapshot(
     if !shared.host.disks.holds_data() {
         return Ok(None);
     }
-    let permit = admit_reader(shared, id)?;
-    stream_copy(permit, id, flatten(shared, id, Some(snapshot)).await?).map(Some)
+    let (vm, dir) = open(shared, id).await?;
+    let permit = admit_reader(shared, &vm, &dir)?;
+    stream_copy(permit, id, flatten(shared, id, &dir, Some(snapshot)).await?).map(Some)
 }
 
 /// Copies the disk as of a snapshot, to be read in chunks.
@@ -62,12 +63,9 @@ pub(super) async fn snapshot_chunks(
     if !shared.host.disks.holds_data() {
         return Err(Refusal::new(Code::Unsupported, "not supported: the disk of a simulated VM holds no data"));
     }
-    let permit = admit_reader(shared, id)?;
-    ChunkedDisk::new(flatten(shared, id, Some(snapshot)).await?, permit).map_err(|error| unreadable(id, error))
-}
-
-fn current(shared: &AgentShared, id: VmId) -> Result<Arc<Vm>, Refusal> {
-    shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))
+    let (vm, dir) = open(shared, id).await?;
+    let permit = admit_reader(shared, &vm, &dir)?;
+    ChunkedDisk::new(flatten(shared, id, &dir, Some(snapshot)).await?, permit).map_err(|error| unreadable(id, error))
 }
 
 fn stream_copy(permit: OwnedSemaphorePermit, id: VmId, file: File) -> Result<ChunkReader, Refusal> {
@@ -77,22 +75,26 @@ fn stream_copy(permit: OwnedSemaphorePermit, id: VmId, file: File) -> Result<Chu
 
 /// Merges the image and the layers, up to a snapshot or all, into an unlinked file. qemu-img cannot write qcow2 to a
 /// pipe.
-async fn flatten(shared: &AgentShared, id: VmId, upto: Option<SnapshotId>) -> Result<File, Refusal> {
+async fn flatten(shared: &AgentShared, id: VmId, dir: &DiskDir, upto: Option<SnapshotId>) -> Result<File, Refusal> {
     let _pinned = layers::pin(shared, id).await;
     let vm = current(shared, id)?;
     if upto.is_some_and(|upto| !layers::ready_snapshots(&vm).any(|ready| ready == upto.0)) {
         return Err(Refusal::not_found("the snapshot was not found: it has been removed"));
     }
-    let needs_image = layers::files(shared, vm.id).image_name().is_some();
+    let needs_image = layers::files(dir).image_name().is_some();
     if needs_image && vm.boot.as_ref().is_some_and(|image| !image_path(shared, image).exists()) {
         if let Some(reason) = shared.engine.state().images.named(&vm.spec.image).and_then(|image| image.failure()) {
             return Err(unreadable(vm.id, format!("its image '{}' has failed: {reason}", vm.spec.image)));
         }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
-    let chain = layers::chain(shared, &vm, upto).map_err(|error| unreadable(vm.id, error))?;
-    let output = FlattenedCopy::beside(&layers::files(shared, id).active());
-    match chain.convert("qcow2", &output.0).await {
+    let chain = layers::chain(shared, &vm, dir, upto).map_err(|error| unreadable(vm.id, error))?;
+    // The copy is always local, where this node can clean it up even after the VM has left.
+    let output = FlattenedCopy::new_in(&claim_vm_dir(shared, id.0).await.map_err(|error| unreadable(id, error))?);
+    let converted = chain.convert("qcow2", &output.0).await;
+    // The pin does not hold back a merge on another node.
+    dir.confirm_assigned(shared).await?;
+    match converted {
         Ok(()) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(Refusal::no_space(format!(
             "no capacity: exporting the disk of vm {} needs free space for a full copy on its node",
@@ -106,9 +108,9 @@ async fn flatten(shared: &AgentShared, id: VmId, upto: Option<SnapshotId>) -> Re
 struct FlattenedCopy(PathBuf);
 
 impl FlattenedCopy {
-    fn beside(disk: &Path) -> FlattenedCopy {
+    fn new_in(directory: &Path) -> FlattenedCopy {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        FlattenedCopy(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))))
+        FlattenedCopy(directory.join(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))))
     }
 }
 

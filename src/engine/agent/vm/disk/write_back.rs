@@ -3,9 +3,9 @@
 //! The upload file is created before the write is reported. It disappears when it is renamed to the disk, or after the
 //! failure is reported. After a crash, its presence therefore shows the outcome.
 
-use super::{DISK, DiskLabel, claim, layers, mark_created};
+use super::{DISK, claim, current, layers, open};
 use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::directory::claim_vm_dir;
+use crate::engine::agent::vm::directory::DiskDir;
 use crate::engine::agent::vm::resources::Resource;
 use crate::engine::host::HostError;
 use crate::engine::host::disks::format::qcow2_check;
@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// The upload, in the VM's directory.
+/// The upload, beside the disk.
 const UPLOAD: &str = "disk.upload";
 /// The writes that may wait for the host's disk.
 const QUEUED_WRITES_MAX: usize = 4;
@@ -56,8 +56,9 @@ impl WriteLocks {
     }
 }
 
-fn upload_path(shared: &AgentShared, vm: VmId) -> PathBuf {
-    shared.records.vm_dir(vm.0).join(UPLOAD)
+/// On shared storage each node has its own file, because the VM may move before the task has cleaned up.
+fn upload_path(shared: &AgentShared, dir: &DiskDir) -> PathBuf {
+    if dir.is_shared { dir.path.join(format!("{UPLOAD}-{}", shared.options.node)) } else { dir.path.join(UPLOAD) }
 }
 
 /// Starts a write. It runs in its own task, because it outlives the close of the file.
@@ -89,14 +90,18 @@ pub(super) async fn start(shared: &Arc<AgentShared>, vm: VmId) -> Result<DiskUpl
 async fn run(shared: &AgentShared, vm: VmId, pending: Option<PendingWrite>) {
     let _exclusive = shared.disk_writes.of(vm).lock_owned().await;
     let Some((mut data, started)) = pending else { return recover(shared, vm).await };
-    let admitted = admit(shared, vm).await;
+    let dir = match open(shared, vm).await {
+        Ok((_, dir)) => dir,
+        Err(refusal) => return drop(started.send(Err(refusal))),
+    };
+    let admitted = admit(shared, vm, &dir).await;
     // The writer may have given up. Its upload then ends empty.
     let _ = started.send(admitted.clone());
     let written = match admitted {
-        Ok(()) => receive_and_commit(shared, vm, &mut data).await,
+        Ok(()) => receive_and_commit(shared, vm, &dir, &mut data).await,
         // The log may have admitted it after all.
         Err(refusal) if refusal.code == Code::TimedOut => Err(refusal),
-        Err(_) => return remove_upload(shared, vm),
+        Err(_) => return remove_upload(shared, &dir),
     };
     let outcome = match written {
         Ok(()) => DiskWrite::new(DiskWriteStatus::Done),
@@ -107,7 +112,7 @@ async fn run(shared: &AgentShared, vm: VmId, pending: Option<PendingWrite>) {
             outcome
         }
     };
-    finish(shared, vm, outcome).await;
+    finish(shared, vm, &dir, outcome).await;
 }
 
 fn report(vm: VmId, write: DiskWrite) -> Command {
@@ -118,16 +123,21 @@ fn io_error(error: impl std::fmt::Display) -> Refusal {
     Refusal::fault(format!("the disk cannot be written: {error}"))
 }
 
-async fn admit(shared: &AgentShared, vm: VmId) -> Result<(), Refusal> {
-    claim_vm_dir(shared, vm.0).await.map_err(io_error)?;
-    let upload = upload_path(shared, vm);
+async fn admit(shared: &AgentShared, vm: VmId, dir: &DiskDir) -> Result<(), Refusal> {
+    dir.create(shared).await.map_err(io_error)?;
+    let upload = upload_path(shared, dir);
     File::create(&upload).and_then(|_| set_owner(&upload, None)).map_err(io_error)?;
     shared.engine.submit(Principal::Agent, vec![report(vm, DiskWrite::new(DiskWriteStatus::Writing))]).await.map(drop)
 }
 
-async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadReceiver<Bytes>) -> Result<(), Refusal> {
-    let vm = shared.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
-    let (upload, disk_bytes) = (upload_path(shared, id), vm.spec.disk_bytes.unwrap_or_default());
+async fn receive_and_commit(
+    shared: &AgentShared,
+    id: VmId,
+    dir: &DiskDir,
+    data: &mut UploadReceiver<Bytes>,
+) -> Result<(), Refusal> {
+    let vm = current(shared, id)?;
+    let (upload, disk_bytes) = (upload_path(shared, dir), vm.spec.disk_bytes.unwrap_or_default());
     let chunks = stream::try_unfold((data, 0), |(data, received)| async move {
         let chunk = next_chunk(data, received, disk_bytes).await.map_err(WriteError)?;
         Ok(chunk.map(|chunk| {
@@ -142,16 +152,18 @@ async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadRec
     complete.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
     set_owner(&upload, shared.host.guest_ids(id.0)).map_err(io_error)?;
 
-    let (directory, disk) = (shared.records.vm_dir(id.0), shared.records.vm_dir(id.0).join(DISK));
-    claim(shared, id.0, DiskLabel::of(&vm)).map_err(io_error)?;
+    let disk = dir.path.join(DISK);
+    dir.confirm_assigned(shared).await?;
+    claim(dir, &vm).map_err(io_error)?;
     // The state refuses a write to a disk with snapshots, but does not know those that a restored log has lost.
-    if let Some(layer) = layers::files(shared, id).frozen().map_err(io_error)?.first() {
+    if let Some(layer) = layers::files(dir).frozen().map_err(io_error)?.first() {
         return Err(Refusal::busy(format!("the disk is busy: it rests on the snapshot layer {}", layer.display())));
     }
     shared.leftovers.claim(&Resource::Disk(disk.clone())).await;
     // Freeing the blocks of a large old disk takes time.
     blocking::run(move || std::fs::rename(upload, disk)).await.map_err(io_error)?.map_err(io_error)?;
-    if let Err(error) = File::open(directory).and_then(|dir| dir.sync_all()).and_then(|()| mark_created(shared, id.0)) {
+    dir.remove_unused_links().await;
+    if let Err(error) = File::open(&dir.path).and_then(|dir| dir.sync_all()).and_then(|()| dir.mark_created()) {
         tracing::warn!(vm = %id, %error, "the disk was replaced, but its directory could not be synced");
     }
     Ok(())
@@ -182,29 +194,40 @@ async fn next_chunk(
     Ok(chunk)
 }
 
-async fn finish(shared: &AgentShared, vm: VmId, outcome: DiskWrite) {
+async fn finish(shared: &AgentShared, vm: VmId, dir: &DiskDir, outcome: DiskWrite) {
     // The upload may have filled the file system that the log needs for the report.
-    let _already_renamed = File::options().write(true).truncate(true).open(upload_path(shared, vm));
+    let _already_renamed = File::options().write(true).truncate(true).open(upload_path(shared, dir));
+    report_outcome(shared, vm, outcome).await;
+    remove_upload(shared, dir);
+}
+
+async fn report_outcome(shared: &AgentShared, vm: VmId, outcome: DiskWrite) {
     if let Err(refusal) = shared.report(report(vm, outcome)).await {
         tracing::warn!(%vm, %refusal, "the outcome of a write to its disk was not recorded");
     }
-    remove_upload(shared, vm);
 }
 
-pub(super) fn remove_upload(shared: &AgentShared, vm: VmId) {
-    if let Err(error) = remove_if_exists(&upload_path(shared, vm)) {
-        tracing::warn!(%vm, %error, "an upload of its disk cannot be removed");
+pub(super) fn remove_upload(shared: &AgentShared, dir: &DiskDir) {
+    if let Err(error) = remove_if_exists(&upload_path(shared, dir)) {
+        tracing::warn!(dir = %dir.path.display(), %error, "an upload of a disk cannot be removed");
     }
 }
 
 /// Reports the outcome of an interrupted write.
 async fn recover(shared: &AgentShared, vm: VmId) {
-    let was_renamed = !upload_path(shared, vm).exists() && shared.records.vm_dir(vm.0).join(DISK).exists();
+    let dir = match open(shared, vm).await {
+        Ok((_, dir)) => dir,
+        Err(refusal) => {
+            let error = format!("interrupted: the outcome is unknown, so write it again; {}", refusal.message);
+            return report_outcome(shared, vm, DiskWrite::failed(&error)).await;
+        }
+    };
+    let was_renamed = !upload_path(shared, &dir).exists() && dir.path.join(DISK).exists();
     let outcome = match was_renamed {
         true => DiskWrite::new(DiskWriteStatus::Done),
         false => DiskWrite::failed("interrupted: the node was restarted; the disk is unchanged"),
     };
-    finish(shared, vm, outcome).await;
+    finish(shared, vm, &dir, outcome).await;
 }
 
 /// At startup: reports the outcome of the previous run's unfinished writes.

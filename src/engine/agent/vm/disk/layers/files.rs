@@ -11,9 +11,10 @@ use crate::engine::host::disks::Backing;
 use crate::engine::host::disks::chain::Chain;
 use crate::engine::host::disks::qcow2::{self, Header};
 use crate::engine::host::files::ignore_missing;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const LAYER_PREFIX: &str = "layer-";
 const SUCCESSOR_PREFIX: &str = "disk.after-";
@@ -119,7 +120,7 @@ impl LayerFiles {
 
     /// Every file that belongs to a snapshot, or to one that is being taken.
     pub(crate) fn snapshot_files(&self) -> io::Result<Vec<String>> {
-        let mut names = self.names()?;
+        let mut names = names_in(&self.directory)?;
         names.retain(|name| name.starts_with(LAYER_PREFIX) || name.starts_with(SUCCESSOR_PREFIX));
         Ok(names)
     }
@@ -134,18 +135,17 @@ impl LayerFiles {
     }
 
     fn numbered(&self, prefix: &str, suffix: &str) -> io::Result<Vec<u64>> {
-        let mut ids: Vec<u64> = self.names()?.iter().filter_map(|name| number(name, prefix, suffix)).collect();
+        let mut ids: Vec<u64> =
+            names_in(&self.directory)?.iter().filter_map(|name| number(name, prefix, suffix)).collect();
         ids.sort_unstable();
         Ok(ids)
     }
+}
 
-    fn names(&self) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        let listed = std::fs::read_dir(&self.directory).and_then(|mut entries| {
-            entries.try_for_each(|entry| entry.map(|entry| names.extend(entry.file_name().into_string())))
-        });
-        ignore_missing(listed).map(|()| names)
-    }
+/// The file names of the images under the disks in the subdirectories of `vms`, which may not exist.
+pub(crate) fn bases(vms: &Path) -> io::Result<BTreeSet<String>> {
+    let names = names_in(vms)?.into_iter();
+    Ok(names.filter_map(|name| LayerFiles::in_directory(vms.join(name)).image_name()).collect())
 }
 
 /// Is this the file name of a frozen layer?
@@ -163,4 +163,12 @@ pub(super) fn layer_backing(id: u64) -> Backing {
 
 fn number(name: &str, prefix: &str, suffix: &str) -> Option<u64> {
     name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok()
+}
+
+fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    let listed = std::fs::read_dir(directory).and_then(|mut entries| {
+        entries.try_for_each(|entry| entry.map(|entry| names.extend(entry.file_name().into_string())))
+    });
+    ignore_missing(listed).map(|()| names)
 }

@@ -1,10 +1,12 @@
 //! The disk jobs of snapshots: checks that the disk is the VM's, and runs the job's steps.
 
-use super::steps::{self, StepError, stored_bytes};
+use super::steps::{self, StepError};
 use super::{chain, files, image};
 use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::directory::DiskDir;
 use crate::engine::agent::vm::disk::check_present;
 use crate::engine::agent::vm::disk::clone::copy_snapshot;
+use crate::engine::host::disks::stored_bytes;
 use crate::engine::hypervisor::Instance;
 use crate::engine::state::{DiskJob, DiskJobOutcome, Vm};
 
@@ -18,7 +20,11 @@ pub(in crate::engine::agent) async fn run_job(
     if !shared.host.disks.holds_data() {
         return Ok(DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false });
     }
-    match run_steps(shared, vm, job, instance).await {
+    let dir = DiskDir::open(shared, vm).await?;
+    dir.confirm_assigned(shared).await.map_err(|refusal| refusal.message)?;
+    let result = run_steps(shared, vm, &dir, job, instance).await;
+    dir.remove_unused_links().await;
+    match result {
         Ok((stored_bytes, was_frozen)) => Ok(DiskJobOutcome::Done { stored_bytes, was_frozen }),
         Err(StepError::Failed(reason)) => Ok(DiskJobOutcome::Failed(reason)),
         Err(StepError::Unfinished(reason)) => Err(reason),
@@ -28,11 +34,12 @@ pub(in crate::engine::agent) async fn run_job(
 async fn run_steps(
     shared: &AgentShared,
     vm: &Vm,
+    dir: &DiskDir,
     job: DiskJob,
     instance: Option<&dyn Instance>,
 ) -> Result<(u64, bool), StepError> {
-    let (files, owner) = (files(shared, vm.id), shared.host.guest_ids(vm.id.0));
-    let is_present = check_present(shared, vm).map_err(StepError::Failed);
+    let (files, owner) = (files(dir), shared.host.guest_ids(vm.id.0));
+    let is_present = check_present(shared, vm, dir).map_err(StepError::Failed);
     match job {
         DiskJob::Take(id) => {
             is_present?;
@@ -49,11 +56,11 @@ async fn run_steps(
         }
         DiskJob::Revert(id) => {
             is_present?;
-            let chain = chain(shared, vm, None)?;
+            let chain = chain(shared, vm, dir, None)?;
             steps::revert(&files, &chain, id.0).await.map(|()| (0, false))
         }
         DiskJob::CloneFrom { vm: source, snapshot } => {
-            copy_snapshot(shared, vm, source, snapshot).await?;
+            copy_snapshot(shared, vm, dir, source, snapshot).await?;
             Ok((0, false))
         }
     }

@@ -9,27 +9,27 @@ mod pin;
 mod steps;
 mod transfer;
 
-pub(crate) use files::{LayerFiles, is_layer, layer_name};
+pub(crate) use files::{LayerFiles, bases, is_layer, layer_name};
 pub(in crate::engine::agent) use job::run_job;
 pub(crate) use pin::{LayerLocks, pin};
 pub(in crate::engine::agent) use transfer::{receive, send};
 
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::{BootSource, image_path};
+use crate::engine::agent::vm::directory::DiskDir;
 use crate::engine::host::disks::Backing;
 use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::state::{SnapshotId, SnapshotPhase, Vm, VmId};
+use crate::engine::state::{SnapshotId, SnapshotPhase, Vm};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The files of the VM's disk on this node.
-pub(crate) fn files(shared: &AgentShared, vm: VmId) -> LayerFiles {
-    LayerFiles::in_directory(shared.records.vm_dir(vm.0))
+pub(crate) fn files(dir: &DiskDir) -> LayerFiles {
+    LayerFiles::in_directory(dir.path.clone())
 }
 
 /// The chain of the disk as of a snapshot, or of the current disk. Fails if a layer or the image is missing.
-pub(crate) fn chain(shared: &AgentShared, vm: &Vm, upto: Option<SnapshotId>) -> io::Result<Chain> {
-    let files = files(shared, vm.id);
+pub(crate) fn chain(shared: &AgentShared, vm: &Vm, dir: &DiskDir, upto: Option<SnapshotId>) -> io::Result<Chain> {
+    let files = files(dir);
     files.require(ready_snapshots(vm).filter(|id| upto.is_none_or(|upto| *id <= upto.0)))?;
     let chain = files.chain(image(shared, vm), upto.map(|id| id.0), shared.host.guest_ids(vm.id.0))?;
     if chain.image.as_ref().is_some_and(|(path, _)| !path.exists()) {
@@ -50,8 +50,14 @@ pub(in crate::engine::agent) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item =
 
 /// Copies the disk as of a snapshot to one new file, which is an overlay of the VM's image if the disk is one. The
 /// caller holds a [`pin`], and removes the file after a failure. A lack of space is `ErrorKind::StorageFull`.
-pub(crate) async fn flatten(shared: &AgentShared, vm: &Vm, snapshot: SnapshotId, to: &Path) -> io::Result<()> {
-    let chain = chain(shared, vm, Some(snapshot))?;
+pub(crate) async fn flatten(
+    shared: &AgentShared,
+    vm: &Vm,
+    dir: &DiskDir,
+    snapshot: SnapshotId,
+    to: &Path,
+) -> io::Result<()> {
+    let chain = chain(shared, vm, dir, Some(snapshot))?;
     if chain.image.is_some() {
         return chain.write_difference(chain.layers.len(), 0, to).await;
     }

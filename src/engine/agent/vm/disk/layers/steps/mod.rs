@@ -6,14 +6,13 @@ use super::files::{LayerFiles, layer_backing};
 use crate::engine::agent::vm::boot::UEFI_VARS;
 use crate::engine::agent::vm::disk::transfer::read_companion;
 use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::host::disks::{Disks, QemuImg, usable_bytes};
+use crate::engine::host::disks::{Disks, QemuImg, stored_bytes, usable_bytes};
 use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::{HypervisorError, Instance, LayerMerge, VcpuState};
 use crate::util::{atomic_file, blocking};
 use futures::FutureExt;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -51,11 +50,6 @@ impl From<HypervisorError> for StepError {
 
 fn unfinished(error: impl ToString) -> StepError {
     StepError::Unfinished(error.to_string())
-}
-
-/// The space that a file takes.
-pub(super) fn stored_bytes(file: &Path) -> u64 {
-    file.metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
 }
 
 /// Freezes the active layer as snapshot `id`. Returns whether the guest's file systems were frozen meanwhile.
