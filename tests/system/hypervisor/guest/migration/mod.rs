@@ -6,7 +6,7 @@ use super::firmware::{self, Firmware, GRUB_ISO, expect_output};
 use super::*;
 use crate::hypervisor::migration::{channels, check_switch_over, migrate};
 use crate::support::boot_counter;
-use blixard::engine::hypervisor::{CpuSpec, ImageFormat, LayerMerge, TransferProgress};
+use blixard::engine::hypervisor::{CpuSpec, FirmwareBoot, ImageFormat, LayerMerge, TransferProgress};
 use tokio::sync::Notify;
 
 /// In bytes a second. A Linux guest needs about a minute at this rate.
@@ -23,6 +23,13 @@ fn host_sh(machine: &LaunchSpec, script: &str) {
     let dir = machine.run_dir.parent().unwrap();
     let output = std::process::Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
+}
+
+/// Assembles a boot sector into the file `raw`.
+fn assemble(machine: &LaunchSpec, source: &str) -> PathBuf {
+    std::fs::write(machine.run_dir.with_file_name("boot.s"), source).unwrap();
+    host_sh(machine, "as --32 -o boot.o boot.s; ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o raw boot.o");
+    machine.run_dir.with_file_name("raw")
 }
 
 /// Creates an empty layer over the file `base`, which the VM's user can write.
@@ -121,13 +128,12 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
 async fn no_write_to_a_self_contained_disk_is_lost_while_the_mirror_starts() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
     let machine = fixture.machine(1);
-    std::fs::write(machine.run_dir.with_file_name("writer.s"), include_str!("writer.s")).unwrap();
+    assemble(&machine, include_str!("writer.s"));
     // The scattered clusters prolong the mirror's first scan.
-    let script = "as --32 -o writer.o writer.s; ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o raw writer.o
-        qemu-img convert -O qcow2 raw active; qemu-img resize active 32G; qemu-img create -f qcow2 copy 32G
+    let script = "qemu-img convert -O qcow2 raw active; qemu-img resize active 32G; qemu-img create -f qcow2 copy 32G
         seq -f 'write %gG 4k' 31 | qemu-io -t unsafe active; chmod 666 active copy";
     host_sh(&machine, script);
-    let boot = Boot::Firmware { firmware: blixard::engine::hypervisor::FirmwareBoot { image: None, uefi_vars: None } };
+    let boot = Boot::Firmware { firmware: FirmwareBoot { image: None, uefi_vars: None } };
     let [active, copy] = ["active", "copy"].map(|name| Some(machine.run_dir.with_file_name(name)));
     let machine = LaunchSpec { boot, disk: active, nic: None, cpu: qemu.cpu(None), ..machine };
     let incoming = LaunchSpec { is_incoming: true, disk: copy, run_dir: fixture.machine(2).run_dir, ..machine.clone() };

@@ -33,7 +33,9 @@ async fn a_send_that_is_dropped_at_any_point_can_be_repeated() {
             source.send_migration(outgoing, None, &|_| ()),
             target.receive_migration(incoming),
         );
-        if let Ok(migrated) = tokio::time::timeout(Duration::from_millis(4 * number), both).await {
+        if let Ok(migrated) =
+            tokio::time::timeout(Duration::from_millis(1).mul_f64(1.3_f64.powi(number as i32)), both).await
+        {
             migrated.unwrap();
             return host_sh(&machine, &format!("qemu-img compare -U active copy{number}"));
         }
@@ -47,19 +49,14 @@ async fn a_send_that_is_dropped_at_any_point_can_be_repeated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_that_outruns_the_link_is_throttled_and_then_left_running() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
-    let machine = fixture.machine(1);
-    // Writes one word to each page between 64 and 576 KiB, for ever.
-    let program = ".code16; 1: mov $0x1000, %ax; 2: mov %ax, %ds; mov %ax, 0; add $0x100, %ax; cmp $0x9000, %ax; \
-        jne 2b; jmp 1b; .org 510; .word 0xaa55";
-    host_sh(&machine, &format!("echo '{program}' | as --32 -o loop.o; objcopy -O binary -j .text loop.o loop"));
-    let image = machine.run_dir.with_file_name("loop");
+    let image = assemble(&fixture.machine(1), include_str!("dirtier.s"));
     let machine = firmware::machine(&fixture, Firmware::Bios, &image, ImageFormat::Raw).await;
     let machine = LaunchSpec { cpu: qemu.cpu(None), ..machine };
     let source = fixture.launch(&qemu, &machine).await.unwrap();
-    expect_output(&*source, &machine, "Booting from Hard").await;
+    expect_output(&*source, &machine, "!").await;
     let incoming = LaunchSpec { is_incoming: true, run_dir: fixture.machine(2).run_dir, ..machine };
     let (target, (outgoing, incoming)) = (fixture.launch(&qemu, &incoming).await.unwrap(), channels(false));
-    let sending = source.send_migration(outgoing, Some(200 << 10), &|_| ());
+    let sending = source.send_migration(outgoing, SLOW, &|_| ());
     let reason = tokio::join!(sending, target.receive_migration(incoming)).0.unwrap_err().to_string();
     assert!(reason.contains("does not converge") && reason.contains("99%"), "{reason}");
     source.abort_migration().await.unwrap();
