@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// The number of concurrent stat requests in a long listing.
 const CONCURRENT_STATS: usize = 64;
+/// The limit on the write that saves an OpenTofu state, which sends up to 64 MiB through the log.
+const STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The timeout of `--wait`; `None` waits indefinitely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,11 +120,16 @@ pub(super) async fn write(
     append: bool,
     wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
-    let mut data = match text {
-        None | Some("-") => read_stdin()?,
-        Some(text) if text.ends_with('\n') => text.as_bytes().to_vec(),
-        Some(text) => format!("{text}\n").into_bytes(),
-    };
+    let line = |text: &str| format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).into_bytes();
+    let given = text.filter(|text| *text != "-").map(line);
+    // A state takes neither option, which the general case reports.
+    if is_tofu_state(path) && !append && wait.is_none() {
+        return match given {
+            Some(state) => write_tofu_state(client, path, state.as_slice()).await,
+            None => write_tofu_state(client, path, io::stdin()).await,
+        };
+    }
+    let mut data = given.map_or_else(read_stdin, Ok)?;
     // This is the whole text, and the server would wait for the rest of its last line.
     if path.ends_with("/routes") && attrs::check_not_split(&data).is_err() {
         data.push(b'\n');
@@ -152,6 +159,27 @@ pub(super) async fn write(
     match waits {
         Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
         None => Ok(()),
+    }
+}
+
+fn is_tofu_state(path: &str) -> bool {
+    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    matches!(names.as_slice(), ["tofu", _, "state"])
+}
+
+/// Writes a state between two empty writes. The second saves exactly those bytes, or fails if they are incomplete.
+async fn write_tofu_state(client: &Client, path: &str, mut state: impl Read) -> Result<(), Failure> {
+    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+    file.write(0, &[]).await.map_err(at(path))?;
+    let mut offset = 0;
+    loop {
+        let mut chunk = Vec::new();
+        state.by_ref().take(file.write_max() as u64).read_to_end(&mut chunk).map_err(Failure::Input)?;
+        if chunk.is_empty() {
+            return file.write_with_timeout(Some(STATE_SAVE_TIMEOUT), offset, &[]).await.map_err(at(path));
+        }
+        file.write(offset, &chunk).await.map_err(at(path))?;
+        offset += chunk.len() as u64;
     }
 }
 

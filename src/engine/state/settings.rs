@@ -83,6 +83,11 @@ pub struct SettingsChanges {
 }
 
 impl SettingsChanges {
+    /// Whether they change nothing but how much history is kept.
+    pub(super) fn is_retention_only(&self) -> bool {
+        SettingsChanges { history_keep_ms: None, history_size_bytes: None, ..*self } == SettingsChanges::default()
+    }
+
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
         if self.history_keep_ms.or(self.history_size_bytes).or(self.resident_jobs).is_some() {

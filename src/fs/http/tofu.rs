@@ -14,7 +14,7 @@ use crate::text::attrs::{quote, shown};
 use crate::text::{Code, Refusal, kv, name};
 use axum::body::Body;
 use axum::extract::{Query, Request};
-use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, RETRY_AFTER};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
@@ -28,6 +28,8 @@ const CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 const SERIAL: HeaderName = HeaderName::from_static("x-serial");
 /// The limit on the body of a lock or an unlock, and more than any text that is read here.
 const TEXT_BYTES_MAX: usize = 64 << 10;
+/// The clients retry twice by default, and the two delays must outlast an election or the restart of a node.
+const RETRY_AFTER_SECONDS: &str = "10";
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };
 const WRITE: OpenMode = OpenMode { read: false, write: true, ..READ };
@@ -51,14 +53,17 @@ pub(super) async fn serve(access: Access, limits: Limits, request: Request) -> R
         ("UNLOCK", _) | ("DELETE", true) => workspace.unlock(request.into_body()).await,
         _ => return Ok(unknown_method(is_lock)),
     };
-    served.map_err(|error| match error.status() {
+    served.or_else(|error| match error.status() {
         StatusCode::NOT_FOUND => {
             let message = format!("workspace '{name}' was not found: create it with 'blixard new tofu name={name}'");
-            HttpError::new(StatusCode::GONE, message)
+            Err(HttpError::new(StatusCode::GONE, message))
         }
         // An unknown outcome needs no other status, because a repetition has no further effect.
-        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => error.with_status(StatusCode::SERVICE_UNAVAILABLE),
-        _ => error,
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT | StatusCode::SERVICE_UNAVAILABLE => {
+            Ok(([(RETRY_AFTER, RETRY_AFTER_SECONDS)], error.with_status(StatusCode::SERVICE_UNAVAILABLE))
+                .into_response())
+        }
+        _ => Err(error),
     })
 }
 

@@ -7,9 +7,10 @@ use crate::engine::agent::StateKey;
 use crate::engine::state::Principal;
 use crate::engine::state::tofu::{TofuVerb, Version};
 use crate::engine::storage::archive::Archive;
+use crate::fs::access::privacy::is_node;
 use crate::fs::core::handles::OpenContext;
-use crate::fs::forward::members::read_on_any_member;
-use crate::text::Refusal;
+use crate::fs::forward::members::{members_to_try, read_on_any_member};
+use crate::text::{Code, Refusal};
 use crate::util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -25,10 +26,19 @@ pub(super) async fn load(open: &OpenContext, workspace: &str, version: &Version)
     let mut reservation = Reservation::default();
     reservation.cover(open, version.summary.size_bytes as usize).await?;
     let document = match open.server.engine().archive() {
-        Some(archive) => load_local(open, archive, workspace, version).await?,
+        Some(archive) => match load_local(open, archive, workspace, version).await {
+            // The local error is the one that names the cause.
+            Err(local) if can_ask_peer(open) => load_remote(open, workspace, version).await.map_err(|_remote| local)?,
+            loaded => loaded?,
+        },
         None => load_remote(open, workspace, version).await?,
     };
     Ok(Loaded { document: document.into(), _reservation: reservation })
+}
+
+/// A node's request is never passed on, or two members with damaged copies would ask each other without end.
+fn can_ask_peer(open: &OpenContext) -> bool {
+    !is_node(&open.caller) && members_to_try(&open.server.state()).len() > 1
 }
 
 async fn load_local(
@@ -40,9 +50,16 @@ async fn load_local(
     let key = data_key(open, workspace, version).await?;
     let mut parts = Vec::new();
     for index in 0..version.parts {
-        match archive.part(version.blob, index).await? {
-            Some(part) => parts.push(part),
-            None => {
+        match archive.part(version.blob, index).await {
+            Ok(Some(part)) => parts.push(part),
+            Err(refusal) => {
+                // The archive has found this damage itself, and has started the repair.
+                if refusal.code == Code::Fault {
+                    emit_damaged(open, workspace, version).await;
+                }
+                return Err(refusal);
+            }
+            Ok(None) => {
                 check_still_kept(open, workspace, version).await?;
                 return Err(report_damage(open, archive, workspace, version, "a part is missing").await);
             }
@@ -102,14 +119,18 @@ async fn report_damage(
 ) -> Refusal {
     let message = format!("this node's copy of tofu/{workspace}/history/{} is damaged: {reason}", unique_name(version));
     archive.report_damage(message.clone());
+    emit_damaged(open, workspace, version).await;
+    Refusal::fault(format!("{message}; read it on another node, or restore a backup"))
+}
+
+async fn emit_damaged(open: &OpenContext, workspace: &str, version: &Version) {
     let event = command(workspace, TofuVerb::Damaged { version: version.number });
     if let Err(refusal) = open.server.engine().submit(Principal::Agent, vec![event]).await {
         tracing::warn!(%refusal, "cannot emit the event for a damaged state");
     }
-    Refusal::fault(format!("{message}; read it on another node, or restore a backup"))
 }
 
-/// Reads the version from a member, because a worker has no archive.
+/// Reads the version from a member, for a node whose archive is absent or cannot supply it.
 async fn load_remote(open: &OpenContext, workspace: &str, version: &Version) -> Result<Vec<u8>, Refusal> {
     let path = format!("tofu/{workspace}/history/{}/state", unique_name(version));
     let document = read_on_any_member(&open.server, &path).await?;

@@ -6,7 +6,7 @@ use blixard::engine::log::{Log, LogError, Watermark};
 use blixard::engine::state::rules::RULES_MONITORING;
 use blixard::engine::state::tofu::TofuVerb;
 use blixard::engine::state::{Command, Conditions, JobId, JobSpec, JobVerb, Principal, Role, SettingsChanges};
-use blixard::engine::storage::archive::{Archive, ArchiveCondition, ArchiveOptions, MemoryStore, OnLoss};
+use blixard::engine::storage::archive::{Archive, ArchiveCondition, ArchiveOptions, ArchiveStore, MemoryStore, OnLoss};
 use blixard::text::Code;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -167,6 +167,22 @@ async fn an_export_matches_its_state_while_entries_arrive() {
     with_timeout("the exports", async { tokio::join!(append(&engine, 3..400, SMALL), exports) }).await;
     assert_eq!(std::fs::read_dir(node.history().join("staging")).unwrap().count(), 0);
     engine.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unfinished_copy_neither_blocks_writes_nor_sees_them() {
+    let node = Node::stopped().await;
+    let engine = node.start(OnLoss::Refuse).await.unwrap();
+    let pending = node.store.start_export(engine.state().seq()).await.unwrap();
+    append(&engine, 3..6, LARGE).await;
+    assert_parts(&engine, 3..6, LARGE).await;
+    let copy = pending.await.unwrap();
+    engine.close().await;
+
+    let (other, seq) = (Node::new(), copy.seq);
+    assert_eq!(other.store.replace(Some(copy), false).await.unwrap().seq, seq);
+    other.store.close().await;
+    assert_eq!(other.count("SELECT count(*) FROM private_parts"), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]

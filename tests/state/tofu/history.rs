@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, node_verb, user};
 use crate::reschedule::{submit_from, three_nodes};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::tofu::{PART_BYTES_MAX, PARTS_MAX, StateWrite, UPLOAD_IDLE_MS, WorkspaceChanges};
-use blixard::engine::state::{KeyVerb, NodeVerb, Principal, Reply, TofuVerb};
+use blixard::engine::state::{Command, KeyVerb, NodeVerb, Principal, Reply, SettingsChanges, TofuVerb};
 use blixard::text::Code;
 
 fn empty() -> Cluster {
@@ -114,4 +114,14 @@ fn a_state_never_depends_on_a_key_that_one_node_could_lose() {
     cluster.submit_ok(Principal::Agent, key_verb(KeyVerb::Held { ids: Vec::new() }));
     let (code, message) = cluster.submit_err(user("root"), node_verb(3, NodeVerb::Remove));
     assert!(code == Code::Busy && message.contains("only copy of the cluster key"), "{message}");
+}
+
+#[test]
+fn only_retention_can_be_set_on_a_full_disk() {
+    let keep = WorkspaceChanges { keep_versions: Some(1), keep_age_ms: Some(1_000), ..WorkspaceChanges::default() };
+    assert!(tofu(TofuVerb::Set(keep.clone())).frees_resources());
+    assert!(!tofu(TofuVerb::Set(WorkspaceChanges { require_lock: Some(true), ..keep })).frees_resources());
+    let changes = SettingsChanges { history_keep_ms: Some(0), history_size_bytes: Some(1 << 20), ..Default::default() };
+    assert!(Command::SettingsSet { changes }.frees_resources());
+    assert!(!Command::SettingsSet { changes: SettingsChanges { private: Some(true), ..changes } }.frees_resources());
 }

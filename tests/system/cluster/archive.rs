@@ -116,11 +116,41 @@ fn a_flipped_bit_in_a_state_is_reported_and_repaired() {
     flip_state_bit(&nodes[1]);
     nodes[1].start(&[]);
 
-    let first = nodes[1].try_read("tofu/prod/state");
-    assert!(first.as_ref().is_err_and(|error| error.contains("Input/output error")), "{first:?}");
-    assert!(nodes[1].read("err").contains("damaged"), "{}", nodes[1].read("err"));
-    wait_for("the repair", || nodes[1].try_read("tofu/prod/state").inspect(|state| assert_eq!(state, STATE)).is_ok());
-    assert!(nodes[1].log_text().contains(INSTALLED));
+    assert_eq!(nodes[1].read("tofu/prod/state"), STATE, "the other member supplies it");
+    await_rows(&nodes[0], "select distinct object from events where event = 'damaged'", "object\ntofu/prod");
+    wait_for("the repair", || nodes[1].log_text().contains(INSTALLED));
+
+    // This database cannot be repaired, so the state can only come from the peer.
+    block_database(&mut nodes[0]);
+    assert_eq!(nodes[0].read("tofu/prod/state"), STATE);
+}
+
+#[test]
+fn the_documented_recovery_replaces_a_damaged_state_and_never_empties_it() {
+    let lab = Lab::new(1);
+    let mut nodes = cluster(&lab, 1);
+    let node = &mut nodes[0];
+    node.write("tofu/new", "name=prod\n").unwrap();
+    std::fs::write(node.path("tofu/prod/state"), STATE).unwrap();
+    node.write("tofu/prod/ctl", "set require-lock=yes\n").unwrap();
+    node.stop();
+    flip_state_bit(node);
+    node.start(&[]);
+
+    let section = include_str!("../../../docs/opentofu.md").split_once("## Recovering a state").unwrap().1;
+    let recipe = section.split("```").nth(1).unwrap().strip_prefix("sh").unwrap();
+    let recover = |copy: &str| {
+        std::fs::write(lab.dir().join("terraform.tfstate"), copy).unwrap();
+        let mut shell = Command::new("bash");
+        shell.args(["-c", &format!(r#"blixard() {{ "$0" "$@"; }}{recipe}"#), env!("CARGO_BIN_EXE_blixard")]);
+        shell.env("BLIXARD", format!("unix!{}/sock", node.data().display())).current_dir(lab.dir()).output().unwrap()
+    };
+    assert!(!recover(&STATE[..40]).status.success());
+    assert!(node.try_read("tofu/prod/state").unwrap_err().contains("Input/output error"));
+    node.write("tofu/prod/ctl", "unlock force=yes\n").unwrap();
+    let output = recover(STATE);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(node.read("tofu/prod/state").trim_end(), STATE);
 }
 
 /// Restarts a node with a file in place of its database's directory. Removing the file ends the fault.

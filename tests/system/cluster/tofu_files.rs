@@ -41,4 +41,18 @@ fn a_shell_learns_whether_its_state_was_saved_on_a_member_and_on_a_worker() {
     assert_eq!(member.blixard(&["tofu", "diff", "prod", "1", "3"]), "");
     assert_eq!(member.blixard(&["tofu", "list", "prod"]).lines().count(), 4);
     assert!(member.blixard(&["tofu", "list"]).contains("\nprod "));
+
+    let state = std::fs::read_to_string(&path).unwrap().replace("\"serial\":2", "\"serial\":4");
+    for length in [0, 20, 300_000, state.len()] {
+        std::fs::write(&path, &state[..length]).unwrap();
+        let input = std::fs::File::open(&path).unwrap();
+        let output = member.command(&["write", "tofu/prod/state"]).stdin(input).output().unwrap();
+        assert_eq!(output.status.success(), length == state.len(), "{output:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stderr).contains("invalid state"),
+            length < state.len(),
+            "{output:?}"
+        );
+    }
+    assert!(member.read("tofu/prod/state") == state);
 }

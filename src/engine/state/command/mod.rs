@@ -335,7 +335,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether the command only stops, removes or revokes something. Users may submit these on a full disk.
+    /// Whether the command only stops, removes or revokes something, or sets a retention limit. Users may submit these
+    /// on a full disk.
     pub fn frees_resources(&self) -> bool {
         use NodeVerb::{Cordon, Drain, Forget, Leave, Remove};
         matches!(
@@ -354,6 +355,7 @@ impl Command {
                 | Command::CertificateRevoke { .. }
                 | Command::Token { verb: super::TokenVerb::Revoke { .. }, .. }
         ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())
+            || matches!(self, Command::SettingsSet { changes } if changes.is_retention_only())
     }
 
     /// The command's idempotency key (`id=KEY`).

@@ -88,6 +88,13 @@ impl WorkspaceSpec {
     }
 }
 
+impl WorkspaceChanges {
+    /// Whether they change nothing but which versions are kept.
+    pub(super) fn is_retention_only(&self) -> bool {
+        WorkspaceChanges { keep_versions: None, keep_age_ms: None, ..self.clone() } == WorkspaceChanges::default()
+    }
+}
+
 /// The syntax of `tofu/new`.
 impl fmt::Display for WorkspaceSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -88,6 +88,7 @@ impl TofuVerb {
     /// Whether users may submit it on a full disk.
     pub(in crate::engine::state) fn frees_resources(&self) -> bool {
         matches!(self, TofuVerb::Remove | TofuVerb::Unlock { .. } | TofuVerb::ForceUnlock | TofuVerb::Abort { .. })
+            || matches!(self, TofuVerb::Set(changes) if changes.is_retention_only())
     }
 }
 

@@ -55,16 +55,20 @@ impl ArchiveFile {
 
     /// Whether the contents have the stated size and hash. Blocking.
     pub(super) fn matches_hash(&self) -> io::Result<bool> {
-        let (mut reader, mut buffer) = (self.reader()?, vec![0; READ_BYTES]);
-        let (mut hash, mut bytes) = (Sha256::new(), 0);
-        loop {
-            let count = reader.read(&mut buffer)?;
-            if count == 0 {
-                return Ok(bytes == self.bytes && hash.finalize().as_slice() == self.sha256);
-            }
-            hash.update(buffer.get(..count).unwrap_or_default());
-            bytes += count as u64;
+        Ok(size_and_hash(self.reader()?)? == (self.bytes, self.sha256))
+    }
+}
+
+/// Reads to the end. Blocking.
+pub(super) fn size_and_hash(mut reader: impl Read) -> io::Result<(u64, [u8; 32])> {
+    let (mut buffer, mut hash, mut bytes) = (vec![0; READ_BYTES], Sha256::new(), 0);
+    loop {
+        let count = reader.read(&mut buffer)?;
+        if count == 0 {
+            return Ok((bytes, hash.finalize().into()));
         }
+        hash.update(buffer.get(..count).unwrap_or_default());
+        bytes += count as u64;
     }
 }
 

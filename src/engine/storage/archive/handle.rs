@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 static WRITER: TaskKind = TaskKind::new("archive");
 
-/// How long a read waits for the store to catch up. Copying a large store for a peer delays writes by some seconds.
+/// How long a read waits for the store to catch up. Installing a large copy delays writes by some seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct ArchiveOptions {

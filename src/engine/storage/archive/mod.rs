@@ -27,5 +27,5 @@ pub use memory::MemoryStore;
 pub use query::{Query, Rows, Value};
 pub use sqlite::{SCHEMA, SqliteStore, query_main};
 pub use status::{ArchiveCondition, ArchiveStatus};
-pub use store::{ArchiveStore, OldestRows, Position, Records, StoreError};
+pub use store::{ArchiveStore, OldestRows, PendingCopy, Position, Records, StoreError};
 pub use writer::OnLoss;

@@ -7,6 +7,7 @@ use crate::engine::state::{ArchiveRecord, Job, JobId};
 use crate::text::Refusal;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::PathBuf;
@@ -14,6 +15,9 @@ use std::sync::Arc;
 
 /// The records of one entry.
 pub type Records = Arc<[ArchiveRecord]>;
+
+/// A copy whose contents are fixed, but not yet written. Closing the store waits for it, so poll or drop it first.
+pub type PendingCopy = BoxFuture<'static, Result<ArchiveFile, StoreError>>;
 
 /// The last entry whose records a store has. The default is that of an empty store. It is stored positionally.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +67,10 @@ pub trait ArchiveStore: std::fmt::Debug + Send + Sync + 'static {
     async fn write(&self, records: Vec<Records>, position: Position) -> Result<(), StoreError>;
     /// Copies the store, whose position is `seq`.
     async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError>;
+    /// Like [`ArchiveStore::export`], but returns as soon as the store may be written again.
+    async fn start_export(&self, seq: u64) -> Result<PendingCopy, StoreError> {
+        Ok(Box::pin(std::future::ready(self.export(seq).await)))
+    }
     /// Checks the structure and the checksums of an export.
     async fn verify(&self, copy: &ArchiveFile) -> Result<(), StoreError>;
     /// An unused path for a copy that is to be received.

@@ -1,14 +1,16 @@
 //! The archive's task: opens the store, writes the feed's batches, makes copies, and repairs the store.
 //!
-//! It does one thing at a time. So a copy is at a known position, and the feed keeps its records during a repair.
+//! It does one thing at a time. So a copy starts at a known position, and the feed keeps its records during a repair.
+//! Writes continue while a copy is being made, because a full feed would stop the applier, and with it lease renewals.
 
 use super::feed::{Batch, Feed, Phase, StoreState};
 use super::file::{ArchiveFile, ArchiveSource};
-use super::store::{ArchiveStore, StoreError};
+use super::store::{ArchiveStore, PendingCopy, StoreError};
 use crate::engine::failure::EngineFailure;
 use crate::engine::state::State;
 use crate::text::Refusal;
 use crate::util::backoff::Backoff;
+use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -36,6 +38,17 @@ pub(super) type Export = (Option<Arc<State>>, ArchiveFile);
 pub(super) struct ExportRequest {
     pub(super) at_least: u64,
     pub(super) reply: oneshot::Sender<Result<Export, StoreError>>,
+}
+
+impl ExportRequest {
+    /// Replies once the copy is complete.
+    async fn finish(self, started: Result<(Option<Arc<State>>, PendingCopy), StoreError>) {
+        let export = match started {
+            Ok((state, pending)) => pending.await.map(|copy| (state, copy)),
+            Err(error) => Err(error),
+        };
+        let _cancelled = self.reply.send(export);
+    }
 }
 
 pub(super) struct Writer {
@@ -80,6 +93,7 @@ impl Writer {
     /// Runs until the archive is closed, or its loss cannot be repaired.
     pub(super) async fn run(self, mut exports: mpsc::Receiver<ExportRequest>) -> Result<(), EngineFailure> {
         let (mut changes, mut retries) = (self.feed.subscribe(), Retries::new());
+        let mut copying = Fuse::<BoxFuture<'static, ()>>::terminated();
         loop {
             let next = self.plan(&changes.borrow_and_update(), retries.not_before);
             let due = async {
@@ -94,9 +108,12 @@ impl Writer {
             };
             let work = tokio::select! {
                 biased;
-                Some(ExportRequest { at_least, reply }) = exports.recv() => {
-                    if !reply.is_closed() {
-                        let _cancelled = reply.send(self.export(at_least).await);
+                () = &mut copying => continue,
+                // One at a time, so that the check for disk space accounts for the earlier copies.
+                Some(request) = exports.recv(), if copying.is_terminated() => {
+                    if !request.reply.is_closed() {
+                        let started = self.start_export(request.at_least).await;
+                        copying = request.finish(started).boxed().fuse();
                     }
                     continue;
                 }
@@ -183,7 +200,7 @@ impl Writer {
         Ok(())
     }
 
-    async fn export(&self, at_least: u64) -> Result<Export, StoreError> {
+    async fn start_export(&self, at_least: u64) -> Result<(Option<Arc<State>>, PendingCopy), StoreError> {
         let (batch, is_writable) = {
             let feed = self.feed.borrow();
             (feed.batch(), feed.is_writable())
@@ -201,7 +218,7 @@ impl Writer {
             (feed.stored.seq, feed.stored.seq == 0 && !feed.has_records())
         };
         let state = state.filter(|state| is_empty || state.seq() == seq);
-        Ok((state, self.store.export(seq).await?))
+        Ok((state, self.store.start_export(seq).await?))
     }
 
     /// Makes one attempt to get a usable store. The outer error is final.

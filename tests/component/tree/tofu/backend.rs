@@ -158,7 +158,7 @@ async fn a_token_is_needed_and_its_user_must_have_access() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_never_looks_like_an_empty_state() {
     let (tofu, http) = serve().await;
-    let is_unavailable = |response: String| status(&response) == "503" && response.contains("\r\nretry-after: 1\r\n");
+    let is_unavailable = |response: String| status(&response) == "503" && response.contains("\r\nretry-after: 10\r\n");
     tofu.quorum.send_replace(false);
     for line in ["GET /tofu/prod", "GET /tofu/new-elsewhere"] {
         assert!(is_unavailable(http.exchange(line, "\r\n").await), "{line}");

@@ -40,6 +40,15 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     }
 }
 
+/// Opens a connection that keeps seeing the present contents. Later writes collect in the WAL until it is closed.
+pub(super) fn open_snapshot(path: &Path) -> Result<Connection, StoreError> {
+    let connection = open(path)?;
+    connection.execute_batch("BEGIN")?;
+    // A transaction takes its snapshot at its first read.
+    connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_count| Ok(()))?;
+    Ok(connection)
+}
+
 /// Reads a whole database, and checks its structure and its checksums.
 pub(super) fn verify(path: &Path) -> Result<(), StoreError> {
     let connection = open(path)?;

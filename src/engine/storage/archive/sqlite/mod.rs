@@ -2,7 +2,8 @@
 //!
 //! hiqlite commits each batch together with its [`Position`]. Its own sequence number counts the batches of this
 //! database. A copy is installed by renaming it into place, because hiqlite's restore copies it twice more, rejects a
-//! copy with fewer batches, and needs a database that still opens.
+//! copy with fewer batches, and needs a database that still opens. A copy is made on a connection of its own, because
+//! hiqlite's snapshot occupies its writer.
 
 mod database;
 mod directory;
@@ -14,9 +15,9 @@ mod rows;
 pub use guarded::query_main;
 pub use rows::SCHEMA;
 
-use super::file::ArchiveFile;
+use super::file::{ArchiveFile, size_and_hash};
 use super::query::{Query, Rows};
-use super::store::{ArchiveStore, OldestRows, Position, Records, StoreError};
+use super::store::{ArchiveStore, OldestRows, PendingCopy, Position, Records, StoreError};
 use crate::engine::log::{DISK_RESUME_BYTES, check_disk_space};
 use crate::engine::state::{Job, JobId};
 use crate::text::Refusal;
@@ -33,7 +34,7 @@ use rusqlite::{Connection, Transaction};
 use rustix::process::{getpid, getpriority_process, setpriority_process};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::{RwLock, RwLockReadGuard};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockReadGuard};
 
 /// Connections for reads by key, which are short.
 const READERS: usize = 2;
@@ -43,7 +44,7 @@ type Hiqlite = ExternalSqlite<Position, Operation>;
 pub struct SqliteStore {
     directory: Arc<Directory>,
     /// None while closed.
-    hiqlite: RwLock<Option<Hiqlite>>,
+    hiqlite: Arc<RwLock<Option<Hiqlite>>>,
     query_program: PathBuf,
 }
 
@@ -86,7 +87,7 @@ impl SqliteStore {
     pub fn new(data_dir: &Path) -> SqliteStore {
         // This path leads to the running release even after its file has been replaced.
         let query_program = "/proc/self/exe".into();
-        SqliteStore { directory: Arc::new(Directory::new(data_dir)), hiqlite: RwLock::new(None), query_program }
+        SqliteStore { directory: Arc::new(Directory::new(data_dir)), hiqlite: Arc::default(), query_program }
     }
 
     /// Names the `blixard` executable that runs queries, for a process that is another program.
@@ -101,8 +102,7 @@ impl SqliteStore {
     }
 
     async fn opened(&self) -> Result<RwLockReadGuard<'_, Hiqlite>, StoreError> {
-        RwLockReadGuard::try_map(self.hiqlite.read().await, Option::as_ref)
-            .map_err(|_closed| StoreError::Unavailable("it is closed".to_owned()))
+        RwLockReadGuard::try_map(self.hiqlite.read().await, Option::as_ref).map_err(|_empty| closed())
     }
 
     async fn read<T: Send + 'static>(
@@ -190,6 +190,32 @@ async fn shut_down(hiqlite: Option<Hiqlite>) {
     }
 }
 
+fn closed() -> StoreError {
+    StoreError::Unavailable("it is closed".to_owned())
+}
+
+/// The database as it was at one position.
+struct Snapshot {
+    connection: Connection,
+    /// The files must not be replaced while the connection is open.
+    _open: OwnedRwLockReadGuard<Option<Hiqlite>, Hiqlite>,
+}
+
+impl Snapshot {
+    /// Blocking.
+    fn copy(self, directory: &Directory, seq: u64) -> Result<ArchiveFile, StoreError> {
+        // After a failure, this directory is removed with the partial copy and its journal.
+        let staged = directory.stage()?;
+        let (partial, path) = (database_in(&staged.0), directory.staging_path()?);
+        self.connection.backup("main", &partial, None)?;
+        drop(self);
+        let (bytes, sha256) = size_and_hash(std::fs::File::open(&partial)?)?;
+        directory::make_private(&partial)?;
+        std::fs::rename(&partial, &path)?;
+        Ok(ArchiveFile::new(path, seq, bytes, sha256))
+    }
+}
+
 /// A copy that filled the disk would make the log's writes fail, and so stop the node.
 fn check_space_for_copy(dir: &Path, bytes: u64) -> Result<(), StoreError> {
     let required = bytes.saturating_add(DISK_RESUME_BYTES);
@@ -243,13 +269,19 @@ impl ArchiveStore for SqliteStore {
     }
 
     async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError> {
-        // hiqlite leaves other files beside its copy, so the copy is made in a directory of its own.
-        let (staged, path) = self.in_directory(|directory| Ok((directory.stage()?, directory.staging_path()?))).await?;
-        check_space_for_copy(&staged.0, self.bytes())?;
-        let snapshot = self.opened().await?.build_snapshot_into(database_in(&staged.0)).await?;
-        directory::make_private(&snapshot.path)?;
-        std::fs::rename(&snapshot.path, &path)?;
-        Ok(ArchiveFile::new(path, seq, snapshot.evidence.sqlite_bytes, snapshot.evidence.sqlite_sha256.0))
+        self.start_export(seq).await?.await
+    }
+
+    async fn start_export(&self, seq: u64) -> Result<PendingCopy, StoreError> {
+        let slot = self.hiqlite.clone().read_owned().await;
+        let _open = OwnedRwLockReadGuard::try_map(slot, Option::as_ref).map_err(|_empty| closed())?;
+        check_space_for_copy(&self.directory.path, self.bytes())?;
+        let path = self.database_path();
+        let snapshot = self.in_directory(move |_| Ok(Snapshot { connection: database::open_snapshot(&path)?, _open }));
+        let (snapshot, directory) = (snapshot.await?, self.directory.clone());
+        Ok(Box::pin(async move {
+            blocking::run(move || snapshot.copy(&directory, seq)).await.map_err(StoreError::Unavailable)?
+        }))
     }
 
     async fn verify(&self, copy: &ArchiveFile) -> Result<(), StoreError> {
