@@ -3,8 +3,10 @@
 use crate::constraints;
 use crate::history::{ClientOutcome, OperationId};
 use crate::linearizability::OperationKind;
+use crate::migration;
 use crate::tree_client::Client;
 use crate::world::World;
+use blixard::engine::state::Vm;
 use blixard::text::{Code, Refusal, duration};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +31,10 @@ impl SimClient {
             let pause = self.world.random().between(5, 330);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             if !self.world.busy.load(Ordering::Relaxed) {
+                continue;
+            }
+            if self.world.config.migration.is_some() {
+                migration::client::act(&mut self).await;
                 continue;
             }
             let choice = self.world.random().below(100);
@@ -137,7 +143,7 @@ impl SimClient {
         *newest = version.max(*newest);
     }
 
-    async fn create_vm(&mut self) {
+    pub async fn create_vm(&mut self) {
         let vm_count = self.world.reference().state.vms.iter().len();
         if vm_count >= VMS_MAX + self.world.history().registers().len() {
             return;
@@ -150,7 +156,8 @@ impl SimClient {
             (random.percent(40), random.pick(&restarts).copied().unwrap_or_default(), ha)
         };
         let key = if keyed { format!(" id=k{token}") } else { String::new() };
-        let disk = if self.world.random().percent(25) { " disk=1M" } else { "" };
+        let disk_percent = if self.world.config.migration.is_some() { 65 } else { 25 };
+        let disk = if self.world.random().percent(disk_percent) { " disk=1M" } else { "" };
         let (memory, constraint) = {
             let nodes: Vec<String> = (0..self.world.nodes).map(|index| self.world.name_of(index)).collect();
             let mut random = self.world.random();
@@ -180,12 +187,15 @@ impl SimClient {
             .record_outcome(token, if outcome == ClientOutcome::Refused { ClientOutcome::Unknown } else { outcome });
     }
 
-    async fn send_vm_verb(&mut self) {
+    /// The VMs that pass the filter and are not registers.
+    pub fn vm_ids(&self, filter: impl Fn(&Vm) -> bool) -> Vec<u64> {
         let registers = self.world.history().registers();
-        let vm_ids: Vec<u64> = {
-            let reference = self.world.reference();
-            reference.state.vms.iter().map(|vm| vm.id.0).filter(|id| !registers.contains(id)).collect()
-        };
+        let reference = self.world.reference();
+        reference.state.vms.iter().filter(|vm| filter(vm) && !registers.contains(&vm.id.0)).map(|vm| vm.id.0).collect()
+    }
+
+    pub async fn send_vm_verb(&mut self) {
+        let vm_ids = self.vm_ids(|_| true);
         let (vm_id, verb) = {
             let mut random = self.world.random();
             let Some(vm_id) = random.pick(&vm_ids).copied() else { return };
@@ -195,6 +205,10 @@ impl SimClient {
                 verb => (vm_id, verb.to_owned()),
             }
         };
+        self.write_vm_ctl(vm_id, &verb).await;
+    }
+
+    pub async fn write_vm_ctl(&self, vm_id: u64, verb: &str) {
         let token = self.world.history().next_token();
         self.world.history().submit(token, format!("vms/{vm_id} {verb}"), true);
         let result = self.tree.write(&format!("vms/{vm_id}/ctl"), &format!("{verb} id=k{token}")).await;
@@ -202,7 +216,7 @@ impl SimClient {
     }
 
     /// Sends a random verb to a node, such as drain or undrain.
-    async fn send_node_verb(&mut self) {
+    pub async fn send_node_verb(&mut self) {
         let (node, verb) = {
             let mut random = self.world.random();
             let verbs =

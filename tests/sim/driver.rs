@@ -17,12 +17,15 @@ const RAFT_COMMANDS_MIN: u64 = 50;
 const POWER_FAILURES_MIN: u64 = 5;
 /// With OpenTofu clients, the states that were accepted.
 const STATES_MIN: u64 = 10;
+/// With live migration, the migrations that were completed.
+const MIGRATIONS_MIN: u64 = 5;
 /// One seed in this many is run twice to check determinism.
 const REPEAT_EVERY: u64 = 20;
 /// Each injected bug must be found within this many seeds.
 pub const MUTANT_SEEDS: u64 = 400;
 /// Seeds that once found a bug, which run first. One per line, with a description.
 const REGRESSIONS: &str = include_str!("regressions.txt");
+const MIGRATION_REGRESSIONS: &str = include_str!("migration/regressions.txt");
 const RAFT_REGRESSIONS: &str = include_str!("real_log/regressions.txt");
 const TOFU_REGRESSIONS: &str = include_str!("real_log/tofu/regressions.txt");
 /// For injected bugs that few seeds find, a seed that did. One per line, with the bug's name.
@@ -33,6 +36,8 @@ const KNOWN_MUTANT_SEEDS: &str = include_str!("finders.txt");
 pub enum Scenario {
     /// Whole nodes on a model of the log.
     Cluster,
+    /// The same, with live migration.
+    Migration,
     /// The engine on the real log.
     Raft,
     /// The same, with OpenTofu clients and the archive.
@@ -43,6 +48,7 @@ impl Scenario {
     /// The scenario that runs a mutant's code.
     pub fn of(mutant: Mutant) -> Scenario {
         match mutant.describe().0.split('-').next() {
+            Some("source" | "target" | "switchover") => Scenario::Migration,
             Some("raft") => Scenario::Raft,
             Some("tofu" | "archive") => Scenario::Tofu,
             _ => Scenario::Cluster,
@@ -53,6 +59,7 @@ impl Scenario {
     pub fn flag(self) -> Option<&'static str> {
         match self {
             Scenario::Cluster => None,
+            Scenario::Migration => Some("--migration"),
             Scenario::Raft => Some("--raft"),
             Scenario::Tofu => Some("--tofu"),
         }
@@ -74,9 +81,10 @@ fn parse_report(output: &Output) -> Report {
 }
 
 fn is_active_enough(scenario: Scenario, report: &Report) -> bool {
-    let Counts { commands, faults, expiries, power_failures, states, .. } = report.counts;
+    let Counts { commands, faults, expiries, power_failures, states, migrations, .. } = report.counts;
     match scenario {
         Scenario::Cluster => commands >= COMMANDS_MIN && faults >= FAULTS_MIN && expiries >= EXPIRIES_MIN,
+        Scenario::Migration => migrations.completed >= MIGRATIONS_MIN && faults >= FAULTS_MIN,
         Scenario::Raft => commands >= RAFT_COMMANDS_MIN && power_failures >= POWER_FAILURES_MIN,
         Scenario::Tofu => states >= STATES_MIN && power_failures >= POWER_FAILURES_MIN,
     }
@@ -151,6 +159,7 @@ fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
 fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
     let regressions = match options.scenario {
         Scenario::Cluster => REGRESSIONS,
+        Scenario::Migration => MIGRATION_REGRESSIONS,
         Scenario::Raft => RAFT_REGRESSIONS,
         Scenario::Tofu => TOFU_REGRESSIONS,
     };

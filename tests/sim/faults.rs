@@ -6,7 +6,7 @@ use crate::vm_processes::FaultRates;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FaultKind {
+pub enum FaultKind {
     /// The daemon is killed and restarted.
     Crash,
     /// The daemon is killed in the middle of an operation.
@@ -154,7 +154,7 @@ impl FaultSchedule {
         }
     }
 
-    fn inject(&mut self, simulation: &mut Simulation, kind: FaultKind, node: usize, duration_ms: u64) {
+    pub fn inject(&mut self, simulation: &mut Simulation, kind: FaultKind, node: usize, duration_ms: u64) {
         let world = simulation.world.clone();
         world.fault(format_args!("{kind:?} node {} {duration_ms}", node + 1));
         match kind {

@@ -1,13 +1,14 @@
 //! Simulated hypervisor and process table of one host. Calls fail, hang or return false results at the host's current
 //! fault rates.
 
-use crate::vm_processes::{VmProcess, boot_id, power_off};
+use crate::migration::{MACHINE_TYPE, guest, transfer};
+use crate::vm_processes::{Stage, VmProcess, boot_id, power_off};
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VcpuState, VmExit,
-    VmProcessId,
+    Capabilities, Console, CpuSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, MigrationChannels,
+    ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::guest::client::GuestClient;
 use std::path::{Path, PathBuf};
@@ -66,6 +67,11 @@ impl SimHypervisor {
     }
 
     fn kill(&self, pid: u32) {
+        if self.world.config.migration.is_some()
+            && let Some(process) = self.world.vms().process(self.host, pid)
+        {
+            guest::check_kill(&self.world, &process);
+        }
         let at = self.world.now() + self.world.random().below(400);
         self.world.vms().kill_at(at, pid);
     }
@@ -110,7 +116,18 @@ impl Hypervisor for SimHypervisor {
             accelerator: "simulated".to_owned(),
             warnings: Vec::new(),
             memory_bytes: self.world.config.memory_bytes,
+            machine_types: self.machine_type().into_iter().collect(),
+            cpu_models: self.cpu(None).map(|cpu| cpu.model).into_iter().collect(),
         }
+    }
+
+    fn machine_type(&self) -> Option<String> {
+        self.world.config.migration.map(|_| MACHINE_TYPE.to_owned())
+    }
+
+    fn cpu(&self, _model: Option<&str>) -> Option<CpuSpec> {
+        let model = self.world.config.migration?.cpu_model(self.host);
+        Some(CpuSpec { accelerator: "simulated".to_owned(), model, memory_padding_bytes: 0 })
     }
 
     async fn launch(
@@ -120,10 +137,10 @@ impl Hypervisor for SimHypervisor {
     ) -> Result<Arc<dyn Instance>, HypervisorError> {
         let launch = async {
             let launched = self.world.vms().launch(&self.world, self.host, machine);
-            if launched.is_some() {
-                self.world.record_vm_start(self.host, machine);
-            }
             let process = launched.ok_or(HypervisorError::NoLease)?;
+            if machine.cpu != self.cpu(None) {
+                self.world.violation(format!("{process} needs a CPU that its host lacks: {:?}", machine.cpu));
+            }
             // Cancellation point: the process exists but is not recorded yet.
             self.world.yield_randomly().await;
             if let Err(error) = spawned(&process.record) {
@@ -166,9 +183,24 @@ impl VmHandle {
         let set = async {
             self.ensure_exists()?;
             self.process.status.send_modify(|status| status.paused = paused);
-            Ok(())
+            if paused { Ok(()) } else { self.wake() }
         };
         self.host.call("pausing", None, set).await
+    }
+
+    /// Resumes a guest that a migration has stopped.
+    fn wake(&self) -> Result<(), HypervisorError> {
+        let (world, process) = (&self.host.world, &self.process);
+        match process.stage() {
+            Stage::Live | Stage::Sending => {}
+            Stage::LastRound => return Err(failed("resuming during a send")),
+            Stage::Receiving => world.violation(format!("{process} is resumed before it has been received")),
+            Stage::Sent | Stage::Received => {
+                process.enter(world, Stage::Live);
+                world.vms().run_guest(world, process);
+            }
+        }
+        Ok(())
     }
 
     fn ensure_exists(&self) -> Result<(), HypervisorError> {
@@ -185,7 +217,7 @@ impl Instance for VmHandle {
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
         let query = async {
             self.ensure_exists()?;
-            Ok(if self.process.status.borrow().paused { VcpuState::Paused } else { VcpuState::Running })
+            Ok(if self.process.is_paused() { VcpuState::Paused } else { VcpuState::Running })
         };
         self.host.call("looking", None, query).await
     }
@@ -201,6 +233,8 @@ impl Instance for VmHandle {
     async fn power_down(&self) -> Result<(), HypervisorError> {
         let request = async {
             self.ensure_exists()?;
+            // The QEMU driver does this too, because a stopped guest cannot react.
+            self.wake()?;
             if !self.process.ignores_power_button {
                 power_off(&self.process);
             }
@@ -232,12 +266,13 @@ impl Instance for VmHandle {
         };
         let false_result = VmExit::Crashed("it says so; start it".to_owned());
         tokio::select! {
-            // `exited` cannot return an error, so a failed watch is reported as a kill.
-            exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => {
-                exit.unwrap_or(VmExit::Killed)
-            }
-            exit = late => exit,
-        }
+                    // `exited` cannot return an error, so a failed watch is reported as a kill.
+                    exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => {
+        self.process.update_quietly(|status| status.is_reported_dead = true);
+        exit.unwrap_or(VmExit::Killed)
+                    }
+                    exit = late => exit,
+                }
     }
 
     async fn discard(&self) {
@@ -246,6 +281,30 @@ impl Instance for VmHandle {
             Ok(())
         };
         let _ = self.host.call("discarding", Some(()), end).await;
+    }
+
+    async fn send_migration(
+        &self,
+        channels: MigrationChannels,
+        bandwidth: Option<u64>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        let send = transfer::send(&self.host.world, &self.process, channels, bandwidth, progress);
+        transfer::bounded(&self.process, self.host.call("sending", None, send)).await
+    }
+
+    async fn abort_migration(&self) -> Result<(), HypervisorError> {
+        // Every adoption calls this, and its random draws would change the seeds of the other scenarios.
+        if self.host.world.config.migration.is_none() {
+            return Ok(());
+        }
+        let abort = async { self.ensure_exists().map(|()| transfer::abort(&self.host.world, &self.process)) };
+        self.host.call("aborting", None, abort).await
+    }
+
+    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
+        let receive = transfer::receive(&self.host.world, &self.process, channels);
+        transfer::bounded(&self.process, self.host.call("receiving", None, receive)).await
     }
 
     async fn guest_ready(&self) -> Result<(), HypervisorError> {

@@ -8,6 +8,7 @@ use crate::eviction::start_archive;
 use crate::hypervisor::SimHypervisor;
 use crate::job_client::JobClient;
 use crate::log::SimLog;
+use crate::migration::connections;
 use crate::queue_client::QueueClient;
 use crate::tree_client::Client;
 use crate::upstream::SimUpstream;
@@ -315,7 +316,10 @@ async fn run_daemon(
     }
     let tree = Client::new(server);
     handles.tree().replace(tree.clone());
-    if !world.config.is_large {
+    if world.config.migration.is_some() {
+        tokio::spawn(connections::listen(world.clone(), index, agent.clone()));
+    }
+    if !world.config.is_large && world.config.migration.is_none_or(|config| config.has_jobs) {
         tokio::spawn(QueueClient { world: world.clone(), tree: tree.clone() }.run());
         tokio::spawn(JobClient { world: world.clone(), node: index, tree, seen: BTreeMap::new() }.run());
     }
@@ -387,6 +391,7 @@ async fn serve(
     };
     engine.submit(Principal::Agent, vec![reach]).await.map_err(|refusal| refusal.to_string())?;
     let machines = SimHypervisor { world: world.clone(), host: index };
+    let has_shared_storage = world.config.migration.is_some_and(|config| config.has_shared_storage);
     let options = AgentOptions {
         node,
         data_dir: dir.to_owned(),
@@ -404,6 +409,8 @@ async fn serve(
         set_log_filter: Arc::new(|_| Ok(())),
         create_join_token: Arc::new(|| Err(Refusal::fault("nobody joins here"))),
         open_remote_disk: disks::disk_fetcher(world),
+        connect_for_migration: connections::connector(world, index),
+        shared_dir: has_shared_storage.then(|| dir.with_file_name(disks::SHARED_DIR)),
         input_store: None,
         key_store: None,
         adapters: vec![Arc::new(FaultyAdapter {

@@ -127,6 +127,7 @@ impl Operator {
             self.retire_at.remove(&index);
             self.dead = self.dead.filter(|dead| *dead != index);
             world.trace(format_args!("node {} was removed", index + 1));
+            world.vms().kill_dormant(&world, index);
             let is_frozen = world.vms().is_frozen(index);
             let left = world.vms().running().into_iter().find(|(host, ..)| *host == index && !is_frozen);
             if let Some((_, vm, generation)) = left {

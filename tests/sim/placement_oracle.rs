@@ -1,6 +1,7 @@
 //! Oracle for VM placement. Checks every entry that places a VM, without using any bookkeeping of the code under test.
 
 use crate::job_oracle::used_by_jobs;
+use crate::migration::MigrationCounts;
 use blixard::engine::state::{ActualState, Command, Entry, Node, NodeId, NodeScheduleState, State, Vm, VmId, VmVerb};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ pub struct PlacementOracle {
     pub placed: u64,
     /// Moves that a drain has started.
     pub moves: u64,
+    pub migrations: MigrationCounts,
 }
 
 /// Whether the VM has a process, or may get one again without a user request.
@@ -24,8 +26,13 @@ fn uses_capacity(vm: &Vm) -> bool {
     }
 }
 
+/// Whether the VM's current generation needs capacity on the node.
+fn runs_at(vm: &Vm, node: NodeId) -> bool {
+    [vm.node, vm.migration_target()].contains(&Some(node)) && uses_capacity(vm)
+}
+
 fn is_at(vm: &Vm, node: NodeId) -> bool {
-    vm.reserved == Some(node) || (vm.node == Some(node) && uses_capacity(vm))
+    vm.reserved == Some(node) || runs_at(vm, node)
 }
 
 fn is_open(node: &Node) -> bool {
@@ -73,7 +80,7 @@ impl PlacementOracle {
         let (cpus, memory) = used_by_jobs(state, node);
         let mut sum = (memory, cpus);
         for vm in state.vms.iter().filter(|vm| Some(vm.id) != except) {
-            if vm.node == Some(node) && uses_capacity(vm) {
+            if runs_at(vm, node) {
                 let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
                 sum = (sum.0 + memory, sum.1 + cpus);
             }
@@ -92,7 +99,11 @@ impl PlacementOracle {
                 self.started_with.extend(old.map(|old| (old.id, (0, 0))));
                 continue;
             };
-            if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.nodes.get(id).is_none()) {
+            if [vm.node, vm.reserved, vm.migration_target()]
+                .into_iter()
+                .flatten()
+                .any(|id| after.nodes.get(id).is_none())
+            {
                 violations.push(format!(
                     "vm {} refers to a removed node: it is on {:?} with a reservation on {:?}",
                     vm.id, vm.node, vm.reserved
@@ -102,10 +113,18 @@ impl PlacementOracle {
                 self.placed += 1;
                 self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
                 nodes.extend(vm.node);
-                // A user restart keeps the VM on its node.
-                violations.extend(
-                    vm.node.filter(|_| !is_restarted(entry, vm.id)).and_then(|id| check_placement(after, vm, id)),
-                );
+                // A user restart keeps the VM on its node, and so does any restart during a disk job.
+                let in_disk_job =
+                    old.is_some_and(|old| old.is_active() && old.disk_job.is_some() && old.node == vm.node);
+                let stays = in_disk_job || is_restarted(entry, vm.id);
+                violations.extend(vm.node.filter(|_| !stays).and_then(|id| check_placement(after, vm, id)));
+            }
+            if let Some(old) = old {
+                self.migrations.record(before, old, vm);
+            }
+            if let Some(begun) = vm.migration.filter(|new| old.is_none_or(|old| !old.is_in_migration(new.id))) {
+                nodes.insert(begun.target);
+                violations.extend(check_placement(after, vm, begun.target));
             }
             // The VM is stopped and its disk is moving to another node.
             let previous_move = old.and_then(|old| old.disk_move);
@@ -161,7 +180,7 @@ impl PlacementOracle {
 
     /// Finds a node that could take a waiting VM.
     pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
-        let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.spec.disk_bytes.is_some());
+        let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.has_local_disk());
         // A drained or leaving node hands its disks over.
         let releases_disks = |node: &Node| {
             let is_left = matches!(

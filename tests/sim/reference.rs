@@ -8,7 +8,7 @@ use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
 use crate::schedule_oracle::ScheduleOracle;
 use crate::world::World;
-use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId};
+use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId, VmReport};
 use blixard::engine::{Engine, Events};
 use blixard::ipam::QUARANTINE_MS;
 use bytes::Bytes;
@@ -167,6 +167,16 @@ impl Reference {
             }
         }
         match command {
+            Command::VmReport { vm, report: VmReport::Migration { id, .. }, .. } => {
+                let (pending, from) = (before.vms.get(*vm).filter(|vm| vm.is_in_migration(*id)), entry.id.node);
+                let is_party = pending.is_some_and(|vm| [vm.node, vm.migration_target()].contains(&Some(from)));
+                if !is_party && *reply != Reply::Unchanged {
+                    world.violation(format!("entry {seq}: node {from} changed vm {vm} outside migration {id}"));
+                }
+            }
+            // A disk job outlasts a restart, so its generation does not matter.
+            Command::VmReport { vm, report: VmReport::DiskJob { .. }, .. }
+                if before.vms.get(*vm).is_some_and(|vm| vm.node == Some(entry.id.node)) => {}
             Command::VmReport { vm, generation, .. } => {
                 let known = before.vms.get(*vm).map(|vm| (vm.generation, vm.node));
                 if known != Some((*generation, Some(entry.id.node))) {

@@ -2,7 +2,10 @@
 //! settle.
 
 use crate::clocks::HostClocks;
+use crate::disks::SHARED_DIR;
 use crate::faults::FaultSchedule;
+use crate::migration::faults::MigrationFaults;
+use crate::migration::{self, MigrationCounts};
 use crate::node::{DaemonExit, Node};
 use crate::operator::{Operator, id_of};
 use crate::settle;
@@ -46,6 +49,7 @@ pub struct Counts {
     pub moves: u64,
     /// Disks that were moved to another host.
     pub disks: u64,
+    pub migrations: MigrationCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
     /// Nodes that joined later.
@@ -91,6 +95,7 @@ impl Counts {
         self.placed += more.placed;
         self.moves += more.moves;
         self.disks += more.disks;
+        self.migrations.add(more.migrations);
         self.fenced += more.fenced;
         self.joined += more.joined;
         self.left += more.left;
@@ -146,6 +151,8 @@ impl Simulation {
         std::fs::write(tiny.join("image.toml"), "kernel = \"kernel\"\ninitrd = \"initrd\"\n")?;
         std::fs::write(tiny.join("kernel"), "k")?;
         std::fs::write(tiny.join("initrd"), "i")?;
+        std::fs::create_dir_all(dir.join(SHARED_DIR))?;
+        std::fs::write(dir.join(SHARED_DIR).join("id"), "simulated")?;
         let nodes: Result<_, _> = (0..world.nodes).map(|index| Node::new(world, index, dir)).collect();
         let clocks = (0..world.nodes).map(|_| HostClocks::new(&mut world.random())).collect();
         let membership = vec![Membership::NotJoined; world.nodes];
@@ -159,6 +166,7 @@ impl Simulation {
         let world = self.world.clone();
         world.raft().step(&world);
         world.vms().step(&world);
+        world.connections().step(&world);
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         world.random().shuffle(&mut order);
         for index in order {
@@ -444,7 +452,7 @@ impl Simulation {
         if let Some(late) = self.world.raft().membership_mismatch(&self.world) {
             return Some(late);
         }
-        settle::unsettled(self)
+        settle::unsettled(self).or_else(|| migration::settle::unsettled(self))
     }
 
     /// Undrains all nodes.
@@ -537,9 +545,9 @@ pub fn report_failures(world: &World, scenario: impl FnOnce() -> Result<(), BoxE
 }
 
 /// Runs a seed in this process. The run is deterministic only in a fresh process.
-pub fn run(seed: u64, dir: &Path, printed: bool) -> Report {
+pub fn run(seed: u64, dir: &Path, with_migration: bool, printed: bool) -> Report {
     let nodes = [3, 3, 3, 5, 5, 7][(seed % 6) as usize];
-    let world = World::new(seed, nodes, printed);
+    let world = World::new(seed, nodes, with_migration, printed);
     report_failures(&world, || simulate(&world, dir));
     let (history, reference, machines) = (world.history(), world.reference(), world.vms());
     if printed && !world.violations().is_empty() {
@@ -557,6 +565,7 @@ pub fn run(seed: u64, dir: &Path, printed: bool) -> Report {
             placed: reference.placements.placed,
             moves: reference.placements.moves,
             disks: world.disks().moved,
+            migrations: reference.placements.migrations,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),
             left: world.left.load(Ordering::Relaxed),
@@ -581,10 +590,12 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
     let duration_ms = world.random().between(40_000, 70_000);
     let ends = world.now() + duration_ms;
     let mut faults = FaultSchedule::new(&simulation, world.now(), duration_ms);
+    let mut migration_faults = MigrationFaults::default();
     let mut operator = Operator::new(world, world.now(), duration_ms);
     world.busy.store(true, Ordering::Relaxed);
     while world.now() < ends {
         faults.step(&mut simulation);
+        migration_faults.step(&mut simulation, &mut faults);
         operator.step(&mut simulation);
         let dt_ms = world.random().between(1, 10);
         simulation.advance(dt_ms)?;

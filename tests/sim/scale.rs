@@ -71,7 +71,12 @@ fn memory_mib(key: &str) -> u64 {
 /// Runs all phases and prints their results. Returns false if there was a violation.
 pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
     let per_node = (size.vms / (size.voters + size.workers) + 1) as u64;
-    let plan = WorldConfig { memory_bytes: (2 * per_node + 8) * VM_BYTES, is_large: true, resident_jobs: None };
+    let plan = WorldConfig {
+        memory_bytes: (2 * per_node + 8) * VM_BYTES,
+        is_large: true,
+        resident_jobs: None,
+        migration: None,
+    };
     let world = World::with(1, [size.voters, 0, 0], false, plan);
     let mut simulation = Simulation::new(&world, dir)?;
     simulation.form()?;

@@ -17,6 +17,7 @@ mod job_oracle;
 mod light_workers;
 mod linearizability;
 mod log;
+mod migration;
 mod network;
 mod node;
 mod operator;
@@ -63,6 +64,9 @@ struct Arguments {
     /// 5 power failures.
     #[arg(long, conflicts_with = "raft")]
     tofu: bool,
+    /// Migrate VMs live, with faults at each step. A seed then qualifies with 5 completed migrations and 3 faults.
+    #[arg(long, conflicts_with_all = ["raft", "tofu"])]
+    migration: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
@@ -110,6 +114,7 @@ type BoxError = Box<dyn std::error::Error>;
 fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
     let chosen = arguments.raft.then_some(Scenario::Raft).or(arguments.tofu.then_some(Scenario::Tofu));
+    let chosen = chosen.or(arguments.migration.then_some(Scenario::Migration));
     let scenario = chosen.or(mutant.map(Scenario::of)).unwrap_or(Scenario::Cluster);
     if arguments.list_mutants {
         for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
@@ -141,8 +146,12 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
         SearchOptions { scenario, seeds, first: arguments.first, time_limit, mutant, fail_fast: mutant.is_some() };
     let summary = driver::run_many(options)?;
     match scenario {
-        Scenario::Cluster => print_summary(&summary, started.elapsed()),
+        Scenario::Cluster | Scenario::Migration => print_summary(scenario, &summary, started.elapsed()),
         Scenario::Raft | Scenario::Tofu => print_raft_summary(scenario, &summary, started.elapsed()),
+    }
+    let flag = scenario.flag().map(|flag| format!(" {flag}")).unwrap_or_default();
+    for (seed, violation) in &summary.failed {
+        println!("failed: ./sim{flag} --seed {seed}: {violation}");
     }
     if summary.failed.is_empty() && time_limit.is_none() && summary.counted < seeds {
         return Err(format!(
@@ -171,12 +180,14 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
         panics.push(format!("panic: {panic}"));
     }));
     let report = match scenario {
-        Scenario::Cluster => run::run(seed, tempfile::tempdir()?.path(), arguments.trace),
+        Scenario::Cluster | Scenario::Migration => {
+            run::run(seed, tempfile::tempdir()?.path(), scenario == Scenario::Migration, arguments.trace)
+        }
         Scenario::Raft | Scenario::Tofu => real_log::run(seed, scenario, arguments.trace),
     };
     if arguments.one {
         println!("{}", driver::encode_report(&report)?);
-    } else if scenario == Scenario::Cluster {
+    } else if matches!(scenario, Scenario::Cluster | Scenario::Migration) {
         print_report(seed, &report);
     } else {
         print_raft_report(scenario, seed, &report);
@@ -196,6 +207,7 @@ fn print_report(seed: u64, report: &Report) {
     println!("placed {}", report.counts.placed);
     println!("moves {}", report.counts.moves);
     println!("disks {}", report.counts.disks);
+    println!("migrations {}", report.counts.migrations);
     println!("fenced {}", report.counts.fenced);
     println!("joined {}", report.counts.joined);
     println!("gone {}", report.counts.left);
@@ -213,7 +225,7 @@ fn print_report(seed: u64, report: &Report) {
     }
 }
 
-fn print_summary(summary: &Summary, elapsed: Duration) {
+fn print_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
     println!(
         "{} seeds in {} s, {} qualify: {} commands, {} reads, {} faults, {} expiries, {} entries, {} VMs started, {} \
          placed, {} moved by drains, {} disks moved, {} fenced, {} nodes joined later, {} left, {} worker upstream \
@@ -243,12 +255,12 @@ fn print_summary(summary: &Summary, elapsed: Duration) {
         summary.counts.queue_commands,
         summary.counts.simulated_ms / 3_600_000
     );
+    if scenario == Scenario::Migration {
+        println!("migrations: {}", summary.counts.migrations);
+    }
     println!("{} seeds reached the search limit of the linearizability checker", summary.undecided.len());
     for seed in &summary.undecided {
         println!("undecided: ./sim --seed {seed}");
-    }
-    for (seed, violation) in &summary.failed {
-        println!("failed: ./sim --seed {seed}: {violation}");
     }
 }
 
@@ -281,9 +293,6 @@ fn print_raft_report(scenario: Scenario, seed: u64, report: &Report) {
 fn print_raft_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
     let counts = describe_raft_counts(scenario, &summary.counts);
     println!("{} seeds in {} s, {} qualify: {counts}", summary.run, elapsed.as_secs(), summary.counted);
-    for (seed, violation) in &summary.failed {
-        println!("failed: ./sim {} --seed {seed}: {violation}", scenario.flag().unwrap_or_default());
-    }
 }
 
 /// Checks that every injected bug is detected, or every one in the given scenario.

@@ -1,13 +1,16 @@
 //! The VM processes of all hosts, whether or not an agent manages them.
 //!
 //! This is the ground truth, independent of any report. Two simultaneous processes of one VM, or with one address, are
-//! a violation.
+//! a violation, unless a migration keeps one of them stopped.
 
+use crate::disks::DiskKey;
+use crate::migration::guest::{Guests, Memory};
 use crate::world::World;
 use blixard::engine::host::BootClock;
 use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
 use blixard::engine::hypervisor::{FenceSpec, LaunchSpec, VmExit, VmProcessId};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,18 +35,39 @@ pub struct FaultRates {
     pub slow: u64,
 }
 
+/// A process's part in a live migration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// It has none.
+    #[default]
+    Live,
+    /// The guest runs, and a send is in progress or was not aborted yet.
+    Sending,
+    /// The guest is stopped until the send completes or is aborted.
+    LastRound,
+    Sent,
+    Receiving,
+    Received,
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct ProcessStatus {
     pub exit: Option<VmExit>,
     pub paused: bool,
     /// The process no longer exists.
     pub gone: bool,
+    /// The hypervisor has reported an exit, perhaps falsely.
+    pub is_reported_dead: bool,
+    pub stage: Stage,
+    pub memory: Memory,
 }
 
 pub struct VmProcess {
     pub host: usize,
-    vm: u64,
-    generation: u64,
+    pub vm: u64,
+    pub generation: u64,
+    pub migration_epoch: u64,
+    pub disk: Option<DiskKey>,
     pub run_dir: PathBuf,
     addresses: Vec<IpAddr>,
     pub record: VmProcessId,
@@ -61,6 +85,42 @@ impl VmProcess {
     pub fn exists(&self) -> bool {
         !self.status.borrow().gone
     }
+
+    pub fn stage(&self) -> Stage {
+        self.status.borrow().stage
+    }
+
+    /// Whether a migration keeps its vCPUs stopped.
+    pub fn is_dormant(&self) -> bool {
+        !matches!(self.stage(), Stage::Live | Stage::Sending)
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.is_dormant() || self.status.borrow().paused
+    }
+
+    pub fn is_executing(&self) -> bool {
+        !self.is_paused() && self.status.borrow().exit.is_none()
+    }
+
+    pub fn enter(&self, world: &World, stage: Stage) {
+        world.trace(format_args!("{self} is {stage:?}"));
+        self.update_quietly(|status| status.stage = stage);
+    }
+
+    /// Changes the status without waking the tasks that wait for an exit.
+    pub fn update_quietly(&self, change: impl FnOnce(&mut ProcessStatus)) {
+        self.status.send_if_modified(|status| {
+            change(status);
+            false
+        });
+    }
+}
+
+impl fmt::Display for VmProcess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "vm {} generation {} on node {}", self.vm, self.generation, self.host + 1)
+    }
 }
 
 #[derive(Default)]
@@ -68,6 +128,7 @@ pub struct VmProcesses {
     all: BTreeMap<u32, Arc<VmProcess>>,
     dying: BTreeMap<(u64, u32), ()>,
     last_pid: u32,
+    guests: Guests,
     fault_rates: BTreeMap<usize, FaultRates>,
     pub launches: u64,
     /// VMs that a fence has killed.
@@ -105,6 +166,10 @@ impl VmProcesses {
         self.all.get(&pid).filter(|machine| machine.host == host).cloned()
     }
 
+    pub fn of_vm(&self, host: usize, vm: u64) -> Option<Arc<VmProcess>> {
+        self.all.values().find(|machine| (machine.host, machine.vm) == (host, vm)).cloned()
+    }
+
     /// Schedules a process to die at time `at`.
     pub fn kill_at(&mut self, at: u64, pid: u32) {
         self.dying.insert((at, pid), ());
@@ -139,7 +204,7 @@ impl VmProcesses {
         self.frozen.insert(host, world.now() + duration_ms + late);
     }
 
-    /// Removes the processes whose kill is due and runs the fences, with or without an agent.
+    /// Removes the processes whose kill is due and runs the fences and guests, with or without an agent.
     pub fn step(&mut self, world: &World) {
         let now = world.now();
         self.frozen.retain(|_, until| *until > now);
@@ -151,16 +216,35 @@ impl VmProcesses {
             let ((_, pid), ()) = entry.remove_entry();
             self.terminate(world, pid, VmExit::Killed);
         }
+        if world.config.migration.is_some() {
+            self.all.clone().values().for_each(|machine| self.run_guest(world, machine));
+        }
+    }
+
+    /// Lets the guest execute for a moment, if it can.
+    pub fn run_guest(&mut self, world: &World, machine: &VmProcess) {
+        if machine.is_executing() && !self.is_frozen(machine.host) {
+            self.check_unique(world, machine);
+            self.guests.run(world, machine);
+        }
+    }
+
+    pub fn crash(&mut self, world: &World, host: usize, vm: u64) {
+        if let Some(machine) = self.of_vm(host, vm) {
+            self.terminate(world, machine.record.pid, crashed());
+        }
+    }
+
+    /// Kills the copies that migrations have left on a host, as its daemon does when it learns of its removal.
+    pub fn kill_dormant(&mut self, world: &World, host: usize) {
+        for machine in self.all.clone().values().filter(|machine| machine.host == host && machine.is_dormant()) {
+            self.terminate(world, machine.record.pid, VmExit::Killed);
+        }
     }
 
     fn terminate(&mut self, world: &World, pid: u32, exit: VmExit) {
         let Some(machine) = self.all.remove(&pid) else { return };
-        world.trace(format_args!(
-            "vm {} generation {} on node {} exited",
-            machine.vm,
-            machine.generation,
-            machine.host + 1
-        ));
+        world.trace(format_args!("{machine} exited"));
         machine.status.send_modify(|status| {
             status.exit.get_or_insert(exit);
             status.gone = true;
@@ -172,7 +256,7 @@ impl VmProcesses {
         let pids: Vec<u32> = self.all.keys().copied().collect();
         let Some(pid) = world.random().pick(&pids).copied() else { return false };
         if world.random().percent(50) {
-            self.terminate(world, pid, VmExit::Crashed("it crashed; start it".to_owned()));
+            self.terminate(world, pid, crashed());
         } else if let Some(machine) = self.all.get(&pid) {
             power_off(machine);
         }
@@ -225,6 +309,8 @@ impl VmProcesses {
             host,
             vm: machine.vm,
             generation: machine.generation,
+            migration_epoch: machine.migration_epoch,
+            disk: machine.disk.as_deref().map(|path| DiskKey::at(host, path)),
             run_dir: machine.run_dir.clone(),
             addresses,
             record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },
@@ -236,15 +322,24 @@ impl VmProcesses {
         });
         drop(random);
         world.trace(format_args!("vm {} generation {} starts on node {}", machine.vm, machine.generation, host + 1));
+        if machine.is_incoming {
+            process.enter(world, Stage::Receiving);
+        } else {
+            world.disks().record_start(world, host, machine);
+            if world.config.migration.is_some() {
+                self.guests.boot(world, &process);
+            }
+        }
         self.check_unique(world, &process);
         self.all.insert(pid, process.clone());
         Some(process)
     }
 
     /// Checks that no other process has the same VM or address. Processes on a frozen host do not count, because their
-    /// fence runs before they do.
+    /// fence runs before they do. A dormant copy conflicts only with a process on its own host.
     fn check_unique(&self, world: &World, machine: &VmProcess) {
         let others = self.all.values().filter(|other| other.record.pid != machine.record.pid);
+        let others = others.filter(|other| other.host == machine.host || !(other.is_dormant() || machine.is_dormant()));
         for other in others.filter(|other| !self.frozen.contains_key(&other.host)) {
             if other.vm == machine.vm {
                 world.violation(format!(
@@ -267,8 +362,15 @@ impl VmProcesses {
     }
 }
 
+fn crashed() -> VmExit {
+    VmExit::Crashed("it crashed; start it".to_owned())
+}
+
 /// Powers the guest off. The process stays so that the exit reason can be read.
 pub fn power_off(machine: &VmProcess) {
+    if machine.is_dormant() {
+        return;
+    }
     machine.status.send_modify(|status| {
         status.exit.get_or_insert(VmExit::PoweredOff);
     });

@@ -4,6 +4,8 @@ use crate::attempts::Attempts;
 use crate::disks::DiskModel;
 use crate::history::History;
 use crate::job_client::InputHistory;
+use crate::migration::MigrationConfig;
+use crate::migration::connections::Connections;
 use crate::raft::Raft;
 use crate::random::Random;
 use crate::reference::Reference;
@@ -38,6 +40,8 @@ pub struct WorldConfig {
     pub is_large: bool,
     /// Set if ended jobs are evicted.
     pub resident_jobs: Option<u64>,
+    /// Set if the hypervisors support live migration.
+    pub migration: Option<MigrationConfig>,
 }
 
 pub struct World {
@@ -53,6 +57,7 @@ pub struct World {
     raft: Mutex<Raft>,
     vms: Mutex<VmProcesses>,
     disks: Mutex<DiskModel>,
+    connections: Mutex<Connections>,
     attempts: Mutex<Attempts>,
     inputs: Mutex<InputHistory>,
     history: Mutex<History>,
@@ -80,7 +85,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl World {
-    pub fn new(seed: u64, nodes: usize, printed: bool) -> Arc<World> {
+    pub fn new(seed: u64, nodes: usize, with_migration: bool, printed: bool) -> Arc<World> {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
@@ -92,6 +97,7 @@ impl World {
                 memory_bytes: MEMORY_BYTES,
                 is_large: false,
                 resident_jobs: crate::eviction::resident_jobs(seed),
+                migration: with_migration.then(|| MigrationConfig::new(&mut random)),
             },
         )
     }
@@ -113,6 +119,7 @@ impl World {
             raft: Mutex::new(raft),
             vms: Mutex::default(),
             disks: Mutex::default(),
+            connections: Mutex::default(),
             attempts: Mutex::default(),
             inputs: Mutex::default(),
             history: Mutex::default(),
@@ -160,6 +167,10 @@ impl World {
 
     pub fn disks(&self) -> MutexGuard<'_, DiskModel> {
         lock(&self.disks)
+    }
+
+    pub fn connections(&self) -> MutexGuard<'_, Connections> {
+        lock(&self.connections)
     }
 
     /// Job attempts. Do not lock the reference while holding this lock.

@@ -1,0 +1,45 @@
+//! Checks that migrations leave nothing behind after the faults have stopped.
+
+use crate::disks::{DiskKey, Storage};
+use crate::operator::id_of;
+use crate::run::Simulation;
+use crate::vm_processes::Stage;
+use blixard::engine::state::{ActualState, Vm, VmId};
+
+/// Describes something that has not settled yet. The caller has checked that only the expected processes exist.
+pub fn unsettled(simulation: &Simulation) -> Option<String> {
+    let world = &simulation.world;
+    world.config.migration?;
+    let (state, members) = (world.reference().state.clone(), simulation.members());
+    let is_kept = |key: &DiskKey| match key.storage {
+        Storage::Host(host) if !members.contains(&host) => true,
+        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| DiskKey::of(vm) == Some(*key)),
+    };
+    if let Some(key) = world.disks().keys().find(|key| !is_kept(key)) {
+        return Some(format!("a copy of the disk of vm {} remains on {}", key.vm, key.storage));
+    }
+    state.vms.iter().find_map(|vm| {
+        if vm.migration.is_some() {
+            return Some(format!("vm {} is still migrating: {:?}", vm.id, vm.migration));
+        }
+        if !world.disks().is_current(vm) {
+            return Some(format!("the disk of vm {} lacks its last write", vm.id));
+        }
+        members.iter().find_map(|host| unsettled_on(simulation, vm, *host))
+    })
+}
+
+fn unsettled_on(simulation: &Simulation, vm: &Vm, host: usize) -> Option<String> {
+    let run_dir = simulation.nodes[host].dir.join(format!("vms/{}/{}", vm.id, vm.generation));
+    if vm.actual == ActualState::Running && vm.node != Some(id_of(host)) && run_dir.exists() {
+        return Some(format!("the directory of vm {} remains on node {}", vm.id, host + 1));
+    }
+    let process = simulation.world.vms().of_vm(host, vm.id.0)?;
+    let is_settled = match vm.actual {
+        // A guest that is paused right after a migration has not been resumed yet.
+        ActualState::Paused => !process.is_executing(),
+        _ => process.is_executing() && process.stage() == Stage::Live,
+    };
+    (!is_settled || vm.pid != Some(process.record.pid))
+        .then(|| format!("{process} should be {} as pid {:?}: {:?}", vm.actual, vm.pid, *process.status.borrow()))
+}
