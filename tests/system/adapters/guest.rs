@@ -78,48 +78,6 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn damage_is_confined_to_the_vm() {
-        let Some(fixture) = Fixture::with_vms() else { return };
-        // A fork bomb, started after boot and left for a few seconds. The guest stops responding meanwhile.
-        let mut spec = fixture.spec("f() { f | f & }; echo on; read lit; f & while :; do :; done");
-        spec.input = true;
-        let attempt = fixture.start(&spec).await;
-        fixture.expect_stdout(&spec.run_dir, "on\n").await;
-        with_timeout(attempt.feed(0, b"\n")).await.unwrap();
-        tokio::time::sleep(Duration::from_secs(4)).await;
-        with_timeout(attempt.cancel(0)).await.unwrap();
-        let exit = with_timeout(attempt.ended()).await.unwrap();
-        assert!(exit.outcome == AttemptOutcome::Cancelled || exit.out_of_memory, "{exit:?}");
-        fixture.remove_and_assert_clean(&spec).await;
-        // Exhaust the guest's memory.
-        let (exit, ..) = fixture.run(&fixture.spec("exec tail /dev/zero")).await;
-        assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
-        // Fill the disk, read a host file, and connect to the host.
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let secret = fixture.dir().join("secret");
-        std::fs::write(&secret, "x").unwrap();
-        let script = format!(
-            "head -c 100000000 /dev/zero > a; stat -c %s a; rm a; echo x > b && cat b; cat {} /etc/shadow; \
-         for at in 10.0.2.2 127.0.0.1; do nc -w 1 $at {port} </dev/null && echo reached; done; ls /sys/class/net",
-            secret.display()
-        );
-        let (exit, out, err) = fixture.run(&fixture.spec(&script)).await;
-        assert_eq!(
-            (text(&out), exit.outcome),
-            (format!("{}\nx\nlo\n", 16 * MIB), AttemptOutcome::Code(0)),
-            "{}",
-            text(&err)
-        );
-        // Resetting the VM ends the job.
-        let (exit, ..) = fixture.run(&fixture.spec("echo b > /proc/sysrq-trigger; sleep 100")).await;
-        assert!(
-            matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job was running")),
-            "{exit:?}"
-        );
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn output_is_truncated_and_network_is_available_on_request() {
         let Some(fixture) = Fixture::with_vms() else { return };
         let mut spec = fixture.spec("yes | head -c 20000000; echo end >&2");
@@ -144,20 +102,6 @@ mod slow {
         let (exit, _, err) = fixture.run(&spec).await;
         assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
         assert_eq!(&with_timeout(received).await.unwrap(), b"from inside\n");
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn failure_to_collect_files_is_reported() {
-        let Some(fixture) = Fixture::with_vms() else { return };
-        // More error output than a pipe holds.
-        let devices =
-            fixture.spec("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
-        let holes = fixture.spec("truncate -s 100G hole");
-        for (spec, reason) in [(devices, "mknod"), (holes, "exceed disk=")] {
-            let (exit, _, err) = fixture.run(&spec).await;
-            assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
-            assert!(matches!(&*exit.files_lost, [lost, ..] if lost.contains(reason) && lost.len() < 2_000), "{exit:?}");
-        }
     }
 }
 
@@ -249,17 +193,77 @@ async fn output_files_are_collected() {
     fixture.remove_and_assert_clean(&spec).await;
 }
 
-/// The job's stdin pipe fills up and stays full.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn job_with_full_stdin_can_be_adopted_and_cancelled() {
-    let Some(fixture) = Fixture::with_vms() else { return };
-    let mut spec = fixture.spec("echo on; sleep 1000");
-    spec.input = true;
-    let attempt = fixture.start(&spec).await;
-    fixture.expect_stdout(&spec.run_dir, "on\n").await;
-    let fed = tokio::time::timeout(Duration::from_secs(5), attempt.feed(0, &vec![0; 4 << 20])).await;
-    assert!(fed.is_err(), "the write should have blocked: {fed:?}");
-    let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
-    with_timeout(attempt.cancel(0)).await.unwrap();
-    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn failure_to_collect_files_is_reported() {
+        let Some(fixture) = Fixture::with_vms() else { return };
+        // More error output than a pipe holds.
+        let devices =
+            fixture.spec("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
+        let holes = fixture.spec("truncate -s 100G hole");
+        for (spec, reason) in [(devices, "mknod"), (holes, "exceed disk=")] {
+            let (exit, _, err) = fixture.run(&spec).await;
+            assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
+            assert!(matches!(&*exit.files_lost, [lost, ..] if lost.contains(reason) && lost.len() < 2_000), "{exit:?}");
+        }
+    }
+
+    /// The job's stdin pipe fills up and stays full.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn job_with_full_stdin_can_be_adopted_and_cancelled() {
+        let Some(fixture) = Fixture::with_vms() else { return };
+        let mut spec = fixture.spec("echo on; sleep 1000");
+        spec.input = true;
+        let attempt = fixture.start(&spec).await;
+        fixture.expect_stdout(&spec.run_dir, "on\n").await;
+        let fed = tokio::time::timeout(Duration::from_secs(5), attempt.feed(0, &vec![0; 4 << 20])).await;
+        assert!(fed.is_err(), "the write should have blocked: {fed:?}");
+        let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
+        with_timeout(attempt.cancel(0)).await.unwrap();
+        assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn damage_is_confined_to_the_vm() {
+        let Some(fixture) = Fixture::with_vms() else { return };
+        // A fork bomb, started after boot and left for a few seconds. The guest stops responding meanwhile.
+        let mut spec = fixture.spec("f() { f | f & }; echo on; read lit; f & while :; do :; done");
+        spec.input = true;
+        let attempt = fixture.start(&spec).await;
+        fixture.expect_stdout(&spec.run_dir, "on\n").await;
+        with_timeout(attempt.feed(0, b"\n")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        with_timeout(attempt.cancel(0)).await.unwrap();
+        let exit = with_timeout(attempt.ended()).await.unwrap();
+        assert!(exit.outcome == AttemptOutcome::Cancelled || exit.out_of_memory, "{exit:?}");
+        fixture.remove_and_assert_clean(&spec).await;
+        // Exhaust the guest's memory.
+        let (exit, ..) = fixture.run(&fixture.spec("exec tail /dev/zero")).await;
+        assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
+        // Fill the disk, read a host file, and connect to the host.
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let secret = fixture.dir().join("secret");
+        std::fs::write(&secret, "x").unwrap();
+        let script = format!(
+            "head -c 100000000 /dev/zero > a; stat -c %s a; rm a; echo x > b && cat b; cat {} /etc/shadow; \
+         for at in 10.0.2.2 127.0.0.1; do nc -w 1 $at {port} </dev/null && echo reached; done; ls /sys/class/net",
+            secret.display()
+        );
+        let (exit, out, err) = fixture.run(&fixture.spec(&script)).await;
+        assert_eq!(
+            (text(&out), exit.outcome),
+            (format!("{}\nx\nlo\n", 16 * MIB), AttemptOutcome::Code(0)),
+            "{}",
+            text(&err)
+        );
+        // Resetting the VM ends the job.
+        let (exit, ..) = fixture.run(&fixture.spec("echo b > /proc/sysrq-trigger; sleep 100")).await;
+        assert!(
+            matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job was running")),
+            "{exit:?}"
+        );
+    }
 }

@@ -195,7 +195,8 @@ fn run_transcripts(image: &str, versions: &[Version]) {
         add(&format!("port={port}; mounted {name}; {set_name}"), &[transcripts, &[COMMON][..]].concat(), &unmount);
         add(&format!("port={live_port}; mounted {name} ,cache=none,aname=:linux"), &["live.sh"], &unmount);
     }
-    add(&format!("port={port}"), &["mounts.sh"], "");
+    // This transcript lists the mount points of all versions.
+    add(&format!("port={port}; mkdir -p /n/9p2000 /n/9p2000.u"), &["mounts.sh"], "");
     let (_tls_node, tls_port, identity) = node_with_tls();
     add(&format!("port={tls_port}; echo '{identity}' > /ann.pem"), &["helper.sh"], "");
 
@@ -213,13 +214,18 @@ mod guest {
         use super::*;
 
         #[test]
-        fn kernel_client_passes_the_transcripts_in_every_version() {
-            run_transcripts("peer", VERSIONS);
+        fn kernel_client_passes_the_transcripts_in_its_default_version() {
+            run_transcripts("peer", &VERSIONS[..1]);
         }
     }
 
     mod soak {
         use super::*;
+
+        #[test]
+        fn kernel_client_passes_the_transcripts_in_every_version() {
+            run_transcripts("peer", VERSIONS);
+        }
 
         #[test]
         fn kernel_client_of_linux_6_12_passes_them_too() {

@@ -116,14 +116,18 @@ mod guest {
         run_transcript(&Node::qemu(), "bash", "one-machine.sh");
     }
 
-    #[test]
-    fn vm_transcript_passes_in_dash() {
-        run_transcript(&Node::qemu(), "dash", "one-machine.sh");
-    }
+    mod soak {
+        use super::*;
 
-    #[test]
-    fn vm_transcript_passes_in_zsh() {
-        run_transcript(&Node::qemu(), "zsh", "one-machine.sh");
+        #[test]
+        fn vm_transcript_passes_in_dash() {
+            run_transcript(&Node::qemu(), "dash", "one-machine.sh");
+        }
+
+        #[test]
+        fn vm_transcript_passes_in_zsh() {
+            run_transcript(&Node::qemu(), "zsh", "one-machine.sh");
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// A short lease: the other nodes wait eight seconds.
-const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
+pub(super) const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
 /// The wait after the lease itself: the drift allowance plus the grace period, less possible NTP slew. The result
 /// exceeds either allowance alone.
 const EXPIRY_MARGIN_MS: u64 = 600 + 1_000 - 450;
@@ -178,34 +178,38 @@ fn vm_never_runs_twice_when_the_owner_is_partitioned() {
     let (_lab, _fixture) = check_failover(|lab, owner| lab.partition(&[owner.index]), |lab, _| lab.heal());
 }
 
-/// If the fence and the VM are frozen with the daemon, nothing can kill the VM, so it exists, frozen, beside its
-/// replacement. The fence kills it as soon as it resumes.
-#[test]
-fn vm_frozen_with_its_fence_is_killed_when_the_fence_resumes() {
-    let lab = Lab::new(3);
-    let fixture = Fixture::new(&lab);
-    let qemu = qemu_processes(lab.dir().to_str().unwrap()).remove(0);
-    let fence = blixard::engine::host::process::parent(u32::try_from(qemu.pid).unwrap()).unwrap().unwrap();
-    let fence = Pid::from_raw(i32::try_from(fence).unwrap()).unwrap();
-    let group = rustix::process::getpgid(Some(fence)).unwrap();
-    assert_eq!(
-        rustix::process::getpgid(Pid::from_raw(qemu.pid)).unwrap(),
-        group,
-        "QEMU is in its fence's process group"
-    );
-    let scanner = Scanner::start(&lab);
-    fixture.nodes[fixture.owner].signal(Signal::STOP);
-    kill_process_group(group, Signal::STOP).unwrap();
-    fixture.await_failover();
-    kill_process(fence, Signal::CONT).unwrap();
-    wait_for("the old process to exit", || {
-        qemu_processes(lab.dir().to_str().unwrap()).iter().all(|found| found.pid != qemu.pid)
-    });
-    fixture.nodes[fixture.owner].signal(Signal::CONT);
-    fixture.await_owner_cleanup();
-    fixture.assert_owner_logged_move();
-    fixture.kill_vm();
-    let results = scanner.finish();
-    assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "expected a frozen duplicate: {results:?}");
-    assert!(results.running_duplicates().is_empty(), "{:?}", results.running_duplicates());
+mod soak {
+    use super::*;
+
+    /// If the fence and the VM are frozen with the daemon, nothing can kill the VM, so it exists, frozen, beside its
+    /// replacement. The fence kills it as soon as it resumes.
+    #[test]
+    fn vm_frozen_with_its_fence_is_killed_when_the_fence_resumes() {
+        let lab = Lab::new(3);
+        let fixture = Fixture::new(&lab);
+        let qemu = qemu_processes(lab.dir().to_str().unwrap()).remove(0);
+        let fence = blixard::engine::host::process::parent(u32::try_from(qemu.pid).unwrap()).unwrap().unwrap();
+        let fence = Pid::from_raw(i32::try_from(fence).unwrap()).unwrap();
+        let group = rustix::process::getpgid(Some(fence)).unwrap();
+        assert_eq!(
+            rustix::process::getpgid(Pid::from_raw(qemu.pid)).unwrap(),
+            group,
+            "QEMU is in its fence's process group"
+        );
+        let scanner = Scanner::start(&lab);
+        fixture.nodes[fixture.owner].signal(Signal::STOP);
+        kill_process_group(group, Signal::STOP).unwrap();
+        fixture.await_failover();
+        kill_process(fence, Signal::CONT).unwrap();
+        wait_for("the old process to exit", || {
+            qemu_processes(lab.dir().to_str().unwrap()).iter().all(|found| found.pid != qemu.pid)
+        });
+        fixture.nodes[fixture.owner].signal(Signal::CONT);
+        fixture.await_owner_cleanup();
+        fixture.assert_owner_logged_move();
+        fixture.kill_vm();
+        let results = scanner.finish();
+        assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "expected a frozen duplicate: {results:?}");
+        assert!(results.running_duplicates().is_empty(), "{:?}", results.running_duplicates());
+    }
 }

@@ -65,32 +65,6 @@ fn guests_of_a_single_node_outlive_a_frozen_or_killed_daemon() {
 }
 
 #[test]
-fn guest_survives_a_quick_daemon_restart() {
-    let mut fixture = Fixture::new(15);
-    let (pid, initial) = (fixture.pid(fixture.fenced), fixture.term());
-    let mut old_deadline_ns = 0;
-    for end in [Node::kill, Node::stop] {
-        end(&mut fixture.node);
-        old_deadline_ns = fixture.term().expires_ns;
-        fixture.node.start();
-        let before = fixture.term();
-        wait_for("a renewal", || fixture.term().expires_ns > before.expires_ns);
-    }
-    wait_for("the leases of previous daemon runs to expire", || HostClock.now_ns() > old_deadline_ns + 1_000_000_000);
-    assert_eq!(fixture.term().epoch, initial.epoch);
-    assert_eq!(fixture.pid(fixture.fenced), pid);
-    // The fence is not mistaken for the VM: a stop reaches QEMU and leaves nothing behind.
-    fixture.node.write(&format!("vms/{}/ctl", fixture.fenced), "stop\n").unwrap();
-    assert_eq!(fixture.node.wait(fixture.fenced), "stopped");
-    assert_eq!(fixture.pid(fixture.fenced), None);
-    fixture.node.delete(fixture.fenced);
-    let host = fixture.node.read("nodes/list");
-    let name = host.lines().nth(1).unwrap().split(' ').next().unwrap();
-    let status = fixture.node.read(&format!("nodes/{name}/status"));
-    assert!(!status.lines().any(|line| line.starts_with("leftover ")), "{status}");
-}
-
-#[test]
 fn guest_dies_with_its_fence_and_is_retried() {
     let fixture = Fixture::new(6);
     let fence = parent(fixture.pid(fixture.fenced).unwrap()).unwrap().unwrap();
@@ -100,4 +74,36 @@ fn guest_dies_with_its_fence_and_is_retried() {
     let generation = || fixture.node.value(&format!("vms/{}/status", fixture.fenced), "generation");
     wait_for("the next generation", || generation().as_deref() == Some("2"));
     assert_eq!(fixture.node.wait(fixture.fenced), "running");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn guest_survives_a_quick_daemon_restart() {
+        let mut fixture = Fixture::new(15);
+        let (pid, initial) = (fixture.pid(fixture.fenced), fixture.term());
+        let mut old_deadline_ns = 0;
+        for end in [Node::kill, Node::stop] {
+            end(&mut fixture.node);
+            old_deadline_ns = fixture.term().expires_ns;
+            fixture.node.start();
+            let before = fixture.term();
+            wait_for("a renewal", || fixture.term().expires_ns > before.expires_ns);
+        }
+        wait_for("the leases of previous daemon runs to expire", || {
+            HostClock.now_ns() > old_deadline_ns + 1_000_000_000
+        });
+        assert_eq!(fixture.term().epoch, initial.epoch);
+        assert_eq!(fixture.pid(fixture.fenced), pid);
+        // The fence is not mistaken for the VM: a stop reaches QEMU and leaves nothing behind.
+        fixture.node.write(&format!("vms/{}/ctl", fixture.fenced), "stop\n").unwrap();
+        assert_eq!(fixture.node.wait(fixture.fenced), "stopped");
+        assert_eq!(fixture.pid(fixture.fenced), None);
+        fixture.node.delete(fixture.fenced);
+        let host = fixture.node.read("nodes/list");
+        let name = host.lines().nth(1).unwrap().split(' ').next().unwrap();
+        let status = fixture.node.read(&format!("nodes/{name}/status"));
+        assert!(!status.lines().any(|line| line.starts_with("leftover ")), "{status}");
+    }
 }

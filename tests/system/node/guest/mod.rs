@@ -22,103 +22,61 @@ fn wait_for_console(node: &Node, id: u64, wanted: &str) -> String {
     wait_for_some(what, || Some(log()).filter(|log| log.contains(wanted)))
 }
 
-mod slow {
-    use super::*;
-
-    #[test]
-    fn eight_guests_run_concurrently_and_leave_nothing() {
-        let node = Node::qemu();
-        let ids: Vec<u64> =
-            (0..8).map(|i| node.new_vm(&format!("name=g{i} image=tiny cpus=1 memory=128M")).unwrap()).collect();
-        for id in &ids {
-            node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-        }
-        for id in &ids {
-            assert_eq!(node.wait(*id), "running");
-            node.wait_line(&format!("vms/{id}/events"), "guest ready");
-        }
-
-        let processes = node.qemu_processes();
-        assert_eq!(processes.iter().map(|(_, vm)| *vm).collect::<BTreeSet<_>>(), ids.iter().copied().collect());
-        let status = |id: &u64, key: &str| node.value(&format!("vms/{id}/status"), key);
-        assert_eq!(ids.iter().filter_map(|id| status(id, "ip")).collect::<BTreeSet<_>>().len(), 8, "duplicate address");
-        for id in &ids {
-            let pid: u32 = status(id, "pid").unwrap().parse().unwrap();
-            assert!(
-                processes.contains(&(pid, *id)),
-                "vm {id}: status reports pid {pid}, but the host has {processes:?}"
-            );
-            // Each QEMU runs unprivileged under its own uid, so an escape reaches neither the host nor other guests.
-            let own = GUEST_UID_BASE + u32::try_from(*id).unwrap();
-            let uids = format!("Uid:\t{own}\t{own}\t{own}\t{own}\n");
-            let process = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            for line in [uids.as_str(), "CapEff:\t0000000000000000\n", "NoNewPrivs:\t1\n", "Seccomp:\t2\n"] {
-                assert!(process.contains(line), "vm {id} has no {line:?}:\n{process}");
-            }
-            // The agent's ready message and the console's ready line may come in either order.
-            let log = wait_for_console(&node, *id, "blixard: ready");
-            let ip = status(id, "ip").unwrap();
-            assert!(log.contains(&ip), "vm {id}: its console does not show its own address {ip}:\n{log}");
-        }
-
-        for id in &ids {
-            node.write(&format!("vms/{id}/ctl"), "stop\n").unwrap();
-        }
-        for id in &ids {
-            assert_eq!(node.wait(*id), "stopped");
-            node.delete(*id);
-        }
-        assert_eq!(node.qemu_processes(), []);
-        let left: Vec<_> = std::fs::read_dir(node.data().join("vms")).unwrap().map(|e| e.unwrap().path()).collect();
-        assert!(left.is_empty(), "files left: {left:?}");
-        assert_eq!(node.read("ipam/default/leases").lines().filter(|l| l.contains("vm")).count(), 0, "leases are left");
-        // The pool's bridge stays for the next VM until the node stops.
-        let mut left = node.host_objects();
-        left.retain(|path| !path.to_string_lossy().ends_with("-p1"));
-        assert_eq!(left, Vec::<std::path::PathBuf>::new(), "a tap or a cgroup is left");
-        let host = node.read(&format!(
-            "nodes/{}/status",
-            node.read("nodes/list").lines().nth(1).unwrap().split(' ').next().unwrap()
-        ));
-        assert!(!host.lines().any(|l| l.starts_with("leftover ")), "{host}");
-    }
-}
-
-#[test]
-fn console_output_is_logged_once_while_the_daemon_is_frozen() {
+fn run_guests_concurrently(count: usize) {
     let node = Node::qemu();
-    let id = node.new_vm("image=tiny memory=128M").unwrap();
-    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-    node.wait_line(&format!("vms/{id}/events"), "guest ready");
-    node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
-    let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
-    wait_for("the last console line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
-    drop(frozen);
-    let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
-    assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
-}
-
-#[test]
-fn disk_contents_survive_a_stop() {
-    let node = Node::qemu();
-    let id = node.new_vm("image=tiny memory=128M disk=64M").unwrap();
-    let start = || {
+    let ids: Vec<u64> =
+        (0..count).map(|i| node.new_vm(&format!("name=g{i} image=tiny cpus=1 memory=128M")).unwrap()).collect();
+    for id in &ids {
         node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-        assert_eq!(node.wait(id), "running");
-        let generation = node.value(&format!("vms/{id}/status"), "generation").unwrap();
-        node.wait_line(&format!("vms/{id}/events"), &format!("guest ready generation {generation}"));
-    };
-    let stop = || {
+    }
+    for id in &ids {
+        assert_eq!(node.wait(*id), "running");
+        node.wait_line(&format!("vms/{id}/events"), "guest ready");
+    }
+
+    let processes = node.qemu_processes();
+    assert_eq!(processes.iter().map(|(_, vm)| *vm).collect::<BTreeSet<_>>(), ids.iter().copied().collect());
+    let status = |id: &u64, key: &str| node.value(&format!("vms/{id}/status"), key);
+    assert_eq!(ids.iter().filter_map(|id| status(id, "ip")).collect::<BTreeSet<_>>().len(), count, "duplicate address");
+    for id in &ids {
+        let pid: u32 = status(id, "pid").unwrap().parse().unwrap();
+        assert!(processes.contains(&(pid, *id)), "vm {id}: status reports pid {pid}, but the host has {processes:?}");
+        // Each QEMU runs unprivileged under its own uid, so an escape reaches neither the host nor other guests.
+        let own = GUEST_UID_BASE + u32::try_from(*id).unwrap();
+        let uids = format!("Uid:\t{own}\t{own}\t{own}\t{own}\n");
+        let process = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        for line in [uids.as_str(), "CapEff:\t0000000000000000\n", "NoNewPrivs:\t1\n", "Seccomp:\t2\n"] {
+            assert!(process.contains(line), "vm {id} has no {line:?}:\n{process}");
+        }
+        // The agent's ready message and the console's ready line may come in either order.
+        let log = wait_for_console(&node, *id, "blixard: ready");
+        let ip = status(id, "ip").unwrap();
+        assert!(log.contains(&ip), "vm {id}: its console does not show its own address {ip}:\n{log}");
+    }
+
+    for id in &ids {
         node.write(&format!("vms/{id}/ctl"), "stop\n").unwrap();
-        assert_eq!(node.wait(id), "stopped");
-    };
-    start();
-    node.type_at_console(id, "echo kept-over-a-stop >/dev/vda; sync; echo wrote-$((40 + 2))", "wrote-42");
-    stop();
-    start();
-    node.type_at_console(id, "head -c 16 /dev/vda; echo; echo read-$((40 + 2))", "kept-over-a-stop");
-    stop();
-    node.delete(id);
+    }
+    for id in &ids {
+        assert_eq!(node.wait(*id), "stopped");
+        node.delete(*id);
+    }
+    assert_eq!(node.qemu_processes(), []);
+    let left: Vec<_> = std::fs::read_dir(node.data().join("vms")).unwrap().map(|e| e.unwrap().path()).collect();
+    assert!(left.is_empty(), "files left: {left:?}");
+    assert_eq!(node.read("ipam/default/leases").lines().filter(|l| l.contains("vm")).count(), 0, "leases are left");
+    // The pool's bridge stays for the next VM until the node stops.
+    let mut left = node.host_objects();
+    left.retain(|path| !path.to_string_lossy().ends_with("-p1"));
+    assert_eq!(left, Vec::<std::path::PathBuf>::new(), "a tap or a cgroup is left");
+    let host = node
+        .read(&format!("nodes/{}/status", node.read("nodes/list").lines().nth(1).unwrap().split(' ').next().unwrap()));
+    assert!(!host.lines().any(|l| l.starts_with("leftover ")), "{host}");
+}
+
+#[test]
+fn two_guests_run_concurrently_and_leave_nothing() {
+    run_guests_concurrently(2);
 }
 
 /// `systemctl` is faked. node/systemd.rs uses the real one, but there a nested guest would take minutes to boot.
@@ -157,22 +115,6 @@ fn stop_during_boot_powers_the_guest_off() {
     assert_eq!(node.wait(id), "running");
     node.write(&format!("vms/{id}/ctl"), "stop\n").unwrap();
     assert_eq!(node.wait(id), "stopped");
-    node.delete(id);
-}
-
-#[test]
-fn rebooting_guest_is_silent_and_still_obeys_a_stop() {
-    let node = Node::qemu();
-    // The grace period exceeds the test timeout.
-    let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
-    let (ctl, ready) = (format!("vms/{id}/ctl"), format!("vms/{id}/ready"));
-    node.write(&ctl, "start\n").unwrap();
-    assert_eq!(node.read(&ready), "ready\n");
-    node.type_at_console(id, "echo b > /proc/sysrq-trigger", "trigger");
-    node.wait_line(&format!("vms/{id}/events"), "guest reset generation 1");
-    assert_eq!(node.value(&format!("vms/{id}/status"), "guest").unwrap(), "silent");
-    node.write(&ctl, "stop\n").unwrap();
-    assert_eq!((node.wait(id).as_str(), node.read(&ready).as_str()), ("stopped", "stopped\n"));
     node.delete(id);
 }
 
@@ -426,4 +368,66 @@ fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     assert!(me.contains(&hexadecimal(b"user none\nrole none\n")), "{stdout}");
     let denied = hexadecimal(&[11, 0, 0, 0, 7, 3, 0, 13, 0, 0, 0]);
     assert!(new.contains(&denied), "Tlopen for writing is EACCES: {stdout}");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn eight_guests_run_concurrently_and_leave_nothing() {
+        run_guests_concurrently(8);
+    }
+
+    #[test]
+    fn disk_contents_survive_a_stop() {
+        let node = Node::qemu();
+        let id = node.new_vm("image=tiny memory=128M disk=64M").unwrap();
+        let start = || {
+            node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+            assert_eq!(node.wait(id), "running");
+            let generation = node.value(&format!("vms/{id}/status"), "generation").unwrap();
+            node.wait_line(&format!("vms/{id}/events"), &format!("guest ready generation {generation}"));
+        };
+        let stop = || {
+            node.write(&format!("vms/{id}/ctl"), "stop\n").unwrap();
+            assert_eq!(node.wait(id), "stopped");
+        };
+        start();
+        node.type_at_console(id, "echo kept-over-a-stop >/dev/vda; sync; echo wrote-$((40 + 2))", "wrote-42");
+        stop();
+        start();
+        node.type_at_console(id, "head -c 16 /dev/vda; echo; echo read-$((40 + 2))", "kept-over-a-stop");
+        stop();
+        node.delete(id);
+    }
+
+    #[test]
+    fn rebooting_guest_is_silent_and_still_obeys_a_stop() {
+        let node = Node::qemu();
+        // The grace period exceeds the test timeout.
+        let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
+        let (ctl, ready) = (format!("vms/{id}/ctl"), format!("vms/{id}/ready"));
+        node.write(&ctl, "start\n").unwrap();
+        assert_eq!(node.read(&ready), "ready\n");
+        node.type_at_console(id, "echo b > /proc/sysrq-trigger", "trigger");
+        node.wait_line(&format!("vms/{id}/events"), "guest reset generation 1");
+        assert_eq!(node.value(&format!("vms/{id}/status"), "guest").unwrap(), "silent");
+        node.write(&ctl, "stop\n").unwrap();
+        assert_eq!((node.wait(id).as_str(), node.read(&ready).as_str()), ("stopped", "stopped\n"));
+        node.delete(id);
+    }
+
+    #[test]
+    fn console_output_is_logged_once_while_the_daemon_is_frozen() {
+        let node = Node::qemu();
+        let id = node.new_vm("image=tiny memory=128M").unwrap();
+        node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+        node.wait_line(&format!("vms/{id}/events"), "guest ready");
+        node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
+        let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
+        wait_for("the last console line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
+        drop(frozen);
+        let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
+        assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
+    }
 }

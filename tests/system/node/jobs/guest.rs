@@ -162,8 +162,12 @@ mod slow {
 
     #[test]
     fn vm_jobs_survive_daemon_kills() {
-        run_jobs_with_kills(8, 4_000);
+        run_jobs_with_kills(2, 4_000);
     }
+}
+
+mod soak {
+    use super::*;
 
     /// The zygote forks the shim after the daemon has died, from a request that was already sent.
     #[test]
@@ -213,11 +217,9 @@ mod slow {
         node.start();
         delete_jobs_and_assert_clean(&node);
     }
-}
 
-mod soak {
     #[test]
     fn fifty_vm_jobs_survive_a_kill_every_five_seconds() {
-        super::run_jobs_with_kills(50, 5_000);
+        run_jobs_with_kills(50, 5_000);
     }
 }
