@@ -1,6 +1,10 @@
 //! Finds a lab's QEMU processes. Its network namespaces share one process table, so one scan sees all nodes' VMs.
 
-use std::path::Path;
+use super::lab::Node;
+use crate::support::leftovers::{cgroups, job_processes};
+use blixard::engine::host::process::processes_with_cwd_below;
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QemuProcess {
@@ -40,4 +44,32 @@ fn is_stopped(process: &Path) -> bool {
     let is_killed =
         pending.filter_map(|mask| u64::from_str_radix(mask.trim(), 16).ok()).any(|mask| mask & (1 << 8) != 0);
     matches!(fields[0], "T" | "Z" | "X") || flags & 0x404 != 0 || is_killed
+}
+
+/// After a failure, removes the VMs, jobs and cgroups of the nodes with these data directories.
+pub struct Leftovers(Vec<PathBuf>);
+
+impl Leftovers {
+    pub fn of(nodes: &[Node]) -> Leftovers {
+        Leftovers(nodes.iter().map(|node| node.data().to_owned()).collect())
+    }
+}
+
+impl Drop for Leftovers {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for data in &self.0 {
+            let vms = processes_with_cwd_below(data).unwrap_or_default().into_iter().map(|(pid, _)| pid);
+            for pid in vms.chain(job_processes(data)).filter_map(|pid| Pid::from_raw(pid as i32)) {
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+        // A cgroup is busy until its processes have exited.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        for group in self.0.iter().flat_map(|data| cgroups(data)) {
+            let _ = std::fs::remove_dir(group);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Exports, clones and images of a stopped VM's snapshot, with real qemu-img and no guest.
+//! Exports, clones, images and reverts of a stopped VM's snapshot, with real qemu-img and no guest.
 
 use super::fixture::Node;
 use crate::support::wait::wait_for;
@@ -48,6 +48,15 @@ fn copies_of_a_snapshot_have_its_bytes_also_after_a_daemon_crash() {
     assert_eq!(node.read("vms/second/wait"), "stopped\n");
     assert_eq!(node.read("images/golden/wait"), "ready\n", "{}", node.read("images/golden/status"));
     assert_eq!(run(&node, "find $F/data/vms -name disk.partial -o -name 'disk.export-*'"), "");
+
+    // The daemon dies while it builds the reverted layer.
+    let (reverted, files) = (node.data().join("vms/1/disk.reverted"), run(&node, "ls $F/data/vms/1"));
+    node.write("vms/web/ctl", "revert name=one\n").unwrap();
+    wait_for("the revert", || reverted.exists() || node.value("vms/web/status", "disk-job").is_none());
+    node.kill();
+    node.start();
+    assert_eq!(run(&node, "cat vms/web/wait >/dev/null; ls $F/data/vms/1"), files);
+    run(&node, "cp vms/web/disk $F/copy; same copy one; cp vms/web/snapshots/two/disk $F/copy; same copy two");
 
     node.delete(1);
     run(

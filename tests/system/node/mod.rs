@@ -12,7 +12,7 @@ mod damaged_files;
 mod dialects;
 mod doctor;
 mod file_tools;
-mod fixture;
+pub mod fixture;
 mod frontends;
 mod full_disk;
 mod fuse;

@@ -197,15 +197,18 @@ fn local_and_remote_mounts_show_the_same_tree() {
     node.new_vm("name=web image=tiny").unwrap();
     let remote = RemoteMount::of_node(&node);
     let list = "find . -printf '%P %y %i %m %s %n %l\\n' | sort";
-    let local = node.shell("bash", list);
-    let local = String::from_utf8(local.stdout).unwrap();
+    let local = || String::from_utf8(node.shell("bash", list).stdout).unwrap();
     // Skip files whose contents change between reads.
     let stable = |text: &str| {
-        let volatile = ["clock ", "me ", "err ", "nodes/"];
+        let volatile = ["backup ", "clock ", "me ", "err ", "nodes/"];
         text.lines().filter(|l| !volatile.iter().any(|m| l.starts_with(m))).map(str::to_owned).collect::<Vec<_>>()
     };
-    assert_eq!(stable(&remote.stdout_of(list)), stable(local.trim()));
-    assert!(local.lines().count() > 40);
+    // A lease renewal or a report between two listings changes the sizes of further files.
+    let listings = || [stable(&remote.stdout_of(list)), stable(local().trim())];
+    wait_for(Lazy(|| format!("equal listings: {:#?}", listings())), || {
+        let [remote, local] = listings();
+        remote == local && local.len() > 40
+    });
 }
 
 #[test]

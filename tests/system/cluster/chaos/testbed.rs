@@ -4,10 +4,8 @@ use super::invariants::eventually;
 use super::schedule::Round;
 use crate::cluster::disk_faults::Disk;
 use crate::cluster::lab::{Lab, NAMES, Node, form_cluster};
-use crate::support::leftovers::{cgroups, job_processes};
-use blixard::engine::host::process::processes_with_cwd_below;
-use rustix::process::{Pid, Signal, kill_process};
-use std::path::{Path, PathBuf};
+use crate::cluster::processes::Leftovers;
+use std::path::Path;
 use std::process::Command;
 
 pub const NODES: usize = 3;
@@ -42,7 +40,7 @@ impl Testbed {
             node.flags = vec!["--config".to_owned(), config.to_str().unwrap().to_owned()];
         }
         let _disks = nodes.iter().map(|node| Disk::tmpfs(node, DISK_MIB)).collect();
-        let _leftovers = Leftovers(nodes.iter().map(|node| node.data().to_owned()).collect());
+        let _leftovers = Leftovers::of(&nodes);
         let testbed = Testbed { nodes: form_cluster(nodes), _leftovers, _disks, lab };
         for (index, name) in VMS.iter().enumerate() {
             let place = if index < NODES { format!("disk=1M node={}", NAMES[index]) } else { "ha=restart".to_owned() };
@@ -123,26 +121,4 @@ fn write_halt_image(dir: &Path) {
     assert!(Command::new("sh").args(["-c", script]).current_dir(dir).status().unwrap().success());
     std::fs::write(dir.join("initrd"), [0; 512]).unwrap();
     std::fs::write(dir.join("image.toml"), "kernel = \"kernel\"\ninitrd = \"initrd\"\n").unwrap();
-}
-
-/// After a failure, removes the VMs, jobs and cgroups of the nodes with these data directories.
-struct Leftovers(Vec<PathBuf>);
-
-impl Drop for Leftovers {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
-        for data in &self.0 {
-            let vms = processes_with_cwd_below(data).unwrap_or_default().into_iter().map(|(pid, _)| pid);
-            for pid in vms.chain(job_processes(data)).filter_map(|pid| Pid::from_raw(pid as i32)) {
-                let _ = kill_process(pid, Signal::KILL);
-            }
-        }
-        // A cgroup is busy until its processes have exited.
-        std::thread::sleep(std::time::Duration::from_secs(1));
-        for group in self.0.iter().flat_map(|data| cgroups(data)) {
-            let _ = std::fs::remove_dir(group);
-        }
-    }
 }

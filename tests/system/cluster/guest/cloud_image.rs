@@ -1,7 +1,7 @@
 //! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
 //! everything that needs only one.
 
-use crate::cluster::lab::{Lab, Node, cluster_with_config};
+use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
@@ -25,7 +25,7 @@ runcmd:
 
 #[test]
 fn a_stock_cloud_image_becomes_a_server() {
-    let lab = Lab::new(2);
+    let lab = Lab::new(3);
     let _upstream = UpstreamDns::start(&lab);
     let config = format!("[network]\ndns_upstream = ['{OUTSIDE_ADDRESS}']\n");
     let mut web = Web::launch(&lab, cluster_with_config(&config, "qemu", &lab, 1).remove(0));
@@ -36,12 +36,14 @@ fn a_stock_cloud_image_becomes_a_server() {
     web.serves_its_published_port(&lab);
     web.runs_commands_and_copies_files();
     web.outlives_the_daemon(&lab);
+    let mut worker = web.migrates_to_a_new_worker(&lab);
 
     web.node.blixard(&["kill", "web"]);
     let id = web.status("id");
     web.node.write("vms/web/ctl", "delete\n").unwrap();
     wait_for("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
     web.node.blixard(&["image", "rm", "debian"]);
+    worker.stop();
     web.node.stop();
 }
 
@@ -128,6 +130,22 @@ impl Web {
         assert_serves_the_page(open);
         assert_eq!(self.boot_id(), boot, "the guest was not restarted");
         assert_eq!(self.status("cloud-init"), "done");
+    }
+
+    /// The worker has to fetch the image first.
+    fn migrates_to_a_new_worker(&self, lab: &Lab) -> Node {
+        let mut worker = Node::new(lab, OUTSIDE + 1);
+        (worker.hypervisor, worker.flags) = ("qemu", self.node.flags.clone());
+        worker.join_as(&self.node, "worker");
+        let boot = self.boot_id();
+        wait_for("the worker to be a possible target", || self.node.write("vms/web/ctl", "migrate\n").is_ok());
+        assert_eq!(self.node.read("vms/web/wait"), "running\n");
+        assert_eq!(self.status("node"), NAMES[worker.index], "{}", self.status("migration-error"));
+        assert_eq!(self.boot_id(), boot, "the guest was not restarted");
+        self.exec("sync; echo 1 > /proc/sys/vm/drop_caches");
+        assert_eq!(self.ssh("cat /srv/index.html"), "served by the guest");
+        assert_eq!(self.status("cloud-init"), "done");
+        worker
     }
 
     fn keeps_its_files_over_a_restart(&self) {

@@ -10,7 +10,9 @@ mod cloud_image;
 mod disks;
 mod exec;
 mod failover;
+mod migration;
 mod root_disks;
+mod shared_storage;
 mod vm_backup;
 
 #[test]
@@ -92,7 +94,7 @@ fn owner_only_files_are_forwarded() {
     nodes.iter_mut().for_each(|node| drop(node.await_exit()));
 }
 
-/// A drain stops the guest, starts it on the other node, and leaves nothing behind.
+/// A drain migrates a guest without a disk as soon as it may leave, and leaves nothing behind.
 #[test]
 fn a_drained_node_ends_up_empty() {
     let lab = Lab::new(2);
@@ -118,8 +120,10 @@ fn a_drained_node_ends_up_empty() {
     });
     assert_eq!(alpha.value("nodes/beta/status", "vms").unwrap(), "0");
     wait_for("the removal of the vm's directory", || !beta.data().join("vms").join(&id).exists());
-    wait_for("the restarted guest", || beta.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
-    wait_for("the log, now forwarded to alpha", || beta.read("vms/web/log").contains("blixard: ready"));
+    assert_eq!(beta.value("vms/web/status", "generation").unwrap(), "1", "the guest was not restarted");
+    assert_eq!(beta.blixard(&["exec", "web", "echo", "moved"]), "moved\n");
+    beta.type_at_console("vms/web/console", "echo on-$((40+2))\n", "on-42");
+    wait_for("the log, now forwarded to alpha", || beta.read("vms/web/log").contains("on-42"));
     beta.write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(beta.read(&format!("vms/{id}/wait")), "stopped\n");
 }

@@ -34,10 +34,21 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     ctl(alpha, "snapshot name=first", "running");
     ctl(alpha, "snapshot name=second", "running");
 
+    // A live migration takes the snapshots and the variables along.
+    for (node, name) in [(alpha, "alpha"), (beta, "beta")] {
+        ctl(alpha, &format!("migrate node={name}"), "running");
+        assert_eq!(alpha.value("vms/web/status", "node").unwrap(), name, "{}", alpha.read("vms/web/status"));
+        assert!(file(node, "efivars.fd") == variables);
+    }
+
+    // A paused VM cannot migrate, so the drain stops it and starts it on the other node.
+    ctl(alpha, "pause", "paused");
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
     wait_for("the drain", || {
         alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
     });
+    assert_eq!(alpha.read("vms/web/wait"), "paused\n");
+    ctl(alpha, "resume", "running");
     await_boot(alpha, 2);
     assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("alpha"));
     assert!(file(alpha, "efivars.fd") == variables);

@@ -2,7 +2,7 @@
 
 use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::support::boot_counter;
-use crate::support::wait::wait_for;
+use crate::support::wait::{wait_for, wait_for_some};
 use blixard::text::{hex, kv};
 use rustix::fs::{Mode, OFlags};
 use sha2::{Digest, Sha256};
@@ -54,17 +54,55 @@ fn assert_restored(node: &Node, vm: &str, expected: &Path) {
     assert!(disk.metadata().unwrap().len() < 8 << 20, "zeros are not allocated");
 }
 
-/// Starts a backup, which stops in the middle of the disk until the returned pipe is closed: it reads this chunk.
-fn stalled_backup(node: &Node, dir: &str, chunk: &Path) -> (Child, OwnedFd) {
+fn replace_with_fifo(chunk: &Path) {
     std::fs::remove_file(chunk).unwrap();
     succeeds(Command::new("mkfifo").arg(chunk));
-    let (mut child, mut pipe) = (node.command(&["backup", "web", dir]).stdout(Stdio::null()).spawn().unwrap(), None);
-    wait_for("the backup to reach the chunk", || {
-        assert_eq!(child.try_wait().unwrap(), None);
-        pipe = rustix::fs::open(chunk, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok();
-        pipe.is_some()
-    });
-    (child, pipe.unwrap())
+}
+
+/// Waits until the command reads the FIFO, and returns the other end.
+fn await_reader(command: &mut Child, fifo: &Path) -> OwnedFd {
+    wait_for_some("the command to reach the chunk", || {
+        assert_eq!(command.try_wait().unwrap(), None);
+        rustix::fs::open(fifo, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()
+    })
+}
+
+fn chunk_path(dir: &Path, hash: &str) -> PathBuf {
+    dir.join("chunks").join(&hash[..2]).join(hash)
+}
+
+/// Kills the daemon when a restore has sent the disk up to this chunk, and deletes the incomplete VM.
+fn crash_during_restore(node: &mut Node, dir: &str, chunk: &Path) {
+    let contents = std::fs::read(chunk).unwrap();
+    let supply = |pipe: OwnedFd| assert_eq!(rustix::io::write(pipe, &contents), Ok(contents.len()));
+    replace_with_fifo(chunk);
+    let mut restore = node.command(&["restore-vm", dir]).stderr(Stdio::piped()).spawn().unwrap();
+    // The first read verifies the backup.
+    supply(await_reader(&mut restore, chunk));
+    let first_vm = || Some(node.read("vms/list").lines().nth(1)?.split_whitespace().next()?.to_owned());
+    let id = wait_for_some("the new VM", first_vm);
+    let pipe = await_reader(&mut restore, chunk);
+    node.kill();
+    supply(pipe);
+    let output = restore.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("incomplete VM {id} remains")), "{output:?}");
+    std::fs::remove_file(chunk).unwrap();
+    std::fs::write(chunk, &contents).unwrap();
+
+    node.start(&[]);
+    node.settled_state(&id);
+    assert_eq!(node.value(&format!("vms/{id}/status"), "disk-write").as_deref(), Some("failed"));
+    assert!(!node.path("vms/web").exists(), "the incomplete VM has no name");
+    node.blixard(&["rm", &format!("vms/{id}")]);
+    wait_for("the removal of the partial disk", || !node.data().join("vms").join(&id).exists());
+}
+
+/// Starts a backup, which stops in the middle of the disk until the returned pipe is closed: it reads this chunk.
+fn stalled_backup(node: &Node, dir: &str, chunk: &Path) -> (Child, OwnedFd) {
+    replace_with_fifo(chunk);
+    let mut child = node.command(&["backup", "web", dir]).stdout(Stdio::null()).spawn().unwrap();
+    let pipe = await_reader(&mut child, chunk);
+    (child, pipe)
 }
 
 #[test]
@@ -104,7 +142,7 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
 
     // The VM's node is killed, and then a client. Neither adds a backup.
     let hash = hex(Sha256::digest(vec![1; 1 << 20]));
-    let chunk = dir_path.join("chunks").join(&hash[..2]).join(&hash);
+    let chunk = chunk_path(&dir_path, &hash);
     let (mut backup, pipe) = stalled_backup(beta, dir, &chunk);
     beta.kill();
     drop(pipe);
@@ -137,6 +175,8 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     assert_eq!(gamma.read("vms/list").lines().count(), 1);
     assert!(!gamma.read("images/list").contains("restored-disk"));
 
+    let last_chunk = [vec![2; 4096], vec![0; (1 << 20) - 4096]].concat();
+    crash_during_restore(&mut gamma, dir, &chunk_path(&dir_path, &hex(Sha256::digest(last_chunk))));
     gamma.blixard(&["restore-vm", dir, "--backup", first, "--name", "first"]);
     assert_restored(&gamma, "first", &first_disk);
     gamma.blixard(&["restore-vm", dir]);

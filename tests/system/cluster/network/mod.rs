@@ -22,10 +22,10 @@ const OUTSIDE_NAME: (&str, &str) = ("outside.example", "192.0.2.80");
 
 /// A network namespace of a lab.
 #[derive(Clone)]
-struct Namespace(String);
+pub(super) struct Namespace(String);
 
 impl Namespace {
-    fn of(lab: &Lab, machine: usize) -> Namespace {
+    pub(super) fn of(lab: &Lab, machine: usize) -> Namespace {
         Namespace(lab.namespace(machine))
     }
 
@@ -62,7 +62,7 @@ impl Namespace {
         std::thread::scope(|scope| scope.spawn(entered).join().unwrap())
     }
 
-    fn connect(&self, to: &str) -> std::io::Result<TcpStream> {
+    pub(super) fn connect(&self, to: &str) -> std::io::Result<TcpStream> {
         let stream = self.call(|| TcpStream::connect_timeout(&to.parse().unwrap(), TEST_TIMEOUT))?;
         stream.set_read_timeout(Some(TEST_TIMEOUT))?;
         Ok(stream)

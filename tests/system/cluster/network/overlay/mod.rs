@@ -1,6 +1,7 @@
 //! Overlay pools against the real kernel. Namespaces on veth pairs stand in for guests.
 
 mod guest;
+mod migration;
 
 use super::{Namespace, ip};
 use crate::cluster::lab::{Lab, NAMES};
