@@ -129,6 +129,10 @@ pub(in crate::engine::state) fn account_for_vm(tx: &mut Transaction<'_>, old: Op
             quota_freed(tx, &old.owner);
         }
     }
+    // A shared disk has no allocation on its node, but a drain waits for it to leave.
+    if old.is_some_and(|old| old.shared_storage.is_some() && old.node != new.and_then(|new| new.node)) {
+        capacity_freed(tx);
+    }
     // A change of its groups or its spec may make more nodes eligible for a waiting VM.
     let has_same_groups = old.into_iter().flat_map(Vm::memberships).eq(new.into_iter().flat_map(Vm::memberships));
     if !has_same_groups || old.zip(new).is_some_and(|(old, new)| old.spec != new.spec) {

@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(240);
 /// The same, if the target has to fetch an image first.
 const IMAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// How long the stopped guest waits for the target to flush its disk and report.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the stopped guest waits for the target to report.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least time between reports of progress. Each is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
