@@ -46,7 +46,8 @@ fn add_completer(arg: Arg, parent: &str, command: &str) -> Arg {
     let id = arg.get_id().clone();
     match (parent, command, id.as_str()) {
         (_, _, "vm" | "vms") if arg.is_positional() => arg.add(ArgValueCandidates::new(vms)),
-        (_, _, "image") | ("image", "rm", "names") => arg.add(ArgValueCandidates::new(images)),
+        (_, _, "image") | ("image", "rm", "names") => arg.add(ArgValueCandidates::new(|| objects("images"))),
+        (PROGRAM, "migrate", "target") => arg.add(ArgValueCandidates::new(|| objects("nodes"))),
         (PROGRAM, "ls" | "cat" | "write" | "rm", "path" | "paths") => arg.add(ArgValueCompleter::new(tree_paths)),
         ("image", "import", "words") => arg.value_hint(ValueHint::AnyPath),
         (_, _, "data" | "mount" | "images") | (_, "mount", "operands") if arg.get_action().takes_values() => {
@@ -62,8 +63,8 @@ fn vms() -> Vec<CompletionCandidate> {
     entries.map(|entry| CompletionCandidate::new(entry.name).hide(entry.qid.kind == Qid::DIRECTORY)).collect()
 }
 
-fn images() -> Vec<CompletionCandidate> {
-    let entries = list("images").into_iter().filter(|entry| entry.qid.kind != Qid::FILE);
+fn objects(directory: &str) -> Vec<CompletionCandidate> {
+    let entries = list(directory).into_iter().filter(|entry| entry.qid.kind != Qid::FILE);
     entries.map(|entry| CompletionCandidate::new(entry.name)).collect()
 }
 

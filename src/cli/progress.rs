@@ -36,6 +36,14 @@ impl Spinner {
         Spinner(bar)
     }
 
+    pub(super) fn is_hidden(&self) -> bool {
+        self.0.is_hidden()
+    }
+
+    pub(super) fn set_label(&self, label: String) {
+        self.0.set_message(label);
+    }
+
     /// Removes the spinner permanently, to make way for other output.
     pub(super) fn clear(&self) {
         if !self.0.is_finished() {

@@ -3,6 +3,7 @@
 use super::{CONNECT_TIMEOUT, Service, UNACKED_TIMEOUT, host_and_port};
 use crate::ninep::identity::Identity;
 use crate::ninep::sockets;
+use crate::ninep::tls::cert_info::CertInfo;
 use crate::ninep::tls::{self, ClientStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -12,6 +13,20 @@ pub async fn connect(identity: &Identity, address: &str, service: Service) -> Re
     let (host, stream) = dial(address).await?;
     let handshake = tls::connect_with_protocol(identity, &host, stream, service.protocol());
     timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_elapsed| timeout_message(address))?
+}
+
+/// Opens a migration channel to the node with this id. It will run what it receives, so no other node will do.
+pub async fn connect_for_migration(identity: &Identity, address: &str, node: u64) -> Result<ClientStream, String> {
+    let stream = connect(identity, address, Service::Migration).await?;
+    let (socket, session) = stream.get_ref();
+    let certificate = session.peer_certificates().and_then(<[_]>::first);
+    let server = CertInfo::from_der(certificate.ok_or("the server presented no certificate")?)?;
+    if server.node != Some(node) {
+        return Err(format!("{address} belongs to '{}', which is not node {node}", server.name));
+    }
+    // Restores the long TCP_USER_TIMEOUT: a channel cannot reconnect, and has a deadline on its progress instead.
+    configure_socket(socket);
+    Ok(stream)
 }
 
 /// Opens a TCP connection to `address`, and returns it with the address's host part.

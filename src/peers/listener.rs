@@ -48,6 +48,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn handle_rpc(&self, request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse>;
     /// Handles a request about the history database.
     fn handle_archive(&self, request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>>;
+    /// Takes over a migration channel that a node has opened.
+    fn accept_migration(&self, stream: ServerStream, cert_info: CertInfo) -> BoxFuture<'static, Result<(), String>>;
 }
 
 /// Accepts and serves connections until `stop`.
@@ -146,6 +148,7 @@ async fn dispatch(
                 Service::Leader => serve_leader_requests(stream, cert_info, handler).await,
                 Service::Raft => serve_raft(stream, handler).await,
                 Service::Archive => archive::serve(stream, |request| handler.handle_archive(request)).await,
+                Service::Migration => handler.accept_migration(stream, cert_info).await,
                 Service::Ninep | Service::Join => Ok(()),
             }
         }

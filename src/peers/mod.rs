@@ -39,11 +39,20 @@ pub enum Service {
     Join,
     /// One request between members about the history database; see [`archive`].
     Archive,
+    /// One channel of a live migration, from its target to its source. The agents define its contents.
+    Migration,
 }
 
 impl Service {
-    pub const ALL: [Service; 6] =
-        [Service::Ninep, Service::Raft, Service::Leader, Service::Rpc, Service::Join, Service::Archive];
+    pub const ALL: [Service; 7] = [
+        Service::Ninep,
+        Service::Raft,
+        Service::Leader,
+        Service::Rpc,
+        Service::Join,
+        Service::Archive,
+        Service::Migration,
+    ];
 
     /// The ALPN protocol name.
     pub fn protocol(self) -> &'static [u8] {
@@ -54,6 +63,7 @@ impl Service {
             Service::Rpc => b"blixard-ask",
             Service::Join => b"blixard-join",
             Service::Archive => b"blixard-archive",
+            Service::Migration => b"blixard-migration",
         }
     }
 

@@ -156,6 +156,8 @@ impl NodeRuntime<'_> {
             set_log_filter,
             create_join_token: Arc::new(invite),
             open_remote_disk: disk_fetch::disk_reader(engine, ca::node_identity(data_dir)),
+            connect_for_migration: peer_service.migration_connector(engine),
+            shared_dir: config.shared_dir.clone(),
             input_store: Some(inputs.clone()),
             key_store: Some(keys.clone()),
             adapters,
@@ -163,6 +165,7 @@ impl NodeRuntime<'_> {
         };
         let sandbox_ids = host.guest_ids(0);
         let agent = Agent::start(engine.clone(), hypervisor, host, supervisor.clone(), options).await?;
+        peer_service.serve_migrations(&agent);
         let health = super::health::options(peer_service.identity.clone());
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
         agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;

@@ -19,6 +19,7 @@ mod job_times;
 mod jobs;
 mod layout;
 mod lengths;
+mod migration;
 mod model;
 mod model_check;
 mod network;

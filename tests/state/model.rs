@@ -200,6 +200,7 @@ impl Model {
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::Tofu { .. } => panic!("workspaces have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
+            Command::NodePlatform(_) => panic!("migration has its own model"),
             Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
@@ -492,6 +493,7 @@ impl Model {
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
+            VmVerb::Migrate { .. } | VmVerb::MigrateCancel => panic!("migration has its own model"),
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
                 panic!("snapshots have their own tests")
             }
@@ -576,6 +578,7 @@ impl Model {
                 panic!("the model has no disk images")
             }
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
+            VmReport::Hardware(_) | VmReport::Migration { .. } => panic!("migration has its own model"),
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",

@@ -50,7 +50,7 @@ pub fn join(cluster: &mut Cluster, name: &str) -> u64 {
     id
 }
 
-fn renew(cluster: &mut Cluster, node: u64) {
+pub fn renew(cluster: &mut Cluster, node: u64) {
     let counter = cluster.state.nodes.get(NodeId(node)).unwrap().lease.counter + 1;
     submit_from(cluster, node, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() }).unwrap();
 }
@@ -68,7 +68,7 @@ pub fn three_nodes() -> Cluster {
     cluster
 }
 
-fn renew_first(cluster: &mut Cluster) {
+pub fn renew_first(cluster: &mut Cluster) {
     let counter = cluster.state.nodes.get(NODE).unwrap().lease.counter + 1;
     cluster.submit_ok(Principal::Agent, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() });
 }

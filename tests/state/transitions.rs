@@ -205,6 +205,8 @@ fn table_is_complete_and_closed() {
         VmVerb::Userdata { .. } => {}
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
+        // They need a second node; see migration/.
+        VmVerb::Migrate { .. } | VmVerb::MigrateCancel => {}
         // They need a disk; see snapshots.rs.
         VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {}
     };
@@ -219,6 +221,7 @@ fn table_is_complete_and_closed() {
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
+        VmReport::Hardware(_) | VmReport::Migration { .. } => {}
     };
     reports(&VmReport::GuestReady);
     assert_eq!(columns(&sections["verbs"]).len(), 9 + 1, "nine verbs, and `settled`");

@@ -3,6 +3,7 @@
 mod backup;
 mod clone;
 mod launch;
+mod migrate;
 mod power;
 mod snapshot;
 mod wait;
@@ -37,12 +38,15 @@ pub enum VmCommand {
     Snapshot(snapshot::SnapshotCommand),
     /// Create a stopped VM from a snapshot, wait until its disk is copied, and print its number
     Clone(clone::CloneArgs),
+    /// Move a running VM to another node without stopping it, and print that node
+    Migrate(migrate::Migrate),
 }
 
 pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
         VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Clone(arguments) => clone::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Migrate(arguments) => migrate::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,

@@ -85,7 +85,8 @@ impl Subscriber {
 }
 
 fn line_without_message(event: &Event) -> String {
-    if *event.kind.without_message() == event.kind && !matches!(event.kind, EventKind::Moving(_)) {
+    let names_a_node = matches!(event.kind, EventKind::Moving(_) | EventKind::Migrating(_) | EventKind::Migrated(_));
+    if *event.kind.without_message() == event.kind && !names_a_node {
         return format!("{event}\n");
     }
     let description = event.kind.to_string();

@@ -1,4 +1,4 @@
-//! A worker's requests for data that only members have. They are its own, so it checks the user's rights itself.
+//! A node's requests for data that other members have. They are its own, so it checks the user's rights itself.
 
 use super::peer_pool::PeerKey;
 use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole, State};
@@ -46,7 +46,7 @@ async fn on_any_member<Response: Future<Output = Result<Vec<u8>, Arc<ClientError
 ) -> Result<Vec<u8>, Refusal> {
     let state = server.state();
     let (mut failures, mut faults) = (Vec::new(), 0);
-    for node in members_to_try(&state) {
+    for node in members_to_try(&state).into_iter().filter(|node| node.id != server.node()) {
         let Ok(dial) = format!("tls!{}", node.address).parse() else { continue };
         let key = PeerKey { dial, user: ANONYMOUS_USER.to_owned(), removed: state.nodes.removed_ids().collect() };
         match timeout(limit, attempt(key.clone())).await {
@@ -61,7 +61,7 @@ async fn on_any_member<Response: Future<Output = Result<Vec<u8>, Arc<ClientError
             }
         }
     }
-    let message = format!("this worker cannot read {path} on any member ({})", failures.join("; "));
+    let message = format!("this node cannot read {path} on any member ({})", failures.join("; "));
     if faults > 0 && faults == failures.len() {
         return Err(Refusal::fault(message));
     }

@@ -19,7 +19,7 @@ use super::core::{events, streams};
 use super::forward;
 use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{
-    Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation,
+    Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation, Vm,
 };
 use crate::engine::storage::archive::Archive;
 use crate::text::columns::Table;
@@ -164,7 +164,7 @@ static VERBS: &[Verb] = &[
     verb!("promote", NodeVerb::Promote, "make this node a voter"),
     verb!("demote", NodeVerb::Demote, "make this node a learner: it replicates the log but does not vote"),
     verb!("cordon", NodeVerb::Cordon, "place no more VMs here and restart none that has ended; running VMs stay"),
-    verb!("drain", NodeVerb::Drain, "place no more VMs here and move the existing ones away, one at a time"),
+    verb!("drain", NodeVerb::Drain, "place no more VMs here and move the existing ones away, live if possible"),
     verb!("undrain", NodeVerb::Undrain, "accept VMs again; ends a cordon or a drain"),
     verb!("uncordon", NodeVerb::Undrain, "same as undrain"),
     verb!("leave", NodeVerb::Leave, "drain this node, then remove it from the cluster"),
@@ -235,8 +235,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("schedule", node.schedule)
         .line("vms", request.state.vms.count_on(node.id))
         .optional_line("moving", node.moving.map(|vm| format!("vms/{vm}")))
+        .optional_line("migrating-out", vm_paths(request.state.vms.migrating_from(node.id)))
+        .optional_line("migrating-in", vm_paths(request.state.vms.migrating_to(node.id)))
         .optional_line("labels", Some(node.labels.join(",")).filter(|labels| !labels.is_empty()))
         .optional_line("arch", Some(&node.arch).filter(|arch| !arch.is_empty()))
+        .optional_line("cpu-models", Some(node.platform.cpu_models.join(" ")).filter(|models| !models.is_empty()))
+        .optional_line("shared-storage", node.platform.shared_storage.as_deref())
         .line("memory", size::print(node.memory_bytes))
         .line("memory-ratio", percent::print(node.ratios.memory_percent))
         .line("memory-promised", size::print(allocated.memory_bytes))
@@ -289,6 +293,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         }
     }
     Ok(text.print())
+}
+
+fn vm_paths<'a>(vms: impl Iterator<Item = &'a Arc<Vm>>) -> Option<String> {
+    let paths: Vec<String> = vms.map(|vm| format!("vms/{}", vm.id)).collect();
+    (!paths.is_empty()).then(|| paths.join(" "))
 }
 
 /// The node's last known state: up, down after a clean shutdown, or lost.

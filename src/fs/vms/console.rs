@@ -1,5 +1,6 @@
 //! `vms/ID/console`: the serial console, full duplex through one open.
 
+use super::following;
 use crate::engine::hypervisor::Console;
 use crate::engine::state::VmId;
 use crate::fs::core::exclusive::Checkout;
@@ -20,6 +21,10 @@ const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens the file. The console is attached at the first read or write.
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    following::open(request, mode, open_on_current_node)
+}
+
+fn open_on_current_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_vm_file(request, "console", mode, None)? {
         return Ok(forwarded);
     }

@@ -6,8 +6,10 @@ mod console;
 mod disk;
 mod efivars;
 pub(super) mod exec;
+mod following;
 mod health;
 mod ip;
+mod migration;
 mod publish;
 mod render;
 mod snapshots;
@@ -291,6 +293,18 @@ static VERBS: &[Verb] = &[
         attributes: &["snapshot", "name", "version", "id"],
         help: "create a stopped VM called name= whose disk is a copy of a snapshot",
         action: VerbAction::Command(snapshots::clone),
+    },
+    Verb {
+        name: "migrate",
+        attributes: &["node", "bandwidth", "version", "id"],
+        help: "move it to another node while it runs; bandwidth= limits the bytes per second",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, migration::verb(attributes)?)),
+    },
+    Verb {
+        name: "migrate-cancel",
+        attributes: CONDITIONS,
+        help: "cancel its migration; it keeps running on its node",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::MigrateCancel)),
     },
 ];
 

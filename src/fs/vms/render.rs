@@ -1,5 +1,6 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
+use super::migration;
 use crate::engine::state::vm::HEALTH_RESTARTS_MAX;
 use crate::engine::state::{HealthCheck, Snapshot, State, Vm, VmId, VmSpec};
 use crate::fs::core::listing::{Listing, ListingFormat};
@@ -45,6 +46,20 @@ fn disk_write_error(vm: &Vm) -> Option<&str> {
     vm.disk_write.as_ref().map(|write| &*write.error).filter(|error| !error.is_empty())
 }
 
+fn machine_type(vm: &Vm) -> Option<&str> {
+    vm.hardware.as_ref().map(|hardware| hardware.machine_type.as_str())
+}
+
+/// The model that the guest has, or else the one that is set for its next start.
+fn cpu_model(vm: &Vm) -> Option<&str> {
+    let running = vm.hardware.as_ref().filter(|_| vm.is_active());
+    running.map(|hardware| hardware.cpu_model.as_str()).or(vm.effective_spec().cpu_model.as_deref())
+}
+
+fn storage(vm: &Vm) -> Option<&'static str> {
+    vm.shared_storage.is_some().then_some("shared")
+}
+
 fn port_list(ports: &[impl ToString]) -> Option<String> {
     let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
     (!ports.is_empty()).then(|| ports.join(" "))
@@ -75,7 +90,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line(
             "moving-to",
             vm.reserved.and_then(|id| request.state.nodes.get(id)).map(|node| node.name.as_str()),
-        )
+        );
+    let text = migration::add_status_lines(text, request.state, vm)
         .optional_line("disk-from", disk_from(request.state, vm))
         .optional_line("disk-trouble", vm.disk_copy_error.as_deref())
         .optional_line("disk-write", vm.disk_write.as_ref().map(|write| write.status))
@@ -97,10 +113,13 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
         .optional_line("firmware", current.firmware)
         .optional_line("cdrom", current.cdrom.as_deref())
+        .optional_line("machine-type", machine_type(vm))
+        .optional_line("cpu-model", cpu_model(vm))
         .line("cpus", current.cpus)
         .line("memory", size::print(current.memory_bytes))
         .optional_line("next-start", current.pending_changes(&vm.spec))
         .optional_line("disk", current.disk_bytes.map(size::print))
+        .optional_line("storage", storage(vm))
         .optional_line("snapshots", Some(vm.snapshots.len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
         .line("pool", vm.spec.pool())
@@ -170,22 +189,26 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
     if let Some(object) = json.as_object_mut() {
         object.insert("spec".to_owned(), visible_spec(vm, sees_commands).to_json());
         object.insert("health".to_owned(), vm.health().map(|health| health.to_string()).into());
-        object.extend(snapshot_entries(vm));
+        object.extend(optional_entries(state, vm));
         object.extend(vm.is_uncommitted().then(|| ("uncommitted".to_owned(), true.into())));
     }
     json
 }
 
 /// The keys that a VM's `json` has only if there is something to show.
-fn snapshot_entries(vm: &Vm) -> impl Iterator<Item = (String, Value)> {
+fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Value)> {
     let snapshots = (!vm.snapshots.is_empty()).then(|| vm.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
         ("snapshots", snapshots),
         ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),
         ("disk_job_error", vm.disk_job_error.as_deref().map(Value::from)),
+        ("machine_type", machine_type(vm).map(Value::from)),
+        ("cpu_model", cpu_model(vm).map(Value::from)),
+        ("storage", storage(vm).map(Value::from)),
     ];
-    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
+    let entries = entries.into_iter().chain(migration::json_entries(state, vm));
+    entries.filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
 
 fn snapshot_json(snapshot: &Snapshot) -> Value {

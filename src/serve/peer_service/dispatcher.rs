@@ -1,4 +1,4 @@
-//! Dispatches incoming peer connections to Raft, the leader's log, the 9P server or the RPC handlers.
+//! Dispatches incoming peer connections to Raft, the leader's log, the 9P server, the agent or the RPC handlers.
 
 use super::{ServiceState, rpc};
 use crate::engine::log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderResponse};
@@ -14,6 +14,12 @@ use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a migration channel waits for the agent. A drain resumes at the agent's first report, before it has
+/// finished starting.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles incoming peer connections. Until the log is open, it serves only Raft messages and the history
 /// database.
@@ -100,6 +106,17 @@ impl PeerHandler for PeerDispatcher {
         Box::pin(async move {
             let none = || Refusal::again("busy: this node is starting, or is a worker");
             dispatcher.0.archive_server.get().ok_or_else(none)?.handle(request).await
+        })
+    }
+
+    fn accept_migration(&self, stream: ServerStream, caller: CertInfo) -> BoxFuture<'static, Result<(), String>> {
+        let service = self.0.clone();
+        Box::pin(async move {
+            let agent = timeout(AGENT_TIMEOUT, service.agent.wait()).await.ok();
+            let (opened, agent) = service.opened.get().zip(agent).ok_or("the node is starting")?;
+            let from = opened.engine.state().nodes.for_certificate(&caller.name, caller.node).map(|node| node.id);
+            let from = from.ok_or_else(|| format!("node '{}' is not in this cluster", caller.name))?;
+            agent.accept_migration(from, Box::new(stream)).await
         })
     }
 

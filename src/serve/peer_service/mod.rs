@@ -13,6 +13,8 @@ use super::tasks::start_once;
 use crate::cluster::ca;
 use crate::cluster::member_file::Member;
 use crate::engine::Engine;
+use crate::engine::agent::{Agent, ConnectForMigration};
+use crate::engine::hypervisor::Channel;
 use crate::engine::log::forward::MemberTransport;
 use crate::engine::log::{RaftLog, RaftRpcHandler};
 use crate::engine::state::{Node, NodeRole, State};
@@ -22,6 +24,7 @@ use crate::ninep::identity::Identity;
 use crate::ninep::tls::PeerAcceptor;
 use crate::ninep::tls::cert_info::CertInfo;
 use crate::ninep::tls::revoked_nodes::RevokedNodes;
+use crate::peers::connect::connect_for_migration;
 use crate::peers::leader_client::LeaderClient;
 use crate::peers::listener::{self, PeerHandler};
 use crate::peers::raft_transport::RaftTransport;
@@ -35,7 +38,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 /// This node's side of all node-to-node communication.
 pub(super) struct PeerService {
@@ -59,6 +62,7 @@ struct ServiceState {
     membership_seq: watch::Sender<u64>,
     archive_server: OnceLock<ArchiveServer>,
     opened: OnceLock<OpenLog>,
+    agent: SetOnce<Agent>,
     ninep_acceptor: OnceLock<NinepDispatcher>,
 }
 
@@ -89,6 +93,7 @@ impl PeerService {
             membership_seq: watch::Sender::new(0),
             archive_server: OnceLock::new(),
             opened: OnceLock::new(),
+            agent: SetOnce::new(),
             ninep_acceptor: OnceLock::new(),
         });
         let mut service = PeerService { state, identity, peers, port: 0 };
@@ -135,6 +140,24 @@ impl PeerService {
     /// Lets the other members fetch this node's history database.
     pub(super) fn serve_archive(&self, archive: Archive) {
         let _first = self.state.archive_server.set(ArchiveServer::new(archive, self.raft_handler()));
+    }
+
+    /// Creates the agent's callback that opens migration channels.
+    pub(super) fn migration_connector(&self, engine: &Engine) -> ConnectForMigration {
+        let (identity, engine) = (self.identity.clone(), engine.clone());
+        Arc::new(move |node| {
+            let identity = identity.clone();
+            let address = engine.state().nodes.get(node).map(|node| node.address.clone());
+            Box::pin(async move {
+                let address = address.ok_or_else(|| format!("node {node} is no longer in this cluster"))?;
+                Ok(Box::new(connect_for_migration(&identity, &address, node.0).await?) as Channel)
+            })
+        })
+    }
+
+    /// Lets other nodes open migration channels to this agent.
+    pub(super) fn serve_migrations(&self, agent: &Agent) {
+        let _first = self.state.agent.set(agent.clone());
     }
 
     /// Enables the requests that need an open log.

@@ -118,6 +118,8 @@ impl Fixture {
             set_log_filter: Arc::new(|_| Ok(())),
             create_join_token: Arc::new(|| Err(blixard::text::Refusal::fault("nobody joins here"))),
             open_remote_disk: Arc::new(|_node, _vm| futures::stream::empty().boxed()),
+            connect_for_migration: Arc::new(|_node| Box::pin(async { Err("there is no other node".to_owned()) })),
+            shared_dir: None,
             input_store: None,
             key_store: None,
             adapters: vec![Arc::new(FaultyAdapter {

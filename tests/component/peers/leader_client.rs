@@ -7,6 +7,7 @@ use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
 use blixard::ninep::tls::{self, HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
 use blixard::peers::archive::{ArchiveOffer, ArchiveRequest};
+use blixard::peers::connect::connect_for_migration;
 use blixard::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass, RESPONSE_TIMEOUT};
 use blixard::peers::listener;
 use blixard::peers::listener::{JOINS_MAX, PeerHandler};
@@ -18,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -79,6 +80,13 @@ impl PeerHandler for Echo {
         Box::pin(std::future::ready(Ok(ArchiveOffer::Usable)))
     }
 
+    fn accept_migration(&self, mut stream: ServerStream, cert: CertInfo) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(async move {
+            stream.write_all(cert.name.as_bytes()).await.unwrap_or_default();
+            stream.shutdown().await.map_err(|error| error.to_string())
+        })
+    }
+
     fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
         Box::pin(std::future::ready(PeerResponse::Refused(Refusal::denied(JOIN_REFUSAL))))
     }
@@ -92,7 +100,7 @@ struct Fixture {
     stop: CancellationToken,
     echo: Arc<Echo>,
     _silent: TcpListener,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 const RESPONSIVE: u64 = 1;
@@ -115,7 +123,7 @@ impl Fixture {
         let client = LeaderClient::new(identity, peers);
         let echo = Arc::new(Echo::default());
         tokio::spawn(listener::serve(port, acceptor, echo.clone(), stop.clone()));
-        Fixture { client, address, authority_sha256, stop, echo, _silent: silent, _dir: dir }
+        Fixture { client, address, authority_sha256, stop, echo, _silent: silent, dir }
     }
 
     async fn request(&self, raft: u64, class: LeaderRequestClass, payload: &[u8]) -> Result<Vec<u8>, LeaderCallError> {
@@ -203,6 +211,21 @@ async fn abandoned_request_is_cancelled_on_the_server() {
     // A request that arrives at the instant of a failure counts as queued behind it.
     tokio::time::advance(TICK).await;
     assert_eq!(instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next")).await.unwrap(), b"next");
+}
+
+#[tokio::test]
+async fn a_migration_channel_joins_a_node_and_the_intended_source() {
+    let Fixture { address, dir, .. } = &Fixture::new().await;
+    let (node, user) = (ca::node_identity(dir.path()), dir.path().join("root.pem"));
+    std::fs::write(&user, ca::issue_user_identity(dir.path(), "root", None).unwrap()).unwrap();
+    std::fs::set_permissions(&user, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    let [node, user] = [node, user].map(|path| Identity::read(&path).unwrap());
+    for (identity, expected) in [(&node, "alpha"), (&user, "")] {
+        let (mut channel, mut received) = (connect_for_migration(identity, address, 1).await.unwrap(), String::new());
+        let _closed = with_timeout("the end of the channel", channel.read_to_string(&mut received)).await;
+        assert_eq!(received, expected);
+    }
+    assert!(connect_for_migration(&node, address, 2).await.unwrap_err().contains("is not node 2"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -65,6 +65,10 @@ impl PeerHandler for Echo {
         Box::pin(std::future::ready(Ok(ArchiveOffer::Usable)))
     }
 
+    fn accept_migration(&self, _stream: ServerStream, _cert: CertInfo) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
         Box::pin(std::future::ready(PeerResponse::Refused(Refusal::denied("no permission"))))
     }

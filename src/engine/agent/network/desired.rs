@@ -40,6 +40,10 @@ impl DesiredNetwork {
                 Some(guest) => self.topology.guests.insert(id, guest.clone()) != Some(guest),
                 None => self.topology.guests.remove(&id).is_some(),
             };
+            changed |= match now.is_some_and(|vm| self.is_incoming(vm)) {
+                true => self.topology.incoming.insert(id),
+                false => self.topology.incoming.remove(&id),
+            };
             changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
             let [old, new] = [before, now].map(|vm| vm.and_then(|vm| vm.name.clone().zip(vm.ip)));
             if old != new {
@@ -84,11 +88,17 @@ impl DesiredNetwork {
         old != self.topology.pools
     }
 
+    fn is_incoming(&self, vm: &Vm) -> bool {
+        vm.migration.is_some_and(|migration| migration.target == self.node)
+    }
+
     /// A VM counts from before its process is created until that is gone.
     fn guest(&self, state: &State, vm: &Vm) -> Option<Guest> {
-        let address = vm.ip.filter(|_| vm.node == Some(self.node) && vm.is_active())?;
+        let is_here = vm.node == Some(self.node) && vm.is_active();
+        let address = vm.ip.filter(|_| is_here || self.is_incoming(vm))?;
         let pool = state.ipam.pool(vm.spec.pool())?.id();
-        let ports = vm.spec.publish.iter().map(|forward| port(forward, address)).collect();
+        // Published ports stay with the source of a migration until the switch-over.
+        let ports = vm.spec.publish.iter().filter(|_| is_here).map(|forward| port(forward, address)).collect();
         let allowed = vm.spec.allow.iter().map(allowed_port).collect();
         // Without a filter the checks need no rule, and changing them needs no pass.
         let checks = vm.spec.checks.iter().filter(|_| !vm.spec.allow.is_empty());

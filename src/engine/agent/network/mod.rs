@@ -206,13 +206,14 @@ pub(super) fn link_settings(shared: &AgentShared, state: &State, pool: &Pool) ->
     Nic { dns, search, mtu: pool.mtu(), ..Nic::default() }
 }
 
-/// Waits until the rules and services of a starting VM are in place. Its tap must exist, and its process must not.
+/// Waits until the rules and services of a starting or incoming VM are in place. Its tap must exist, and its process
+/// must not.
 pub(super) async fn prepare(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError> {
     let network = &shared.network;
     let Some(reconciler) = &network.reconciler else { return Ok(()) };
     if shared.host.services == ServiceMode::UserMode {
         let state = shared.engine.state();
-        return check_user_mode_restrictions(&state, vm).and_then(|()| check_user_mode_ports(&state, vm));
+        return check_user_mode_restrictions(&state, vm).and_then(|()| check_late_ports(shared, vm));
     }
     let (request, mut status) = (network.request_pass(), network.status.subscribe());
     tokio::select! {
@@ -221,7 +222,7 @@ pub(super) async fn prepare(shared: &AgentShared, vm: u64) -> Result<(), Hypervi
         mut reconciler = reconciler.lock() => reconciler.pass(shared).await,
     }
     let failure = network.status.borrow().report.failures.get(&vm).cloned();
-    failure.map_or(Ok(()), |failure| Err(HypervisorError::Transient(failure)))
+    failure.map_or_else(|| check_late_ports(shared, vm), |failure| Err(HypervisorError::Transient(failure)))
 }
 
 /// Checks the tap of a process that was just started or adopted. Under user-mode networking, hands it its published
@@ -251,16 +252,27 @@ fn check_user_mode_restrictions(state: &State, vm: u64) -> Result<(), Hypervisor
     user_mode::check_sources(&ports, &allowed).map_err(HypervisorError::Transient)
 }
 
-/// QEMU binds the ports only after it has started, which is too late to refuse the start.
-fn check_user_mode_ports(state: &State, vm: u64) -> Result<(), HypervisorError> {
+/// Tries the ports that are bound too late to refuse the start: by QEMU under user-mode networking, or at the
+/// switch-over of a migration.
+fn check_late_ports(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError> {
+    let state = shared.engine.state();
     let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
+    let is_user_mode = shared.host.services == ServiceMode::UserMode;
+    let should_probe = match vm.node.zip(vm.migration) {
+        // A source on this machine holds the ports itself.
+        Some((source, migration)) => overlay::are_apart(&state, migration.target, source),
+        None => is_user_mode,
+    };
     let failed = |reason: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {reason}"));
-    vm.spec.publish.iter().map(|forward| desired::port(forward, address)).try_for_each(|port| {
-        if port.host.is_ipv6() {
+    for port in vm.spec.publish.iter().map(|forward| desired::port(forward, address)) {
+        if is_user_mode && port.host.is_ipv6() {
             return Err(failed(&"user-mode networking publishes only IPv4 ports; run the node as root"));
         }
-        port.reserve().map(drop).map_err(|error| failed(&error))
-    })
+        if should_probe {
+            port.reserve().map_err(|error| failed(&error))?;
+        }
+    }
+    Ok(())
 }
 
 /// Stops the services when the node shuts down, and removes the rules unless a guest still depends on them.

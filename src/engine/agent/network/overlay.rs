@@ -47,6 +47,12 @@ fn endpoint(state: &State, vm: &Vm) -> Option<(u64, Endpoint)> {
     Some((state.ipam.pool(vm.spec.pool())?.id(), Endpoint { node: node.0, mac: mac_bytes(vm.id.0), address }))
 }
 
+/// True if the two nodes are on different machines, as far as their addresses show.
+pub(super) fn are_apart(state: &State, one: NodeId, other: NodeId) -> bool {
+    let nodes = [one, other].into_iter().filter_map(|id| state.nodes.get(id));
+    !hosts(one, nodes.map(|node| (node.id, node.address.as_str()))).is_empty()
+}
+
 /// The hosts in the nodes' `HOST!PORT`, without the other nodes of this machine. None at all if only `own` remains.
 fn hosts<'a>(own: NodeId, addresses: impl Iterator<Item = (NodeId, &'a str)>) -> BTreeMap<u64, String> {
     let mut hosts: BTreeMap<u64, String> =

@@ -29,7 +29,7 @@ impl UserMode {
     pub(super) async fn apply(&mut self, shared: &AgentShared, topology: &Topology) -> Report {
         self.0.retain(|vm, _| topology.guests.contains_key(vm));
         let (mut report, mut updates) = (Report::default(), Vec::new());
-        for (vm, guest) in &topology.guests {
+        for (vm, guest) in topology.guests.iter().filter(|(vm, _)| !topology.incoming.contains(vm)) {
             let Some(instance) = shared.instances.get(VmId(*vm)) else { continue };
             let is_connected = !topology.is_isolated(guest);
             if !is_connected {

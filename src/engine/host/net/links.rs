@@ -9,7 +9,9 @@ use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
 use rtnetlink::{Error, Handle, LinkBridge, LinkUnspec};
 use rustix::io::Errno;
@@ -187,6 +189,22 @@ pub(super) fn delete_neighbour(index: u32, address: IpAddr) -> Result<(), HostEr
     }));
     let deleted = request(|handle| handle.neighbours().del(message).execute());
     ignoring(Errno::NOENT, deleted).map_err(failed(format_args!("delete the neighbour entry of {address}")))
+}
+
+/// Sends an ARP request or a neighbour solicitation, unless the link is missing.
+pub(super) fn resolve_neighbour(name: &str, address: IpAddr) -> Result<(), HostError> {
+    let Some(index) = index_of(name)? else { return Ok(()) };
+    delete_neighbour(index, address)?;
+    let requested = request(|handle| {
+        handle
+            .neighbours()
+            .add(index, address)
+            .state(NeighbourState::None)
+            .flags(NeighbourFlags::Use)
+            .replace()
+            .execute()
+    });
+    requested.map_err(failed(format_args!("resolve {address}")))
 }
 
 /// The host's addresses, each with the index of its interface.

@@ -65,6 +65,8 @@ pub struct Services {
     udp_forwards: UdpForwards,
     tunnels: Tunnels,
     servers: Servers,
+    /// The guests that were migrating to this host at the last pass.
+    incoming: BTreeSet<u64>,
     /// False once every guest's tap is known to be up. A previous run may have left some down.
     may_have_disconnected: bool,
 }
@@ -80,12 +82,15 @@ impl Services {
             udp_forwards: UdpForwards::new(),
             tunnels: Tunnels::new(&options.names),
             servers: Servers::new(options.names.clone(), options.dns_upstream.clone()),
+            incoming: BTreeSet::new(),
             may_have_disconnected: true,
         }
     }
 
     /// Makes one pass. A part that fails does not hold up the others.
     pub async fn apply(&mut self, topology: &Topology, hosts: &HostNames) -> Report {
+        // A migrated guest is unreachable until this is done, so it does not wait for nft or a name server.
+        self.tunnels.follow_vms(topology).await;
         let (mut report, mut topology) = (Report::default(), topology.clone());
         let withheld = withhold_tunnel_port(&mut topology);
         for (vm, error) in withheld.into_iter().chain(self.reservations.update(&mut topology.guests)) {
@@ -106,6 +111,7 @@ impl Services {
         }
         self.connect_guests(&topology, routed.is_ok(), &mut report).await;
         self.connect_nodes(&topology, routed.is_ok(), &mut report).await;
+        self.announce_gateways(&topology).await;
         report.warnings.extend(self.servers.update(&topology, hosts).await);
         report
     }
@@ -170,6 +176,19 @@ impl Services {
         } else if topology.tunnelled_pools().next().is_some() {
             report.warnings.push("overlay pools do not reach other nodes until the firewall rules are loaded".into());
             report.warnings.extend(self.tunnels.retain(BTreeSet::new()).await.err().map(|error| error.0));
+        }
+    }
+
+    /// Resolves the address of each guest that has just migrated here. The request gives the guest its gateway's MAC,
+    /// which differs between nodes unless the pool is an overlay.
+    async fn announce_gateways(&mut self, topology: &Topology) {
+        let before = std::mem::replace(&mut self.incoming, topology.incoming.clone());
+        let arrived = before.difference(&topology.incoming).filter_map(|vm| topology.guests.get(vm));
+        for guest in arrived.filter(|guest| !topology.overlay.segments.contains_key(&guest.pool)) {
+            let (bridge, address) = (self.names.bridge(guest.pool), guest.address);
+            if let Err(error) = blocking(move || links::resolve_neighbour(&bridge, address)).await {
+                tracing::warn!(%error, %address, "a migrated guest may lose its gateway for a minute");
+            }
         }
     }
 

@@ -10,8 +10,10 @@ use std::net::IpAddr;
 pub struct Topology {
     /// All pools, by id.
     pub pools: BTreeMap<u64, Pool>,
-    /// The VMs that run or are starting on this host, by id.
+    /// The VMs that run on this host, are starting on it or are migrating to it, by id.
     pub guests: BTreeMap<u64, Guest>,
+    /// The guests that are migrating to this host. Their traffic still goes to their source.
+    pub incoming: BTreeSet<u64>,
     pub overlay: Overlay,
 }
 

@@ -87,9 +87,10 @@ impl Drop for SessionRef {
 /// The refusal for a failed request to the guest agent.
 pub(super) fn guest_failure(error: &ClientError) -> Refusal {
     match error {
-        ClientError::Closed(_) | ClientError::Lost(_) => {
-            Refusal::new(Code::HostDown, "lost the connection to the guest agent: the VM has stopped or rebooted")
-        }
+        ClientError::Closed(_) | ClientError::Lost(_) => Refusal::new(
+            Code::HostDown,
+            "lost the connection to the guest agent: the VM has stopped, rebooted or migrated",
+        ),
         ClientError::TimedOut(_) => Refusal::timed_out("timed out: the guest agent did not answer"),
         other => Refusal::fault(format!("the guest agent failed: {other}")),
     }

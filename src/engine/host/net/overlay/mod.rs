@@ -101,6 +101,15 @@ impl Tunnels {
         warnings
     }
 
+    /// Updates only the VMs' entries, in the tunnels that are in place. `update` repairs and reports one that fails.
+    pub(super) async fn follow_vms(&mut self, topology: &Topology) {
+        let tunnels: Vec<Tunnel> = self.applied.values().map(|(tunnel, _)| tunnel.clone()).collect();
+        for tunnel in tunnels {
+            let Some(endpoints) = topology.overlay.endpoints.get(&tunnel.pool) else { continue };
+            self.may_have_others |= self.update_one(tunnel, endpoints.clone()).await.is_err();
+        }
+    }
+
     /// Resolves when a device has been deleted or a host name is due to be looked up again. Cancel safe.
     pub(super) async fn disturbed(&mut self) {
         let is_own = |name: &str| self.names.pool_of_tunnel(name).or(self.names.pool_of_bridge(name)).is_some();

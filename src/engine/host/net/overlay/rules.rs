@@ -2,7 +2,7 @@
 
 use super::{SOURCE_PORTS, VXLAN_PORT};
 use crate::engine::host::net::names::{DEVICE_PREFIX, GATEWAY_MAC, Names, node_mac};
-use crate::engine::host::net::nft_syntax::{base_chain, chain, family, set};
+use crate::engine::host::net::nft_syntax::{any_of, base_chain, chain, family, set};
 use crate::engine::host::net::topology::Topology;
 use std::net::IpAddr;
 
@@ -36,7 +36,7 @@ pub(in crate::engine::host::net) fn port_chains(
     Some(parts.concat())
 }
 
-/// The chains for the `bridge` table, which see each frame before it enters a tunnel.
+/// The chains for the `bridge` table. All but `stale_macs` see a frame before it enters a tunnel.
 pub(in crate::engine::host::net) fn frame_chains(names: &Names, topology: &Topology) -> Option<String> {
     let (mut chains, mut jumps) = (String::new(), Vec::new());
     for (id, pool) in topology.tunnelled_pools() {
@@ -45,7 +45,29 @@ pub(in crate::engine::host::net) fn frame_chains(names: &Names, topology: &Topol
         chains += &chain(&format!("tunnel_{id}"), rules.chain(rewrites(topology.overlay.node)).collect());
         jumps.push(format!("oifname \"{}\" goto tunnel_{id}", names.tunnel(id)));
     }
-    (!jumps.is_empty()).then(|| chains + &base_chain("postrouting", "filter hook postrouting priority 0", jumps))
+    if jumps.is_empty() {
+        return None;
+    }
+    chains += &base_chain("stale_macs", "filter hook prerouting priority -250", stale_mac_rules(names, topology));
+    Some(chains + &base_chain("postrouting", "filter hook postrouting priority 0", jumps))
+}
+
+/// Delivers the frames of a guest whose neighbour cache dates from before its migration. It has the gateway's MAC for
+/// its former node, and the tunnel's MAC for this one.
+fn stale_mac_rules(names: &Names, topology: &Topology) -> Vec<String> {
+    let (own, gateway) = (topology.overlay.node, hex(GATEWAY_MAC, ":"));
+    let frames_to = |mac: &str| format!("ether daddr {mac} iifname \"{}*\"", names.prefix());
+    let to_other_nodes = topology.tunnelled_pools().filter_map(|(id, pool)| {
+        let others = topology.overlay.segments.get(&id)?.node_addresses.iter().filter(|(node, _)| **node != own);
+        let macs = any_of(others.map(|(node, address)| format!("{address} : {}", hex(node_mac(*node), ":"))))?;
+        let (ip, network) = (family(pool.network.ip()), pool.network);
+        Some(format!("{} {ip} saddr {network} ether daddr set {ip} daddr map {macs}", frames_to(&gateway)))
+    });
+    to_other_nodes.chain([format!("{} meta pkttype set host", frames_to(&hex(node_mac(own), ":")))]).collect()
+}
+
+fn hex(mac: [u8; 6], separator: &str) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(separator)
 }
 
 /// Each node serves its own guests.
@@ -64,7 +86,6 @@ fn router_rules(router: IpAddr) -> Vec<String> {
 /// Replaces the gateway's MAC with the node's in the host's own frames. `@th,208,48` is the link-layer address option
 /// of neighbour discovery.
 fn rewrites(node: u64) -> [String; 3] {
-    let hex = |mac: [u8; 6], separator: &str| mac.map(|byte| format!("{byte:02x}")).join(separator);
     let [gateway, own] = [GATEWAY_MAC, node_mac(node)].map(|mac| hex(mac, ":"));
     let [raw_gateway, raw_own] = [GATEWAY_MAC, node_mac(node)].map(|mac| hex(mac, ""));
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";

@@ -1,0 +1,174 @@
+//! Random verbs, reports and node failures, against a model of where each run of a VM is.
+
+use super::*;
+use crate::cluster::{VM_MEMORY_BYTES, node_up};
+use crate::reschedule::{expire_lease, renew, renew_first};
+use blixard::engine::state::restore::FirstNode;
+use blixard::engine::state::{ActualState, DiskJobOutcome, Entry, HaPolicy, NodeScheduleState, State};
+use proptest::prelude::*;
+use proptest::sample::select;
+
+const VMS: u64 = 5;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Verb(u64, VmVerb),
+    /// The next report of a working agent.
+    Agent(u64),
+    Crash(u64),
+    /// A report from any node, whose id is `age` below that of the VM's migration.
+    Report {
+        vm: u64,
+        node: u64,
+        age: u64,
+        report: MigrationReport,
+    },
+    Node(u64, NodeVerb),
+    Lose(u64),
+    Down(u64),
+    Up(u64, &'static str),
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let (vm, node) = (|| 1..=VMS, || BETA..=DELTA);
+    let resize = set(SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES / 2), ..SpecChanges::default() });
+    let verbs =
+        vec![VmVerb::MigrateCancel, VmVerb::Start, VmVerb::Kill, VmVerb::Restart, VmVerb::Delete, SNAPSHOT, resize];
+    let verbs = prop_oneof![select(vec!["", "beta", "gamma", "delta"]).prop_map(migrate), select(verbs)];
+    let reports = select(vec![RECEIVED, failure(), MigrationReport::Progress(Default::default())]);
+    let node_verbs = select(vec![NodeVerb::Drain, NodeVerb::Undrain, NodeVerb::Forget]);
+    prop_oneof![
+        10 => (vm(), verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
+        10 => vm().prop_map(Step::Agent),
+        1 => vm().prop_map(Step::Crash),
+        6 => (vm(), node(), 0_u64..2, reports)
+            .prop_map(|(vm, node, age, report)| Step::Report { vm, node, age, report }),
+        3 => (node(), node_verbs).prop_map(|(node, verb)| Step::Node(node, verb)),
+        1 => node().prop_map(Step::Lose),
+        1 => node().prop_map(Step::Down),
+        3 => (node(), select(vec!["boot-1", "boot-1", "boot-2"])).prop_map(|(node, boot)| Step::Up(node, boot)),
+    ]
+}
+
+/// One VM for each kind of disk and `ha=`.
+fn populated() -> Cluster {
+    let mut cluster = four_nodes();
+    let large = |spec| VmSpec { memory_bytes: VM_MEMORY_BYTES / 4, ..spec };
+    run_on_beta(&mut cluster, large(with_disk()));
+    share_storage(&mut cluster);
+    for spec in [spec(), with_disk()] {
+        run_on_beta(&mut cluster, VmSpec { ha: HaPolicy::Restart, ..spec.clone() });
+        run_on_beta(&mut cluster, large(spec));
+    }
+    cluster
+}
+
+fn agent_step(cluster: &mut Cluster, id: u64) {
+    let vm = cluster.expect_vm(id).clone();
+    let report = match (vm.actual, vm.disk_job, vm.disk_move) {
+        _ if vm.migration.is_some() => return target_reports(cluster, id, RECEIVED),
+        (ActualState::Stopping, ..) => VmReport::Ended,
+        (ActualState::Deleting, ..) => VmReport::Removed,
+        (_, _, Some(disk)) => VmReport::DiskHere { copy: disk.copy },
+        (_, Some(job), _) => {
+            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { stored_bytes: 1, was_frozen: false } }
+        }
+        (ActualState::Starting, ..) => {
+            node_report(cluster, id, hardware()).unwrap();
+            VmReport::Started { pid: 7 }
+        }
+        (ActualState::Failed, ..) => VmReport::RetryDue,
+        _ => return,
+    };
+    node_report(cluster, id, report).unwrap();
+}
+
+/// Refusals are expected. The fixture checks the invariants after each entry.
+fn apply_step(cluster: &mut Cluster, step: Step) {
+    let state = cluster.state.clone();
+    let exists = |node| state.nodes.get(NodeId(node)).is_some();
+    let has_agent =
+        |vm| state.vms.get(VmId(vm)).and_then(|vm| state.nodes.get(vm.node?)).is_some_and(|at| at.is_live());
+    match step {
+        Step::Verb(vm, verb) => drop(cluster.verb(vm, verb)),
+        Step::Agent(vm) if has_agent(vm) => agent_step(cluster, vm),
+        Step::Crash(vm) if has_agent(vm) => drop(node_report(cluster, vm, crate::transitions::failed(true))),
+        Step::Report { vm, node, age, report } if exists(node) && cluster.find_vm(vm).is_some() => {
+            let id = cluster.expect_vm(vm).migration.map_or(state.seq(), |migration| migration.id) - age;
+            drop(report_from(cluster, node, vm, id, report));
+        }
+        Step::Node(node, verb) => drop(cluster.submit(user("root"), node_verb(node, verb))),
+        Step::Lose(node) if exists(node) => expire_lease(cluster, node),
+        Step::Down(node) if exists(node) => drop(submit_from(cluster, node, Command::NodeDown)),
+        Step::Up(node, boot) if exists(node) => {
+            submit_from(cluster, node, node_up(boot)).unwrap();
+            renew(cluster, node);
+        }
+        _ => {}
+    }
+}
+
+/// A run changes its node and epoch exactly when the target of its pending migration reports `Received`.
+fn check_step(before: &State, step: &Step, after: &State) {
+    for (old, new) in after.vms.iter().map(|new| (before.vms.get(new.id).unwrap(), new)) {
+        let switched = old.migration.filter(|migration| match step {
+            Step::Agent(vm) => *vm == old.id.0,
+            Step::Report { vm, node, age: 0, report: MigrationReport::Received { .. } } => {
+                (*vm, *node) == (old.id.0, migration.target.0)
+            }
+            _ => false,
+        });
+        if new.is_active() && new.generation == old.generation {
+            let expected = switched.map_or((old.node, old.migration_epoch), |done| (Some(done.target), done.id));
+            assert_eq!((new.node, new.migration_epoch), expected, "vm {}", new.id);
+        }
+        assert_eq!(new.shared_storage, old.shared_storage);
+        assert!(new.shared_storage.is_none() || (new.node.is_some() && new.disk == old.disk), "{new:?}");
+    }
+    for node in after.nodes.iter() {
+        assert!(after.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes, "{}", node.name);
+    }
+}
+
+/// With all nodes back, every migration ends, and a drain ends or names its obstacle.
+fn check_settles(cluster: &mut Cluster) {
+    (BETA..=DELTA).for_each(|node| apply_step(cluster, Step::Up(node, "boot-1")));
+    // A drain may leave work to the next entry, which a lease renewal provides.
+    for _ in 0..4 * VMS {
+        (1..=VMS).for_each(|vm| apply_step(cluster, Step::Agent(vm)));
+        renew_first(cluster);
+    }
+    let state = &cluster.state;
+    for vm in state.vms.iter() {
+        let waits = vm.actual == ActualState::Waiting && !state.explain_vm(vm).contains("is eligible");
+        assert!(vm.is_settled() || waits, "{vm:?}");
+    }
+    for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining) {
+        let has_waiting_vm = state.vms.on_node(node.id).any(|vm| vm.actual == ActualState::Waiting);
+        assert!(has_waiting_vm || !state.drain_blockers(node).is_empty(), "the drain of {} has stalled", node.name);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        // Each case applies over a hundred entries.
+        cases: ProptestConfig::default().cases.div_ceil(4),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn a_vm_moves_only_by_its_switch_over(steps in proptest::collection::vec(any_step(), 1..60)) {
+        let mut cluster = populated();
+        for step in steps {
+            let before = cluster.state.clone();
+            apply_step(&mut cluster, step.clone());
+            check_step(&before, &step, &cluster.state);
+        }
+        prop_assert_eq!(&State::decode(&cluster.state.encode()).unwrap(), &cluster.state);
+        prop_assert!(cluster.log.iter().all(|entry| Entry::decode(&entry.encode()).unwrap() == *entry));
+        let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 });
+        prop_assert_eq!(restored.unwrap().check(), Ok(()));
+        check_settles(&mut cluster);
+    }
+}
