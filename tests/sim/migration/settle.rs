@@ -13,7 +13,8 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let (state, members) = (world.reference().state.clone(), simulation.members());
     let is_kept = |key: &DiskKey| match key.storage {
         Storage::Host(host) if !members.contains(&host) => true,
-        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| DiskKey::of(vm) == Some(*key)),
+        // Once a disk was lost with its node, agents keep any other copy for the operator.
+        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| vm.disk.since != 0 || DiskKey::of(vm) == Some(*key)),
     };
     if let Some(key) = world.disks().keys().find(|key| !is_kept(key)) {
         return Some(format!("a copy of the disk of vm {} remains on {}", key.vm, key.storage));
