@@ -125,7 +125,8 @@ fn check_step(before: &State, step: &Step, after: &State) {
         assert_eq!(new.shared_storage, old.shared_storage);
         assert!(new.shared_storage.is_none() || (new.node.is_some() && new.disk == old.disk), "{new:?}");
     }
-    for node in after.nodes.iter() {
+    // The reservation of a stop and start follows `set memory=` unchecked. The start checks it.
+    for node in after.nodes.iter().filter(|node| after.vms.iter().all(|vm| vm.reserved != Some(node.id))) {
         assert!(after.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes, "{}", node.name);
     }
 }
