@@ -16,14 +16,17 @@ pub mod http;
 mod images;
 mod ipam;
 mod jobs;
+mod login;
 mod metrics;
 pub mod ninep;
 mod nodes;
 pub mod reference;
 pub mod remote;
 mod root;
+mod schema;
 mod secrets;
 mod tofu;
+mod usage;
 mod users;
 mod vms;
 

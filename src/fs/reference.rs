@@ -10,6 +10,7 @@ use crate::text::attr_table::AttributeDoc;
 
 /// The usage texts of the files that parse their own writes, and so have none in their table rows.
 const OTHER_USAGE: &[(&str, &str)] = &[
+    ("/login", super::login::USAGE),
     ("/vms/ID/exec/new", vms::exec::NEW_USAGE),
     ("/vms/ID/exec/N/ctl", vms::exec::CTL_USAGE),
     ("/nodes/new", nodes::NEW_USAGE),

@@ -5,7 +5,7 @@ use super::core::qid::public_file;
 use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
-use super::{backup, history, hooks, images, ipam, jobs, metrics, nodes, secrets, tofu, users, vms};
+use super::{backup, history, hooks, images, ipam, jobs, login, metrics, nodes, schema, secrets, tofu, users, vms};
 use crate::engine::log::Role;
 use crate::engine::state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Operation, RaftId, STATE_FORMAT, SettingsChanges,
@@ -114,6 +114,20 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(metrics::open, None),
         readers: Readers::USERS,
         help: "metrics of the cluster, this node and its VMs, in Prometheus's text format",
+    },
+    FileDef {
+        number: public_file::SCHEMA,
+        name: "schema",
+        content: FileContent::Live(schema::text),
+        readers: Readers::ANYONE,
+        help: "the attributes of `new` files and the verbs of ctl files, as JSON",
+    },
+    FileDef {
+        number: public_file::LOGIN,
+        name: "login",
+        content: FileContent::Stream(login::open, Some(Operation::Read)),
+        readers: Readers::USERS,
+        help: "write `issue`, read a one-time URL that logs you in to the dashboard",
     },
 ];
 

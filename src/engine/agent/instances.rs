@@ -38,6 +38,13 @@ impl Instances {
         self.0.borrow().iter().map(|(vm, instance)| (*vm, instance.clone())).collect()
     }
 
+    /// The VMs that have a process on this host. Simulated ones have none.
+    pub(super) fn with_process(&self) -> Vec<(VmId, Arc<dyn Instance>)> {
+        let instances = self.0.borrow();
+        let real = instances.iter().filter(|(_, instance)| instance.host_pid().is_some());
+        real.map(|(vm, instance)| (*vm, instance.clone())).collect()
+    }
+
     pub(super) fn count(&self) -> usize {
         self.0.borrow().len()
     }

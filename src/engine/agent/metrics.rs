@@ -1,5 +1,5 @@
 //! Samples this host for `/metrics`. A measurement that fails is counted and left out, because the others matter most
-//! when the host is in trouble.
+//! when the host is in trouble. The sampler of the `usage` files shares the measurements.
 
 use super::AgentShared;
 use crate::engine::host::stats;
@@ -20,18 +20,28 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts failed measurements.
 #[derive(Default)]
-struct Errors(u64);
+pub(super) struct Errors(u64);
 
 impl Errors {
-    fn check<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+    pub(super) fn check<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
         self.0 += u64::from(result.is_err());
         result.inspect_err(|error| tracing::debug!(%error, "a metric is missing")).ok()
     }
 }
 
 pub(super) async fn sample(shared: Arc<AgentShared>) -> Result<HostMetrics, Refusal> {
-    let instances = shared.instances.all();
     let mut errors = Errors::default();
+    let vms = query_hypervisors(shared.instances.all(), &mut errors).await;
+    let reading = blocking::run(move || read_host(&shared, vms, errors));
+    let timed_out = |_| Refusal::timed_out("interrupted: this host's /proc or data directory does not respond");
+    tokio::time::timeout(HOST_TIMEOUT, reading).await.map_err(timed_out)?.map_err(Refusal::fault)
+}
+
+/// The disk counters of these VMs. Each VM comes with its pid, if it has a process.
+pub(super) async fn query_hypervisors(
+    instances: Vec<(VmId, Arc<dyn Instance>)>,
+    errors: &mut Errors,
+) -> Vec<(VmUsage, Option<u32>)> {
     let processes = instances.iter().filter(|(_, instance)| instance.host_pid().is_some());
     let requests: Vec<_> = processes.map(|(_, instance)| disk_stats(instance.clone())).collect();
     let mut responses = join_all(requests).await.into_iter();
@@ -41,9 +51,7 @@ pub(super) async fn sample(shared: Arc<AgentShared>) -> Result<HostMetrics, Refu
         let disks = pid.and_then(|_| responses.next()).and_then(|response| errors.check(response)).flatten();
         vms.push((VmUsage { id, process: None, disks, tap: None }, pid));
     }
-    let reading = blocking::run(move || read_host(&shared, vms, errors));
-    let timed_out = |_| Refusal::timed_out("interrupted: this host's /proc or data directory does not respond");
-    tokio::time::timeout(HOST_TIMEOUT, reading).await.map_err(timed_out)?.map_err(Refusal::fault)
+    vms
 }
 
 async fn disk_stats(instance: Arc<dyn Instance>) -> Result<Option<DiskStats>, String> {
@@ -54,21 +62,10 @@ async fn disk_stats(instance: Arc<dyn Instance>) -> Result<Option<DiskStats>, St
     }
 }
 
-/// Completes the sample with everything that is read from files. Each VM comes with its pid, if it has a process.
+/// Completes the sample with everything that is read from files.
 fn read_host(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, mut errors: Errors) -> HostMetrics {
-    let devices = errors.check(stats::of_devices()).unwrap_or_default();
-    let complete = |(mut usage, pid): (VmUsage, Option<u32>)| {
-        if let Some(pid) = pid {
-            usage.process = errors.check(stats::of_process(pid)).flatten();
-            usage.tap = errors.check(tap_name(shared, usage.id)).flatten().and_then(|tap| devices.get(&tap).copied());
-        }
-        usage
-    };
-    let vms = vms.into_iter().map(complete).collect();
-    let data_disk = errors.check(rustix::fs::statvfs(shared.records.root())).map(|disk| DiskSpace {
-        size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-        available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-    });
+    let vms = read_vms(shared, vms, &mut errors);
+    let data_disk = errors.check(data_disk(shared));
     let (host, daemon) = (errors.check(stats::of_host()), errors.check(stats::of_daemon()));
     let clock_offset = *shared.clock_offset.borrow();
     HostMetrics {
@@ -81,6 +78,28 @@ fn read_host(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, mut errors:
         leftovers: shared.leftovers.list().len(),
         errors: errors.0,
     }
+}
+
+/// Adds the counters of each VM's process and tap.
+pub(super) fn read_vms(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, errors: &mut Errors) -> Vec<VmUsage> {
+    let devices = errors.check(stats::of_devices()).unwrap_or_default();
+    let complete = |(mut usage, pid): (VmUsage, Option<u32>)| {
+        if let Some(pid) = pid {
+            usage.process = errors.check(stats::of_process(pid)).flatten();
+            usage.tap = errors.check(tap_name(shared, usage.id)).flatten().and_then(|tap| devices.get(&tap).copied());
+        }
+        usage
+    };
+    vms.into_iter().map(complete).collect()
+}
+
+/// The file system that holds the guests' disks.
+pub(super) fn data_disk(shared: &AgentShared) -> std::io::Result<DiskSpace> {
+    let disk = rustix::fs::statvfs(shared.records.root())?;
+    Ok(DiskSpace {
+        size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+    })
 }
 
 fn tap_name(shared: &AgentShared, vm: VmId) -> std::io::Result<Option<String>> {

@@ -14,7 +14,7 @@
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
 //! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
 //! - Health: runs the checks of this host's VMs, and judges the host.
-//! - Monitoring: VM and host stats, and the offset of the wall clock from the leader's.
+//! - Monitoring: VM and host stats, their last hour, and the offset of the wall clock from the leader's.
 //! - Leaks: compares the host with the state, on request.
 //! - Teardown: powering off guests before the host shuts down, and decommissioning a removed node.
 //!
@@ -43,6 +43,7 @@ mod retention;
 mod secrets;
 mod snapshot_timer;
 mod stats;
+mod usage;
 mod vm;
 
 use crate::util::supervisor::Supervisor;
@@ -136,6 +137,7 @@ struct AgentShared {
     disk_writes: vm::disk::WriteLocks,
     layer_locks: vm::disk::layers::LayerLocks,
     instances: Instances,
+    usage: usage::UsageHistory,
     migrations: vm::migration::Migrations,
     shared_storage: Option<SharedStorage>,
 }
@@ -224,6 +226,7 @@ impl Agent {
             disk_writes: vm::disk::WriteLocks::default(),
             layer_locks: vm::disk::layers::LayerLocks::default(),
             instances: Instances::default(),
+            usage: usage::UsageHistory::default(),
             migrations: vm::migration::Migrations::default(),
             shared_storage,
         }));

@@ -46,6 +46,13 @@ pub struct HostStats {
     pub available_bytes: u64,
 }
 
+/// The time that all of a host's CPUs together have spent since it booted, in clock ticks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CpuTicks {
+    pub busy: u64,
+    pub idle: u64,
+}
+
 fn read(path: &str) -> Result<String, HostError> {
     std::fs::read_to_string(path).map_err(|error| HostError::io(path, error))
 }
@@ -143,6 +150,19 @@ pub fn of_host() -> Result<HostStats, HostError> {
     })
 }
 
+pub fn of_cpus() -> Result<CpuTicks, HostError> {
+    parse_cpus(&read("/proc/stat")?).ok_or_else(|| parse_error("/proc/stat"))
+}
+
+fn parse_cpus(stat: &str) -> Option<CpuTicks> {
+    let line = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
+    let columns: Vec<u64> = line.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
+    // The remaining columns are the guests' time, which `user` and `nice` already include.
+    let &[user, nice, system, idle, iowait, irq, softirq, steal, ..] = columns.as_slice() else { return None };
+    let busy = [user, nice, system, irq, softirq, steal].into_iter().fold(0, u64::saturating_add);
+    Some(CpuTicks { busy, idle: idle.saturating_add(iowait) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,6 +188,8 @@ mod tests {
         let stats = DeviceStats { received_bytes: 1000, received_packets: 10, sent_bytes: 2000, sent_packets: 20 };
         assert_eq!(parse_device(line), Some(stats));
         assert_eq!(parse_device(" 1 2 x"), None);
+        assert_eq!(parse_cpus("cpu  1 2 4 100 200 8 16 32 1 1\ncpu0 1\n"), Some(CpuTicks { busy: 63, idle: 300 }));
+        assert!(of_cpus().unwrap().busy > 0);
         assert!(of_device("lo").unwrap().is_some());
         assert_eq!(of_device("no-such-device").unwrap(), None);
         let host = of_host().unwrap();

@@ -8,6 +8,7 @@ mod jobs;
 mod node;
 mod port_check;
 pub mod upload;
+pub mod usage;
 pub mod vm_disks;
 mod vms;
 

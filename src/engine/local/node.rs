@@ -2,6 +2,7 @@
 
 use super::StatLines;
 use super::host_metrics::HostMetrics;
+use super::usage::HostUsageRow;
 use crate::text::Refusal;
 use futures::future::BoxFuture;
 
@@ -9,6 +10,8 @@ use futures::future::BoxFuture;
 pub trait LocalNode {
     /// Lines for `/nodes/NAME/stats`: this host's load.
     fn node_stats(&self) -> Result<StatLines, Refusal>;
+    /// The rows of `/nodes/NAME/usage`, oldest first.
+    fn node_usage(&self) -> Vec<HostUsageRow>;
     /// A sample of this host for `/metrics`.
     fn metrics(&self) -> BoxFuture<'static, Result<HostMetrics, Refusal>> {
         Box::pin(async { Ok(HostMetrics::default()) })

@@ -2,6 +2,7 @@
 
 use super::StatLines;
 use super::port_check::PortCheck;
+use super::usage::VmUsageRow;
 use super::vm_disks::VmDisks;
 use crate::engine::ChunkReader;
 use crate::engine::hypervisor::Console;
@@ -24,6 +25,10 @@ pub trait LocalVms {
     }
     /// Lines for `/vms/ID/stats`: the VM's resource usage since it started on this host.
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<StatLines, Refusal>>;
+    /// The rows of `/vms/ID/usage`, oldest first.
+    fn vm_usage(&self, vm: VmId) -> Vec<VmUsageRow>;
+    /// The newest row of each VM that is running here, in id order.
+    fn newest_vm_usage(&self) -> Vec<(VmId, VmUsageRow)>;
     /// The check of published ports against this host.
     fn ports(&self) -> Option<&dyn PortCheck> {
         None

@@ -104,6 +104,10 @@ struct GuardedHandle {
 }
 
 impl Handle for GuardedHandle {
+    fn abort_upload(&self) {
+        self.handle.abort_upload();
+    }
+
     fn is_confidential(&self) -> bool {
         self.handle.is_confidential()
     }

@@ -7,8 +7,9 @@ use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef};
 use super::tree::{Caller, Credential, OpenMode, QidPath};
 use crate::engine::state::tofu::WorkspaceAccess;
-use crate::engine::state::{ANONYMOUS_USER, AccessTarget, Operation, State, UserId};
+use crate::engine::state::{ANONYMOUS_USER, AccessTarget, Operation, State, User, UserId};
 use crate::fs::access::confinement::{access_target, check_visible};
+use crate::fs::access::logins;
 use crate::fs::access::privacy::{Clearance, Reader, is_node};
 use crate::text::{Code, Refusal};
 use std::time::Duration;
@@ -24,12 +25,28 @@ pub(super) fn admit(server: &Server, credential: &Credential) -> Result<(), Refu
         Credential::Token { user_id, sha256 } => {
             state.users.check_token(UserId(*user_id), sha256, server.now()?.millis()).map(drop)
         }
+        Credential::Browser { sha256 } => check_login(server, &state, sha256).map(drop),
         Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
     }
 }
 
-/// How long a token remains valid. It is zero for one that is not valid.
+/// The user of a browser login. It is valid only while its issuer's credential could issue it again.
+fn check_login<'s>(server: &Server, state: &'s State, sha256: &[u8; 32]) -> Result<&'s User, Refusal> {
+    let (grant, _left) = server.sessions().logins().find(sha256)?;
+    admit(server, &grant.credential)?;
+    let issuer = caller(server, &grant.credential, "", "").user;
+    let is_same_issuer = state.users.named(&issuer).is_some_and(|user| user.id.0 == grant.issuer_id);
+    let may_issue =
+        grant.issuer_id == grant.user_id || state.may(&issuer, AccessTarget::Cluster, Operation::Administer);
+    state.users.get(UserId(grant.user_id)).filter(|_| is_same_issuer && may_issue).ok_or_else(logins::ended)
+}
+
+/// How long a token or a browser login remains valid. It is zero for one that is not valid.
 pub(super) fn time_left(server: &Server, credential: &Credential) -> Option<Duration> {
+    if let Credential::Browser { sha256 } = credential {
+        let Ok((grant, left)) = server.sessions().logins().find(sha256) else { return Some(Duration::ZERO) };
+        return Some(time_left(server, &grant.credential).map_or(left, |token_left| token_left.min(left)));
+    }
     let Credential::Token { user_id, sha256 } = credential else { return None };
     let state = server.state();
     let left_ms = server.now().and_then(|now| {
@@ -60,10 +77,11 @@ pub(super) fn caller(
         Credential::Token { user_id, .. } => {
             (None, state.users.get(UserId(*user_id)).filter(|_| admit(server, credential).is_ok()))
         }
+        Credential::Browser { sha256 } => (None, check_login(server, &state, sha256).ok()),
         Credential::Unknown => (None, None),
     };
     let user = user.map_or(ANONYMOUS_USER, |u| u.name.as_str()).to_owned();
-    Caller { uid, user, authenticated_by, dialect, from: String::new() }
+    Caller { uid, user, credential: credential.clone(), authenticated_by, dialect, from: String::new() }
 }
 
 /// The permission bits that reflect the caller's access to a file.

@@ -39,7 +39,9 @@ pub(crate) mod public_file {
     pub(crate) const ERR: u8 = 6;
     pub(crate) const SYNC: u8 = 7;
     pub(crate) const ME: u8 = 9;
-    pub(crate) const ALL: [u8; 5] = [README, VERSION, ERR, SYNC, ME];
+    pub(crate) const SCHEMA: u8 = 13;
+    pub(crate) const LOGIN: u8 = 14;
+    pub(crate) const ALL: [u8; 7] = [README, VERSION, ERR, SYNC, ME, SCHEMA, LOGIN];
 }
 
 /// The root's kind.

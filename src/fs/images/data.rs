@@ -13,6 +13,7 @@ use crate::fs::forward;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) static DATA: BlobFile = BlobFile { open, size, truncate: Some(truncate) };
 
@@ -47,7 +48,7 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
             Some(_) => store(request.server).and_then(|store| store.start_upload(image)).map(Arc::new),
             None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),
         };
-        return Ok(Arc::new(ImageWriteHandle { open, upload }));
+        return Ok(Arc::new(ImageWriteHandle { open, upload, is_aborted: AtomicBool::new(false) }));
     }
     if size_bytes > 0 && !image.nodes.contains(&request.server.node()) {
         return forward::open_image(request, image, mode);
@@ -82,9 +83,14 @@ impl Handle for ImageReadHandle {
 struct ImageWriteHandle {
     open: OpenContext,
     upload: Result<Arc<Upload>, Refusal>,
+    is_aborted: AtomicBool,
 }
 
 impl Handle for ImageWriteHandle {
+    fn abort_upload(&self) {
+        self.is_aborted.store(true, Ordering::SeqCst);
+    }
+
     fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
         Completion::Now(Err(not_open_for("reading alone")))
     }
@@ -101,6 +107,7 @@ impl Handle for ImageWriteHandle {
 impl Drop for ImageWriteHandle {
     fn drop(&mut self) {
         if let Ok(upload) = &self.upload
+            && !self.is_aborted.load(Ordering::SeqCst)
             && !self.open.server.is_shutting_down()
         {
             upload.close();

@@ -3,6 +3,8 @@
 mod data;
 mod new;
 
+pub(super) use new::attribute_docs;
+
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::streams;

@@ -6,29 +6,40 @@ use crate::engine::state::{Command, Firmware, Operation, State, VmId};
 use crate::fs::core::table::{CloneFile, RequestContext};
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
+use crate::text::attr_table::AttributeDoc;
 use crate::text::{Attr, Refusal, attrs::shown, size};
 
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command, usage };
 
-const ATTRIBUTES: &[&str] = &["name", "url", "catalogue", "mirror", "from", "sha256", "size", "firmware"];
+/// The attributes that the file accepts.
+pub(in crate::fs) fn attribute_docs() -> [AttributeDoc; 8] {
+    let entries: Vec<&str> = catalogue::CATALOGUE.iter().map(|entry| entry.name).collect();
+    [
+        AttributeDoc::new("name", "NAME", "required"),
+        AttributeDoc::new("url", "URL", "the node downloads it over HTTP or HTTPS; admins only"),
+        AttributeDoc::new("catalogue", &entries.join("|"), "the node downloads it"),
+        AttributeDoc::new("mirror", "URL", "replaces the server of a catalogue entry; admins only"),
+        AttributeDoc::new("from", "VM/NAME", "copies a snapshot of a VM; firmware= defaults to the VM's"),
+        AttributeDoc::new("sha256", "HASH", "of the file as it is sent; the import fails if it differs"),
+        AttributeDoc::new(
+            "size",
+            "SIZE",
+            "checked like sha256=; size=later if `set size=` follows before data is closed",
+        ),
+        AttributeDoc {
+            default: Some(Firmware::default().to_string()),
+            ..AttributeDoc::new("firmware", "bios|uefi", "the firmware of its VMs, unless they name one")
+        },
+    ]
+}
 
 fn usage(_state: &State) -> String {
-    format!(
-        "# Imports a disk image. Without url=, catalogue= or from=, copy the file to images/NAME/data next.\n\
-         # name=NAME        required\n\
-         # url=URL          the node downloads it over HTTP or HTTPS; admins only\n\
-         # catalogue=ENTRY  the node downloads one of: {}\n\
-         # mirror=URL       replaces the server of a catalogue entry; admins only\n\
-         # from=VM/NAME     copies a snapshot of a VM; firmware= defaults to the VM's\n\
-         # sha256=HASH      of the file as it is sent; the import fails if it differs\n\
-         # size=SIZE        likewise; size=later if `set size=` follows before data is closed\n\
-         # firmware=KIND    bios or uefi, the default of its VMs; default: bios\n",
-        catalogue::names()
-    )
+    let header = "# Imports a disk image. Without url=, catalogue= or from=, copy the file to images/NAME/data next.\n";
+    header.to_owned() + &attribute_docs().map(|doc| doc.usage()).concat()
 }
 
 fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, ATTRIBUTES, "an image")?;
+    let attributes = Attributes::new(attrs, &attribute_docs().map(|doc| doc.name), "an image")?;
     let name = attributes.text("name").ok_or_else(|| Refusal::invalid("invalid image: name= is missing"))?;
     let size_follows = attributes.text("size") == Some("later");
     let (source, default_firmware) = match attributes.text("from") {

@@ -16,7 +16,7 @@ use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestCon
 use super::core::tree::{Handle, OpenMode};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
-use super::forward;
+use super::{forward, usage};
 use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{
     Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation, Vm,
@@ -115,6 +115,20 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Live(health::text),
         readers: Readers::USERS,
         help: "the health of its disk, memory, clock, hypervisor and certificate",
+    },
+    FileDef {
+        number: 13,
+        name: "usage",
+        content: FileContent::Stream(usage::open_node, None),
+        readers: Readers::USERS,
+        help: "its host's CPU, memory and disk usage over the last hour",
+    },
+    FileDef {
+        number: 14,
+        name: "vm-usage",
+        content: FileContent::Stream(usage::open_vms_of_node, None),
+        readers: Readers::USERS,
+        help: "the newest row of `usage` for each VM that runs on it",
     },
 ];
 

@@ -3,6 +3,7 @@
 
 use super::user;
 use crate::engine::state::{Command, TokenVerb};
+use crate::fs::access::logins;
 use crate::fs::core::handles::OpenContext;
 use crate::fs::core::reply_buffer::ReplyBuffer;
 use crate::fs::core::table::RequestContext;
@@ -66,6 +67,7 @@ impl TokensHandle {
     }
 
     fn issue(&self, user_id: u64, attrs: &[Attr]) -> Result<(TokenVerb, String), Refusal> {
+        logins::check_may_issue(&self.open.caller.credential)?;
         let attributes = Attributes::new(attrs, &["expires", "comment"], "issue")?;
         let parse_expiry = |text: &str| if text == "never" { Ok(None) } else { duration::parse(text).map(Some) };
         let valid_ms = attributes.parsed("expires", parse_expiry)?.flatten();

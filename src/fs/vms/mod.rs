@@ -21,6 +21,7 @@ use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
+use super::usage;
 use crate::engine::state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
 use crate::text::{Refusal, duration};
 
@@ -180,6 +181,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Restricted(efivars::open),
         readers: Readers::OWNER,
         help: "its UEFI variable store; it can be replaced while the VM is off",
+    },
+    FileDef {
+        number: 30,
+        name: "usage",
+        content: FileContent::Stream(usage::open_vm, None),
+        readers: Readers::USERS,
+        help: "its CPU, memory, disk and network usage over the last hour",
     },
 ];
 

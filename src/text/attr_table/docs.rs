@@ -70,7 +70,22 @@ impl<S: Default, C> Attribute<S, C> {
 }
 
 impl AttributeDoc {
-    fn usage(&self) -> String {
+    /// Describes an attribute that its file parses without a [`Table`].
+    pub(crate) fn new(name: &'static str, form: &str, help: &'static str) -> AttributeDoc {
+        AttributeDoc {
+            name,
+            form: form.to_owned(),
+            default: None,
+            bounds: None,
+            is_settable: false,
+            is_repeatable: false,
+            since: None,
+            help,
+        }
+    }
+
+    /// Its lines in the usage text of `new`.
+    pub(crate) fn usage(&self) -> String {
         let default = self.default.as_ref().map(|default| format!("default: {default}"));
         let facts = [self.is_repeatable.then_some("repeatable"), self.bounds.as_deref(), default.as_deref()];
         let mut text = String::new();

@@ -14,4 +14,5 @@ mod scale;
 mod snapshot_timer;
 mod step_failures;
 mod uncommitted;
+mod usage;
 mod vm_faults;

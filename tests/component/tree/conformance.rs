@@ -146,10 +146,10 @@ async fn mode_bits_match_the_actual_access() {
     );
     assert!(writable(1001).contains("/vms/3/ctl") && writable(1001).contains("/vms/new"));
     assert!(!writable(1001).contains("/vms/1/ctl") && !writable(1001).contains("/ipam/new"));
-    // A viewer or unknown user can only write stream positions and queries.
+    // A viewer or unknown user can only write stream positions, queries and login requests.
     for uid in [1002, 4_000_000_000] {
         assert!(
-            writable(uid).iter().all(|path| ["events", "log"].contains(&name(path))
+            writable(uid).iter().all(|path| ["events", "log", "login"].contains(&name(path))
                 || *path == "/jobs/ctl"
                 || path.starts_with("/history/query")),
             "{uid}: {:?}",

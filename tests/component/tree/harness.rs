@@ -4,6 +4,7 @@ use crate::support::table::{Client, Refused};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::Console;
+use blixard::engine::local::usage::{HostUsageRow, VmUsageRow};
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
 use blixard::engine::{ChunkReader, Engine, EngineOptions, GuestAccess, LocalJobs, LocalNode, LocalVms};
@@ -80,6 +81,14 @@ impl LocalVms for FakeHost {
         Ok(None)
     }
 
+    fn vm_usage(&self, _vm: VmId) -> Vec<VmUsageRow> {
+        vec![VmUsageRow::new(10_000, Some(1_505), [Some(4_096), Some(0), Some(512), None, None])]
+    }
+
+    fn newest_vm_usage(&self) -> Vec<(VmId, VmUsageRow)> {
+        vec![(VmId(1), self.vm_usage(VmId(1))[0])]
+    }
+
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>> {
         Box::pin(std::future::ready(Ok(vec![("running", "yes".to_owned()), ("pid", vm.to_string())])))
     }
@@ -105,6 +114,10 @@ impl LocalJobs for FakeHost {
 impl LocalNode for FakeHost {
     fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal> {
         Ok(vec![("load", "0.10 0.20 0.30".to_owned())])
+    }
+
+    fn node_usage(&self) -> Vec<HostUsageRow> {
+        vec![HostUsageRow::new(10_000, Some(7), [1, 2, 3, 4].map(Some))]
     }
 
     fn status(&self) -> Vec<(String, String)> {

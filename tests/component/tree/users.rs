@@ -19,6 +19,8 @@ const TABLE: &str = "
 /err                r   r   r   r   r
 /sync               r   r   r   r   r
 /me                 r   r   r   r   r
+/schema             r   r   r   r   r
+/login              rw  rw  rw  rw  rw
 /events             rw  rw  rw  rw  -
 /log                rw  rw  rw  rw  -
 /backup             r   0   0   0   -
@@ -297,7 +299,7 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
         found
     };
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
-    assert_eq!(only(names(QidPath::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "vms"]);
+    assert_eq!(only(names(QidPath::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "schema", "login", "vms"]);
     let vms = cluster.find("vms").unwrap();
     assert_eq!(only(names(vms, 0, 99)), ["1", "4", "web"]);
     // Read one entry at a time while other VMs are created.

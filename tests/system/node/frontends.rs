@@ -18,7 +18,7 @@ pub type TreeEntry = (PathBuf, Metadata);
 
 /// Files whose contents depend on the time, the caller or earlier requests. The second list applies under `nodes/`.
 const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync", "metrics"];
-const VOLATILE_NODE_FILES: &[&str] = &["sessions", "stats", "status"];
+const VOLATILE_NODE_FILES: &[&str] = &["sessions", "stats", "status", "usage"];
 
 /// A node with one of everything: a running VM, one never started, a deleted one, a pool and users.
 pub fn populated_node() -> Node {
@@ -286,7 +286,7 @@ fn every_file_follows_its_format() {
         checked += 1;
         match path.file_name().and_then(OsStr::to_str).unwrap() {
             "status" | "stats" | "health" | "version" | "clock" | "me" => check_key_values(&path, &text),
-            "list" | "leases" | "sessions" | "tokens" => check_table(&path, &text),
+            "list" | "leases" | "sessions" | "tokens" | "usage" | "vm-usage" => check_table(&path, &text),
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
@@ -305,7 +305,10 @@ fn every_file_follows_its_format() {
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             // The placement and its reason, then one indented line per node.
             "why" => assert!(text.contains(": ") && text.lines().skip(1).all(|l| l.starts_with("    ")), "{text}"),
-            "evicted" | "query" | "query.csv" | "query.json" => assert!(text.starts_with("# "), "{path:?}: {text}"),
+            "evicted" | "login" | "query" | "query.csv" | "query.json" => {
+                assert!(text.starts_with("# "), "{path:?}: {text}")
+            }
+            "schema" if path == Path::new("schema") => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "leaks" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),

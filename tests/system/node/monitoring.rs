@@ -197,5 +197,12 @@ fn prometheus_scrapes_every_metric_that_the_rules_dashboard_and_docs_name() {
         Some(node.read("metrics")).filter(|text| value(text, "blixard_node_scrape_errors") == Some(1.0))
     });
     assert!(text.contains("\nblixard_vm_cpu_seconds_total{") && !text.contains("\nblixard_vm_disk_reads_total{"));
+    let row = wait_for_some("a row of usage with a CPU figure and none for the disk", || {
+        let row: Vec<String> = node.read("vms/1/usage").lines().last()?.split_whitespace().map(String::from).collect();
+        (row[1] != "-" && row[3] == "-").then_some(row)
+    });
+    assert!(row[2].parse::<u64>().unwrap() > 1 << 20 && row[5].parse::<u64>().is_ok(), "{row:?}");
+    let newest = node.read(&format!("nodes/{}/vm-usage", node.value("status", "node").unwrap()));
+    assert!(newest.contains("\n1 "), "{newest}");
     kill_process(qemu, Signal::CONT).unwrap();
 }

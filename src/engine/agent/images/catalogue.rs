@@ -58,7 +58,7 @@ pub const CATALOGUE: &[CatalogueEntry] = &[
 ];
 
 /// The names of all entries, for messages.
-pub fn names() -> String {
+fn names() -> String {
     CATALOGUE.iter().map(|entry| entry.name).collect::<Vec<_>>().join(", ")
 }
 

@@ -3,6 +3,7 @@
 use crate::engine::agent::{Agent, leaks, metrics, stats};
 use crate::engine::host::process;
 use crate::engine::local::host_metrics::HostMetrics;
+use crate::engine::local::usage::HostUsageRow;
 use crate::engine::local::{LocalNode, StatLines};
 use crate::text::Refusal;
 use futures::future::BoxFuture;
@@ -10,6 +11,10 @@ use futures::future::BoxFuture;
 impl LocalNode for Agent {
     fn node_stats(&self) -> Result<StatLines, Refusal> {
         stats::of_host(&self.0)
+    }
+
+    fn node_usage(&self) -> Vec<HostUsageRow> {
+        self.0.usage.of_host()
     }
 
     fn metrics(&self) -> BoxFuture<'static, Result<HostMetrics, Refusal>> {

@@ -4,6 +4,7 @@ use crate::engine::ChunkReader;
 use crate::engine::agent::vm::disk;
 use crate::engine::agent::{Agent, stats};
 use crate::engine::hypervisor::{Console, HypervisorError};
+use crate::engine::local::usage::VmUsageRow;
 use crate::engine::local::vm_disks::VmDisks;
 use crate::engine::local::{LocalVms, PortCheck, StatLines};
 use crate::engine::state::VmId;
@@ -43,6 +44,17 @@ impl LocalVms for Agent {
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<StatLines, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move { stats::of_vm(&shared, vm).await })
+    }
+
+    fn vm_usage(&self, vm: VmId) -> Vec<VmUsageRow> {
+        self.0.usage.of_vm(vm)
+    }
+
+    fn newest_vm_usage(&self) -> Vec<(VmId, VmUsageRow)> {
+        let mut rows = self.0.usage.newest_of_vms();
+        // A VM may have stopped or migrated since the sample.
+        rows.retain(|(vm, _)| self.0.instances.get(*vm).is_some());
+        rows
     }
 
     fn ports(&self) -> Option<&dyn PortCheck> {

@@ -60,6 +60,8 @@ fn owner_only_files_are_forwarded() {
                 && number(stat("disk")) > number(stat("disk-free"))
         );
     }
+    let (usage, vm_usage) = (format!("nodes/{owner_name}/usage"), format!("nodes/{owner_name}/vm-usage"));
+    wait_for("a row of the owner's usage", || nodes[other].read(&usage).lines().count() > 1);
     let elsewhere = NAMES[nodes[other].index];
     assert_eq!(nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "machines").as_deref(), Some("0"));
     wait_for("a quorum", || nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").unwrap() == "yes");
@@ -82,7 +84,7 @@ fn owner_only_files_are_forwarded() {
     let error = nodes[other].try_read("vms/web/log").unwrap_err();
     assert!(error.contains("Host is down"), "{error}");
     assert!(nodes[other].read("err").contains(&format!("node '{owner_name}', which has the file, cannot be reached")));
-    for path in ["vms/web/stats", &format!("nodes/{owner_name}/stats")] {
+    for path in ["vms/web/stats", "vms/web/usage", &usage, &vm_usage, &format!("nodes/{owner_name}/stats")] {
         let error = nodes[other].try_read(path).unwrap_err();
         assert!(error.contains("Host is down"), "{path}: {error}");
     }
