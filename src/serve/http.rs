@@ -6,11 +6,16 @@ use crate::fs::{self, http};
 use crate::ninep::identity::Identity;
 use crate::ninep::tls::https::HttpsAcceptor;
 use crate::util::supervisor::{RestartPolicy, Supervisor};
+use std::path::Path;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
+/// The file in the data directory that holds the browser logins.
+const LOGINS_FILE: &str = "logins";
+
 pub(super) async fn start(
     config: &HttpConfig,
+    data_dir: &Path,
     tree: &fs::Server,
     identity: &Identity,
     supervisor: &Supervisor,
@@ -22,6 +27,7 @@ pub(super) async fn start(
         _ if address.ip().to_canonical().is_loopback() => None,
         _ => Some(HttpsAcceptor::for_node(identity).map_err(failed)?),
     };
+    tree.sessions().logins().load(data_dir.join(LOGINS_FILE), identity.authority_fingerprint().unwrap_or_default());
     let options = http::ServerOptions { tls, sessions: tree.sessions().clone(), limits: http::Limits::default() };
     let server = http::Server::bind(Arc::new(tree.clone()), address, options).await;
     let server = Arc::new(server.map_err(|error| failed(error.to_string()))?);

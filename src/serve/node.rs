@@ -169,6 +169,7 @@ impl NodeRuntime<'_> {
         let health = super::health::options(peer_service.identity.clone());
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
         agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;
+        agent.start_usage_sampler(supervisor).map_err(ServeError::Failed)?;
         let images = agent.clone();
         let follow_images = move |stop| images.clone().watch_images(stop);
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;
@@ -211,7 +212,7 @@ impl NodeRuntime<'_> {
         let sockets = ninep::Server::bind(tree.clone(), &listen, options).await?;
         peer_service.enable_ninep(sockets.dispatcher());
         let stop_sockets = start_sockets(supervisor, sockets)?;
-        super::http::start(&config.http, &server, &peer_service.identity, supervisor).await?;
+        super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
         let fuse_options = fuse::FuseOptions { all_users: true, write_bytes_max: fuse::WRITE_BYTES_MAX };
         let local = Arc::new(fuse::LocalTree(tree));
         let fuse = FuseMount::mount(local, tokio::runtime::Handle::current(), &config.mount, fuse_options)?;

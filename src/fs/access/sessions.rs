@@ -2,6 +2,7 @@
 //! through which it can be terminated. Users and nodes have separate pools of slots, each under a fair-share limit.
 
 use super::fair_slots::FairSlots;
+use super::logins::Logins;
 use crate::fs::core::tree::Credential;
 use crate::text::{Code, Refusal};
 use crate::util::clock::system_millis;
@@ -214,20 +215,28 @@ impl SessionTable {
     }
 }
 
-/// All connections of a server.
+/// All connections of a server, and the browser logins, each of which spans many connections.
 #[derive(Debug)]
-pub struct Sessions(Mutex<SessionTable>);
+pub struct Sessions {
+    table: Mutex<SessionTable>,
+    logins: Logins,
+}
 
 impl Default for Sessions {
     fn default() -> Sessions {
         let (user_slots, node_slots) = (FairSlots::new(USERS_CONNECTIONS_MAX), FairSlots::new(NODES_CONNECTIONS_MAX));
-        Sessions(Mutex::new(SessionTable { last_id: 0, sessions: BTreeMap::new(), user_slots, node_slots }))
+        let table = Mutex::new(SessionTable { last_id: 0, sessions: BTreeMap::new(), user_slots, node_slots });
+        Sessions { table, logins: Logins::default() }
     }
 }
 
 impl Sessions {
     fn lock(&self) -> MutexGuard<'_, SessionTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn logins(&self) -> &Logins {
+        &self.logins
     }
 
     /// Registers a connection until the returned guard is dropped.

@@ -7,6 +7,7 @@
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ impl QidPath {
 }
 
 /// The verified identity of a frontend's peer. An ordinary client's own claims are not part of it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Credential {
     /// The uid that the kernel reported.
     Uid(u32),
@@ -49,7 +50,10 @@ pub enum Credential {
         user_id: u64,
         sha256: [u8; 32],
     },
+    /// The cookie of a browser login on this node.
+    Browser { sha256: [u8; 32] },
     /// An unauthenticated peer.
+    #[default]
     Unknown,
 }
 
@@ -63,6 +67,8 @@ pub struct Caller {
     pub uid: Option<u32>,
     /// The cluster user's name; `none` for an anonymous caller.
     pub user: String,
+    /// A browser login that the caller issues ends with this credential.
+    pub credential: Credential,
     /// The authentication method, such as `unix socket uid`, as shown in `/me`.
     pub authenticated_by: &'static str,
     /// The frontend or dialect, such as `fuse` or `9P2000.L`. Only shown in `/me`.
@@ -184,6 +190,8 @@ pub trait Handle: Send + Sync {
     fn is_confidential(&self) -> bool {
         false
     }
+    /// Marks the data written to an image as incomplete, so that the close fails the import.
+    fn abort_upload(&self) {}
 }
 
 /// Whether a write may be one chunk of a longer text. Editors and stdio split their output at multiples of 4 KiB.
@@ -317,7 +325,7 @@ pub trait Tree: Send + Sync + 'static {
         Ok(())
     }
 
-    /// How long an admitted token remains valid; `None` if it does not expire.
+    /// How long an admitted credential remains valid; `None` if it does not expire.
     fn time_left(&self, _credential: &Credential) -> Option<Duration> {
         None
     }

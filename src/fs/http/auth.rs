@@ -1,12 +1,15 @@
-//! Authentication: maps the token of a request to a caller.
+//! Authentication: maps the token or the cookie of a request to a caller.
 //!
-//! A connection that has presented a token is registered as a session. That bounds each user's connections, and lets
+//! A connection that has presented either is registered as a session. That bounds each user's connections, and lets
 //! the tree close them when the token is revoked or the user is deleted.
 
+use super::cookie::LoginCookie;
 use super::cross_site;
 use super::response::HttpError;
+use crate::fs::access::logins;
 use crate::fs::access::sessions::{ConnectionIdentity, SessionGuard, SessionInfo, Sessions};
 use crate::fs::core::tree::{Caller, Credential, Tree};
+use crate::ninep::tls::https::HttpsAcceptor;
 use crate::text::{Code, Refusal};
 use crate::util::token;
 use axum::extract::FromRequestParts;
@@ -15,22 +18,25 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::BoxFuture;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-const AUTH_METHOD: &str = "HTTP token";
 pub(super) const DIALECT: &str = "http";
 
 /// The client of one connection. The listener adds it to each request.
 pub(super) struct Peer {
-    tree: Arc<dyn Tree>,
-    sessions: Arc<Sessions>,
+    pub(super) tree: Arc<dyn Tree>,
+    pub(super) sessions: Arc<Sessions>,
+    tls: Option<HttpsAcceptor>,
     from: SocketAddr,
     /// The last valid token. It can change, because a proxy sends the requests of several users over one connection.
     login: watch::Sender<Option<Arc<Login>>>,
+    /// The work that takes over the connection once it has switched protocols.
+    upgrade: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
 /// The use of one token on one connection.
@@ -45,15 +51,49 @@ impl Login {
         tokio::select! {
             why = self.guard.session().terminated() => why,
             () = sleep_until(self.expires.unwrap_or_else(Instant::now)), if self.expires.is_some() => {
-                "no permission: the token has expired".to_owned()
+                match self.guard.session().identity.credential {
+                    Credential::Browser { .. } => logins::ended().message,
+                    _ => "no permission: the token has expired".to_owned(),
+                }
             }
         }
     }
 }
 
 impl Peer {
-    pub(super) fn new(tree: Arc<dyn Tree>, sessions: Arc<Sessions>, from: SocketAddr) -> Peer {
-        Peer { tree, sessions, from, login: watch::Sender::new(None) }
+    pub(super) fn new(
+        tree: Arc<dyn Tree>,
+        sessions: Arc<Sessions>,
+        tls: Option<HttpsAcceptor>,
+        from: SocketAddr,
+    ) -> Peer {
+        Peer { tree, sessions, tls, from, login: watch::Sender::new(None), upgrade: Mutex::default() }
+    }
+
+    pub(super) fn set_upgrade(&self, work: BoxFuture<'static, ()>) {
+        *self.upgrade.lock().unwrap_or_else(PoisonError::into_inner) = Some(work);
+    }
+
+    pub(super) fn take_upgrade(&self) -> Option<BoxFuture<'static, ()>> {
+        self.upgrade.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    pub(super) fn cookie<'r>(&self, headers: &'r HeaderMap) -> LoginCookie<'r> {
+        LoginCookie::of(headers, self.tls.is_some())
+    }
+
+    /// Checks that a request is addressed to this node, and is not from another site's page.
+    pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        cross_site::check_strictly(headers, self.tls.as_ref())
+    }
+
+    /// Logs a failed authentication, and returns its response.
+    pub(super) fn reject(&self, refusal: Refusal) -> HttpError {
+        tracing::warn!(from = %self.from, why = %refusal, "an HTTP request was refused");
+        match refusal.code {
+            Code::Denied => HttpError::new(StatusCode::UNAUTHORIZED, refusal.message),
+            _ => refusal.into(),
+        }
     }
 
     /// Waits for the first valid token.
@@ -81,10 +121,28 @@ impl Peer {
         }
     }
 
-    fn authenticate(&self, credential: Credential) -> Result<Access, Refusal> {
+    /// A token comes before the cookie, except for a password that a browser has cached and adds to a page's requests.
+    fn access(&self, headers: &HeaderMap) -> Result<Access, HttpError> {
+        let is_cached = |value: &[u8]| value.starts_with(b"Basic ") && cross_site::is_from_script(headers);
+        let has_token = headers.get(AUTHORIZATION).is_some_and(|value| !is_cached(value.as_bytes()));
+        let secret = if has_token { None } else { self.cookie(headers).secret };
+        let authenticated = match secret {
+            Some(secret) => {
+                self.check_site(headers)?;
+                self.authenticate(logins::credential(secret), "browser login")
+            }
+            None => {
+                let token = credential(headers).map_err(|why| HttpError::new(StatusCode::UNAUTHORIZED, why))?;
+                self.authenticate(token, "HTTP token")
+            }
+        };
+        authenticated.map_err(|refusal| self.reject(refusal))
+    }
+
+    fn authenticate(&self, credential: Credential, method: &'static str) -> Result<Access, Refusal> {
         self.tree.admit(&credential)?;
         let from = self.from.to_string();
-        let caller = Caller { from, ..self.tree.caller(&credential, AUTH_METHOD, DIALECT) };
+        let caller = Caller { from, ..self.tree.caller(&credential, method, DIALECT) };
         let current = self.login.borrow().clone();
         let login = match current.filter(|login| login.guard.session().identity.credential == credential) {
             Some(login) => login,
@@ -99,8 +157,8 @@ impl Peer {
 
     fn log_in(&self, caller: &Caller, credential: Credential) -> Result<Arc<Login>, Refusal> {
         let expires = self.tree.time_left(&credential).and_then(|left| Instant::now().checked_add(left));
-        let (user, from) = (caller.user.clone(), caller.from.clone());
-        let guard = self.sessions.register(ConnectionIdentity { user, credential, auth_method: AUTH_METHOD, from })?;
+        let (user, auth_method, from) = (caller.user.clone(), caller.authenticated_by, caller.from.clone());
+        let guard = self.sessions.register(ConnectionIdentity { user, credential, auth_method, from })?;
         guard.session().record_version(DIALECT, 0);
         let login = Arc::new(Login { guard, expires });
         self.login.send_replace(Some(login.clone()));
@@ -108,8 +166,8 @@ impl Peer {
     }
 }
 
-/// The authenticated caller of a request. A handler that takes it runs only with a valid token, and for a write only if
-/// no other site's page has sent it.
+/// The authenticated caller of a request. A handler that takes it runs only with a valid token or cookie, and for a
+/// write only if no other site's page has sent it.
 #[derive(Clone)]
 pub(super) struct Access {
     pub(super) tree: Arc<dyn Tree>,
@@ -142,12 +200,9 @@ impl<S: Sync> FromRequestParts<S> for Access {
     async fn from_request_parts(request: &mut Parts, _state: &S) -> Result<Access, HttpError> {
         cross_site::check(&request.method, &request.headers)?;
         let peer = request.extensions.get::<Arc<Peer>>().ok_or_else(|| Refusal::fault("the request has no peer"))?;
-        let unauthorized = |message: &str| HttpError::new(StatusCode::UNAUTHORIZED, message);
-        let credential = credential(&request.headers).map_err(unauthorized)?;
-        peer.authenticate(credential).map_err(|refusal| {
-            tracing::warn!(from = %peer.from, why = %refusal, "an HTTP request was refused");
-            if refusal.code == Code::Denied { unauthorized(&refusal.message) } else { refusal.into() }
-        })
+        // The dashboard has a login form of its own.
+        peer.access(&request.headers)
+            .map_err(|error| if cross_site::is_from_script(&request.headers) { error.without_prompt() } else { error })
     }
 }
 

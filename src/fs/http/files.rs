@@ -81,6 +81,14 @@ pub(super) fn open(access: &Access, path: &str, mode: OpenMode) -> Result<Arc<dy
     Ok(access.tree.open(&access.caller, file.qid_path, mode)?.handle)
 }
 
+/// The text of `/status`, which is far shorter than one read.
+pub(super) async fn read_status(tree: &dyn Tree, caller: &Caller) -> Result<String, Refusal> {
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let file = tree.open(caller, tree.walk(caller, QidPath::ROOT, "status")?, mode)?;
+    let status = file.handle.read(0, CHUNK_BYTES).resolve().await?;
+    Ok(String::from_utf8_lossy(&status).into_owned())
+}
+
 /// Walks a path, following links. Also returns its last name.
 fn resolve<'p>(tree: &dyn Tree, caller: &Caller, path: &'p str) -> Result<(QidInfo, &'p str), Refusal> {
     let mut found = (QidInfo { qid_path: QidPath::ROOT, kind: FileKind::Directory, version: 0 }, "");
@@ -174,6 +182,6 @@ pub(super) async fn respond(
     Ok(streamed(stream::iter(ready).map(Ok).chain(chunks).boxed(), content_type))
 }
 
-fn streamed(chunks: Chunks, content_type: &'static str) -> Response {
+pub(super) fn streamed(chunks: Chunks, content_type: &'static str) -> Response {
     ([(CONTENT_TYPE, content_type)], Body::from_stream(chunks)).into_response()
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Limits {
     /// The request line and the headers together.
     pub header_bytes_max: usize,
-    /// The body of a write to the tree, which is held in memory.
+    /// The body of a write to the tree, or a websocket's message. Each is held in memory.
     pub body_bytes_max: usize,
     /// The time from the connection, or from the end of a response, to the end of the next request's headers. It closes
     /// both idle and slow connections.
@@ -20,6 +20,14 @@ pub struct Limits {
     /// The body that is an OpenTofu state, and the time for it.
     pub state_bytes_max: usize,
     pub state_timeout: Duration,
+    /// The time within which a code from `/login` must be used.
+    pub code_lifetime: Duration,
+    /// How long a browser login lasts. Use does not extend it.
+    pub login_lifetime: Duration,
+    /// The time between pings on event streams and websockets.
+    pub ping_interval: Duration,
+    /// How long a websocket's client may stay silent despite pings, or take to accept a message.
+    pub socket_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -35,6 +43,12 @@ impl Default for Limits {
             state_bytes_max: 64 << 20,
             // Enough for the largest state at 2 Mbit/s.
             state_timeout: Duration::from_secs(300),
+            // Enough to set up a tunnel first.
+            code_lifetime: Duration::from_secs(300),
+            // A working day.
+            login_lifetime: Duration::from_secs(12 * 3_600),
+            ping_interval: Duration::from_secs(10),
+            socket_timeout: Duration::from_secs(60),
         }
     }
 }

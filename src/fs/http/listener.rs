@@ -4,6 +4,7 @@
 use super::auth::Peer;
 use super::limits::Limits;
 use super::routes;
+use crate::fs::access::logins::Endpoint;
 use crate::fs::access::sessions::Sessions;
 use crate::fs::core::tree::Tree;
 use crate::ninep::sockets;
@@ -45,6 +46,19 @@ pub struct ServerOptions {
     pub limits: Limits,
 }
 
+impl ServerOptions {
+    fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
+    }
+
+    /// Where a browser finds the server that is bound to `address`.
+    fn endpoint(&self, address: SocketAddr) -> Endpoint {
+        let name = self.tls.as_ref().and_then(HttpsAcceptor::configured_name);
+        let host = name.or_else(|| (!address.ip().is_unspecified()).then(|| address.ip().to_string()));
+        Endpoint { scheme: self.scheme(), host, port: address.port(), code_lifetime: self.limits.code_lifetime }
+    }
+}
+
 /// An HTTP server that is bound to its socket.
 pub struct Server {
     listener: TcpListener,
@@ -65,6 +79,7 @@ impl Server {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "plain HTTP is served on loopback only"));
         }
         let listener = TcpListener::bind(address).await?;
+        options.sessions.logins().set_endpoint(options.endpoint(listener.local_addr()?));
         let router = routes::router(tree.clone(), options.limits);
         let shared = Arc::new(ServerShared { tree, router, options });
         Ok(Server { listener, anonymous: HandshakeLimiter::default(), shared })
@@ -72,8 +87,7 @@ impl Server {
 
     /// The scheme and the bound address, with port 0 resolved.
     pub fn url(&self) -> io::Result<String> {
-        let scheme = if self.shared.options.tls.is_some() { "https" } else { "http" };
-        Ok(format!("{scheme}://{}", self.listener.local_addr()?))
+        Ok(format!("{}://{}", self.shared.options.scheme(), self.listener.local_addr()?))
     }
 
     /// Serves until `stop`, then closes all connections.
@@ -130,7 +144,8 @@ impl ServerShared {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let peer = Arc::new(Peer::new(self.tree.clone(), self.options.sessions.clone(), from));
+        let peer =
+            Arc::new(Peer::new(self.tree.clone(), self.options.sessions.clone(), self.options.tls.clone(), from));
         let (router, request_peer) = (TowerToHyperService::new(self.router.clone()), peer.clone());
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(request_peer.clone());
@@ -141,10 +156,18 @@ impl ServerShared {
             .timer(TokioTimer::new())
             .header_read_timeout(header_timeout)
             .max_header_size(header_bytes_max)
-            .serve_connection(TokioIo::new(stream), service);
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades();
         let mut connection = pin!(connection);
         let why = tokio::select! {
-            served = &mut connection => return served.map_err(|error| error.to_string()),
+            served = &mut connection => {
+                served.map_err(|error| error.to_string())?;
+                // A websocket watches its login itself, so that it can report the end to its client.
+                if let Some(upgrade) = peer.take_upgrade() {
+                    upgrade.await;
+                }
+                return Ok(());
+            }
             ended = login_ended(&peer, slot) => ended?,
         };
         tracing::info!(%from, why, "an HTTP connection was closed");

@@ -12,15 +12,21 @@ use axum::response::{IntoResponse, Response};
 pub(super) struct HttpError {
     status: StatusCode,
     message: String,
+    /// Whether a 401 makes a browser ask for a password.
+    prompts: bool,
 }
 
 impl HttpError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> HttpError {
-        HttpError { status, message: message.into() }
+        HttpError { status, message: message.into(), prompts: true }
     }
 
     pub(super) fn status(&self) -> StatusCode {
         self.status
+    }
+
+    pub(super) fn without_prompt(self) -> HttpError {
+        HttpError { prompts: false, ..self }
     }
 
     pub(super) fn with_status(self, status: StatusCode) -> HttpError {
@@ -57,7 +63,9 @@ impl IntoResponse for HttpError {
         let mut response = (self.status, self.message + "\n").into_response();
         let headers = response.headers_mut();
         if self.status == StatusCode::UNAUTHORIZED {
-            headers.append(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"blixard\""));
+            if self.prompts {
+                headers.append(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"blixard\""));
+            }
             headers.append(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"blixard\""));
         } else if self.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));

@@ -5,23 +5,21 @@ use super::files::{self, ReadOptions};
 use super::limits::Limits;
 use super::request_body::receive;
 use super::response::{HttpError, add_security_headers};
-use super::tofu;
-use crate::fs::core::tree::{Credential, OpenMode, QidPath, Tree};
+use super::{assets, events, session, socket, tofu};
+use crate::fs::core::tree::{Credential, Tree};
 use crate::text::{Refusal, attrs::shown};
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{FromRef, Path, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::map_response;
 use axum::response::Response;
-use axum::routing::{any, get};
+use axum::routing::{any, get, post};
 use std::sync::Arc;
 
 /// Prometheus's text exposition format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// More than `/status` ever has.
-const STATUS_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
 struct RouteState {
@@ -29,14 +27,25 @@ struct RouteState {
     limits: Limits,
 }
 
+impl FromRef<RouteState> for Limits {
+    fn from_ref(state: &RouteState) -> Limits {
+        state.limits
+    }
+}
+
 pub(super) fn router(tree: Arc<dyn Tree>, limits: Limits) -> Router {
     Router::new()
+        .route("/", get(assets::page))
+        .route("/assets/{*path}", get(assets::asset))
+        .route("/events", get(events::serve))
+        .route("/socket/{*path}", get(socket::upgrade))
         .route("/healthz", get(healthz))
         .route("/metrics", get(metrics))
         .route("/tree", get(read).post(write))
         .route("/tree/", get(read).post(write))
         .route("/tree/{*path}", get(read).post(write))
         .method_not_allowed_fallback(unknown_method)
+        .route("/session", post(session::log_in).delete(session::log_out))
         .route("/tofu", any(state_backend))
         .route("/tofu/", any(state_backend))
         .route("/tofu/{*path}", any(state_backend))
@@ -48,10 +57,7 @@ pub(super) fn router(tree: Arc<dyn Tree>, limits: Limits) -> Router {
 /// Succeeds while this node has a quorum, and so can serve writes and current reads.
 async fn healthz(State(RouteState { tree, .. }): State<RouteState>) -> Result<&'static str, HttpError> {
     let caller = tree.caller(&Credential::Unknown, "none", DIALECT);
-    let mode = OpenMode { read: true, ..OpenMode::default() };
-    let file = tree.open(&caller, tree.walk(&caller, QidPath::ROOT, "status")?, mode)?;
-    let status = file.handle.read(0, STATUS_BYTES_MAX).resolve().await?;
-    match String::from_utf8_lossy(&status).lines().any(|line| line == "quorum yes") {
+    match files::read_status(&*tree, &caller).await?.lines().any(|line| line == "quorum yes") {
         true => Ok("ok\n"),
         false => Err(Refusal::again("no quorum").into()),
     }
@@ -70,7 +76,7 @@ async fn read(access: Access, method: Method, uri: Uri, path: Option<Path<String
 }
 
 async fn write(
-    State(RouteState { limits, .. }): State<RouteState>,
+    State(limits): State<Limits>,
     access: Access,
     uri: Uri,
     path: Option<Path<String>>,
@@ -81,11 +87,7 @@ async fn write(
     Ok(files::write(access, &path, data, nonblock).await?)
 }
 
-async fn state_backend(
-    State(RouteState { limits, .. }): State<RouteState>,
-    access: Access,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn state_backend(State(limits): State<Limits>, access: Access, request: Request) -> Result<Response, HttpError> {
     tofu::serve(access, limits, request).await
 }
 
@@ -103,5 +105,6 @@ async fn unknown_method() -> HttpError {
 }
 
 async fn unknown_path() -> HttpError {
-    HttpError::new(StatusCode::NOT_FOUND, "not found: the paths are /healthz, /metrics, /tofu/NAME and /tree/PATH")
+    let message = "not found: the paths are /, /events, /healthz, /metrics, /socket/PATH, /tofu/NAME and /tree/PATH";
+    HttpError::new(StatusCode::NOT_FOUND, message)
 }

@@ -252,7 +252,7 @@ impl Handle for GuestFileHandle {
 impl Tree for GuestTree {
     fn caller(&self, _: &Credential, authenticated_by: &'static str, dialect: &'static str) -> Caller {
         // The only possible client is the host at the other end of the channel.
-        Caller { uid: Some(0), user: "host".to_owned(), authenticated_by, dialect, from: String::new() }
+        Caller { uid: Some(0), user: "host".to_owned(), authenticated_by, dialect, ..Caller::default() }
     }
 
     fn walk(&self, _: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal> {

@@ -4,9 +4,10 @@
 use super::{CurrentCertificate, ServerStream, provider};
 use crate::ninep::identity::Identity;
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use std::os::unix::fs::MetadataExt;
@@ -14,10 +15,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use x509_parser::extensions::GeneralName;
 
 /// A TLS acceptor that asks for no client certificate.
 #[derive(Clone)]
-pub struct HttpsAcceptor(TlsAcceptor);
+pub struct HttpsAcceptor {
+    acceptor: TlsAcceptor,
+    source: CertificateSource,
+}
+
+#[derive(Clone)]
+enum CertificateSource {
+    Node(Identity),
+    Files(Arc<ReloadingCertificate>),
+}
 
 impl HttpsAcceptor {
     /// Presents the node's current certificate.
@@ -25,29 +36,58 @@ impl HttpsAcceptor {
         let resolver =
             CurrentCertificate { identity: identity.clone(), provider: provider(), sends_authorities: false };
         resolver.certified_key().map_err(|error| identity.unusable(&error).to_string())?;
-        HttpsAcceptor::with_resolver(Arc::new(resolver))
+        HttpsAcceptor::with_resolver(Arc::new(resolver), CertificateSource::Node(identity.clone()))
     }
 
     /// Presents the chain and the key in these PEM files, which are read again when they change.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<HttpsAcceptor, String> {
         let files = CertificateFiles { certificate: certificate.to_owned(), key: key.to_owned() };
         let loaded = Mutex::new((files.versions(), files.load()?));
-        HttpsAcceptor::with_resolver(Arc::new(ReloadingCertificate { files, loaded }))
+        let resolver = Arc::new(ReloadingCertificate { files, loaded });
+        HttpsAcceptor::with_resolver(resolver.clone(), CertificateSource::Files(resolver))
     }
 
-    fn with_resolver(resolver: Arc<dyn ResolvesServerCert>) -> Result<HttpsAcceptor, String> {
+    fn with_resolver(
+        resolver: Arc<dyn ResolvesServerCert>,
+        source: CertificateSource,
+    ) -> Result<HttpsAcceptor, String> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| error.to_string())?
             .with_no_client_auth()
             .with_cert_resolver(resolver);
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-        Ok(HttpsAcceptor(TlsAcceptor::from(Arc::new(config))))
+        Ok(HttpsAcceptor { acceptor: TlsAcceptor::from(Arc::new(config)), source })
+    }
+
+    /// Whether the current certificate covers this host name.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let (Some(certificate), Ok(name)) = (self.certificate(), ServerName::try_from(host)) else { return false };
+        ParsedCertificate::try_from(&certificate).is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
+    }
+
+    /// The first name in the operator's certificate that is not a wildcard.
+    pub fn configured_name(&self) -> Option<String> {
+        let certificate = self.certificate().filter(|_| matches!(self.source, CertificateSource::Files(_)))?;
+        let (_rest, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
+        parsed.subject_alternative_name().ok()??.value.general_names.iter().find_map(|name| match name {
+            GeneralName::DNSName(name) if !name.starts_with('*') => Some((*name).to_owned()),
+            _ => None,
+        })
+    }
+
+    fn certificate(&self) -> Option<CertificateDer<'static>> {
+        match &self.source {
+            CertificateSource::Node(identity) => Some(identity.credentials().certificate.clone()),
+            CertificateSource::Files(files) => {
+                files.loaded.lock().unwrap_or_else(PoisonError::into_inner).1.cert.first().cloned()
+            }
+        }
     }
 
     /// Performs the handshake. The caller must apply a timeout.
     pub async fn accept(&self, stream: TcpStream) -> Result<ServerStream, String> {
-        self.0.accept(stream).await.map_err(|error| format!("the TLS handshake failed: {error}"))
+        self.acceptor.accept(stream).await.map_err(|error| format!("the TLS handshake failed: {error}"))
     }
 }
 

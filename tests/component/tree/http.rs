@@ -15,15 +15,15 @@ use tokio_util::task::AbortOnDropHandle;
 const BRIEF: Duration = Duration::from_millis(500);
 
 pub struct Fixture {
-    cluster: Cluster,
-    address: String,
+    pub cluster: Cluster,
+    pub address: String,
     /// A token of root.
     pub token: String,
     _tasks: AbortOnDropHandle<()>,
 }
 
 impl Fixture {
-    async fn new(limits: Limits) -> Fixture {
+    pub async fn new(limits: Limits) -> Fixture {
         Fixture::on(Cluster::new().await, limits).await
     }
 
@@ -71,7 +71,7 @@ pub fn status(response: &str) -> &str {
     response.split(' ').nth(1).unwrap_or(response)
 }
 
-async fn read_until(stream: &mut TcpStream, end: &str) -> String {
+pub async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = Vec::new();
     while !text.ends_with(end.as_bytes()) {
         text.push(with_timeout(end, stream.read_u8()).await.unwrap());

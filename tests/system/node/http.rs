@@ -1,6 +1,6 @@
-//! `serve --http` and `blixard token`, with curl as the client.
+//! `serve --http`, `blixard token` and `blixard dashboard`, with curl as the client.
 
-use super::fixture::{Node, images, init_cluster};
+use super::fixture::{Node, images, init_cluster, simulated};
 use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::{self, https::HttpsAcceptor};
 use std::path::Path;
@@ -112,6 +112,51 @@ fn tokens_survive_a_restart_and_are_stored_nowhere_in_clear() {
     assert_eq!(run(&node, &token, &script), "18\n401\n");
 }
 
+#[test]
+fn dashboard_explains_how_to_turn_http_on() {
+    let output = simulated().shell_with("bash", "blixard dashboard", &[]);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && message.contains("blixard serve --http"), "{message}");
+}
+
+#[test]
+fn logins_and_logouts_survive_a_restart() {
+    let mut node = Node::prepared(|_| arguments(&[]));
+    issue(&node, "vic", "viewer");
+    // The node's port changes, as it may behind a tunnel.
+    let browser = r#"as() { curl -b ../$1 --connect-to ::${URL#http://} "http://localhost:9000$2" "${@:3}"; }"#;
+    let script = "for jar in kept ended; do
+            url=$(blixard dashboard --user vic); as $jar /session -c ../$jar -d ${url#$URL/#login=}
+        done
+        as ended /session -X DELETE; stat -c %a ../data/logins";
+    assert_eq!(run(&node, "", &format!("{browser}\n{script}")), "600\n");
+    node.stop();
+    node.start();
+    let seen = run(&node, "", &format!("{browser}\nas kept /tree/me; as ended /tree/me"));
+    assert!(seen.starts_with("user vic\n") && seen.contains("the login has ended"), "{seen}");
+}
+
+#[test]
+fn an_upload_over_a_websocket_is_complete_only_after_a_normal_close() {
+    let node = Node::prepared(|_| arguments(&[]));
+    let ann = issue(&node, "ann", "operator");
+    let upload = r#"get /tree/images/new -d name=$name >/dev/null
+        exec 3<>/dev/tcp/127.0.0.1/${URL##*:}
+        printf '%s\r\n' "GET /socket/images/$name/data?mode=w HTTP/1.1" 'Host: localhost' "Authorization: Bearer $T" \
+            'Connection: Upgrade' 'Upgrade: websocket' 'Sec-WebSocket-Version: 13' 'Sec-WebSocket-Key: a2V5' '' >&3
+        while read -r line <&3 && [ ${#line} -gt 1 ]; do :; done
+        for _ in 1 2; do printf '\x82\xfe\x10\x00\0\0\0\0'; printf '\xfa\0%.0s' {1..2048}; done >&3
+        printf "$close" >&3; exec 3>&-
+        timeout 30 cat images/$name/wait; wc -c < images/$name/data"#;
+    for (name, close, expected) in [
+        ("cut", "", "failed\n0\n"),
+        ("left", r"\x88\x82\0\0\0\0\x03\xe9", "failed\n0\n"),
+        ("whole", r"\x88\x82\0\0\0\0\x03\xe8", "ready\n8192\n"),
+    ] {
+        assert_eq!(run(&node, &ann, &format!("name={name} close='{close}'\n{upload}")), expected, "{name}");
+    }
+}
+
 /// Replaces `out` with an identity of the node alpha that is valid for `host`.
 fn issue_certificate(data: &Path, host: &str, out: &Path) {
     let new = out.with_extension("new");
@@ -139,6 +184,13 @@ fn a_configured_certificate_is_served_and_reloaded() {
     assert!(serves("one.example") && !serves("two.example"));
     issue_certificate(&node.data(), "two.example", &pem);
     assert!(serves("two.example") && !serves("one.example"));
+    let log_in = |host: &str| {
+        let script = "curl -ki $URL/session -d $(blixard dashboard | cut -d= -f2)";
+        run(&node, "", &format!("{script} -H 'Host: {host}'"))
+    };
+    let response = log_in("two.example");
+    assert!(response.contains("__Host-blixard-443=") && response.contains("; Secure"), "{response}");
+    assert!(log_in("one.example").contains("is not a name of this node"));
     std::fs::write(&pem, "half a file").unwrap();
     assert!(serves("two.example") && node.log_text().contains("keeps using the previous certificate"));
 

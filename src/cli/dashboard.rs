@@ -1,0 +1,33 @@
+//! `blixard dashboard`: prints a one-time URL that logs a browser in.
+
+use super::failure::{Failure, at};
+use super::files::quote_attribute;
+use super::output::print;
+use crate::ninep::client::{Client, ClientError};
+use crate::ninep::linux::open;
+use crate::text::Code;
+use clap::Args;
+
+const PATH: &str = "login";
+
+/// The arguments of `blixard dashboard`.
+#[derive(Debug, Clone, Args)]
+pub(super) struct DashboardArgs {
+    /// Log in as this user, which only an admin may do; default: you
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+}
+
+pub(super) async fn run(client: &Client, args: &DashboardArgs) -> Result<(), Failure> {
+    let user = args.user.as_ref().map(|user| quote_attribute(&format!("user={user}"))).unwrap_or_default();
+    let file = client.open(PATH, open::READ_WRITE).await.map_err(open_failure)?;
+    file.write(0, format!("issue {user}\n").as_bytes()).await.map_err(at(PATH))?;
+    print(&file.read_all().await.map_err(at(PATH))?)
+}
+
+fn open_failure(error: ClientError) -> Failure {
+    match error.is_refused_with(Code::NotFound) {
+        true => Failure::User("the node is too old for the dashboard: upgrade it, or name another with --at".into()),
+        false => at(PATH)(error),
+    }
+}
