@@ -9,25 +9,8 @@ use peers::Node;
 use std::time::Instant;
 
 const VMS: usize = 10_000;
-/// A write is at most 64 KiB.
-const VMS_PER_WRITE: usize = 1_000;
-const WRITERS: usize = 20;
 const ROUNDS: usize = 21;
 const TARGET_MS: f64 = 100.0;
-
-fn start_vms(node: &Node) {
-    let lines = |first: usize| (first..first + VMS_PER_WRITE).map(|n| format!("name=vm{n} image=tiny memory=128M\n"));
-    let ids: Vec<u64> =
-        (0..VMS).step_by(VMS_PER_WRITE).flat_map(|n| node.new_vms(&String::from_iter(lines(n)))).collect();
-    std::thread::scope(|scope| {
-        for share in ids.chunks(VMS / WRITERS) {
-            scope.spawn(move || {
-                share.iter().for_each(|id| node.write(&format!("vms/{id}/ctl"), "start\n"));
-                share.iter().for_each(|id| assert_eq!(node.read(&format!("vms/{id}/ready")), "ready\n"));
-            });
-        }
-    });
-}
 
 /// The median and the longest time of a read, in milliseconds.
 fn measure(read: impl Fn() -> String) -> (f64, f64) {
@@ -50,7 +33,7 @@ fn report(name: &str, read: impl Fn() -> String) {
 fn main() {
     let node = Node::start("simulated");
     report("scrape of an idle node", || node.read("metrics"));
-    start_vms(&node);
+    node.start_vms(VMS);
     assert_eq!(node.read("metrics").lines().filter(|line| line.starts_with("blixard_vm_info{")).count(), VMS);
     report("scrape with 10,000 VMs, over FUSE", || node.read("metrics"));
     println!("target: under {TARGET_MS} ms");

@@ -38,7 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("fs::core::tree", &[]),
     ("fs::fuse", &["fs::access::fair_slots", "fs::core::tree"]),
     ("fs::remote", &["fs::core::error_replay", "fs::core::tree", "fs::fuse", "ninep"]),
-    ("fs::http", &["fs::access::sessions", "fs::core::tree", "ninep::sockets", "ninep::tls"]),
+    ("fs::http", &["fs::access::logins", "fs::access::sessions", "fs::core::tree", "ninep::sockets", "ninep::tls"]),
     ("fs::ninep", &["fs::access::sessions", "fs::core::tree", "ninep"]),
     ("fs", &["engine", "fs::core::tree", "guest::client", "guest::exec_protocol", "guest::session", "ipam", "ninep"]),
     ("peers", &["ninep"]),
@@ -79,6 +79,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("nix", &["engine::adapters::process", "guest::agent"]),
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
+    ("ratatui", &["cli::top::render", "cli::top::screen"]),
     ("rcgen", &["cluster::ca"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
@@ -90,6 +91,8 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
 
 /// Modules that neither wait nor perform I/O.
 const PURE: &[&str] = &[
+    "cli::top::model",
+    "cli::top::render",
     "engine::agent::leaks::compare",
     "engine::state",
     "ipam",

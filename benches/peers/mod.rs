@@ -6,6 +6,10 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+/// A write is at most 64 KiB.
+const VMS_PER_WRITE: usize = 1_000;
+const WRITERS: usize = 20;
+
 pub fn free_port() -> u16 {
     std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
 }
@@ -65,6 +69,22 @@ impl Node {
         let mut numbers = String::new();
         file.read_to_string(&mut numbers).unwrap();
         numbers.lines().map(|n| n.parse().unwrap()).collect()
+    }
+
+    /// Creates and starts a multiple of [`VMS_PER_WRITE`] VMs, and waits until they are ready.
+    pub fn start_vms(&self, count: usize) {
+        let lines =
+            |first: usize| (first..first + VMS_PER_WRITE).map(|n| format!("name=vm{n} image=tiny memory=128M\n"));
+        let ids: Vec<u64> =
+            (0..count).step_by(VMS_PER_WRITE).flat_map(|n| self.new_vms(&String::from_iter(lines(n)))).collect();
+        std::thread::scope(|scope| {
+            for share in ids.chunks(count / WRITERS) {
+                scope.spawn(move || {
+                    share.iter().for_each(|id| self.write(&format!("vms/{id}/ctl"), "start\n"));
+                    share.iter().for_each(|id| assert_eq!(self.read(&format!("vms/{id}/ready")), "ready\n"));
+                });
+            }
+        });
     }
 
     pub fn write(&self, path: &str, text: &str) {

@@ -105,6 +105,8 @@ pub(super) enum Command {
     /// Manage the cluster's certificate authority: certificates for users and nodes
     #[command(subcommand)]
     Ca(ca::CaCommand),
+    /// Watch nodes, VMs, jobs and events live in the terminal; ? lists the keys
+    Top,
     #[command(flatten)]
     Client(ClientCommand),
 }

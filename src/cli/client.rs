@@ -129,6 +129,8 @@ pub(super) enum ClientCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Print a one-time URL that logs a browser in to the dashboard
+    Dashboard(super::dashboard::DashboardArgs),
     /// Run a command as a job, and print its number or follow its output
     Run(jobs::Run),
     /// Import, list and delete images
@@ -218,6 +220,7 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Secret(command) => secret::run(client, command).await,
         ClientCommand::Tofu(command) => super::tofu::run(client, command).await,
         ClientCommand::Token(command) => super::token::run(client, command).await,
+        ClientCommand::Dashboard(args) => super::dashboard::run(client, args).await,
         ClientCommand::Sql(args) => history::sql(client, args).await,
         ClientCommand::Usage(args) => history::usage(client, args).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,

@@ -4,7 +4,7 @@
 use super::args::{Command, CommandLine, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
 use super::failure::Failure;
-use super::{context, mount, mount_helper, proxy, users};
+use super::{context, mount, mount_helper, proxy, top, users};
 use crate::cluster::{bootstrap, ca, key, restore};
 use crate::config::{self, Config};
 use crate::engine::adapters::process::shim;
@@ -23,6 +23,12 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
         Command::Client(command) => return client::run(&args.at, &command),
         Command::Fence(fence_args) => return fence::run(&fence_args.into()),
         Command::Doctor(doctor_args) => super::doctor::run(doctor_args),
+        Command::Top => {
+            match client::block_on(async { top::run(&args.at).await.map_err(|failure| failure.to_string()) }) {
+                Ok(exit_code) => return exit_code,
+                Err(message) => Err(message),
+            }
+        }
         Command::Shim => return shim::run(),
         Command::RunQuery => return archive::query_main(),
         Command::Machine { command, .. } => return runner::run(&command),

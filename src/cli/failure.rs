@@ -59,6 +59,11 @@ pub(super) enum Failure {
     Secret(String),
     #[error("{0}")]
     Tofu(String),
+    #[error(
+        "top needs a terminal that can move the cursor; over SSH, use 'ssh -t'; in a script, use 'blixard status' or \
+         'blixard cat events'"
+    )]
+    NoTerminal,
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
 }

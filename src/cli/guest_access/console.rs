@@ -9,7 +9,7 @@ use crate::text::Code;
 use clap::Args;
 use std::io::{self, Write};
 use std::process::ExitCode;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, Stdin};
 
 /// Ctrl-].
 const DETACH_KEY: u8 = 0x1d;
@@ -25,26 +25,48 @@ pub struct Console {
 
 /// Connects the terminal to the serial console until the user detaches or the VM stops.
 pub async fn console(client: &Client, Console { vm }: &Console) -> Result<ExitCode, Failure> {
-    let path = format!("{}/console", vm_directory(client, vm).await?);
-    let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-    // The first use subscribes to the output, and fails if the VM is not running.
-    file.write(0, b"").await.map_err(at(&path))?;
+    let console = OpenConsole::open(client, &vm_directory(client, vm).await?, vm).await?;
+    let (mut signals, mut stdin) = (catch_all_signals()?, tokio::io::stdin());
+    tokio::select! {
+        ended = console.attach(&mut stdin) => ended.map(|_how| ExitCode::SUCCESS),
+        signal = signals.next() => Ok(exit_code_for(signal)),
+    }
+}
 
-    let mut signals = catch_all_signals()?;
-    let raw_mode = RawMode::enter()?;
-    let is_terminal = raw_mode.is_some();
-    if is_terminal {
-        notify(&format!("connected to the console of {vm}; press Ctrl-] to detach, or Enter for a prompt"));
+/// The console of a running VM.
+pub struct OpenConsole {
+    file: ClientFile,
+    path: String,
+    /// What messages call the VM.
+    vm: String,
+}
+
+impl OpenConsole {
+    pub(in crate::cli) async fn open(client: &Client, directory: &str, vm: &str) -> Result<OpenConsole, Failure> {
+        let path = format!("{directory}/console");
+        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+        // The first use subscribes to the output, and fails if the VM is not running.
+        file.write(0, b"").await.map_err(at(&path))?;
+        Ok(OpenConsole { file, path, vm: vm.to_owned() })
     }
-    let ending = tokio::select! {
-        stopped = print_output(&file, &path) => stopped.map(|()| format!("{vm} has stopped"))?,
-        detached = send_keys(&file, &path, is_terminal) => detached.map(|()| format!("detached from {vm}"))?,
-        signal = signals.next() => return Ok(exit_code_for(signal)),
-    };
-    if is_terminal {
-        notify(&format!("{ending}; this terminal is back on the host"));
+
+    /// Relays between the terminal and the console, and returns how that ended. The caller must catch signals.
+    pub(in crate::cli) async fn attach(&self, stdin: &mut Stdin) -> Result<String, Failure> {
+        let OpenConsole { file, path, vm } = self;
+        let raw_mode = RawMode::enter()?;
+        let is_terminal = raw_mode.is_some();
+        if is_terminal {
+            notify(&format!("connected to the console of {vm}; press Ctrl-] to detach, or Enter for a prompt"));
+        }
+        let ending = tokio::select! {
+            stopped = print_output(file, path) => stopped.map(|()| format!("{vm} has stopped"))?,
+            detached = send_keys(stdin, file, path, is_terminal) => detached.map(|()| format!("detached from {vm}"))?,
+        };
+        if is_terminal {
+            notify(&format!("{ending}; this terminal is back on the host"));
+        }
+        Ok(ending)
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a line of its own in raw mode.
@@ -66,8 +88,8 @@ async fn print_output(file: &ClientFile, path: &str) -> Result<(), Failure> {
 }
 
 /// Returns when the user detaches. After the end of piped input, the output is still followed.
-async fn send_keys(file: &ClientFile, path: &str, is_terminal: bool) -> Result<(), Failure> {
-    let (mut stdin, mut keys) = (tokio::io::stdin(), Vec::with_capacity(INPUT_BYTES));
+async fn send_keys(stdin: &mut Stdin, file: &ClientFile, path: &str, is_terminal: bool) -> Result<(), Failure> {
+    let mut keys = Vec::with_capacity(INPUT_BYTES);
     while stdin.read_buf(&mut keys).await.map_err(Failure::Input)? > 0 {
         let detach_at = keys.iter().position(|key| is_terminal && *key == DETACH_KEY);
         keys.truncate(detach_at.unwrap_or(keys.len()));

@@ -10,7 +10,7 @@ mod terminal;
 mod unpack;
 mod upload;
 
-pub(super) use console::{Console, console};
+pub(super) use console::{Console, OpenConsole, console};
 pub(super) use copy::{Cp, copy};
 pub(super) use exec::{Exec, exec};
 
@@ -35,12 +35,12 @@ const FATAL_SIGNALS: [SignalKind; 6] = [
 ];
 
 /// Catches SIGINT and [`FATAL_SIGNALS`] from now on.
-fn catch_all_signals() -> Result<ShutdownSignals, Failure> {
+pub(super) fn catch_all_signals() -> Result<ShutdownSignals, Failure> {
     ShutdownSignals::listen_to(FATAL_SIGNALS.into_iter().chain([SignalKind::interrupt()])).map_err(Failure::Runtime)
 }
 
 /// The exit status that a shell reports for a process that a signal ended.
-fn exit_code_for(signal: SignalKind) -> ExitCode {
+pub(super) fn exit_code_for(signal: SignalKind) -> ExitCode {
     ExitCode::from(u8::try_from(128 + signal.as_raw_value()).unwrap_or(u8::MAX))
 }
 

@@ -78,7 +78,7 @@ fn parse_vm(text: &str) -> Result<String, Refusal> {
 }
 
 /// Writes to a file of a VM and closes it. A failure has the server's message.
-async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
+pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
     let (path, errors_before) = (format!("vms/{vm}/{file}"), read_error_log(client).await);
     let written = match client.open(&path, open::WRITE_ONLY).await {
         Ok(file) => file.write(0, text.as_bytes()).await,

@@ -29,4 +29,5 @@ mod rolling;
 mod secrets;
 mod snapshot_catch_up;
 mod tofu_files;
+mod top;
 mod workers;
