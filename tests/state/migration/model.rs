@@ -11,6 +11,7 @@ use proptest::sample::select;
 const VMS: u64 = 5;
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a case has only a few dozen steps")]
 enum Step {
     Verb(u64, VmVerb),
     /// The next report of a working agent.
