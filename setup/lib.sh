@@ -84,6 +84,20 @@ apt_install() {
         "qemu-system-x86=$version" "qemu-utils=$version" "${names[@]}" >/dev/null
 }
 
+# need_dashboard_tools: installs the browser, the linter and the type checker. An existing Node.js is kept.
+need_dashboard_tools() {
+    local stamp=dashboard/node_modules/.installed
+    if ! command -v node >/dev/null || ! command -v npm >/dev/null; then need_packages nodejs npm; fi
+    if ! command -v "${CHROMIUM:-chromium}" >/dev/null; then
+        # Ubuntu has Chromium only as a snap.
+        ! grep -qx ID=ubuntu /etc/os-release || die "install Chrome or Chromium, and set CHROMIUM to its path"
+        need_packages chromium fonts-dejavu-core
+    fi
+    cmp -s dashboard/package-lock.json "$stamp" && return
+    (cd dashboard && npm ci --loglevel error >&2)
+    cp dashboard/package-lock.json "$stamp"
+}
+
 # The minimum supported Rust version, from Cargo.toml.
 rust_version() { sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml; }
 

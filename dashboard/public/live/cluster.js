@@ -1,0 +1,79 @@
+// The resources that several pages share.
+
+import { isNotFound, read } from "../tree/client.js";
+import { parseFields, parseTable } from "../tree/parse.js";
+import { Resource } from "./resource.js";
+
+/** How often the nodes take a sample. */
+export const USAGE_INTERVAL_MS = 10_000;
+/** Reading one `status` costs about as much as this many rows of a list. */
+const ROWS_PER_REQUEST = 200;
+/** Half of the browser's connections stay free for the user's actions. */
+const CONCURRENT_READS_MAX = 3;
+/** One silent node must not hold up the figures of the others. */
+const NODE_TIMEOUT_MS = 3000;
+
+/** @param {string} path @param {number} [timeoutMs] */
+const readTable = (path, timeoutMs) => read(path, timeoutMs).then(parseTable);
+
+/**
+ * @template T
+ * @param {string[]} names
+ * @param {(name: string) => Promise<T>} readOne
+ */
+async function readEach(names, readOne) {
+  /** @type {T[]} */
+  const results = [];
+  const remaining = names.entries();
+  const work = async () => {
+    for (const [index, name] of remaining) results[index] = await readOne(name);
+  };
+  await Promise.all(Array.from({ length: CONCURRENT_READS_MAX }, work));
+  return results;
+}
+
+/** Returns nothing if the object has been deleted. @param {string} object */
+async function readStatus(object) {
+  try {
+    return parseFields(await read(`${object}/status`));
+  } catch (error) {
+    if (isNotFound(error)) return undefined;
+    throw error;
+  }
+}
+
+/** A list whose changed rows are replaced by their `status`, which has the same keys. @param {"vms" | "jobs"} kind */
+function numberedList(kind) {
+  /** @type {import("./resource.js").Loader<Fields[]>} */
+  const load = async (update) => {
+    const ids = new Set(update?.events.map(({ subject }) => subject.split("/")[1]).filter(Number));
+    if (!update || ids.size > 1 + update.previous.length / ROWS_PER_REQUEST) return readTable(`${kind}/list`);
+    const changed = await readEach([...ids], (id) => readStatus(`${kind}/${id}`));
+    return update.previous
+      .filter(({ id }) => !ids.has(id))
+      .concat(changed.filter((row) => row !== undefined))
+      .sort((a, b) => Number(a.id) - Number(b.id));
+  };
+  return new Resource(load, { subjects: [kind] });
+}
+
+/** One table from each node that is up, by node name. An unreachable node has no rows. @param {string} file */
+function tablePerNode(file) {
+  const load = async () => {
+    const names = (await readTable("nodes/list")).filter(({ state }) => state === "up").map(({ name }) => name);
+    const tables = await readEach(names, (name) => readTable(`nodes/${name}/${file}`, NODE_TIMEOUT_MS).catch(() => []));
+    return new Map(names.map((name, index) => [name, tables[index]]));
+  };
+  return new Resource(load, { subjects: ["nodes"], everyMs: USAGE_INTERVAL_MS });
+}
+
+export const vms = numberedList("vms");
+export const jobs = numberedList("jobs");
+export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });
+export const images = new Resource(() => readTable("images/list"), { subjects: ["images"] });
+export const queues = new Resource(() => readTable("jobs/queues/list"), { subjects: ["jobs"] });
+export const nodeUsage = tablePerNode("usage");
+export const vmUsage = tablePerNode("vm-usage");
+
+/** @type {Resource<Schema>} */
+export const schema = new Resource(() => read("schema").then(JSON.parse));

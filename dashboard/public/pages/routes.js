@@ -1,0 +1,21 @@
+// Chooses the page for a route.
+
+import { h } from "../vendor/preact.js";
+import { EventsPage } from "./events.js";
+import { ImagesPage } from "./images.js";
+import { JobPage } from "./jobs/job.js";
+import { JobsPage } from "./jobs/list.js";
+import { NodePage } from "./nodes/node.js";
+import { OverviewPage } from "./overview/overview.js";
+import { VmsPage } from "./vms/list.js";
+import { VmPage } from "./vms/vm.js";
+
+/** @param {string[]} route */
+export function page([section, id, tab]) {
+  if (section === "vms") return id ? h(VmPage, { key: id, id, tab }) : h(VmsPage, {});
+  if (section === "jobs") return id ? h(JobPage, { key: id, id }) : h(JobsPage, {});
+  if (section === "nodes" && id) return h(NodePage, { key: id, name: id });
+  if (section === "images") return h(ImagesPage, {});
+  if (section === "events") return h(EventsPage, {});
+  return h(OverviewPage, {});
+}

@@ -1,0 +1,53 @@
+// The list of VMs.
+
+import { CreateButton } from "../../actions/create.js";
+import { images, vms, vmUsage } from "../../live/cluster.js";
+import { useStore } from "../../live/store.js";
+import { el } from "../../ui/element.js";
+import { bytes, dateTime, percent, plural, vmName } from "../../ui/format.js";
+import { emptyState, link, nodeLink, pageHeader, whenLoaded } from "../../ui/layout.js";
+import { badge } from "../../ui/states.js";
+import { BrowsableTable } from "../../ui/table.js";
+import { useMemo } from "../../vendor/hooks.js";
+import { h } from "../../vendor/preact.js";
+
+/** @type {import("../../ui/table.js").Column[]} */
+const COLUMNS = [
+  { key: "id", title: "ID", isNumeric: true, isOptional: true },
+  { key: "name", title: "Name", cell: (vm) => link(`vms/${vm.id}`, el("strong", vmName(vm))) },
+  { key: "state", title: "State", cell: ({ state }) => badge(state) },
+  { key: "health", title: "Health", isOptional: true, cell: ({ health }) => badge(health) },
+  { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
+  { key: "ip", title: "Address", isOptional: true },
+  { key: "cpu", title: "CPU", isNumeric: true, cell: ({ cpu }) => cpu && percent(Number(cpu)) },
+  { key: "used", title: "Memory", isNumeric: true, isOptional: true, cell: ({ used }) => used && bytes(Number(used)) },
+  { key: "created", title: "Created", isOptional: true, cell: ({ created }) => el("span.muted", dateTime(created)) },
+];
+
+export function VmsPage() {
+  const list = useStore(vms);
+  return [
+    pageHeader({ title: "Virtual machines", subtitle: list.data && plural(list.data.length, "VM") },
+      h(CreateButton, { kind: "vms" })),
+    whenLoaded(list, (rows) => (rows.length > 0 ? h(VmTable, { rows }) : el(".card", h(NoVms, {})))),
+  ];
+}
+
+/** @param {{rows: Fields[]}} props */
+export function VmTable({ rows }) {
+  const usage = useStore(vmUsage).data;
+  const withUsage = useMemo(() => {
+    const samples = new Map([...(usage?.values() ?? [])].flat().map((sample) => [sample.vm, sample]));
+    return rows.map((vm) => {
+      const sample = samples.get(vm.id);
+      return sample ? { ...vm, cpu: sample.cpu, used: sample.memory } : vm;
+    });
+  }, [rows, usage]);
+  return h(BrowsableTable, { columns: COLUMNS, rows: withUsage, initialOrder: { key: "id" } });
+}
+
+function NoVms() {
+  return useStore(images).data?.length === 0
+    ? emptyState("vms", "No VMs yet", "A VM boots from an image, so import one first.", link("images", "Go to Images"))
+    : emptyState("vms", "No VMs yet", "Create one from an image, then start it.", h(CreateButton, { kind: "vms" }));
+}

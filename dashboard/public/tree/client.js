@@ -1,0 +1,88 @@
+// Reads and writes the tree over HTTP (docs/http.md).
+
+import { Store } from "../live/store.js";
+
+const REQUEST_TIMEOUT_MS = 60_000;
+const UNAUTHORIZED = 401;
+
+export const isLoggedOut = new Store(false);
+
+/** An error response. Its message is the server's. */
+export class Refusal extends Error {
+  /** @param {number} status @param {string} message */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @param {unknown} error */
+export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
+
+/** @param {unknown} error */
+export const isNotFound = (error) => error instanceof Refusal && error.status === 404;
+
+/** Whether the same request may succeed later. @param {unknown} error */
+export const isTransient = (error) => !(error instanceof Refusal) || error.status >= 500;
+
+/** @param {string} path */
+const encodePath = (path) => path.split("/").map(encodeURIComponent).join("/");
+
+/**
+ * @param {string} method
+ * @param {string} url
+ * @param {string} [body]
+ */
+async function request(method, url, body, timeoutMs = REQUEST_TIMEOUT_MS) {
+  const response = await fetch(url, { method, body, signal: AbortSignal.timeout(timeoutMs) }).catch(() => {
+    throw new Error(`the node did not respond${method === "GET" ? "" : "; the outcome is unknown"}`);
+  });
+  const text = await response.text();
+  if (response.status === UNAUTHORIZED && url !== "/session") isLoggedOut.set(true);
+  if (!response.ok) throw new Refusal(response.status, text.trim() || response.statusText);
+  return text;
+}
+
+/** @param {string} path @param {number} [timeoutMs] */
+export const read = (path, timeoutMs) => request("GET", `/tree/${encodePath(path)}`, undefined, timeoutMs);
+
+/**
+ * Reads what a stream has now, optionally after writing a position to it.
+ * @param {string} path
+ * @param {string} [seek]
+ */
+export const readAvailable = (path, seek) => request(seek ? "POST" : "GET", `/tree/${encodePath(path)}?nonblock`, seek);
+
+/** Writes one line, and returns the file's reply. @param {Command} command */
+export const execute = ({ path, line }) => request("POST", `/tree/${encodePath(path)}`, `${line}\n`);
+
+/** @param {string} secret a login code or a token */
+export const logIn = (secret) => request("POST", "/session", secret);
+
+export const logOut = () => request("DELETE", "/session");
+
+/**
+ * Opens a file as a websocket. `onEnd` gets no message at the end of the file.
+ * @param {string} path
+ * @param {"r" | "w" | "rw"} mode
+ * @param {{onText?: (text: string) => void, onEnd: (error?: string) => void}} handlers
+ */
+export function openSocket(path, mode, { onText, onEnd }) {
+  const socket = new WebSocket(`${location.origin.replace("http", "ws")}/socket/${encodePath(path)}?mode=${mode}`);
+  const decoder = new TextDecoder();
+  /** @type {string | undefined} */
+  let refusal;
+  socket.binaryType = "arraybuffer";
+  socket.onmessage = ({ data }) => {
+    if (typeof data === "string") refusal = data.trim();
+    else onText?.(decoder.decode(data, { stream: true }));
+  };
+  socket.onclose = ({ wasClean }) => onEnd(refusal ?? (wasClean ? undefined : "the connection to the node was lost"));
+  return socket;
+}
+
+/** Closes a socket without calling its handlers. @param {WebSocket} socket */
+export function abandon(socket) {
+  socket.onmessage = socket.onclose = null;
+  socket.close();
+}

@@ -1,0 +1,55 @@
+// Parsers for the tree's text formats (docs/mounting.md).
+
+/** @param {string} text */
+const lines = (text) => text.split("\n").filter(Boolean);
+
+/** Collects pairs. The values of a repeated key become the lines of one value. @param {string[][]} pairs */
+function collect(pairs) {
+  /** @type {Fields} */
+  const fields = {};
+  for (const [key, value] of pairs) fields[key] = Object.hasOwn(fields, key) ? `${fields[key]}\n${value}` : value;
+  return fields;
+}
+
+/** Parses `key value` lines. @param {string} text */
+export function parseFields(text) {
+  return collect(lines(text).map((line) => line.split(" ")).map(([key, ...words]) => [key, words.join(" ")]));
+}
+
+/** Parses columns under a heading. Only the last may contain spaces. `-` becomes "". @param {string} text */
+export function parseTable(text) {
+  const [heading = "", ...rows] = lines(text);
+  const names = heading.split(/ +/);
+  const pattern = new RegExp(`^${"([^ ]+) +".repeat(names.length - 1)}(.*)$`, "s");
+  return rows.map((line) => {
+    const cells = pattern.exec(line) ?? [];
+    /** @type {Fields} */
+    const row = {};
+    names.forEach((name, index) => {
+      const cell = cells[index + 1] ?? "";
+      row[name] = cell === "-" ? "" : cell;
+    });
+    return row;
+  });
+}
+
+/** Parses `attr=value` words as the server prints them. @param {string} text */
+export function parseAttributes(text) {
+  /** @param {string} quoted */
+  const unescape = (quoted) => quoted.replace(/''|\\./g, (escape) => (escape === "\\n" ? "\n" : escape[1]));
+  const words = [...text.matchAll(/([\w-]+)=(?:'((?:[^']|'')*)'|([^ \n]*))/g)];
+  return collect(words.map(([, name, quoted, bare]) => [name, bare ?? unescape(quoted)]));
+}
+
+/** @param {string} text @returns {TreeEvent[]} */
+export function parseEvents(text) {
+  return lines(text).filter((line) => !line.startsWith("#")).map((line) => {
+    const [seq, time, subject, ...words] = line.split(" ");
+    return { seq: Number(seq), time, subject, message: words.join(" ") };
+  });
+}
+
+/** The bytes in a size such as `512M`. @param {string} text */
+export function parseSize(text) {
+  return parseFloat(text) * 1024 ** ("KMGTPE".indexOf(text.slice(-1)) + 1);
+}

@@ -1,0 +1,66 @@
+// Formats values for display.
+
+const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+const UNPRINTABLE = /(?![\n\t])[\p{Control}\p{Bidi_Control}\u2028\u2029]/gu;
+
+/** Escapes the characters that could hide or reorder text. @param {string} text */
+export function printable(text) {
+  return text.replace(UNPRINTABLE, (character) => {
+    const hex = character.charCodeAt(0).toString(16);
+    return hex.length > 2 ? `\\u{${hex}}` : `\\x${hex.padStart(2, "0")}`;
+  });
+}
+
+/** @param {number} value */
+const rounded = (value) => Number(value.toFixed(value < 100 ? 1 : 0));
+
+/** @param {number} value */
+const twoDigits = (value) => String(value).padStart(2, "0");
+
+/** @param {number} value */
+export function bytes(value) {
+  const power = Math.max(0, Math.floor(Math.log2(value) / 10));
+  return `${rounded(value / 1024 ** power)} ${BYTE_UNITS[power]}`;
+}
+
+/** @param {number} value */
+export const byteRate = (value) => `${bytes(value)}/s`;
+
+/** @param {number} value */
+export const percent = (value) => `${rounded(value)}%`;
+
+/** @param {number} value */
+export const count = (value) => String(value).replace(/\B(?=(\d{3})+$)/g, ",");
+
+/** @param {number} value @param {string} noun */
+export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+
+/** @param {number} ms */
+export function duration(ms) {
+  if (ms < 1000) return `${Math.round(ms)} ms`;
+  if (ms < 60_000) return `${rounded(ms / 1000)} s`;
+  return ms < 3_600_000 ? `${rounded(ms / 60_000)} min` : `${rounded(ms / 3_600_000)} h`;
+}
+
+/** The local time of day. @param {string | number} time */
+export function clock(time) {
+  const date = new Date(time);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(":");
+}
+
+/** The local date and time. @param {string | number} time */
+export function dateTime(time) {
+  const date = new Date(time);
+  return `${date.getFullYear()}-${twoDigits(date.getMonth() + 1)}-${twoDigits(date.getDate())} ${clock(time)}`;
+}
+
+/** The local time, with the date unless it is today. @param {string | number} time */
+export function shortTime(time) {
+  return new Date(time).toDateString() === new Date().toDateString() ? clock(time) : dateTime(time);
+}
+
+/** @param {string} text */
+export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** @param {Fields} vm */
+export const vmName = (vm) => vm.name || `VM ${vm.id}`;

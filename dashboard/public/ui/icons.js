@@ -1,0 +1,34 @@
+// Line icons on a grid of 24 by 24.
+
+import { el } from "./element.js";
+
+/** @type {Record<string, string | undefined>} */
+const PATHS = {
+  overview: "M4 4h6v9H4zM14 4h6v5h-6zM14 13h6v7h-6zM4 17h6v3H4z",
+  vms: "M3 5h18v11H3zM8 20h8M12 16v4",
+  jobs: "M4 6h9M8 12h12M6 18h9",
+  images: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5",
+  events: "M3 12h4l3-8 4 16 3-8h4",
+  node: "M3 4h18v7H3zM3 13h18v7H3zM7 7.5h.1M7 16.5h.1",
+  console: "M5 7l5 5-5 5M13 18h6",
+  start: "M7 5l12 7-12 7z",
+  resume: "M7 5l12 7-12 7z",
+  stop: "M6 6h12v12H6z",
+  pause: "M8 5v14M16 5v14",
+  restart: "M20 4v5h-5M19.5 9a8 8 0 1 0 0 6",
+  migrate: "M4 8h15l-4-4M20 16H5l4 4",
+  snapshot: "M3 8h4l2-3h6l2 3h4v11H3zM9 13a3 3 0 1 0 6 0 3 3 0 1 0-6 0",
+  add: "M12 5v14M5 12h14",
+  more: "M6 9l6 6 6-6",
+  copy: "M9 9h11v11H9zM5 15H4V4h11v1",
+  check: "M5 13l4 4L19 7",
+  alert: "M12 4l9 16H3zM12 10v4M12 17v.1",
+  theme: "M20 14A8 8 0 1 1 10 4a7 7 0 0 0 10 10z",
+  logout: "M10 4H5v16h5M10 12h10M16 8l4 4-4 4",
+};
+
+/** Renders nothing for a name without an icon. @param {string} name */
+export function icon(name) {
+  const d = PATHS[name];
+  return d && el("svg.icon", { viewBox: "0 0 24 24", "aria-hidden": true }, el("path", { d }));
+}

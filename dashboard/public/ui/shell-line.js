@@ -1,0 +1,16 @@
+// A shell command with a button that copies it.
+
+import { useState } from "../vendor/hooks.js";
+import { el } from "./element.js";
+import { icon } from "./icons.js";
+
+/** @param {{line: string}} props */
+export function ShellLine({ line }) {
+  const [copied, setCopied] = useState("");
+  const copy = () => navigator.clipboard.writeText(line).then(() => setCopied(line));
+  return el(".shell-line",
+    el("code", line),
+    el("button.icon-button", { type: "button", title: "Copy the command", onClick: copy },
+      icon(copied === line ? "check" : "copy")),
+  );
+}

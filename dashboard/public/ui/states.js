@@ -1,0 +1,40 @@
+// The colours of states. A colour always comes with the state's name.
+
+import { el } from "./element.js";
+
+const STATES_BY_TONE = {
+  good: "running up healthy succeeded ready open back migrated resumed",
+  busy: "starting stopping deleting assigned importing migrating moving draining leaving",
+  warn: "waiting paused degraded cordoned drained",
+  bad: "failed dead timed-out unhealthy down lost migration-failed",
+};
+
+const TONES = new Map(
+  Object.entries(STATES_BY_TONE).flatMap(([tone, states]) => states.split(" ").map((state) => [state, tone])),
+);
+
+/** A job has not succeeded yet while it is ready or running. */
+const JOB_TONES = new Map([["ready", "warn"], ["running", "busy"]]);
+
+/** @param {string} state */
+export const toneOf = (state) => TONES.get(state) ?? "idle";
+
+/** @param {string} state */
+export const jobTone = (state) => JOB_TONES.get(state) ?? toneOf(state);
+
+/** @param {string | undefined} state @param {(state: string) => string} tone */
+export const badge = (state, tone = toneOf) => state && el(`span.badge.${tone(state)}`, state);
+
+/** @param {string} state */
+export const dot = (state) => el(`span.dot.${toneOf(state)}`, { role: "img", "aria-label": state, title: state });
+
+/** The health of a VM or node if that is poor, and otherwise its state. @param {Fields} object */
+export const condition = ({ state, health }) => (health === "unhealthy" || health === "degraded" ? health : state);
+
+/** @param {Fields[]} rows */
+export function countByState(rows) {
+  /** @type {Map<string, number>} */
+  const counts = new Map();
+  for (const { state } of rows) counts.set(state, (counts.get(state) ?? 0) + 1);
+  return counts;
+}

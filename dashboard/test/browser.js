@@ -1,0 +1,191 @@
+// Drives the dashboard of the empty node in $BLIXARD. tests/system/node/dashboard.rs starts the node and runs this.
+
+import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
+import { createHash, randomBytes } from "node:crypto";
+import { blixard, launchBrowser } from "./support.js";
+
+/** @import { Locator, Page } from "playwright-core" */
+
+/** Enough for a guest to boot under emulation on a busy host. */
+const TEST_TIMEOUT_MS = 180_000;
+
+const browser = await launchBrowser();
+/** Uncaught exceptions and violations of the content security policy. @type {string[]} */
+const pageErrors = [];
+
+/** @param {Page | Locator} scope @param {string} name */
+const press = (scope, name) => scope.getByRole("button", { name, exact: true }).first().click();
+
+/** @param {Page} page @param {string} name */
+const follow = (page, name) => page.getByRole("link", { name }).first().click();
+
+/** @param {Page} page @param {string} label */
+const field = (page, label) => page.getByRole("dialog").getByLabel(label, { exact: true });
+
+/**
+ * @param {Page} page
+ * @param {string} selector
+ * @param {string | RegExp} hasText
+ */
+const see = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+
+/** @param {Page} page */
+async function logInOnce(page) {
+  const url = blixard("dashboard");
+  await page.goto(url);
+  await see(page, ".stat", "1 of 1 node up");
+  assert(!page.url().includes("login"));
+  assert.equal(await page.evaluate(() => document.cookie), "");
+  await page.goto(url);
+  await see(page, ".login [role=alert]", /./);
+  await follow(page, "Continue with your earlier session");
+}
+
+/** @param {Page} page */
+async function createAndStartVm(page) {
+  await follow(page, "VMs");
+  await see(page, ".empty", "No VMs yet");
+  await press(page, "New VM");
+  await field(page, "name").fill("Web");
+  await page.locator("select#field-image").selectOption("tiny");
+  await field(page, "memory").fill("128M");
+  await press(page, "Create");
+  await see(page, "dialog [role=alert]", "invalid name 'Web'");
+  await field(page, "name").fill("web");
+  await see(page, "dialog code", "blixard new vms name=web image=tiny memory=128M");
+  await page.keyboard.press("Enter");
+  await press(page, "Start");
+  await see(page, ".verbs code", "blixard write vms/1/ctl start");
+  await see(page, ".page-header .badge", "running");
+}
+
+/** @param {Page} page */
+async function editSendsOnlyChanges(page) {
+  await press(page, "Edit");
+  assert.equal(await field(page, "memory").inputValue(), "128M");
+  await field(page, "cpus").fill("2");
+  await see(page, "dialog code", "blixard write vms/1/ctl 'set cpus=2'");
+  await press(page, "Save");
+  await see(page, ".fields", "next-start");
+}
+
+/** @param {Page} page */
+async function seeChangesFromTheShell(page) {
+  await follow(page, "VMs");
+  await see(page, "tr", "web");
+  blixard("new", "vms", "name=from-shell", "image=tiny");
+  await see(page, "tr", "from-shell");
+  blixard("rm", "vms/from-shell");
+  await page.getByText("from-shell").waitFor({ state: "detached" });
+  execSync("seq -f 'name=bulk-%g image=tiny' 60 | blixard new vms -");
+  await see(page, ".toolbar", "1–50 of 61");
+  await page.keyboard.type("/bulk-60");
+  await see(page, "tr", "bulk-60");
+  await page.getByLabel("Filter").fill("missed");
+}
+
+/** @param {Page} page */
+async function resumeAfterLostConnection(page) {
+  await page.context().setOffline(true);
+  // Going offline does not end an open stream, but this makes the page open a new one.
+  await page.evaluate(() => document.dispatchEvent(new Event("visibilitychange")));
+  await see(page, ".banner", "Reconnecting");
+  blixard("new", "vms", "name=missed", "image=tiny");
+  await page.context().setOffline(false);
+  await see(page, "tr", "missed");
+  await page.locator(".banner").waitFor({ state: "hidden" });
+}
+
+/** @param {Page} page */
+async function jobOutputStaysText(page) {
+  await follow(page, "Jobs");
+  await press(page, "New job");
+  await field(page, "cmd").fill("printf '<img src=x><b>bold</b> \\033[31mred \\342\\200\\256end\\n'\nsleep 600");
+  const shellLine = await page.locator("dialog code").innerText();
+  await press(page, "Run");
+  await see(page, ".output", "<img src=x><b>bold</b> \\x1b[31mred \\u{202e}end");
+  assert.equal(await page.locator("main img, main b").count(), 0);
+  await press(page, "Cancel");
+  await press(page.getByRole("dialog"), "Cancel");
+  await see(page, ".page-header .badge", "cancelled");
+
+  execSync(shellLine);
+  assert.equal(blixard("cat", "jobs/2/spec"), blixard("cat", "jobs/1/spec"));
+  blixard("write", "jobs/2/ctl", "cancel");
+  await follow(page, "Jobs");
+  await see(page, ".timeline", "<img src=x>");
+}
+
+/** @param {Page} page */
+async function uploadImage(page) {
+  const buffer = Buffer.concat([Buffer.alloc(64 * 1024), randomBytes(1024 * 1024)]);
+  await follow(page, "Images");
+  await press(page, "Import image");
+  await field(page, "Image file").setInputFiles({ name: "disk.raw", mimeType: "application/octet-stream", buffer });
+  await field(page, "name").fill("uploaded");
+  await press(page, "Import");
+  await see(page, "tr", createHash("sha256").update(buffer).digest("hex").slice(0, 12));
+}
+
+/** @param {Page} page */
+async function typeAtTheConsole(page) {
+  await follow(page, "Overview");
+  await follow(page, "web");
+  await page.getByRole("img", { name: "Memory over time" }).locator("canvas").waitFor();
+  blixard("cat", "vms/web/ready");
+  await follow(page, "Console");
+  await page.locator(".xterm.focus").waitFor();
+  // xterm.js sets a 24-bit colour with an inline style, which must pass the content security policy.
+  await page.keyboard.type("printf '\\e[38;2;1;200;3m%s\\n' is$((6*7))\n");
+  await see(page, ".xterm-rows span[style*='rgb(1, 200, 3)']", "is42");
+  await page.keyboard.press("Control+]");
+  await page.locator("main:focus").waitFor();
+}
+
+/** @param {Page} page */
+async function viewerIsRefused(page) {
+  blixard("new", "users", "name=vic", "role=viewer");
+  await press(page, "Log out");
+  await page.getByLabel("token").fill(blixard("token", "issue", "vic"));
+  await press(page, "Log in");
+  await see(page, "[aria-label='Serial console'] [role=alert]", /permission/);
+  await press(page, "Stop");
+  await press(page.getByRole("dialog"), "Stop");
+  await see(page, "dialog [role=alert]", "user 'vic' lacks the right");
+  assert.equal(blixard("cat", "vms/web/state"), "running");
+  blixard("rm", "users/vic");
+  await see(page, ".login", "Your session has ended");
+}
+
+// The guest boots during the steps between its start and the console.
+const STEPS = [
+  logInOnce,
+  createAndStartVm,
+  editSendsOnlyChanges,
+  seeChangesFromTheShell,
+  resumeAfterLostConnection,
+  jobOutputStaysText,
+  uploadImage,
+  typeAtTheConsole,
+  viewerIsRefused,
+];
+
+const tab = await browser.newPage();
+tab.setDefaultTimeout(TEST_TIMEOUT_MS);
+tab.on("pageerror", (error) => pageErrors.push(error.stack ?? error.message));
+await tab.addInitScript(() => addEventListener("securitypolicyviolation", ({ violatedDirective, sourceFile }) => {
+  throw new Error(`${sourceFile} violates ${violatedDirective}`);
+}));
+try {
+  for (const step of STEPS) {
+    console.log(step.name);
+    await step(tab);
+    assert.deepEqual(pageErrors, []);
+  }
+} catch (error) {
+  console.log(`${tab.url()} shows:\n${await tab.locator("body").innerText()}`, pageErrors);
+  throw error;
+} finally {
+  await browser.close();
+}

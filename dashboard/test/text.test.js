@@ -1,0 +1,65 @@
+// The parsers, the quoting and the escaping of text.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { test } from "node:test";
+import { createCommand, verbCommand } from "../public/tree/commands.js";
+import { parseAttributes, parseEvents, parseFields, parseSize, parseTable } from "../public/tree/parse.js";
+import { bytes, printable } from "../public/ui/format.js";
+
+const VALUES = ["plain", "", "a b", "it's", "''", '"', "$HOME `id` it's", "a\nb", "a\\nb\\", "#!*", "~", "=ls", "é"];
+
+/**
+ * The arguments that a shell passes for this line.
+ * @param {string} shell
+ * @param {string} line
+ */
+function argumentsIn(shell, line) {
+  const output = execFileSync(shell, ["-c", `blixard() { printf '%s\\0' "$@"; }; ${line}`], { encoding: "utf8" });
+  return output.split("\0").slice(0, -1);
+}
+
+test("shell lines pass values unchanged", () => {
+  /** @type {Assignment[]} */
+  const assignments = VALUES.map((value) => ["a", value]);
+  for (const shell of ["dash", "bash", "zsh"]) {
+    const expected = ["new", "jobs", ...VALUES.map((value) => `a=${value}`)];
+    assert.deepEqual(argumentsIn(shell, createCommand("jobs", assignments).shell), expected);
+    for (const command of assignments.map((assignment) => verbCommand("vms/1", "set", [assignment]))) {
+      assert.deepEqual(argumentsIn(shell, command.shell), ["write", "vms/1/ctl", command.line]);
+    }
+  }
+});
+
+test("a value stays one attribute of one line", () => {
+  for (const value of VALUES) {
+    const { line } = createCommand("jobs", [["a", value], ["b", "1"]]);
+    assert(!line.includes("\n"));
+    assert.deepEqual(parseAttributes(line), { a: value, b: "1" });
+  }
+});
+
+test("only the last column has spaces, and columns may widen", () => {
+  assert.deepEqual(parseTable("id  node  command\n1   -     echo  a\n1000  alpha  b\u2028c\n"), [
+    { id: "1", node: "", command: "echo  a" },
+    { id: "1000", node: "alpha", command: "b\u2028c" },
+  ]);
+  assert.deepEqual(parseTable(""), []);
+});
+
+test("fields may be empty or repeated", () => {
+  assert.deepEqual(parseFields("nodes\ncheck a b\ncheck c\n"), { nodes: "", check: "a b\nc" });
+});
+
+test("comments are not events", () => {
+  const event = { seq: 7, time: "T", subject: "vms/1", message: "guest ready" };
+  assert.deepEqual(parseEvents("7 T vms/1 guest ready\n# lost: some\n"), [event]);
+});
+
+test("sizes are binary", () => {
+  assert.deepEqual(["0", "1000", "1536K", "1P"].map(parseSize).map(bytes), ["0 B", "1000 B", "1.5 MiB", "1 PiB"]);
+});
+
+test("control and bidirectional characters become visible", () => {
+  assert.equal(printable("\x1b[2J\r\x9b\u202e\u2066é\t\n"), "\\x1b[2J\\x0d\\x9b\\u{202e}\\u{2066}é\t\n");
+});

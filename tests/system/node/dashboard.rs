@@ -1,0 +1,16 @@
+//! The dashboard in headless Chromium. The steps are in dashboard/test/browser.js.
+
+mod guest {
+    use crate::node::fixture::{Node, images};
+
+    #[test]
+    fn a_browser_runs_a_vm_and_follows_the_cluster() {
+        let images = images();
+        let images = images.to_str().unwrap();
+        let node = Node::with_args(&["--hypervisor", "qemu", "--images", images, "--http", "127.0.0.1:0"]);
+        let dashboard = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
+        let output =
+            node.shell_with("sh", r#"cd "$DASHBOARD" && node test/browser.js 2>&1"#, &[("DASHBOARD", dashboard)]);
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    }
+}
