@@ -81,6 +81,7 @@ watch_for_leftovers() {
     TMPDIR=$(mktemp -d /tmp/blx.XXXXXX)
     chmod 755 "$TMPDIR" # some tests run a node as an ordinary user
     export TMPDIR
+    export NODE_DISABLE_COMPILE_CACHE=1 # Node.js 22 would leave one in TMPDIR
     leftovers_before=$(setup/leftovers)
 }
 
