@@ -45,7 +45,7 @@ fn every_row_round_trips() {
 fn bounds_are_enforced() {
     TABLE.assert_bounds_are_enforced();
     VmSpec::default().check().unwrap();
-    for line in ["memory=32769K", "arch=X", "disk=1G ha=restart", "publish=80:80 publish=80:81", "ssh-key=x"] {
+    for line in ["memory=32769K", "arch=X", "cpu-model=max,+vmx", "publish=80:80 publish=80:81", "ssh-key=x"] {
         assert!(spec(line).check().is_err(), "{line}");
     }
 }
