@@ -2,10 +2,18 @@
 
 mod guest {
     use crate::node::fixture::{Node, images};
+    use crate::support::{namespace, skip};
 
     #[test]
     fn a_browser_runs_a_vm_and_follows_the_cluster() {
+        if skip::unless_root() {
+            return;
+        }
         let images = images();
+        // Chromium aborts its requests whenever an address of the host changes, as with other tests' bridges or the
+        // link-local address of a tap.
+        namespace::enter();
+        std::fs::write("/proc/sys/net/ipv6/conf/default/addr_gen_mode", "1").unwrap();
         let images = images.to_str().unwrap();
         let node = Node::with_args(&["--hypervisor", "qemu", "--images", images, "--http", "127.0.0.1:0"]);
         let dashboard = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
