@@ -6,6 +6,8 @@ use std::process::{Child, Command, Stdio};
 /// Saves a bad route with vim, then checks what may and what may not replace its message. vim also tries to create a
 /// swap file, a probe file and a backup, and restores the file's mode.
 const SCRIPT: &str = r#"
+# vim falls back to the home directory for its backup, where concurrent tests would collide.
+scratch=$(mktemp -d); export HOME=$scratch; trap 'rm -r "$scratch"' EXIT
 last() { tail -n 1 err | cut -d ' ' -f 2-7; }
 edit() { vim -N -u NONE -i NONE --not-a-term -c 'set backupskip= directory=.' "$@" -c 'q!' > /dev/null 2>&1; }
 before=$(wc -l < err)
