@@ -314,6 +314,8 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(is_garbage) {
         if let Err(reason) = remove(shared, vm).await {
             tracing::warn!(vm, reason, "cleanup of a deleted or moved vm failed");
+            // An actor waits for a process that could not be killed, and then removes the rest.
+            recorded.insert(vm);
         }
     }
     let taps = shared.host.net.taps().await?;
