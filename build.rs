@@ -1,10 +1,10 @@
-//! Embeds the dashboard, and links `blixard-guest` statically, so that it runs in any guest however it was built.
+//! Links `blixard-guest` statically, so that it runs in any guest however it was built.
 //!
 //! `-C target-feature=+crt-static` cannot be set for one binary, and `cargo install` ignores .cargo/config.toml. A
 //! build script can only append linker arguments, after rustc has asked for the shared C libraries. So this puts a
 //! directory on the search path in which each of those libraries is a linker script that names its static archives.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{env, fs, io};
 
 /// The shared libraries that Rust's standard library links, each with its replacement. Since glibc 2.34 the code of
@@ -15,38 +15,8 @@ const REPLACEMENTS: [(&str, &str); 3] = [
     ("libm.so", "INPUT(-l:libm.a)"),
 ];
 
-const ASSETS_DIRECTORY: &str = "dashboard/public";
-
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
-    embed_assets()?;
-    link_agent()
-}
-
-fn setting(name: &str) -> String {
-    env::var(name).unwrap_or_default()
-}
-
-/// Writes the table that src/fs/http/assets.rs includes.
-fn embed_assets() -> io::Result<()> {
-    println!("cargo::rerun-if-changed={ASSETS_DIRECTORY}");
-    let (mut rows, mut pending) = (Vec::new(), vec![PathBuf::from(ASSETS_DIRECTORY)]);
-    while let Some(path) = pending.pop() {
-        if path.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                pending.push(entry?.path());
-            }
-        } else {
-            let name = path.strip_prefix(ASSETS_DIRECTORY).map_err(io::Error::other)?;
-            rows.push(format!(r#"({name:?}, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/", {path:?})))"#));
-        }
-    }
-    // The order of a directory's entries must not change the binary.
-    rows.sort();
-    fs::write(Path::new(&setting("OUT_DIR")).join("assets.rs"), format!("&[{}]", rows.join(",\n")))
-}
-
-fn link_agent() -> io::Result<()> {
     // Every seed carries a copy of the agent, and its symbols would make it many times larger.
     link_agent_with("-s");
     let is_static = setting("CARGO_CFG_TARGET_FEATURE").split(',').any(|feature| feature == "crt-static");
@@ -60,6 +30,10 @@ fn link_agent() -> io::Result<()> {
     link_agent_with(&format!("-L{}", scripts.display()));
     link_agent_with("-static-pie");
     Ok(())
+}
+
+fn setting(name: &str) -> String {
+    env::var(name).unwrap_or_default()
 }
 
 fn link_agent_with(argument: &str) {

@@ -14,7 +14,7 @@ RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificat
     iproute2 nftables dnsmasq-base util-linux"
 BUILD_PACKAGES="gcc libc6-dev make"
 TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck
-    zsh dash procps python3-venv systemd rsync vim less tmux curl"
+    zsh dash procps python3-venv systemd rsync vim less tmux curl jq"
 BENCH_PACKAGES="beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 
@@ -124,29 +124,18 @@ need_rust() {
     has_rust "$want" || die "rustup failed: install Rust $want or newer manually, then run this script again"
 }
 
-# build release|dev: builds the binary and prints its path.
+# build dev|test|release: builds blixard and blixard-guest, and prints their directory.
 build() {
-    local profile=$1 profile_dir=$1
-    [ "$profile" = dev ] && profile_dir=debug
-    log "building blixard ($profile); the first build takes a few minutes"
-    cargo build --quiet --locked --profile "$profile" --features "${BLIXARD_FEATURES-}" --bin blixard >&2 ||
-        die "the build failed: see above"
-    printf '%s/%s/blixard\n' "$TARGET" "$profile_dir"
-}
-
-# build_guest release|dev: builds the guest agent, which build.rs links statically, and prints its path.
-build_guest() {
-    local profile=$1 profile_dir=$1
-    [ "$profile" = dev ] && profile_dir=debug
-    cargo build --quiet --locked --profile "$profile" --features "${BLIXARD_FEATURES-}" --bin blixard-guest >&2 ||
-        die "the guest agent build failed: see above"
-    printf '%s/%s/blixard-guest\n' "$TARGET" "$profile_dir"
-}
-
-# optimised COMMAND...: runs a command whose builds are those of ./test and ./sim: optimised, with all assertions and
-# with the injectable bugs, which only the simulator activates.
-optimised() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/setup/optimising-rustc CARGO_INCREMENTAL=0 BLIXARD_FEATURES=mutants "$@"
+    local profile=$1 directory=$TARGET/debug minutes=8
+    case $profile in
+        dev | test) ;;
+        release) directory=$TARGET/release minutes=16 ;;
+        *) die "invalid BLIXARD_PROFILE '$profile': expected dev, test or release" ;;
+    esac
+    [ -e "$directory/blixard" ] || log "the first build takes about $minutes minutes on two cores, and less on more"
+    log "building blixard ($profile)"
+    cargo build --locked --profile "$profile" --bins >&2 || die "the build failed: see above"
+    printf '%s\n' "$directory"
 }
 
 # simulate COMMAND...: runs the simulator with its temporary files in memory.

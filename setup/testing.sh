@@ -62,12 +62,12 @@ make_fixtures() {
 
 # This builds the programs and the simulator too.
 build_test_binaries() {
-    optimised cargo nextest list --locked --cargo-quiet --features mutants --list-type binaries-only \
-        --message-format json > "$TEST_BINARIES"
+    cargo nextest list --locked --workspace --list-type binaries-only --message-format json > "$TEST_BINARIES"
 }
 
 # Everything that needs the network or the compiler.
 build_for_tests() {
+    phase "install the dashboard's tools" need_dashboard_tools
     in_background phase "cloud image and clients" make_fixtures
     phase "building" build_test_binaries
     await_background

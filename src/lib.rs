@@ -1,38 +1,56 @@
 //! Blixard presents a cluster of machines as a file tree.
 //!
-//! **The Rust items of this crate are internal.** They are public so that the program, the tests and the benchmarks can
-//! share them, and they change without notice. The interface that releases keep stable is the file tree, the command
-//! line and the configuration.
+//! Each layer is a crate named after its directory: `src/engine/state` is `blixard-engine-state`. This crate gathers
+//! them into one module tree for the tests and benchmarks. docs/architecture.md has the map.
 //!
-//! A module imports only from modules further down this list. docs/architecture.md has the full map, and
-//! tests/architecture.rs enforces it.
-//!
-//! - [`cli`]: the command line
-//! - [`serve`]: the daemon, which wires the modules below together
-//! - [`cluster`]: bootstrap, restore and the certificate authority
-//! - [`config`]: the typed configuration
-//! - [`peers`]: RPC between nodes, over mutual TLS
-//! - [`fs`]: the file tree, and its FUSE and 9P frontends
-//! - [`engine`]: the replicated state machine, its log, and the agent that runs VMs and jobs on each host
-//! - [`guest`]: the protocol between a host and its guests; also the guest agent, a separate program that reuses the
-//!   9P server of [`fs`]
-//! - [`ninep`]: the 9P codec and client
-//! - [`ipam`]: address pools and leases
-//! - [`util`]: clocks, atomic file writes, supervision and other building blocks
-//! - [`text`]: parsing and printing of attributes, columns, sizes, durations and errors
+//! **All these Rust items are internal,** and change without notice. The interface that releases keep stable is the
+//! file tree, the command line and the configuration.
 
-// Every task and thread is supervised or linked to an owner. clippy.toml lists the calls that would bypass that.
-#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub use blixard_cli as cli;
+pub use blixard_cluster as cluster;
+pub use blixard_config as config;
+pub use blixard_ipam as ipam;
+pub use blixard_ninep as ninep;
+pub use blixard_peers as peers;
+pub use blixard_serve as serve;
+pub use blixard_util as util;
 
-pub mod cli;
-pub mod cluster;
-pub mod config;
-pub mod engine;
-pub mod fs;
-pub mod guest;
-pub mod ipam;
-pub mod ninep;
-pub mod peers;
-pub mod serve;
-pub mod text;
-pub mod util;
+/// The replicated state machine, its log, and the agent that runs VMs and jobs on each host.
+pub mod engine {
+    pub use blixard_engine::*;
+    pub use blixard_engine_adapters as adapters;
+    pub use blixard_engine_agent as agent;
+    pub use blixard_engine_host as host;
+    pub use blixard_engine_hypervisor as hypervisor;
+    pub use blixard_engine_log as log;
+    pub use blixard_engine_state as state;
+}
+
+/// The file tree and its frontends.
+pub mod fs {
+    pub use blixard_fs::*;
+    pub use blixard_fs_fuse as fuse;
+    pub use blixard_fs_http as http;
+    pub use blixard_fs_ninep as ninep;
+    pub use blixard_fs_remote as remote;
+
+    pub mod access {
+        pub use blixard_fs_tree::{logins, sessions};
+    }
+
+    pub mod core {
+        pub use blixard_fs_tree as tree;
+    }
+}
+
+/// The protocol between a host and its guests, and the guest agent.
+pub mod guest {
+    pub use blixard_guest::*;
+    pub use blixard_guest_agent as agent;
+}
+
+/// Parsing and printing.
+pub mod text {
+    pub use blixard_engine_state::attr_table;
+    pub use blixard_text::*;
+}

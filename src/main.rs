@@ -1,9 +1,9 @@
-//! The `blixard` program. See [`blixard::cli`].
+//! The `blixard` program. See [`blixard_cli`].
 
 /// Cargo.toml explains the choice of allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    blixard::cli::main()
+    blixard_cli::main()
 }

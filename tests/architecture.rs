@@ -1,5 +1,5 @@
-//! Enforces the layout of docs/architecture.md by reading the sources: which module may import which, no import cycles,
-//! where unsafe code and spawning may be, and the width of comments.
+//! Enforces what the crate boundaries cannot, by reading the sources: the layers within a crate, purity, no import
+//! cycles, where unsafe code and spawning may be, and the width of comments.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
@@ -7,86 +7,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use syn::visit::Visit;
 
-/// Each layer, with the modules of this crate that it may import. A file belongs to the longest matching layer. Every
-/// layer but `text` may also import `text` and `util`.
+/// Modules that may import less than their crate could, with what they may import besides themselves, `text` and
+/// `util`. The longest match applies.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("text", &[]),
-    ("util", &[]),
-    ("ipam", &[]),
-    ("ninep", &[]),
-    ("config", &[]),
-    ("guest", &["ninep"]),
-    ("guest::agent", &["fs::ninep", "fs::core::tree", "guest"]),
-    ("guest::main", &["guest::agent"]),
-    ("engine::state", &["ipam"]),
-    ("engine::log", &[]),
-    ("engine::host", &[]),
-    ("engine::hypervisor", &["engine::host", "guest"]),
-    ("engine::adapters", &["engine::host"]),
-    ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
-    (
-        "engine::agent",
-        &["engine", "guest::client", "guest::cloud_init", "guest::exec_protocol", "guest::session", "ipam"],
-    ),
-    ("engine::local", &["engine", "guest::client"]),
+    ("engine::adapters::process", &["engine::adapters", "engine::host"]),
+    ("engine::commit", &["engine::failure", "engine::log", "engine::state", "engine::storage"]),
     (
         "engine::storage",
         &["engine::failure", "engine::log", "engine::state", "engine::host::files", "engine::host::sparse"],
     ),
-    ("engine", &["engine::local", "engine::log", "engine::state", "engine::storage", "ipam"]),
-    // The frontends see the `Tree` trait, and nothing of what the files are about.
-    ("fs::core::tree", &[]),
-    ("fs::fuse", &["fs::access::fair_slots", "fs::core::tree"]),
-    ("fs::remote", &["fs::core::error_replay", "fs::core::tree", "fs::fuse", "ninep"]),
-    ("fs::http", &["fs::access::logins", "fs::access::sessions", "fs::core::tree", "ninep::sockets", "ninep::tls"]),
-    ("fs::ninep", &["fs::access::sessions", "fs::core::tree", "ninep"]),
-    ("fs", &["engine", "fs::core::tree", "guest::client", "guest::exec_protocol", "guest::session", "ipam", "ninep"]),
-    ("peers", &["ninep"]),
-    ("cluster", &["engine", "ninep", "peers"]),
-    ("serve", &["cluster", "config", "engine", "fs", "ipam", "ninep", "peers"]),
     // Client commands use nothing but the tree.
     ("cli", &["ninep"]),
-    ("cli::mount", &["cli::output", "fs::fuse", "fs::remote", "ninep"]),
-    ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
     ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
-    ("cli::completion", &["cli", "ninep"]),
-    ("cli::manual", &["cli"]),
-    (
-        "cli::dispatch",
-        &[
-            "cli",
-            "cluster",
-            "config",
-            "engine::adapters",
-            "engine::host::fence",
-            "engine::storage::archive",
-            "ninep::identity",
-            "serve",
-        ],
-    ),
-    ("main", &["cli"]),
-    ("lib", &[]),
+    ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "serve"]),
+    ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
+    ("cli::mount", &["cli", "fs::fuse", "fs::remote", "ninep"]),
 ];
 
-/// Libraries that are confined to some modules, so that they can be replaced.
+/// Libraries that are confined to a part of a crate, so that they can be replaced.
 const CONFINED_CRATES: &[(&str, &[&str])] = &[
-    ("axum", &["fs::http"]),
-    ("clap", &["cli", "cluster"]),
     ("croner", &["engine::state::job::cron"]),
-    ("fuser", &["fs::fuse"]),
     ("hiqlite", &["engine::storage::archive::sqlite"]),
-    ("indicatif", &["cli"]),
-    ("nix", &["engine::adapters::process", "guest::agent"]),
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
     ("rcgen", &["cluster::ca"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
-    ("rustls", &["ninep"]),
-    ("seccompiler", &["engine::adapters::process"]),
-    ("tar", &["cli", "engine::agent::jobs"]),
-    ("toml", &["config", "cluster::member_file", "engine::agent", "engine::host"]),
+    // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
+    ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
 ];
 
 /// Modules that neither wait nor perform I/O.
@@ -100,6 +49,7 @@ const PURE: &[&str] = &[
     "util::added",
     "util::backoff",
     "util::clock",
+    "util::msgpack",
     "util::mutants",
     "util::no_size_hints",
 ];
@@ -152,21 +102,14 @@ fn imports_follow_the_layers() {
 fn forbidden_imports_are_detected() {
     let is_rejected = |module: &str, text: &str| !import_violations(module, text).is_empty();
     assert!(is_rejected("engine::state::vm", "use tokio::sync::Notify;"));
-    assert!(is_rejected("engine::state::vm", "use crate::util::atomic_file;"));
+    assert!(is_rejected("engine::state::vm", "use blixard_util::atomic_file;"));
     assert!(is_rejected("engine::state::vm", "fn f() { let _ = std::time::Instant::now(); }"));
-    assert!(is_rejected("engine::state::vm", "use super::super::agent::Agent;"));
-    assert!(is_rejected("engine::state", "use crate::{text::Refusal, engine::log::Log};"));
     assert!(is_rejected("ipam", "use std::collections::HashMap;"));
-    assert!(is_rejected("fs::vms", "use openraft::Raft;"));
-    assert!(is_rejected("fs::fuse", "use crate::engine::Engine;"));
-    assert!(is_rejected("text::size", "use crate::util::clock::HybridTime;"));
-    assert!(is_rejected("ninep::client", "use crate::fs::core::tree::Tree;"));
-    assert!(is_rejected("engine::commit::applier", "use crate::engine::agent::Agent;"));
-    assert!(is_rejected("cli::jobs", "use crate::engine::state::JobId;"));
-    assert!(is_rejected("somewhere", ""));
-    assert!(!is_rejected("engine::state::vm", "use super::VmId; use crate::{text::Refusal, ipam::Ipam};"));
+    assert!(is_rejected("engine::log::feed", "use openraft::Raft;"));
+    assert!(is_rejected("engine::commit::applier", "use crate::local::LocalHost;"));
+    assert!(is_rejected("cli::jobs", "use blixard_engine_state::JobId;"));
+    assert!(!is_rejected("engine::state::vm", "use super::VmId; use {crate::State, blixard_ipam::Ipam};"));
     assert!(!is_rejected("engine::state::vm", "#[cfg(test)] mod tests { use std::collections::HashMap; }"));
-    assert!(!is_rejected("fs::vms", "use crate::engine::{Engine, state::Vm}; use super::core::tree::Tree;"));
 }
 
 #[test]
@@ -192,11 +135,24 @@ fn import_cycles_are_detected() {
 fn each_subject_is_a_directory() {
     let sources = sources("src");
     let loose = sources.iter().filter(|source| source.path.parent() == Some(Path::new("src")));
-    assert_eq!(loose.map(Source::module).collect::<Vec<_>>(), ["lib", "main"]);
+    assert_eq!(loose.map(Source::module).collect::<Vec<_>>(), ["", "main"]);
     let beside_directory = sources.iter().filter(|source| root().join(&source.path).with_extension("").is_dir());
     report(beside_directory.map(|source| format!("{:?} should be the mod.rs of its directory", source.path)));
     for path in ["src/fs/vms/attrs.rs", "src/fs/vms/render.rs", "src/fs/jobs/attrs.rs", "src/fs/jobs/render.rs"] {
         assert!(root().join(path).exists(), "{path} is missing");
+    }
+}
+
+/// Log targets derive from the names, and a plain `cargo nextest run` tests only the default members.
+#[test]
+fn crates_are_named_after_their_directories_and_built_by_default() {
+    let workspace = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let defaults = workspace.split_once("default-members").unwrap().1.split_once(']').unwrap().0;
+    for lib in sources("src").iter().filter(|source| source.path.ends_with("lib.rs") && !source.module().is_empty()) {
+        let directory = lib.path.parent().unwrap();
+        let row = format!("blixard-{} = {{ path = {directory:?} }}", lib.module().replace("::", "-"));
+        assert!(workspace.contains(&row), "Cargo.toml lacks {row}");
+        assert!(!lib.module().contains("::") || defaults.contains(&format!("{directory:?}")), "{directory:?}");
     }
 }
 
@@ -230,8 +186,10 @@ fn unsafe_code_is_confined_and_justified() {
 /// Clippy finds the calls, since it knows their types. This keeps its rule on, and without further exceptions.
 #[test]
 fn spawning_is_confined() {
-    let (lib, others): (Vec<_>, Vec<_>) = sources("src").into_iter().partition(|source| source.module() == "lib");
-    assert!(lib[0].text.contains("#![cfg_attr(not(test), deny(clippy::disallowed_methods))]"));
+    let (libs, others): (Vec<_>, Vec<_>) = sources("src").into_iter().partition(|file| file.path.ends_with("lib.rs"));
+    for lib in libs.iter().filter(|lib| !lib.module().is_empty()) {
+        assert!(lib.text.contains("#![cfg_attr(not(test), deny(clippy::disallowed_methods))]"), "{:?}", lib.path);
+    }
     let exempt = others.iter().filter(|source| source.text.contains("disallowed_methods")).map(Source::module);
     assert_eq!(exempt.collect::<Vec<_>>(), SPAWNERS, "use util::supervisor or util::task");
 }
@@ -255,9 +213,6 @@ fn report(violations: impl IntoIterator<Item = String>) {
 }
 
 fn import_violations(module: &str, text: &str) -> Vec<String> {
-    if layer_of(module).is_none() {
-        return vec![format!("{module} is in no layer: add it to LAYERS")];
-    }
     let violation = |path: &String| Some(format!("{module} imports {path}: {}", broken_rule(module, path)?));
     imports(module, text).iter().filter_map(violation).collect()
 }
@@ -265,13 +220,12 @@ fn import_violations(module: &str, text: &str) -> Vec<String> {
 fn broken_rule(module: &str, path: &str) -> Option<String> {
     let is_pure = is_within_any(module, PURE);
     if let Some(target) = path.strip_prefix("crate::") {
-        let ((layer, allowed), (target_layer, _)) = (layer_of(module)?, layer_of(target)?);
         if is_pure && !is_within_any(target, PURE) {
             return Some("a pure module may import only pure modules".into());
         }
-        let is_common = layer != "text" && is_within_any(target, &["text", "util"]);
-        let is_allowed = is_common || target_layer == layer || is_within_any(target, allowed);
-        return (!is_allowed).then(|| format!("{layer} may not depend on {target_layer}"));
+        let (layer, allowed) = layer_of(module)?;
+        let is_allowed = is_within_any(target, &[layer, "text", "util"]) || is_within_any(target, allowed);
+        return (!is_allowed).then(|| format!("{layer} may import only {allowed:?}"));
     }
     if let Some((name, users)) = CONFINED_CRATES.iter().find(|(name, _)| is_within(path, name))
         && !is_within_any(module, users)
@@ -325,11 +279,11 @@ struct Source {
 }
 
 impl Source {
-    /// `src/engine/log/mod.rs` is `engine::log`.
+    /// `src/engine/log/lib.rs` is `engine::log`.
     fn module(&self) -> String {
         let path = self.path.with_extension("");
         let parts = path.iter().skip(1).map(|part| part.to_str().unwrap());
-        parts.filter(|part| *part != "mod").collect::<Vec<_>>().join("::")
+        parts.filter(|part| !["lib", "mod"].contains(part)).collect::<Vec<_>>().join("::")
     }
 }
 
@@ -357,17 +311,21 @@ fn sources(directory: &str) -> Vec<Source> {
     found
 }
 
-/// Every path that a file names outside its tests. Paths into this crate start with `crate::`.
+/// Every path that a file names outside its tests. Paths into the workspace are `crate::` and the path from `src`.
 fn imports(module: &str, text: &str) -> BTreeSet<String> {
     let file = syn::parse_file(text).unwrap_or_else(|error| panic!("{module}: {error}"));
-    let module = module.split("::").filter(|part| !["lib", "main"].contains(part)).map(str::to_owned).collect();
-    let mut collector = PathCollector { module, paths: BTreeSet::new() };
+    let module: Vec<String> = module.split("::").map(str::to_owned).collect();
+    let is_crate = |depth: &usize| root().join("src").join(module[..*depth].join("/")).join("Cargo.toml").exists();
+    let crate_depth = (1..=module.len()).rfind(is_crate).unwrap_or(0);
+    let mut collector = PathCollector { module, crate_depth, paths: BTreeSet::new() };
     collector.visit_file(&file);
     collector.paths
 }
 
 struct PathCollector {
     module: Vec<String>,
+    /// How many leading parts of `module` name its crate.
+    crate_depth: usize,
     paths: BTreeSet<String>,
 }
 
@@ -375,7 +333,10 @@ impl PathCollector {
     fn add(&mut self, parts: &[String]) {
         let supers = parts.iter().take_while(|part| *part == "super").count();
         let (base, rest) = match parts.first().map(String::as_str) {
-            Some("crate" | "blixard") => (&[][..], &parts[1..]),
+            Some("crate") => (&self.module[..self.crate_depth], &parts[1..]),
+            Some(name) if name.starts_with("blixard_") => {
+                (&[name["blixard_".len()..].replace('_', "::")][..], &parts[1..])
+            }
             Some("self") => (&self.module[..], &parts[1..]),
             Some("super") => (&self.module[..self.module.len().saturating_sub(supers)], &parts[supers..]),
             _ => {

@@ -4,16 +4,15 @@ use super::client::{ClientCommand, ConnectArgs};
 use super::context::ContextCommand;
 use super::proxy::ProxyArgs;
 use super::users::UsersCommand;
-use crate::cluster::{bootstrap, ca, restore};
-use crate::config;
-use crate::engine::host::fence;
+use blixard_cluster::{bootstrap, ca, restore};
+use blixard_engine_host::fence;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// A cluster of VMs and jobs as a file tree.
+/// A cluster of virtual machines and jobs, controlled through a file tree
 #[derive(Debug, Parser)]
-#[command(name = "blixard", version, about)]
+#[command(name = "blixard", version)]
 pub(super) struct CommandLine {
     #[command(flatten)]
     pub(super) at: ConnectArgs,
@@ -183,9 +182,9 @@ pub(super) struct NodeFlags {
     json: bool,
 }
 
-impl From<NodeFlags> for config::ConfigFlags {
-    fn from(flags: NodeFlags) -> config::ConfigFlags {
-        config::ConfigFlags {
+impl From<NodeFlags> for blixard_config::ConfigFlags {
+    fn from(flags: NodeFlags) -> blixard_config::ConfigFlags {
+        blixard_config::ConfigFlags {
             config: flags.config,
             name: flags.name,
             data: flags.data,

@@ -3,7 +3,7 @@
 use super::failure::{Failure, at, explain, read_error_log};
 use super::files::{self, WaitTimeout};
 use super::{context, guest_access, history, image, jobs, secret, vms};
-use crate::ninep::client::{Client, ClientOptions, NodeList};
+use blixard_ninep::client::{Client, ClientOptions, NodeList};
 use clap::{Args, Subcommand};
 use std::io::{self, Write};
 use std::path::PathBuf;

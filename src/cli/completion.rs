@@ -3,8 +3,8 @@
 
 use super::args::{CommandLine, Shell};
 use super::client::ConnectArgs;
-use crate::ninep::Qid;
-use crate::ninep::client::ListedEntry;
+use blixard_ninep::Qid;
+use blixard_ninep::client::ListedEntry;
 use clap::{Arg, Command, CommandFactory, FromArgMatches, ValueHint};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};

@@ -1,9 +1,9 @@
 //! `blixard context`: saved names for a cluster's nodes and the identity to use there.
 
-use crate::ninep::client::NodeList;
-use crate::ninep::identity::Identity;
-use crate::text::{Dial, attrs::shown, columns::Table, name};
-use crate::util::atomic_file;
+use blixard_ninep::client::NodeList;
+use blixard_ninep::identity::Identity;
+use blixard_text::{Dial, attrs::shown, columns::Table, name};
+use blixard_util::atomic_file;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

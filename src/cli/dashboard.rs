@@ -3,9 +3,9 @@
 use super::failure::{Failure, at};
 use super::files::quote_attribute;
 use super::output::print;
-use crate::ninep::client::{Client, ClientError};
-use crate::ninep::linux::open;
-use crate::text::Code;
+use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use clap::Args;
 
 const PATH: &str = "login";

@@ -5,15 +5,14 @@ use super::args::{Command, CommandLine, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
 use super::failure::Failure;
 use super::{context, mount, mount_helper, proxy, top, users};
-use crate::cluster::{bootstrap, ca, key, restore};
-use crate::config::{self, Config};
-use crate::engine::adapters::process::shim;
-use crate::engine::adapters::vm::runner;
-use crate::engine::host::fence;
-use crate::engine::storage::archive;
-use crate::ninep::identity::Identity;
-use crate::serve;
-use crate::text::Refusal;
+use blixard_cluster::{bootstrap, ca, key, restore};
+use blixard_config::Config;
+use blixard_engine::storage::archive;
+use blixard_engine_adapters::process::shim;
+use blixard_engine_adapters::vm::runner;
+use blixard_engine_host::fence;
+use blixard_ninep::identity::Identity;
+use blixard_text::Refusal;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -33,8 +32,9 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
         Command::RunQuery => return archive::query_main(),
         Command::Machine { command, .. } => return runner::run(&command),
         Command::Serve { flags, accept_loss, join, advertise } => {
-            let start = serve::StartOptions { accept_loss, join, advertise, ..serve::StartOptions::default() };
-            match load_config(flags).map(|config| serve::serve(&config, &start)) {
+            let start =
+                blixard_serve::StartOptions { accept_loss, join, advertise, ..blixard_serve::StartOptions::default() };
+            match load_config(flags).map(|config| blixard_serve::serve(&config, &start)) {
                 Ok(Err(error)) => {
                     print_error(&error);
                     return error.exit_code();
@@ -96,7 +96,8 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
 }
 
 fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Result<(), String> {
-    let (data_dir, _name) = load_data_dir_and_name(config::ConfigFlags { data, ..config::ConfigFlags::default() })?;
+    let (data_dir, _name) =
+        load_data_dir_and_name(blixard_config::ConfigFlags { data, ..blixard_config::ConfigFlags::default() })?;
     let ring = key::node_keys(&data_dir)?;
     if let Some(warning) =
         client::block_on(super::secret::check_export(at.connect(false), |id| ring.get(id).is_some()))?
@@ -132,7 +133,7 @@ fn check_same_ca(data_dir: &Path, cluster_ca: Option<&str>) -> Result<(), String
 
 async fn run_users(at: &ConnectArgs, command: &users::UsersCommand) -> Result<(), String> {
     let issue = |user: &users::AddArgs, cluster_ca: Option<&str>| {
-        let options = config::ConfigFlags { data: user.data.clone(), ..config::ConfigFlags::default() };
+        let options = blixard_config::ConfigFlags { data: user.data.clone(), ..blixard_config::ConfigFlags::default() };
         let (data_dir, _name) = load_data_dir_and_name(options)?;
         check_same_ca(&data_dir, cluster_ca)?;
         ca::issue_user_identity(&data_dir, &user.name, user.days).map_err(|error| error.to_string())
@@ -145,7 +146,7 @@ async fn run_users(at: &ConnectArgs, command: &users::UsersCommand) -> Result<()
 }
 
 fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {
-    let options = config::ConfigFlags { data: verb.data().cloned(), ..config::ConfigFlags::default() };
+    let options = blixard_config::ConfigFlags { data: verb.data().cloned(), ..blixard_config::ConfigFlags::default() };
     let (data_dir, _name) = load_data_dir_and_name(options)?;
     ca::run(verb, &data_dir).map_err(|error| error.to_string())
 }
@@ -153,12 +154,17 @@ fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {
 /// The configured data directory and node name.
 fn data_dir_and_name(first: &bootstrap::InitArgs) -> Result<(PathBuf, String), String> {
     let (config, data_dir, name) = (first.config.clone(), first.data.clone(), first.node.clone());
-    load_data_dir_and_name(config::ConfigFlags { config, data: data_dir, name, ..config::ConfigFlags::default() })
+    load_data_dir_and_name(blixard_config::ConfigFlags {
+        config,
+        data: data_dir,
+        name,
+        ..blixard_config::ConfigFlags::default()
+    })
 }
 
-fn load_data_dir_and_name(options: config::ConfigFlags) -> Result<(PathBuf, String), String> {
+fn load_data_dir_and_name(options: blixard_config::ConfigFlags) -> Result<(PathBuf, String), String> {
     // A placeholder: the listen addresses do not matter here.
-    let options = config::ConfigFlags { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
+    let options = blixard_config::ConfigFlags { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
     let config = Config::load(&options, std::env::vars_os()).map_err(|errors| errors.to_string())?;
     Ok((config.data_dir, config.name))
 }

@@ -1,7 +1,7 @@
 //! Failures of client commands, and how the server's message for an errno is recovered from `/err`.
 
-use crate::ninep::client::{Client, ClientError, ConnectError};
-use crate::text::Code;
+use blixard_ninep::client::{Client, ClientError, ConnectError};
+use blixard_text::Code;
 use std::io;
 use std::path::PathBuf;
 

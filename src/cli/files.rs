@@ -3,10 +3,10 @@
 use super::failure::{Failure, at};
 use super::output::{print, stdout_closed};
 use super::{json, progress, spec_file, unknown_node};
-use crate::ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
-use crate::ninep::linux::{Attributes, mode, open};
-use crate::ninep::{MSIZE_MAX, Qid};
-use crate::text::{Code, Refusal, attrs, duration, time, userdata};
+use blixard_ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
+use blixard_ninep::linux::{Attributes, mode, open};
+use blixard_ninep::{MSIZE_MAX, Qid};
+use blixard_text::{Code, Refusal, attrs, duration, time, userdata};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::io::{self, Read};
 use std::time::Duration;

@@ -5,8 +5,8 @@ use super::files::{cat, quote_attribute};
 use super::output::print;
 use super::status_file::status_value;
 use super::{json, tiny};
-use crate::ninep::client::{Client, ClientError, ClientFile};
-use crate::ninep::linux::open;
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -83,8 +83,8 @@ pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), F
 }
 
 fn directory(name: &str) -> Result<String, Failure> {
-    let invalid = |refusal: crate::text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.message };
-    crate::text::name::check(name).map_err(invalid)?;
+    let invalid = |refusal: blixard_text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.message };
+    blixard_text::name::check(name).map_err(invalid)?;
     Ok(format!("images/{name}"))
 }
 

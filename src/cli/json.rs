@@ -2,7 +2,7 @@
 
 use super::failure::Failure;
 use super::output::print;
-use crate::text::size;
+use blixard_text::size;
 use serde_json::{Map, Value};
 
 /// Prints an array with one element per line, as the tree's `json` files do.

@@ -1,10 +1,10 @@
 //! `blixard mount`: mounts a remote node's tree on a local directory until a shutdown signal arrives.
 
 use super::output::{log_to_stderr, print_ready};
-use crate::fs::fuse::{self, FuseError, FuseMount};
-use crate::fs::remote::{RemoteTree, ServerLink};
-use crate::ninep::client::{ClientOptions, ConnectError, NodeList};
-use crate::util::signals::ShutdownSignals;
+use blixard_fs_fuse::{FuseError, FuseMount};
+use blixard_fs_remote::{RemoteTree, ServerLink};
+use blixard_ninep::client::{ClientOptions, ConnectError, NodeList};
+use blixard_util::signals::ShutdownSignals;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -47,7 +47,7 @@ async fn run(nodes: NodeList, options: ClientOptions, dir: &Path) -> Result<(), 
     let link = ServerLink::connect(nodes, options).await?;
     let link_failed = link.failed();
     let remote = RemoteTree::new(link);
-    let fuse_options = fuse::FuseOptions { all_users: false, write_bytes_max: remote.write_bytes_max() };
+    let fuse_options = blixard_fs_fuse::FuseOptions { all_users: false, write_bytes_max: remote.write_bytes_max() };
     let fuse = FuseMount::mount(Arc::new(remote), Handle::current(), dir, fuse_options)?;
     print_ready(&dir.display());
     let result = tokio::select! {

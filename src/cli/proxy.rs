@@ -1,10 +1,10 @@
 //! `blixard proxy`: serves a remote node's tree on a private Unix socket, for 9P clients that have no TLS.
 
 use super::output::{log_to_stderr, print_ready};
-use crate::ninep::client::{ClientOptions, NodeList};
-use crate::ninep::relay::relay;
-use crate::text::Dial;
-use crate::util::signals::ShutdownSignals;
+use blixard_ninep::client::{ClientOptions, NodeList};
+use blixard_ninep::relay::relay;
+use blixard_text::Dial;
+use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -54,11 +54,11 @@ pub(super) async fn serve(nodes: &NodeList, options: &ClientOptions, path: &Path
             Some(()) = clients.next() => {}
             accepted = socket.listener.accept() => match accepted {
                 Ok(_) if clients.len() >= CLIENTS_MAX => {
-                    tracing::warn!("refused a client: the limit is {CLIENTS_MAX}; close one, or start another proxy");
+                    blixard_util::warn!("refused a client: the limit is {CLIENTS_MAX}; close one, or start another proxy");
                 }
                 Ok((client, _)) => clients.push(serve_client(client, nodes, options)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a client");
+                    blixard_util::warn!(%error, "cannot accept a client");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
@@ -70,9 +70,9 @@ async fn serve_client(client: UnixStream, nodes: &NodeList, options: &ClientOpti
     // The socket's mode already says so, unless it has been changed. Root connects for `mount -t 9p`.
     let uid = client.peer_cred().map(|peer| peer.uid()).ok();
     if uid != Some(0) && uid != Some(geteuid().as_raw()) {
-        tracing::warn!(uid, "refused a client of another user");
+        blixard_util::warn!(uid, "refused a client of another user");
     } else if let Err(error) = relay(client, nodes, options, None).await {
-        tracing::warn!(%error, "dropped a client");
+        blixard_util::warn!(%error, "dropped a client");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The input of `blixard new KIND < FILE`: one object per line, sent in one write.
 
 use super::failure::Failure;
-use crate::text::attrs::{self, TEXT_BYTES_MAX};
+use blixard_text::attrs::{self, TEXT_BYTES_MAX};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, Read};
 

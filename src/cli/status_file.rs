@@ -1,9 +1,9 @@
 //! Reads `status` files, which have `key value` lines.
 
 use super::failure::{Failure, at};
-use crate::ninep::client::Client;
+use blixard_ninep::client::Client;
 
-pub(super) use crate::text::kv::value as status_value;
+pub(super) use blixard_text::kv::value as status_value;
 
 /// The status of the node that the client is connected to.
 pub(super) async fn own_node_status(client: &Client) -> Result<String, Failure> {

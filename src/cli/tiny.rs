@@ -6,9 +6,9 @@
 use super::failure::{Failure, at};
 use super::output::print;
 use super::status_file::{own_node_status, status_value};
-use crate::ninep::client::{Client, ClientError};
-use crate::ninep::linux::open;
-use crate::text::{Code, hex};
+use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::linux::open;
+use blixard_text::{Code, hex};
 use sha2::{Digest, Sha256};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IsTerminal, Write};

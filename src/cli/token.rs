@@ -3,9 +3,9 @@
 use super::failure::{Failure, at};
 use super::files::quote_attribute;
 use super::output::print;
-use crate::ninep::client::{Client, ClientError};
-use crate::ninep::linux::open;
-use crate::text::{Code, columns::Table, name};
+use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::linux::open;
+use blixard_text::{Code, columns::Table, name};
 use clap::Subcommand;
 
 /// The columns of `list`: the user, and those of `users/NAME/tokens`.

@@ -1,7 +1,7 @@
 //! The warning for a `node=` that names no node. The tree accepts it, because the node may join later.
 
-use crate::ninep::client::Client;
-use crate::text::{attrs, name};
+use blixard_ninep::client::Client;
+use blixard_text::{attrs, name};
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 

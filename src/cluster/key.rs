@@ -1,8 +1,8 @@
 //! `blixard cluster key`: the export of a node's cluster keys, and their use in a restore.
 
-use crate::engine::agent::envelope;
-use crate::engine::keyring::{KeyFileError, KeyRing};
-use crate::engine::state::State;
+use blixard_engine::keyring::{KeyFileError, KeyRing};
+use blixard_engine_agent::envelope;
+use blixard_engine_state::State;
 use clap::Subcommand;
 use std::collections::BTreeSet;
 use std::fs::File;

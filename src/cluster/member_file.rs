@@ -3,9 +3,9 @@
 //! A data directory without this file belongs to no cluster, and no cluster is bootstrapped implicitly. Otherwise a
 //! first node that lost its disk would become a second cluster with the same name.
 
-use crate::peers::Peer;
-use crate::text::{Dial, Refusal, name};
-use crate::util::atomic_file;
+use blixard_peers::Peer;
+use blixard_text::{Dial, Refusal, name};
+use blixard_util::atomic_file;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -150,13 +150,13 @@ pub fn finish_set_aside(data_dir: &Path) -> Result<(), MemberError> {
 /// Normalizes `HOST` or `HOST!PORT` to an address that other nodes can dial.
 pub fn address(text: &str) -> Result<String, Refusal> {
     match format!("tls!{text}").parse() {
-        Ok(Dial::Tls { host, port }) if host != crate::text::dial::ANY_HOST && port != 0 => {
+        Ok(Dial::Tls { host, port }) if host != blixard_text::dial::ANY_HOST && port != 0 => {
             Ok(format!("{host}!{port}"))
         }
         _ => Err(Refusal::invalid(format!(
             "invalid address '{}': expected a host name or address at which other nodes reach this one, such as \
              alpha, 10.0.0.1 or alpha!5640",
-            crate::text::attrs::shown(text)
+            blixard_text::attrs::shown(text)
         ))),
     }
 }

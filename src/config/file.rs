@@ -3,7 +3,7 @@
 use super::Setting;
 use super::error::{ConfigError, ConfigSource};
 use super::key::{ConfigKey, KEYS, RawValue, ValueKind, nearest_key};
-use crate::text::{attrs, typography};
+use blixard_text::{attrs, typography};
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use super::error::ConfigSource;
 use super::{Config, Hypervisor, VARIABLE_PREFIX};
-use crate::text::dial::UNIX_PATH_BYTES_MAX;
-use crate::text::{Dial, duration, log_filter, name, nearest, percent, size, unknown, yes_no};
+use blixard_text::dial::UNIX_PATH_BYTES_MAX;
+use blixard_text::{Dial, duration, log_filter, name, nearest, percent, size, unknown, yes_no};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 //! flag to change.
 
 use super::{Config, ConfigError, ConfigSource};
-use crate::text::Dial;
+use blixard_text::Dial;
 use rustix::fs::Access;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};

@@ -131,7 +131,7 @@ fn http_needs_an_address_and_both_or_neither_of_certificate_and_key() {
 
 #[test]
 fn the_example_has_every_key() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/blixard.toml");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/blixard.toml");
     let config = Config::load(&ConfigFlags { config: Some(path), ..ConfigFlags::default() }, []).unwrap();
     for key in KEYS {
         assert!(matches!(config.source(key.name), ConfigSource::File { .. }), "{}", key.name);

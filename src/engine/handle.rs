@@ -12,21 +12,21 @@ use super::commit::snapshots::{FinalSnapshot, SnapshotScheduler, write_snapshots
 use super::commit::speculative_apply::{BatchApplier, SpeculativeApply};
 use super::commit::view::{Events, View};
 use super::failure::EngineFailure;
-use super::log::feed::{FeedResponse, ReplicationFeed};
-use super::log::{AppendError, CommitReceiver, Health, Log, LogError, Watermark};
-use super::state::rules::RULES_HISTORY;
-use super::state::{Command, ConsistencyChecksum, ENTRY_FORMAT, NodeId, Principal, Reply, State};
 use super::storage::archive::{Archive, ArchiveOptions};
 use super::storage::audit;
 use super::storage::audit::{AuditLines, AuditReader};
 use super::storage::backup;
 use super::storage::backup::BACKUPS_MAX;
 use super::storage::format_stamp::FormatStamp;
-use crate::text::{Refusal, hex};
-use crate::util::chunk_stream::ChunkReader;
-use crate::util::clock::{ClockError, HybridClock, HybridTime};
-use crate::util::mutants::{Mutant, injected};
-use crate::util::task::{Task, TaskKind};
+use blixard_engine_log::feed::{FeedResponse, ReplicationFeed};
+use blixard_engine_log::{AppendError, CommitReceiver, Health, Log, LogError, Watermark};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{Command, ConsistencyChecksum, ENTRY_FORMAT, NodeId, Principal, Reply, State};
+use blixard_text::{Refusal, hex};
+use blixard_util::chunk_stream::ChunkReader;
+use blixard_util::clock::{ClockError, HybridClock, HybridTime};
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::task::{Task, TaskKind};
 use futures::FutureExt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -443,7 +443,7 @@ impl Engine {
             if now >= deadline {
                 return Err(LogError::Failed(refusal.message));
             }
-            tracing::warn!(%refusal, "waiting for the other nodes");
+            blixard_util::warn!(%refusal, "waiting for the other nodes");
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
     }
@@ -554,7 +554,7 @@ impl Engine {
             return stop_transport.await;
         };
         if tokio::time::timeout(CLOSE_TIMEOUT, appender).await.is_err() {
-            tracing::warn!("closing with commands still in flight; the next start will show their outcome");
+            blixard_util::warn!("closing with commands still in flight; the next start will show their outcome");
         }
         stop_transport.await;
         // After a timeout the final snapshot is older, and the next start replays the rest.
@@ -565,11 +565,13 @@ impl Engine {
         if let Some(archive) = &self.shared.archive
             && tokio::time::timeout(CLOSE_TIMEOUT, archive.close()).await.is_err()
         {
-            tracing::warn!("closing before the history database was flushed; the next start adds the missing rows");
+            blixard_util::warn!(
+                "closing before the history database was flushed; the next start adds the missing rows"
+            );
         }
         // The writer finishes its queue and exits once all recorders are dropped.
         if tokio::time::timeout(CLOSE_TIMEOUT, audit_writer).await.is_err() {
-            tracing::warn!("closing before the audit trail was flushed; the next start adds the missing lines");
+            blixard_util::warn!("closing before the audit trail was flushed; the next start adds the missing lines");
         }
         self.shared.log.close().await;
     }
@@ -578,9 +580,9 @@ impl Engine {
         let Some(path) = self.shared.options.saved_events.clone() else { return };
         let events = self.shared.view.save_events();
         let written =
-            tokio::time::timeout(CLOSE_TIMEOUT, crate::util::blocking::run(move || events.write(&path))).await;
+            tokio::time::timeout(CLOSE_TIMEOUT, blixard_util::blocking::run(move || events.write(&path))).await;
         if !matches!(written, Ok(Ok(Ok(())))) {
-            tracing::warn!(?written, "cannot save the recent events; streams will not resume across this restart");
+            blixard_util::warn!(?written, "cannot save the recent events; streams will not resume across this restart");
         }
     }
 
@@ -594,7 +596,7 @@ impl Engine {
             task.await
         };
         if tokio::time::timeout(FINAL_SNAPSHOT_TIMEOUT, written).await.is_err() {
-            tracing::warn!("closing without a final snapshot; the next start replays the log");
+            blixard_util::warn!("closing without a final snapshot; the next start replays the log");
         }
     }
 }

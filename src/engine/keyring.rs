@@ -3,11 +3,11 @@
 //! The file has one line per key, `blixard-key-1 ID BASE64`, so two files are merged by concatenation. The id is a
 //! fingerprint of the key, which also detects damage. An export has the same format.
 
-use crate::text::hex;
-use crate::util::atomic_file;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use blixard_text::{Refusal, hex};
+use blixard_util::atomic_file;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -181,10 +181,22 @@ impl KeyRing {
     }
 }
 
+impl From<CryptoError> for Refusal {
+    fn from(error: CryptoError) -> Refusal {
+        Refusal::fault(error.to_string())
+    }
+}
+
+impl From<KeyFileError> for Refusal {
+    fn from(error: KeyFileError) -> Refusal {
+        Refusal::fault(error.to_string())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::secret::CHUNK_OVERHEAD_BYTES;
+    use blixard_engine_state::secret::CHUNK_OVERHEAD_BYTES;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]

@@ -4,13 +4,13 @@
 use super::core::handles::{OpenContext, not_open_for};
 use super::core::server::Server;
 use super::core::table::RequestContext;
-use super::core::tree::{Completion, Handle, OpenMode, StreamRequest};
 use super::forward;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{AccessTarget, Operation, State};
-use crate::engine::storage::backup::{DatabaseCopy, PartReader, database_bytes, inputs_bytes};
-use crate::engine::{ChunkReader, Engine};
-use crate::text::Refusal;
+use blixard_engine::storage::backup::{DatabaseCopy, PartReader, database_bytes, inputs_bytes};
+use blixard_engine::{ChunkReader, Engine};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{AccessTarget, Operation, State};
+use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -101,7 +101,7 @@ fn start(server: &Server, state: Arc<State>, database: Option<Arc<DatabaseCopy>>
     let (parts, runtime) = (server.clone(), tokio::runtime::Handle::current());
     let read_part: PartReader = Box::new(move |job, held| {
         let read = runtime.block_on(parts.input_store()?.read_part(job, held));
-        read.inspect_err(|refusal| tracing::warn!(%refusal, "the backup lacks the input of a job")).ok()
+        read.inspect_err(|refusal| blixard_util::warn!(%refusal, "the backup lacks the input of a job")).ok()
     });
     server.engine().backup_of(state, database, Some(read_part))
 }

@@ -3,11 +3,11 @@
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use super::core::tree::OpenMode;
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use crate::engine::state::{Command, NodeId, ObjectKind, Operation, State};
-use crate::ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
-use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
+use blixard_engine_state::{Command, NodeId, ObjectKind, Operation, State};
+use blixard_fs_tree::OpenMode;
+use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
+use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
 use ipnetwork::IpNetwork;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -141,7 +141,7 @@ fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Comm
 }
 
 fn pool<'a>(request: &'a RequestContext<'_>) -> Result<&'a Pool, Refusal> {
-    by_id(request.state, request.object).ok_or_else(super::core::tree::gone)
+    by_id(request.state, request.object).ok_or_else(blixard_fs_tree::gone)
 }
 
 fn format_range((from, to): &(IpAddr, IpAddr)) -> String {

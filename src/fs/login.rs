@@ -1,14 +1,14 @@
 //! `/login`: write `issue`, and read a one-time URL of the dashboard from the same open.
 
-use super::access::logins::{self, Grant};
 use super::core::handles::OpenContext;
 use super::core::reply_buffer::ReplyBuffer;
 use super::core::table::RequestContext;
-use super::core::tree::{Caller, Completion, Handle, OpenMode};
 use super::core::verbs::Attributes;
-use crate::engine::state::{AccessTarget, Node, Operation, State};
-use crate::text::attrs::{self, shown};
-use crate::text::{Code, Refusal};
+use blixard_engine_state::{AccessTarget, Node, Operation, State};
+use blixard_fs_tree::logins::{self, Grant};
+use blixard_fs_tree::{Caller, Completion, Handle, OpenMode};
+use blixard_text::attrs::{self, shown};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl LoginHandle {
         let host = endpoint.host.as_deref().or(advertised).unwrap_or("localhost");
         let host = if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() };
         let code = logins.issue_code(grant, endpoint.code_lifetime)?;
-        tracing::info!(user, by = caller.user, "a login code was issued");
+        blixard_util::info!(user, by = caller.user, "a login code was issued");
         // A browser sends the fragment to no server, so the code stays out of access logs.
         Ok(format!("{}://{host}:{}/#login={code}\n", endpoint.scheme, endpoint.port))
     }

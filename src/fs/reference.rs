@@ -4,9 +4,9 @@ use super::access::privacy::Clearance;
 use super::core::qid::kind;
 use super::core::table::{Directory, FileContent, FileDef};
 use super::{jobs, nodes, root, vms};
-use crate::engine::state::tofu::WorkspaceSpec;
-use crate::engine::state::{JobSpec, Operation, State, VmSpec};
-use crate::text::attr_table::AttributeDoc;
+use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::tofu::WorkspaceSpec;
+use blixard_engine_state::{JobSpec, Operation, State, VmSpec};
 
 /// The usage texts of the files that parse their own writes, and so have none in their table rows.
 const OTHER_USAGE: &[(&str, &str)] = &[

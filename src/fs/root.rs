@@ -6,11 +6,11 @@ use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{backup, history, hooks, images, ipam, jobs, login, metrics, nodes, schema, secrets, tofu, users, vms};
-use crate::engine::log::Role;
-use crate::engine::state::{
+use blixard_engine_log::Role;
+use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Operation, RaftId, STATE_FORMAT, SettingsChanges,
 };
-use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
+use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 
 pub(super) static LAYOUT: Layout = Layout {
     files: FILES,
@@ -271,7 +271,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 /// The nodes that only pretend to run VMs and jobs, if there are any.
-fn simulated_nodes(state: &crate::engine::state::State) -> Option<String> {
+fn simulated_nodes(state: &blixard_engine_state::State) -> Option<String> {
     let simulated = state.nodes.iter().filter(|node| node.hypervisor == "simulated");
     let names: Vec<&str> = simulated.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| names.join(","))

@@ -2,9 +2,9 @@
 
 use super::core::table::{FileContent, KindTable, RequestContext};
 use super::{images, jobs, nodes, vms};
-use crate::engine::state::{JobSpec, VmSpec};
-use crate::text::Refusal;
-use crate::text::attr_table::AttributeDoc;
+use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::{JobSpec, VmSpec};
+use blixard_text::Refusal;
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 

@@ -2,11 +2,11 @@
 
 use super::core::streams;
 use super::core::table::RequestContext;
-use super::core::tree::{Handle, OpenMode};
 use super::forward;
-use crate::engine::local::usage::UsageRow;
-use crate::engine::state::VmId;
-use crate::text::{Refusal, columns::Table, time::rfc3339};
+use blixard_engine::local::usage::UsageRow;
+use blixard_engine_state::VmId;
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::{Refusal, columns::Table, time::rfc3339};
 use std::sync::Arc;
 
 const VM_COLUMNS: &[&str] = &["time", "cpu", "memory", "disk-read", "disk-write", "net-in", "net-out"];

@@ -4,9 +4,9 @@
 use super::exec_protocol::{GuestCommandSpec, GuestExit};
 use super::session::{SessionSpec, WindowSize};
 use super::{MSIZE, handshake};
-use crate::ninep::client::{Client, ClientError, ClientFile, Follow};
-use crate::ninep::linux::open;
-use crate::text::Code;
+use blixard_ninep::client::{Client, ClientError, ClientFile, Follow};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -4,7 +4,7 @@
 
 use super::client::{GuestClient, GuestCommandHandle};
 use super::exec_protocol::{GuestCommandSpec, GuestExitReason};
-use crate::ninep::client::ClientError;
+use blixard_ninep::client::ClientError;
 
 /// The argument that makes `blixard-guest` wait for cloud-init.
 pub const WAIT_ARGUMENT: &str = "wait-cloud-init";

@@ -1,6 +1,6 @@
 //! The guest exec protocol: a command and its exit status, each encoded as one line.
 
-use crate::text::{Refusal, attrs, attrs::quote, size};
+use blixard_text::{Refusal, attrs, attrs::quote, size};
 
 /// A command to run in a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -15,7 +15,7 @@
 //! ```
 
 use super::MSIZE;
-use crate::text::hex;
+use blixard_text::hex;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};

@@ -1,7 +1,7 @@
-//! `blixard-guest`: see [`blixard::guest::agent`]. Linked statically, so that any Linux guest can run it.
+//! `blixard-guest`: see [`blixard_guest_agent`]. Linked statically, so that any Linux guest can run it.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    blixard::guest::agent::run()
+    blixard_guest_agent::run()
 }

@@ -1,7 +1,7 @@
 //! The specification of an exec session: a command that runs in a guest the way it would after a remote login.
 
-use crate::text::attrs::{self, quote, shown};
-use crate::text::{Attr, Code, Refusal};
+use blixard_text::attrs::{self, quote, shown};
+use blixard_text::{Attr, Code, Refusal};
 use std::fmt;
 use std::str::FromStr;
 

@@ -1,6 +1,6 @@
 //! The changeable attributes of a pool: its attachment, and the services that hosts provide to its guests.
 
-use crate::text::attrs::shown;
+use blixard_text::attrs::shown;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

@@ -3,9 +3,9 @@
 use super::tls::cert_info::{CertInfo, CertPurpose};
 use super::tls::expiry::Expiry;
 use super::tls::revoked_nodes::RevokedNodes;
-use crate::text::hex;
-use crate::util::clock::system_millis;
 use arc_swap::ArcSwap;
+use blixard_text::hex;
+use blixard_util::clock::system_millis;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest, Sha256};

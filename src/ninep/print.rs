@@ -221,7 +221,7 @@ impl Display for Permissions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ninep::{NOFID, NOTAG};
+    use crate::{NOFID, NOTAG};
     use bytes::BytesMut;
 
     fn format_request(dialect: Dialect, message: &Request<'_>) -> String {

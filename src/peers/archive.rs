@@ -6,10 +6,10 @@
 use super::connect::connect;
 use super::rpc::{read, write};
 use super::{CONNECT_TIMEOUT, Service};
-use crate::ninep::identity::Identity;
-use crate::ninep::tls::ClientStream;
-use crate::text::{Code, Refusal};
-use crate::util::chunk_stream::{CHUNK_BYTES, ChunkReader};
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls::ClientStream;
+use blixard_text::{Code, Refusal};
+use blixard_util::chunk_stream::{CHUNK_BYTES, ChunkReader};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;

@@ -1,10 +1,10 @@
 //! Outgoing connections to other nodes.
 
 use super::{CONNECT_TIMEOUT, Service, UNACKED_TIMEOUT, host_and_port};
-use crate::ninep::identity::Identity;
-use crate::ninep::sockets;
-use crate::ninep::tls::cert_info::CertInfo;
-use crate::ninep::tls::{self, ClientStream};
+use blixard_ninep::identity::Identity;
+use blixard_ninep::sockets;
+use blixard_ninep::tls::cert_info::CertInfo;
+use blixard_ninep::tls::{self, ClientStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -49,7 +49,7 @@ fn timeout_message(address: &str) -> String {
 /// Sets TCP_NODELAY and keepalive. A failure is only logged.
 pub(super) fn configure_socket(stream: &TcpStream) {
     if let Err(error) = sockets::configure(stream) {
-        tracing::debug!(%error, "cannot set the socket options");
+        blixard_util::debug!(%error, "cannot set the socket options");
     }
 }
 
@@ -58,6 +58,6 @@ pub(super) fn configure_socket(stream: &TcpStream) {
 pub(super) fn set_short_user_timeout(stream: &TcpStream) {
     let timeout_ms = u32::try_from(UNACKED_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms) {
-        tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
+        blixard_util::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }

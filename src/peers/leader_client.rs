@@ -7,7 +7,7 @@
 
 use super::connect::connect;
 use super::{Peer, Service};
-use crate::ninep::identity::Identity;
+use blixard_ninep::identity::Identity;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -4,11 +4,11 @@
 use super::archive::{self, ArchiveOffer, ArchiveRequest};
 use super::rpc::{PeerRequest, PeerResponse, RPC_TIMEOUT, read, write};
 use super::{Service, connect, leader_client};
-use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
-use crate::ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
-use crate::ninep::tls::{HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
-use crate::text::Refusal;
-use crate::util::task::{TaskKind, TaskSet};
+use blixard_ninep::tls::cert_info::{CertInfo, CertPurpose};
+use blixard_ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
+use blixard_ninep::tls::{HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
+use blixard_text::Refusal;
+use blixard_util::task::{TaskKind, TaskSet};
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,12 +74,12 @@ pub async fn serve(
                     connections.spawn(async move {
                         let result = serve_connection(stream, from, &acceptor, &handler, handshake, &joins).await;
                         if let Err(why) = result {
-                            tracing::warn!(%from, %why, "a connection was refused");
+                            blixard_util::warn!(%from, %why, "a connection was refused");
                         }
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    blixard_util::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
@@ -163,7 +163,7 @@ async fn serve_raft(mut stream: ServerStream, handler: &Arc<dyn PeerHandler>) ->
         let Ok(message) = leader_client::read(&mut stream, handler.raft_bytes_max()).await else { return Ok(()) };
         let Some(response) = handler.handle_raft(message).await else { return Ok(()) };
         if let Err(error) = leader_client::write(&mut stream, &response).await {
-            tracing::debug!(%error, "cannot send a response");
+            blixard_util::debug!(%error, "cannot send a response");
             return Ok(());
         }
     }
@@ -187,7 +187,7 @@ async fn serve_leader_requests(
         };
         let response = response.ok_or("the node is starting and has no log yet")?;
         if let Err(error) = leader_client::write(&mut stream, &response).await {
-            tracing::debug!(%error, "cannot send a response");
+            blixard_util::debug!(%error, "cannot send a response");
             return Ok(());
         }
     }

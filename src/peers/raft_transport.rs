@@ -7,9 +7,9 @@
 use super::connect::connect;
 use super::leader_client::{read, write};
 use super::{Peer, Service};
-use crate::ninep::identity::Identity;
-use crate::ninep::tls::ClientStream;
-use crate::util::task::TaskKind;
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls::ClientStream;
+use blixard_util::task::TaskKind;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use std::collections::BTreeMap;

@@ -5,9 +5,9 @@
 //! can contain secrets, so they go only to peers authenticated by a certificate or token, and never into the tree.
 
 use super::{CONNECT_TIMEOUT, Peer, Service, connect};
-use crate::ninep::identity::Identity;
-use crate::ninep::tls;
-use crate::text::{Code, Refusal};
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls;
+use blixard_text::{Code, Refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use std::time::Duration;

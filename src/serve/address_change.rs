@@ -3,10 +3,10 @@
 //! A member's new address enters the log only once the member participates again, which requires the others to reach
 //! it. So it announces the address to each of them directly, before its own log is open.
 
-use crate::cluster::member_file::Member;
-use crate::ninep::identity::Identity;
-use crate::peers::Peer;
-use crate::peers::rpc::{PeerRequest, PeerResponse, call};
+use blixard_cluster::member_file::Member;
+use blixard_ninep::identity::Identity;
+use blixard_peers::Peer;
+use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -101,7 +101,7 @@ pub(super) async fn announce_once(identity: &Identity, member: &Member, peers: &
         Ok(PeerResponse::Noted { peers }) => AnnounceOutcome::Members(peers),
         Ok(_other) => AnnounceOutcome::Members(Vec::new()),
         Err(why) => {
-            tracing::debug!(to = %peer.address, %why, "cannot announce this node's address");
+            blixard_util::debug!(to = %peer.address, %why, "cannot announce this node's address");
             AnnounceOutcome::Members(Vec::new())
         }
     });
@@ -123,14 +123,14 @@ async fn confirm_removal(identity: &Identity, address: &str, member: &Member) ->
     match call(identity, address, &PeerRequest::NewRaft { node: member.node, was: member.raft }).await {
         Ok(PeerResponse::Removed) => true,
         Ok(_still_member) => {
-            tracing::error!(
+            blixard_util::error!(
                 "this data directory is stale: its node has since rejoined with an empty store; restore the newer \
                  directory, or remove the node and join this host again"
             );
             false
         }
         Err(why) => {
-            tracing::debug!(to = %address, %why, "cannot confirm whether this node was removed");
+            blixard_util::debug!(to = %address, %why, "cannot confirm whether this node was removed");
             false
         }
     }

@@ -1,17 +1,17 @@
 //! Moves the history database between members: serves copies, fetches them, and holds back a Raft snapshot until its
 //! database has arrived.
 
-use crate::engine::log::{DISK_RESERVE_BYTES, RaftRpcHandler, Snapshot, SnapshotGate, check_disk_space};
-use crate::engine::snapshot_rules;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::storage::archive::{Archive, ArchiveFile, ArchiveSource};
-use crate::ninep::identity::Identity;
-use crate::peers::Peer;
-use crate::peers::archive::{self, ArchiveOffer, ArchiveRequest, CopyHeader, Download};
-use crate::text::Refusal;
-use crate::util::blocking;
-use crate::util::chunk_stream::ChunkReader;
 use async_trait::async_trait;
+use blixard_engine::snapshot_rules;
+use blixard_engine::storage::archive::{Archive, ArchiveFile, ArchiveSource};
+use blixard_engine_log::{DISK_RESERVE_BYTES, RaftRpcHandler, Snapshot, SnapshotGate, check_disk_space};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_ninep::identity::Identity;
+use blixard_peers::Peer;
+use blixard_peers::archive::{self, ArchiveOffer, ArchiveRequest, CopyHeader, Download};
+use blixard_text::Refusal;
+use blixard_util::blocking;
+use blixard_util::chunk_stream::ChunkReader;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -84,7 +84,7 @@ impl ArchiveClient {
         let download = download.ok_or("it sent no copy")?;
         let CopyHeader { seq, bytes, sha256 } = download.header;
         check_disk_space(into.parent().unwrap_or(into), bytes.saturating_add(DISK_RESERVE_BYTES))?;
-        tracing::info!(from = %peer.address, seq, bytes, "fetching the history database");
+        blixard_util::info!(from = %peer.address, seq, bytes, "fetching the history database");
         // It owns the file from here on, and deletes it if the transfer fails or is cancelled.
         let copy = ArchiveFile::new(into.to_owned(), seq, bytes, sha256);
         let file = tokio::fs::File::options().write(true).create_new(true).mode(0o600).open(into).await;

@@ -4,19 +4,19 @@
 
 use super::ServeError;
 use super::peer_service::PeerService;
-use crate::cluster::bootstrap::named_node;
-use crate::cluster::ca;
-use crate::cluster::member_file::Member;
-use crate::engine::Engine;
-use crate::engine::state::{NodeId, NodeRole};
-use crate::ninep::identity::Identity;
-use crate::peers::Peer;
-use crate::peers::rpc::{PeerRequest, PeerResponse, call};
-use crate::text::{Code, Refusal, time::rfc3339};
-use crate::util::backoff::Backoff;
-use crate::util::blocking;
-use crate::util::clock::system_millis;
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_cluster::bootstrap::named_node;
+use blixard_cluster::ca;
+use blixard_cluster::member_file::Member;
+use blixard_engine::Engine;
+use blixard_engine_state::{NodeId, NodeRole};
+use blixard_ninep::identity::Identity;
+use blixard_peers::Peer;
+use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
+use blixard_text::{Code, Refusal, time::rfc3339};
+use blixard_util::backoff::Backoff;
+use blixard_util::blocking;
+use blixard_util::clock::system_millis;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) fn renew_at_start(data_dir: &Path, member: &Member) {
     if ca::has_authority_key(data_dir)
         && let Err(error) = ca::renew_if_due(data_dir, named_node(member))
     {
-        tracing::warn!(%error, "cannot renew this node's certificate");
+        blixard_util::warn!(%error, "cannot renew this node's certificate");
     }
 }
 
@@ -81,9 +81,9 @@ impl CertRenewer {
                     CHECK_INTERVAL
                 }
                 Err(error) => {
-                    tracing::warn!(error, "cannot renew this node's certificate; retrying");
+                    blixard_util::warn!(error, "cannot renew this node's certificate; retrying");
                     if let Some(warning) = self.identity.expiry_warning() {
-                        tracing::warn!("{warning}");
+                        blixard_util::warn!("{warning}");
                     }
                     backoff.next_delay()
                 }
@@ -112,7 +112,7 @@ impl CertRenewer {
             return Err("the new certificate is already due: check the clocks, and upgrade the voters".to_owned());
         }
         let expires = rfc3339(self.identity.expiry().certificate_ms);
-        tracing::info!(expires, "renewed this node's certificate");
+        blixard_util::info!(expires, "renewed this node's certificate");
         Ok(())
     }
 
@@ -192,8 +192,8 @@ impl CaKeyFetcher {
         let renewed = renew_certificate(&self.data_dir, name, address, &self.identity, &peers).await;
         match renewed.map(|()| self.identity.reload()) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "cannot use the new certificate"),
-            Err(refusal) => tracing::warn!(%refusal, "this node is a voter but cannot admit nodes yet"),
+            Ok(Err(error)) => blixard_util::warn!(%error, "cannot use the new certificate"),
+            Err(refusal) => blixard_util::warn!(%refusal, "this node is a voter but cannot admit nodes yet"),
         }
         // A lagging peer may not know yet that this node is a voter, and then sends no key.
         ca::has_authority_key(&self.data_dir)

@@ -1,11 +1,11 @@
 //! The exchange of cluster keys between nodes, over their mutual TLS.
 
-use crate::engine::agent::FetchKeys;
-use crate::engine::keyring::KeyRing;
-use crate::ninep::identity::Identity;
-use crate::peers::rpc::{self, PeerRequest, PeerResponse};
-use crate::text::Refusal;
-use crate::util::blocking;
+use blixard_engine::keyring::KeyRing;
+use blixard_engine_agent::FetchKeys;
+use blixard_ninep::identity::Identity;
+use blixard_peers::rpc::{self, PeerRequest, PeerResponse};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use std::path::Path;
 use std::sync::Arc;
 use zeroize::Zeroizing;

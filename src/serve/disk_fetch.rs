@@ -1,12 +1,12 @@
 //! Reads VM disks and images from other nodes, through `vms/ID/disk` and `images/NAME/data` of their trees.
 
-use crate::engine::Engine;
-use crate::engine::agent::{OpenRemoteDisk, PeerReader};
-use crate::engine::state::NodeId;
-use crate::ninep::client::{Client, ClientError, ClientFile, ClientOptions};
-use crate::ninep::linux::open;
-use crate::ninep::tls::revoked_nodes::RevokedNodes;
-use crate::text::{Code, Dial, Refusal};
+use blixard_engine::Engine;
+use blixard_engine_agent::{OpenRemoteDisk, PeerReader};
+use blixard_engine_state::NodeId;
+use blixard_ninep::client::{Client, ClientError, ClientFile, ClientOptions};
+use blixard_ninep::linux::open;
+use blixard_ninep::tls::revoked_nodes::RevokedNodes;
+use blixard_text::{Code, Dial, Refusal};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::path::{Path, PathBuf};

@@ -4,9 +4,9 @@
 //! is used up and resumes when there is space again. Meanwhile the other members either have a majority or wait for it.
 
 use super::error::NodeExitReason;
-use crate::engine::Engine;
-use crate::engine::log::{DISK_RESUME_BYTES, Log, LogDiskSpace, RaftLog, check_disk_space};
-use crate::util::{blocking, disk_reserve};
+use blixard_engine::Engine;
+use blixard_engine_log::{DISK_RESUME_BYTES, Log, LogDiskSpace, RaftLog, check_disk_space};
+use blixard_util::{blocking, disk_reserve};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) async fn wait_for_space(data_dir: &Path) {
     let mut is_logged = false;
     while let Err(why) = check_disk_space(data_dir, DISK_RESUME_BYTES) {
         if !std::mem::replace(&mut is_logged, true) {
-            tracing::error!(why, "this node is waiting for free disk space before it participates again");
+            blixard_util::error!(why, "this node is waiting for free disk space before it participates again");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -42,7 +42,7 @@ pub(super) async fn watch(
             refilled = blocking::run(disk_reserve::refill) => refilled?,
         };
         if let (Err(error), false) = (&refilled, refill_failed) {
-            tracing::warn!(%error, "cannot allocate the reserve file: a full disk may stop this node");
+            blixard_util::warn!(%error, "cannot allocate the reserve file: a full disk may stop this node");
         }
         refill_failed = refilled.is_err();
         let is_low = match store.as_ref().map_or(LogDiskSpace::Enough, |store| store.disk_space()) {
@@ -52,13 +52,13 @@ pub(super) async fn watch(
             }
             LogDiskSpace::Critical(why) | LogDiskSpace::Low(why) => {
                 if !was_low {
-                    tracing::error!(why, "disk space is low: users can only stop and delete through this node");
+                    blixard_util::error!(why, "disk space is low: users can only stop and delete through this node");
                 }
                 true
             }
             LogDiskSpace::Enough => {
                 if was_low {
-                    tracing::info!("there is enough free disk space again");
+                    blixard_util::info!("there is enough free disk space again");
                 }
                 false
             }

@@ -1,17 +1,16 @@
 //! Selects the drivers that run VMs and jobs on this host, real or simulated.
 
-use crate::config::{self, Config};
-use crate::engine::adapters::process::ProcessAdapter;
-use crate::engine::adapters::{self, Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
-use crate::engine::agent;
-use crate::engine::host::{HostClock, HostParts};
-use crate::engine::hypervisor::{Hypervisor, Qemu, Simulated};
+use blixard_config::Config;
+use blixard_engine_adapters::process::ProcessAdapter;
+use blixard_engine_adapters::{Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
+use blixard_engine_host::{HostClock, HostParts};
+use blixard_engine_hypervisor::{Hypervisor, Qemu, Simulated};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// QEMU's binary.
-pub(crate) const QEMU: &str = "qemu-system-x86_64";
+pub const QEMU: &str = "qemu-system-x86_64";
 
 /// The hypervisor, host facilities and job adapters of this host.
 pub(super) struct HostDrivers {
@@ -29,9 +28,11 @@ impl HostDrivers {
     /// Creates the configured drivers, as far as the host supports them.
     pub(super) async fn detect(config: &Config, data_dir: &Path) -> HostDrivers {
         match config.hypervisor {
-            config::Hypervisor::Qemu => {
-                let (hypervisor, tag) =
-                    (Arc::new(Qemu::new(QEMU).with_fence_binary(own_executable())), agent::device_tag(data_dir));
+            blixard_config::Hypervisor::Qemu => {
+                let (hypervisor, tag) = (
+                    Arc::new(Qemu::new(QEMU).with_fence_binary(own_executable())),
+                    blixard_engine_agent::device_tag(data_dir),
+                );
                 let jobs = data_dir.join("jobs");
                 let processes = ProcessAdapter::detect(&own_executable(), &jobs, &tag);
                 let (mut adapters, mut adapters_missing) = (Vec::<Arc<dyn Adapter>>::new(), Vec::new());
@@ -50,10 +51,10 @@ impl HostDrivers {
                 let guest_uids = host.guest_uids();
                 HostDrivers { hypervisor, host, adapters, adapters_missing, guest_uids }
             }
-            config::Hypervisor::Simulated => {
-                tracing::warn!("the hypervisor is simulated: VMs have no guests, and no job's command is run");
+            blixard_config::Hypervisor::Simulated => {
+                blixard_util::warn!("the hypervisor is simulated: VMs have no guests, and no job's command is run");
                 let simulated = Arc::new(Simulated::default());
-                let jobs = adapters::SimulatedAdapter::new(Arc::new(HostClock));
+                let jobs = blixard_engine_adapters::SimulatedAdapter::new(Arc::new(HostClock));
                 let (hypervisor, host) = (simulated.clone(), HostParts::none(simulated));
                 // Simulated guests have no processes, so no client can be a guest.
                 HostDrivers {

@@ -1,13 +1,12 @@
 //! The node's member file at startup: joining a cluster, and checking the options against an existing membership.
 
 use super::{ServeError, StartOptions, cert_renewal, peer_service};
-use crate::cluster::bootstrap::{self, ClusterError, Joiner};
-use crate::cluster::ca;
-use crate::cluster::member_file::{self, Member, MemberError};
-use crate::config::{Config, ConfigSource};
-use crate::engine::state::STATE_FORMAT_MIN;
-use crate::fs::fuse;
-use crate::text::Refusal;
+use blixard_cluster::bootstrap::{self, ClusterError, Joiner};
+use blixard_cluster::ca;
+use blixard_cluster::member_file::{self, Member, MemberError};
+use blixard_config::{Config, ConfigSource};
+use blixard_engine_state::STATE_FORMAT_MIN;
+use blixard_text::Refusal;
 use std::path::Path;
 
 /// The `--join` value that means "read the token from stdin".
@@ -38,7 +37,7 @@ pub(super) fn has_peers(config: &Config) -> bool {
 
 async fn join(config: &Config, data_dir: &Path, start: &StartOptions, token: &str) -> Result<Member, ServeError> {
     // Check before joining: a node that cannot serve would still count as a voter.
-    fuse::check()?;
+    blixard_fs_fuse::check()?;
     let advertise = start.advertise.as_deref();
     if let Some(Ok(address)) = advertise.map(member_file::address) {
         // Check the port first, so that no unreachable node is added.

@@ -1,12 +1,9 @@
 //! The reasons for which the daemon fails to start, stops or restarts.
 
-use crate::cluster::bootstrap::ClusterError;
-use crate::cluster::member_file::MemberError;
-use crate::config;
-use crate::engine::{self, agent};
-use crate::fs::{fuse, ninep};
-use crate::ninep::identity::IdentityError;
-use crate::text::Refusal;
+use blixard_cluster::bootstrap::ClusterError;
+use blixard_cluster::member_file::MemberError;
+use blixard_ninep::identity::IdentityError;
+use blixard_text::Refusal;
 use std::process::ExitCode;
 
 /// EX_CONFIG of sysexits(3).
@@ -16,22 +13,22 @@ const EXIT_NO_CLUSTER: u8 = 78;
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("{0}")]
-    Config(#[from] config::ConfigErrors),
+    Config(#[from] blixard_config::ConfigErrors),
     #[error(transparent)]
-    DataDir(#[from] engine::DataDirError),
+    DataDir(#[from] blixard_engine::DataDirError),
     #[error(transparent)]
-    Log(#[from] engine::log::LogError),
+    Log(#[from] blixard_engine_log::LogError),
     /// Bootstrapping the cluster failed.
     #[error("cannot create the cluster: {0}")]
     Init(Refusal),
     #[error(transparent)]
-    Agent(#[from] agent::AgentError),
+    Agent(#[from] blixard_engine_agent::AgentError),
     #[error(transparent)]
-    Listen(#[from] ninep::ListenError),
+    Listen(#[from] blixard_fs_ninep::ListenError),
     #[error("cannot serve HTTP on {address} (--http): {reason}")]
     Http { address: std::net::SocketAddr, reason: String },
     #[error(transparent)]
-    Mount(#[from] fuse::FuseError),
+    Mount(#[from] blixard_fs_fuse::FuseError),
     #[error("{0}: {1}")]
     Io(&'static str, std::io::Error),
     #[error(transparent)]
@@ -51,7 +48,7 @@ pub enum ServeError {
     #[error("{0}; restarting")]
     Restart(String),
     #[error("the node cannot continue: {0}; restart it; its guests keep running")]
-    Engine(engine::EngineFailure),
+    Engine(blixard_engine::EngineFailure),
     /// The node was removed from the cluster.
     #[error(
         "this node has been removed from the cluster, and its VMs and jobs have been stopped; to add it again, \

@@ -1,10 +1,10 @@
 //! The leader's admission policy for requests forwarded by other nodes. Pure: it depends only on the state and the
 //! caller's certificate.
 
-use crate::engine::log::forward::LeaderRequest;
-use crate::engine::log::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
-use crate::engine::state::{Entry, NodeRole, RaftId, State};
-use crate::ninep::tls::cert_info::CertInfo;
+use blixard_engine_log::forward::LeaderRequest;
+use blixard_engine_log::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
+use blixard_engine_state::{Entry, NodeRole, RaftId, State};
+use blixard_ninep::tls::cert_info::CertInfo;
 use bytes::Bytes;
 
 /// Checks that the caller may forward this request. An undecodable entry must not reach the log, because no node could
@@ -44,9 +44,9 @@ pub(super) fn check_forwarded(state: &State, cert: &CertInfo, request: &LeaderRe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Command, EntryId, NodeId, Principal};
-    use crate::ninep::tls::cert_info::CertPurpose;
-    use crate::util::clock::HybridTime;
+    use blixard_engine_state::{Command, EntryId, NodeId, Principal};
+    use blixard_ninep::tls::cert_info::CertPurpose;
+    use blixard_util::clock::HybridTime;
 
     fn entry(node: u64, n: u64, by: Principal, commands: Vec<Command>) -> Entry {
         Entry { id: EntryId { node: NodeId(node), boot: 1, n }, at: HybridTime::from_millis(1_000), by, commands }
@@ -60,14 +60,14 @@ mod tests {
             node: "alpha".to_owned(),
             admin: "root".to_owned(),
             admin_uid: 0,
-            rules: Some(crate::engine::state::ENTRY_FORMAT),
+            rules: Some(blixard_engine_state::ENTRY_FORMAT),
         };
         let invite = Command::InviteNew { secret_sha256, role: NodeRole::Worker, expires_ms: 60_000 };
         let join = Command::NodeJoin {
             secret_sha256,
             name: worker.to_owned(),
             address: "w!5640".to_owned(),
-            entry_format: crate::engine::state::ENTRY_FORMAT,
+            entry_format: blixard_engine_state::ENTRY_FORMAT,
             release: "1".to_owned(),
         };
         let entries = [

@@ -1,9 +1,9 @@
 //! The settings of the agent's health checks.
 
-use crate::engine::agent::HealthOptions;
-use crate::engine::state::HealthState;
-use crate::ninep::identity::Identity;
-use crate::util::clock::system_millis;
+use blixard_engine_agent::HealthOptions;
+use blixard_engine_state::HealthState;
+use blixard_ninep::identity::Identity;
+use blixard_util::clock::system_millis;
 use std::sync::Arc;
 
 /// If this is set, a simulated node sends TCP and HTTP checks to its VMs' addresses over loopback.

@@ -1,11 +1,10 @@
 //! Starts the HTTP frontend, if it is configured.
 
 use super::ServeError;
-use crate::config::HttpConfig;
-use crate::fs::{self, http};
-use crate::ninep::identity::Identity;
-use crate::ninep::tls::https::HttpsAcceptor;
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_config::HttpConfig;
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls::https::HttpsAcceptor;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +15,7 @@ const LOGINS_FILE: &str = "logins";
 pub(super) async fn start(
     config: &HttpConfig,
     data_dir: &Path,
-    tree: &fs::Server,
+    tree: &blixard_fs::Server,
     identity: &Identity,
     supervisor: &Supervisor,
 ) -> Result<(), ServeError> {
@@ -28,11 +27,15 @@ pub(super) async fn start(
         _ => Some(HttpsAcceptor::for_node(identity).map_err(failed)?),
     };
     tree.sessions().logins().load(data_dir.join(LOGINS_FILE), identity.authority_fingerprint().unwrap_or_default());
-    let options = http::ServerOptions { tls, sessions: tree.sessions().clone(), limits: http::Limits::default() };
-    let server = http::Server::bind(Arc::new(tree.clone()), address, options).await;
+    let options = blixard_fs_http::ServerOptions {
+        tls,
+        sessions: tree.sessions().clone(),
+        limits: blixard_fs_http::Limits::default(),
+    };
+    let server = blixard_fs_http::Server::bind(Arc::new(tree.clone()), address, options).await;
     let server = Arc::new(server.map_err(|error| failed(error.to_string()))?);
     let url = server.url().map_err(|error| failed(error.to_string()))?;
-    tracing::info!("serving HTTP at {url}");
+    blixard_util::info!("serving HTTP at {url}");
     let run = move |stop: CancellationToken| {
         let server = server.clone();
         async move {

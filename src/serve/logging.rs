@@ -1,9 +1,9 @@
 //! The daemon's diagnostic log on stderr, and its filter.
 
 use super::ServeError;
-use crate::config::Config;
-use crate::engine::agent::SetLogFilter;
-use crate::text::{Refusal, log_filter};
+use blixard_config::Config;
+use blixard_engine_agent::SetLogFilter;
+use blixard_text::{Refusal, log_filter};
 use std::io::IsTerminal;
 use std::sync::Arc;
 use tracing_subscriber::layer::SubscriberExt;

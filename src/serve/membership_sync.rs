@@ -5,13 +5,13 @@ use super::address_change::{self, AddressOverrides, AnnounceOutcome};
 use super::archive_transfer::ArchiveClient;
 use super::error::NodeExitReason;
 use super::peer_service::peers_of;
-use crate::cluster::member_file::Member;
-use crate::engine::log::{Log, MemberChange, RaftLog, RaftMembership, Role};
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{NodeId, ObjectKind, Principal, RaftChange, RaftId, RaftMembers, RaftStep, State};
-use crate::engine::{ChangeWatch, Engine};
-use crate::ninep::identity::Identity;
-use crate::peers::Peer;
+use blixard_cluster::member_file::Member;
+use blixard_engine::{ChangeWatch, Engine};
+use blixard_engine_log::{Log, MemberChange, RaftLog, RaftMembership, Role};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{NodeId, ObjectKind, Principal, RaftChange, RaftId, RaftMembers, RaftStep, State};
+use blixard_ninep::identity::Identity;
+use blixard_peers::Peer;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -126,7 +126,7 @@ impl MembershipSync {
             if store.is_in_joint_consensus()
                 && let Err(error) = store.change_members(MemberChange::Finish).await
             {
-                tracing::warn!(%error, "cannot finish a Raft membership change; retrying");
+                blixard_util::warn!(%error, "cannot finish a Raft membership change; retrying");
             }
             return Some(RETRY_DELAY);
         };
@@ -149,17 +149,17 @@ impl MembershipSync {
             }
         }
         if !self.keeps_archive(members, change).await {
-            tracing::warn!(?change, "the Raft membership change waits until the history database has been copied");
+            blixard_util::warn!(?change, "the Raft membership change waits until the history database has been copied");
             return false;
         }
-        tracing::info!(?change, "changing the Raft membership");
+        blixard_util::info!(?change, "changing the Raft membership");
         let result = match change {
             RaftChange::Remove(raft) => store.change_members(MemberChange::Remove(raft.0)).await,
             RaftChange::Demote(raft) => store.change_members(MemberChange::Demote(raft.0)).await,
             RaftChange::Promote(raft) => store.change_members(MemberChange::Promote(raft.0)).await,
         };
         if let Err(error) = &result {
-            tracing::warn!(?change, %error, "cannot change the Raft membership; retrying");
+            blixard_util::warn!(?change, %error, "cannot change the Raft membership; retrying");
         }
         result.is_ok()
     }

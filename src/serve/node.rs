@@ -10,19 +10,18 @@ use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
 use super::tasks::{NO_RESTART, start_once};
 use super::{ServeError, cluster_keys, disk_fetch, disk_space, rejoin, shutdown};
-use crate::cluster::member_file::Member;
-use crate::cluster::{bootstrap, ca};
-use crate::config::Config;
-use crate::engine::agent::{self, Agent, AgentError, SetLogFilter};
-use crate::engine::log::{Log, RaftLog};
-use crate::engine::state::{Command, NodeId, Principal};
-use crate::engine::{self, Engine};
-use crate::fs::core::tree::Tree;
-use crate::fs::fuse::{self, FuseMount};
-use crate::fs::ninep;
-use crate::text::{Code, Dial};
-use crate::util::signals::ShutdownSignals;
-use crate::util::supervisor::{RestartMode, RestartPolicy, Supervisor};
+use blixard_cluster::member_file::Member;
+use blixard_cluster::{bootstrap, ca};
+use blixard_config::Config;
+use blixard_engine::Engine;
+use blixard_engine_agent::{Agent, AgentError, SetLogFilter};
+use blixard_engine_log::{Log, RaftLog};
+use blixard_engine_state::{Command, NodeId, Principal};
+use blixard_fs_fuse::FuseMount;
+use blixard_fs_tree::Tree;
+use blixard_text::{Code, Dial};
+use blixard_util::signals::ShutdownSignals;
+use blixard_util::supervisor::{RestartMode, RestartPolicy, Supervisor};
 use std::io::Write;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -69,10 +68,10 @@ impl NodeRuntime<'_> {
             return Err(error);
         }
         match error {
-            ServeError::Engine(reason @ engine::EngineFailure::Diverged(_)) => {
+            ServeError::Engine(reason @ blixard_engine::EngineFailure::Diverged(_)) => {
                 Err(rejoin::abandon_store(self.data_dir, reason.to_string()))
             }
-            ServeError::Engine(reason @ engine::EngineFailure::LogEnded(_)) => {
+            ServeError::Engine(reason @ blixard_engine::EngineFailure::LogEnded(_)) => {
                 Err(ServeError::Restart(reason.to_string()))
             }
             error if self.exit_reason.get() == Some(&NodeExitReason::Restart) => {
@@ -132,7 +131,7 @@ impl NodeRuntime<'_> {
             bootstrap::create_token(&identity, addresses)
         };
         let read_peer = disk_fetch::peer_reader(engine, ca::node_identity(data_dir));
-        let inputs = agent::InputStore::open(engine.clone(), node, data_dir, read_peer);
+        let inputs = blixard_engine_agent::InputStore::open(engine.clone(), node, data_dir, read_peer);
         let inputs = Arc::new(inputs.map_err(|error| AgentError::Io(data_dir.join("inputs"), error))?);
         if config.images.parent() == Some(&config.data_dir) {
             // A missing directory cannot be watched, so the first image would be found late. `status` reports a
@@ -140,15 +139,15 @@ impl NodeRuntime<'_> {
             let _created = std::fs::create_dir(&config.images);
         }
         let fetch_keys = cluster_keys::fetcher(peer_service.identity.clone());
-        let keys = Arc::new(agent::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
-        let options = agent::AgentOptions {
+        let keys = Arc::new(blixard_engine_agent::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
+        let options = blixard_engine_agent::AgentOptions {
             node,
             data_dir: data_dir.to_owned(),
             images_dir: config.images.clone(),
             guest_agent: config.guest_agent_candidates(),
             memory_bytes: config.limits.memory_bytes,
             cpus: config.limits.cpus,
-            lease: agent::lease::expiry::LeaseOptions {
+            lease: blixard_engine_agent::lease::expiry::LeaseOptions {
                 length_ms: config.lease.length_ms,
                 drift_percent: config.lease.drift_percent,
                 grace_ms: config.lease.grace_ms,
@@ -173,7 +172,8 @@ impl NodeRuntime<'_> {
         let images = agent.clone();
         let follow_images = move |stop| images.clone().watch_images(stop);
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;
-        let server = crate::fs::Server::new(engine.clone(), Arc::new(agent.clone()), node, ca::node_identity(data_dir));
+        let server =
+            blixard_fs::Server::new(engine.clone(), Arc::new(agent.clone()), node, ca::node_identity(data_dir));
         server.set_loaded_identity(peer_service.identity.clone());
         server.set_image_store(self.start_image_store(&agent, sandbox_ids)?);
         server.set_input_store(inputs.clone());
@@ -181,10 +181,10 @@ impl NodeRuntime<'_> {
         supervisor.start("input-store", RestartPolicy::VITAL, reconcile_inputs).map_err(ServeError::Failed)?;
         server.set_key_store(keys.clone());
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());
-        let send_hooks = move |stop| agent::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
+        let send_hooks = move |stop| blixard_engine_agent::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
         supervisor.start("hooks", RestartPolicy::VITAL, send_hooks).map_err(ServeError::Failed)?;
         let pruned_engine = engine.clone();
-        let prune_history = move |stop| agent::prune_history(pruned_engine.clone(), stop);
+        let prune_history = move |stop| blixard_engine_agent::prune_history(pruned_engine.clone(), stop);
         supervisor.start("history-retention", RestartPolicy::VITAL, prune_history).map_err(ServeError::Failed)?;
         let reconcile_keys = move |stop| keys.clone().run(stop);
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
@@ -199,7 +199,7 @@ impl NodeRuntime<'_> {
             }
         };
         supervisor.start("late", RestartPolicy::VITAL, run_late).map_err(ServeError::Failed)?;
-        let options = ninep::ServerOptions {
+        let options = blixard_fs_ninep::ServerOptions {
             guest_uids,
             insecure: config.insecure_listen.clone(),
             identity: Some(peer_service.identity.clone()),
@@ -209,19 +209,20 @@ impl NodeRuntime<'_> {
         let is_peer_port =
             |dial: &&Dial| matches!(dial, Dial::Tls { port, .. } if *port == peer_service.port && *port != 0);
         let listen: Vec<Dial> = config.listen.iter().filter(|dial| !is_peer_port(dial)).cloned().collect();
-        let sockets = ninep::Server::bind(tree.clone(), &listen, options).await?;
+        let sockets = blixard_fs_ninep::Server::bind(tree.clone(), &listen, options).await?;
         peer_service.enable_ninep(sockets.dispatcher());
         let stop_sockets = start_sockets(supervisor, sockets)?;
         super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
-        let fuse_options = fuse::FuseOptions { all_users: true, write_bytes_max: fuse::WRITE_BYTES_MAX };
-        let local = Arc::new(fuse::LocalTree(tree));
+        let fuse_options =
+            blixard_fs_fuse::FuseOptions { all_users: true, write_bytes_max: blixard_fs_fuse::WRITE_BYTES_MAX };
+        let local = Arc::new(blixard_fs_fuse::LocalTree(tree));
         let fuse = FuseMount::mount(local, tokio::runtime::Handle::current(), &config.mount, fuse_options)?;
         // A closed stdout is not an error: the node serves regardless.
         let _printed = writeln!(std::io::stdout(), "ready {}", config.mount.display());
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::warn!(%error, "cannot notify systemd that this node is ready; systemd will restart it");
+            blixard_util::warn!(%error, "cannot notify systemd that this node is ready; systemd will restart it");
         }
-        tracing::info!(mount = %config.mount.display(), data_dir = %config.data_dir.display(), "ready");
+        blixard_util::info!(mount = %config.mount.display(), data_dir = %config.data_dir.display(), "ready");
         Ok(RunningNode { agent, server, stop_sockets, fuse })
     }
 
@@ -230,10 +231,17 @@ impl NodeRuntime<'_> {
         &self,
         agent: &Agent,
         sandbox_ids: Option<(u32, u32)>,
-    ) -> Result<Arc<agent::ImageStore>, ServeError> {
+    ) -> Result<Arc<blixard_engine_agent::ImageStore>, ServeError> {
         let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data_dir));
         let (node, disks) = (NodeId(self.member.node), Arc::new(agent.clone()));
-        let store = agent::ImageStore::open(self.engine.clone(), node, self.data_dir, sandbox_ids, read_peer, disks);
+        let store = blixard_engine_agent::ImageStore::open(
+            self.engine.clone(),
+            node,
+            self.data_dir,
+            sandbox_ids,
+            read_peer,
+            disks,
+        );
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);
         let reconciler = store.clone();
         let run = move |stop| reconciler.clone().run(stop);
@@ -290,13 +298,13 @@ impl NodeRuntime<'_> {
 /// The running components of a node.
 struct RunningNode {
     agent: Agent,
-    server: crate::fs::Server,
+    server: blixard_fs::Server,
     stop_sockets: CancellationToken,
     fuse: FuseMount,
 }
 
 /// Starts the task that closes revoked sessions.
-fn start_session_revocation(supervisor: &Supervisor, server: &crate::fs::Server) -> Result<(), ServeError> {
+fn start_session_revocation(supervisor: &Supervisor, server: &blixard_fs::Server) -> Result<(), ServeError> {
     let server = server.clone();
     let start = move |supervisor_stop: CancellationToken| {
         let watching = server.clone().watch_sessions();
@@ -311,7 +319,7 @@ fn start_session_revocation(supervisor: &Supervisor, server: &crate::fs::Server)
 }
 
 /// Runs the 9P server as a supervised task. Returns the token that stops it early.
-fn start_sockets(supervisor: &Supervisor, server: ninep::Server) -> Result<CancellationToken, ServeError> {
+fn start_sockets(supervisor: &Supervisor, server: blixard_fs_ninep::Server) -> Result<CancellationToken, ServeError> {
     let stop = CancellationToken::new();
     let requested = stop.clone();
     start_once(supervisor, "9p", move |supervisor_stop| async move {

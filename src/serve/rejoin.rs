@@ -6,12 +6,12 @@
 
 use super::ServeError;
 use super::decommission::decommission_node;
-use crate::cluster::member_file::Member;
-use crate::config::Config;
-use crate::engine::log::raft::{LOG_FILE_NAMES, log_exists, store_secret};
-use crate::ninep::identity::Identity;
-use crate::peers::Peer;
-use crate::peers::rpc::{PeerRequest, PeerResponse, call};
+use blixard_cluster::member_file::Member;
+use blixard_config::Config;
+use blixard_engine_log::raft::{LOG_FILE_NAMES, log_exists, store_secret};
+use blixard_ninep::identity::Identity;
+use blixard_peers::Peer;
+use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) fn abandon_store(data_dir: &Path, reason: String) -> ServeError {
     if Member::read(data_dir).is_ok_and(|member| member.worker) {
         return ServeError::Restart(reason);
     }
-    match crate::util::disk_reserve::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n")) {
+    match blixard_util::disk_reserve::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n")) {
         Ok(()) => ServeError::StaleStore(reason),
         Err(error) => ServeError::Io("cannot mark the store as unusable", error),
     }
@@ -63,7 +63,7 @@ pub(super) async fn rejoin(
         if let Some(grant) = request_raft_id(config, data_dir, member, identity, was).await? {
             break grant;
         }
-        tracing::warn!(
+        blixard_util::warn!(
             "this node's store is unusable, and no majority of the other members responds; waiting for them; if the \
              majority is lost for good, 'blixard restore' creates a new cluster from a member's data directory"
         );
@@ -82,7 +82,7 @@ pub(super) async fn rejoin(
         }
         _ => {}
     }
-    tracing::warn!(was, now = raft, aside = %aside.display(), "this node rejoins with an empty store");
+    blixard_util::warn!(was, now = raft, aside = %aside.display(), "this node rejoins with an empty store");
     Ok(member)
 }
 
@@ -107,9 +107,9 @@ async fn request_raft_id(
                 return Err(decommission_node(config, data_dir).await);
             }
             Ok(other) => {
-                tracing::warn!(address = %peer.address, ?other, "unexpected response to a request for a new Raft id")
+                blixard_util::warn!(address = %peer.address, ?other, "unexpected response to a request for a new Raft id")
             }
-            Err(refusal) => tracing::warn!(address = %peer.address, %refusal, "cannot get a new Raft id"),
+            Err(refusal) => blixard_util::warn!(address = %peer.address, %refusal, "cannot get a new Raft id"),
         }
     }
     Ok(None)

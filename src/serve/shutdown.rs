@@ -1,7 +1,7 @@
 //! The agent's part of an orderly shutdown, in cooperation with systemd.
 
-use crate::engine::agent::{self, Agent};
-use crate::util::signals::ShutdownSignals;
+use blixard_engine_agent::Agent;
+use blixard_util::signals::ShutdownSignals;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ pub(super) async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
     let requested = tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, &mut announcement).await;
     match &requested {
         Ok(Ok(())) => {}
-        Ok(Err(refusal)) => tracing::warn!(%refusal, "the log refused this node's shutdown entry"),
-        Err(_) => tracing::warn!("cannot record this node's shutdown: there is no quorum"),
+        Ok(Err(refusal)) => blixard_util::warn!(%refusal, "the log refused this node's shutdown entry"),
+        Err(_) => blixard_util::warn!("cannot record this node's shutdown: there is no quorum"),
     }
     if host_is_shutting_down().await {
-        extend_stop_timeout(agent::GUEST_SHUTDOWN_TIMEOUT + STOP_TIMEOUT);
+        extend_stop_timeout(blixard_engine_agent::GUEST_SHUTDOWN_TIMEOUT + STOP_TIMEOUT);
         let keep_announcing = async {
             if requested.is_err() {
                 let _refused = announcement.await;
@@ -39,8 +39,8 @@ pub(super) async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
     }
     match tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, agent.shut_down_network()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "cannot remove unused bridges"),
-        Err(_) => tracing::warn!("cannot remove unused bridges: timed out"),
+        Ok(Err(error)) => blixard_util::warn!(%error, "cannot remove unused bridges"),
+        Err(_) => blixard_util::warn!("cannot remove unused bridges: timed out"),
     }
 }
 
@@ -52,11 +52,11 @@ async fn host_is_shutting_down() -> bool {
         Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => false,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot ask systemctl whether the host is shutting down");
+            blixard_util::warn!(%error, "cannot ask systemctl whether the host is shutting down");
             false
         }
         Err(_) => {
-            tracing::warn!("timed out asking systemctl whether the host is shutting down");
+            blixard_util::warn!("timed out asking systemctl whether the host is shutting down");
             false
         }
     }
@@ -66,6 +66,6 @@ async fn host_is_shutting_down() -> bool {
 fn extend_stop_timeout(by: Duration) {
     let extension_us = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension_us)]) {
-        tracing::warn!(%error, "cannot ask systemd to extend the stop timeout");
+        blixard_util::warn!(%error, "cannot ask systemd to extend the stop timeout");
     }
 }

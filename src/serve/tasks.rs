@@ -1,7 +1,7 @@
 //! Supervised tasks that are never restarted.
 
 use super::ServeError;
-use crate::util::supervisor::{RestartMode, RestartPolicy, Supervisor};
+use blixard_util::supervisor::{RestartMode, RestartPolicy, Supervisor};
 use tokio_util::sync::CancellationToken;
 
 /// For a task whose failure a restart cannot fix. Its first failure ends the process.

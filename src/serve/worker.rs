@@ -3,16 +3,16 @@
 //!
 //! If the member stops responding, the worker fails over to another one. Its guests keep running meanwhile.
 
-use crate::engine::log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderRequest, LeaderResponse};
-use crate::engine::log::worker_log::{
+use blixard_engine_log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderRequest, LeaderResponse};
+use blixard_engine_log::worker_log::{
     FeedAssembler, FeedBatch, FeedLine, LINE_BYTES_MAX, SNAPSHOT_STEP_TIMEOUT, Upstream,
 };
-use crate::engine::log::{AppendError, Publisher};
-use crate::ninep::client::{Client, ClientFile, ClientOptions};
-use crate::ninep::linux::open;
-use crate::peers::Peer;
-use crate::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
-use crate::util::backoff::Backoff;
+use blixard_engine_log::{AppendError, Publisher};
+use blixard_ninep::client::{Client, ClientFile, ClientOptions};
+use blixard_ninep::linux::open;
+use blixard_peers::Peer;
+use blixard_peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
+use blixard_util::backoff::Backoff;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -255,7 +255,7 @@ impl WorkerUpstream {
             };
             if let Err(why) = followed {
                 let member = self.member_for(turn).map(|peer| peer.address).unwrap_or_default();
-                tracing::warn!(member, why, "stopped following a member; trying another");
+                blixard_util::warn!(member, why, "stopped following a member; trying another");
             }
             self.fail_over(turn);
             tokio::select! {

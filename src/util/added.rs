@@ -40,7 +40,7 @@ pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(des
 
 #[cfg(test)]
 mod tests {
-    use crate::util::added;
+    use crate::added;
     use serde::{Deserialize, Serialize};
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -6,30 +6,30 @@ use std::time::Duration;
 ///
 /// Declare the bounds as a constant, and copy it into a local variable for each retry loop.
 #[derive(Clone, Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     initial: Duration,
     max: Duration,
     failures: u32,
 }
 
 impl Backoff {
-    pub(crate) const fn new(initial: Duration, max: Duration) -> Backoff {
+    pub const fn new(initial: Duration, max: Duration) -> Backoff {
         Backoff { initial, max, failures: 0 }
     }
 
     /// Counts a failure and returns the delay before the next attempt.
-    pub(crate) fn next_delay(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
         self.delay_after(self.failures)
     }
 
     /// Returns to the initial delay, typically after a success.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.failures = 0;
     }
 
     /// The delay after `failures` consecutive failures, for callers that keep their own count. Zero is treated as one.
-    pub(crate) fn delay_after(&self, failures: u32) -> Duration {
+    pub fn delay_after(&self, failures: u32) -> Duration {
         self.initial.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(self.max)
     }
 }

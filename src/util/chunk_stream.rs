@@ -1,6 +1,6 @@
 //! Streams generated data to a reader. A blocking thread writes it into a bounded channel of chunks.
 
-use crate::util::task::TaskKind;
+use crate::task::TaskKind;
 use bytes::{Bytes, BytesMut};
 use std::io::{self, Write};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 static WRITER: TaskKind = TaskKind::new("stream-writer");
 
 /// The chunk size: the largest read over 9P or FUSE.
-pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
+pub const CHUNK_BYTES: usize = 64 * 1024;
 /// How many chunks may wait to be read.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// A stream that is not read for this long is abandoned, to free its thread.
@@ -33,7 +33,7 @@ pub struct ChunkReader {
 }
 
 /// The writing end. It splits the data into chunks.
-pub(crate) struct ChunkWriter {
+pub struct ChunkWriter {
     buffer: BytesMut,
     sender: mpsc::Sender<StreamMessage>,
     runtime: Handle,
@@ -66,7 +66,7 @@ impl Write for ChunkWriter {
 
 impl ChunkReader {
     /// Runs `write` on the runtime's blocking pool. Dropping the reader stops it, which releases `permit`.
-    pub(crate) fn spawn(
+    pub fn spawn(
         permit: OwnedSemaphorePermit,
         write: impl FnOnce(&mut ChunkWriter) -> io::Result<()> + Send + 'static,
     ) -> ChunkReader {
@@ -82,14 +82,14 @@ impl ChunkReader {
                 Err(panic) => StreamMessage::Failed(panic),
             };
             if out.send(last).is_err() {
-                tracing::debug!("a stream was not read to its end");
+                crate::debug!("a stream was not read to its end");
             }
         });
         ChunkReader { chunks, pending: Bytes::new(), ended: false, length: None }
     }
 
     /// Declares the total length of the data.
-    pub(crate) fn with_length(self, length: u64) -> ChunkReader {
+    pub fn with_length(self, length: u64) -> ChunkReader {
         ChunkReader { length: Some(length), ..self }
     }
 

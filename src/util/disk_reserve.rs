@@ -27,12 +27,12 @@ static PATH: OnceLock<PathBuf> = OnceLock::new();
 static RESIZING: Mutex<()> = Mutex::new(());
 
 /// Makes this process use the reserve of a data directory. Writes nothing.
-pub(crate) fn attach(data_dir: &Path) {
+pub fn attach(data_dir: &Path) {
     PATH.get_or_init(|| data_dir.join(FILE));
 }
 
 /// Makes sure that a little space is free.
-pub(crate) fn make_headroom() {
+pub fn make_headroom() {
     if let Some(Ok(free)) = PATH.get().map(|path| free_bytes(path))
         && free < HEADROOM_BYTES
     {
@@ -41,7 +41,7 @@ pub(crate) fn make_headroom() {
 }
 
 /// The space that the reserve holds on the file system of `dir`.
-pub(crate) fn held_bytes(dir: &Path) -> u64 {
+pub fn held_bytes(dir: &Path) -> u64 {
     match (PATH.get().map(std::fs::metadata), std::fs::metadata(dir)) {
         (Some(Ok(reserve)), Ok(dir)) if reserve.dev() == dir.dev() => allocated_bytes(&reserve),
         _ => 0,
@@ -59,7 +59,7 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
 }
 
 /// Creates the reserve, or grows it towards its full size as far as there is space. Blocking.
-pub(crate) fn refill() -> io::Result<()> {
+pub fn refill() -> io::Result<()> {
     let Some(path) = PATH.get() else { return Ok(()) };
     if std::fs::metadata(path).is_ok_and(|reserve| allocated_bytes(&reserve) >= FULL_BYTES) {
         return Ok(());
@@ -89,7 +89,7 @@ fn release(bytes: u64) -> bool {
 
 /// Runs an operation that needs about `bytes` of space, and repeats it with space from the reserve while it fails with
 /// ENOSPC. It must be safe to repeat.
-pub(crate) fn retry<T>(bytes: usize, mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry<T>(bytes: usize, mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match operation() {
             Err(error) if error.kind() == io::ErrorKind::StorageFull && release(bytes as u64) => {}
@@ -99,7 +99,7 @@ pub(crate) fn retry<T>(bytes: usize, mut operation: impl FnMut() -> io::Result<T
 }
 
 /// Like [`Write::write_all`], with space from the reserve if necessary.
-pub(crate) fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
+pub fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match retry(bytes.len(), || file.write(bytes)) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -112,6 +112,6 @@ pub(crate) fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Like [`std::fs::write`], with space from the reserve if necessary.
-pub(crate) fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     write_all(&retry(0, || File::create(&path))?, bytes.as_ref())
 }

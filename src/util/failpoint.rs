@@ -6,7 +6,7 @@ use tokio::net::UnixStream;
 
 /// If a test listens on the socket `DATA/failpoints/NAME`, waits until it closes the connection. Release builds do
 /// nothing.
-pub(crate) async fn reach(data_dir: &Path, name: &str) {
+pub async fn reach(data_dir: &Path, name: &str) {
     let socket = data_dir.join("failpoints").join(name);
     if cfg!(debug_assertions)
         && socket.exists()

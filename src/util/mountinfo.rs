@@ -7,24 +7,24 @@ use std::path::PathBuf;
 
 /// One line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mount {
-    pub(crate) id: u64,
+pub struct Mount {
+    pub id: u64,
     /// The major and minor device number, which identify the superblock.
-    pub(crate) device: (u32, u32),
-    pub(crate) point: PathBuf,
-    pub(crate) fs_type: String,
-    pub(crate) source: String,
+    pub device: (u32, u32),
+    pub point: PathBuf,
+    pub fs_type: String,
+    pub source: String,
     /// Whether the superblock is writable. This mount of it may still be read-only.
-    pub(crate) is_writable: bool,
+    pub is_writable: bool,
 }
 
 /// The mounts of this process's namespace, oldest first.
-pub(crate) fn read() -> io::Result<Vec<Mount>> {
+pub fn read() -> io::Result<Vec<Mount>> {
     std::fs::read("/proc/self/mountinfo").map(|table| parse(&table))
 }
 
 /// Skips malformed lines.
-pub(crate) fn parse(table: &[u8]) -> Vec<Mount> {
+pub fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 

@@ -1,22 +1,29 @@
 //! Mutation testing: bugs that can be injected to check that the simulator finds them (`./sim --list-mutants`).
 //!
-//! Nodes are built without the `mutants` feature. [`injected`] is then constant false, and the bugs are compiled out.
+//! Only test builds have debug assertions. Elsewhere [`injected`] is constant false, and the bugs are compiled out.
+
+use std::sync::OnceLock;
 
 macro_rules! mutants {
-    ($($mutant:ident $name:literal $what:literal)*) => {
+    ($($mutant:ident $name:literal $what:literal)*; $($race:ident $race_name:literal $race_what:literal)*) => {
         /// An injectable bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Mutant {
             $(#[doc = $what] $mutant,)*
+            $(#[doc = $race_what] $race,)*
         }
 
         impl Mutant {
+            /// The bugs that `./sim` must find.
             pub const ALL: &[Mutant] = &[$(Mutant::$mutant,)*];
+            /// The bugs that depend on task order, which `tests/madsim/run` must find.
+            pub const RACES: &[Mutant] = &[$(Mutant::$race,)*];
 
             /// The mutant's name and a short description.
             pub fn describe(self) -> (&'static str, &'static str) {
                 match self {
                     $(Mutant::$mutant => ($name, $what),)*
+                    $(Mutant::$race => ($race_name, $race_what),)*
                 }
             }
         }
@@ -87,31 +94,20 @@ mutants! {
     ArchiveUnsynced "archive-unsynced" "a snapshot is saved before the archive is durable up to it"
     ArchiveUnfetched "archive-unfetched" "the leader's snapshot is installed before its archive has arrived"
     ArchiveReadEarly "archive-read-early" "a read of the archive does not wait for the records of applied entries"
+    ; // Mutant::RACES
+    FlushReusedTag "flush-reused-tag" "a 9P request that is dropped after its reply flushes the next user of its tag"
+    RestartAfterStop "restart-after-stop" "a task is restarted if the stop comes just after its restart timer has fired"
 }
 
-#[cfg(feature = "mutants")]
-mod choice {
-    use super::Mutant;
-    use std::sync::OnceLock;
+static INJECTED: OnceLock<Mutant> = OnceLock::new();
 
-    static INJECTED: OnceLock<Mutant> = OnceLock::new();
-
-    /// Injects a bug for the life of this process. Only the first call has an effect.
-    pub fn inject(mutant: Mutant) {
-        let _first = INJECTED.set(mutant);
-    }
-
-    /// Whether `mutant` is the injected bug.
-    pub fn injected(mutant: Mutant) -> bool {
-        INJECTED.get() == Some(&mutant)
-    }
+/// Injects a bug for the life of this process. Only the first call has an effect.
+pub fn inject(mutant: Mutant) {
+    let _first = INJECTED.set(mutant);
 }
 
-#[cfg(feature = "mutants")]
-pub use choice::{inject, injected};
-
-/// Always false without the `mutants` feature.
-#[cfg(not(feature = "mutants"))]
-pub const fn injected(_mutant: Mutant) -> bool {
-    false
+/// Whether `mutant` is the injected bug.
+#[inline]
+pub fn injected(mutant: Mutant) -> bool {
+    cfg!(debug_assertions) && INJECTED.get() == Some(&mutant)
 }

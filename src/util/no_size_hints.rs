@@ -7,7 +7,7 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
 use std::fmt;
 
 /// Wraps a deserializer, and in turn every visitor, seed and accessor that passes through it.
-pub(crate) struct NoSizeHints<T>(pub(crate) T);
+pub struct NoSizeHints<T>(pub T);
 
 macro_rules! forward_deserialize {
     ($($method:ident($($argument:ident: $kind:ty),*))*) => {$(

@@ -5,7 +5,8 @@
 //! child is given up, so that one VM's actor harms no other, or the failure escalates and the process exits to be
 //! restarted. The design is crash-only: guests keep running.
 
-use super::task::{self, TaskCount, describe_panic, spawn_uncounted};
+use crate::mutants::{Mutant, injected};
+use crate::task::{self, TaskCount, describe_panic, spawn_uncounted};
 use futures::FutureExt;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -302,7 +303,7 @@ impl ChildRunner {
                 Ok(Err(reason)) => reason,
                 Err(panic) => describe_panic(&*panic),
             };
-            tracing::error!(task = %self.name, %failure, "task failed");
+            crate::error!(task = %self.name, %failure, "task failed");
             let now = Instant::now();
             restarts.push_back(now);
             while restarts.front().is_some_and(|at| now.duration_since(*at) > self.policy.window) {
@@ -317,7 +318,15 @@ impl ChildRunner {
                 }
                 return;
             }
-            tokio::time::sleep(RESTART_DELAY).await;
+            let is_due = tokio::select! {
+                biased;
+                () = tokio::time::sleep(RESTART_DELAY) => true,
+                () = stop.cancelled() => false,
+            };
+            // The stop may also have come between the timer's expiry and this task's turn.
+            if stop.is_cancelled() && !(is_due && injected(Mutant::RestartAfterStop)) {
+                return;
+            }
         }
     }
 

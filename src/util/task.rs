@@ -10,7 +10,7 @@
 //! | [`TaskSet::spawn`] | reaps the results | one task per connection |
 //! | [`TaskKind::thread`] | joins it, or sees its channel close | blocking loops |
 //!
-//! A task that can simply be run again is a child of the [supervisor](super::supervisor) instead.
+//! A task that can simply be run again is a child of the [supervisor](crate::supervisor) instead.
 //!
 //! The counts belong to the process, so nodes that share one, as in tests, share them. No decision depends on them.
 
@@ -122,7 +122,7 @@ impl TaskKind {
     /// Logs and counts a failure, and returns the message for the owner.
     pub fn record_failure(&self, failure: &str) -> String {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        tracing::error!(task = %self.name, %failure, "task failed");
+        crate::error!(task = %self.name, %failure, "task failed");
         format!("the task {} failed: {failure}", self.name)
     }
 
@@ -236,7 +236,7 @@ impl TaskSet {
 
     #[expect(clippy::disallowed_methods, reason = "the task is counted")]
     pub fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        self.tasks.spawn(self.kind.track(work))
+        self.tasks.spawn(self.kind.track(work.boxed()))
     }
 
     /// Waits for a task to end, and removes it. Its result is an error if it panicked, but not if it was aborted.
@@ -271,7 +271,8 @@ pub(super) fn spawn_uncounted<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
 ) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(runtime.spawn(work))
+    // Boxed, so that tokio's task code is generated for each result type and not for each future.
+    AbortOnDropHandle::new(runtime.spawn(work.boxed()))
 }
 
 pub(super) fn describe_panic(panic: &(dyn Any + Send)) -> String {

@@ -3,7 +3,7 @@
 //! The id saves an index of all tokens, and the prefix lets secret scanners find a leaked one. A plain SHA-256 is
 //! enough to store a token, because the secret is too long to guess.
 
-use crate::text::{Refusal, hex};
+use blixard_text::{Refusal, hex};
 use sha2::{Digest, Sha256};
 
 const PREFIX: &str = "blx_";

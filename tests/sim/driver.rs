@@ -19,7 +19,7 @@ const POWER_FAILURES_MIN: u64 = 5;
 const STATES_MIN: u64 = 10;
 /// With live migration, the migrations that were completed.
 const MIGRATIONS_MIN: u64 = 5;
-/// One seed in this many is run twice to check determinism.
+/// The first seed of a search, and then one in this many, is run twice to check determinism.
 const REPEAT_EVERY: u64 = 20;
 /// Each injected bug must be found within this many seeds.
 pub const MUTANT_SEEDS: u64 = 400;
@@ -103,7 +103,14 @@ fn run_in_child(seed: u64, options: SearchOptions) -> io::Result<Report> {
 /// Like [`run_in_child`], but runs some seeds twice and compares the results.
 fn run_checked(seed: u64, options: SearchOptions) -> io::Result<Report> {
     let mut report = run_in_child(seed, options)?;
-    if seed.is_multiple_of(REPEAT_EVERY) {
+    if options.mutant.is_some() {
+        // A violation counts as a detection only if the injected bug is its cause.
+        if !report.violations.is_empty()
+            && let Some(violation) = run_in_child(seed, SearchOptions { mutant: None, ..options })?.violations.first()
+        {
+            return Err(io::Error::other(format!("seed {seed} fails without an injected bug: {violation}")));
+        }
+    } else if seed.abs_diff(options.first).is_multiple_of(REPEAT_EVERY) {
         let again = run_in_child(seed, options)?;
         if again.hash != report.hash {
             report.violations.push(format!("the same seed gave hashes {} and {}", report.hash, again.hash));

@@ -49,9 +49,11 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const SAMPLE_SIZE: usize = 3;
+
 /// Simulate a whole cluster in one process, deterministically from a seed. Exits with 1 on a violation.
 #[derive(Debug, Parser)]
-#[command(name = "sim")]
+#[command(name = "sim", args_override_self = true)]
 struct Arguments {
     /// Run until this many seeds qualify. A seed qualifies with at least 200 commands, 3 faults and 1 lease expiry.
     #[arg(long)]
@@ -88,6 +90,9 @@ struct Arguments {
     /// Inject each bug in turn, and fail if one goes undetected.
     #[arg(long)]
     mutants: bool,
+    /// With --mutants: inject only a few bugs, which this text chooses. ./test passes the commit's hash.
+    #[arg(long, requires = "mutants")]
+    sample: Option<String>,
     /// Simulate a large cluster, for example voters=5,workers=200,vms=100000.
     #[arg(long)]
     scale: Option<scale::Size>,
@@ -132,7 +137,7 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     }
     linearizability::self_test()?;
     if arguments.mutants {
-        return check_all_mutants(arguments.first, chosen);
+        return check_mutants(&choose_mutants(chosen, arguments.sample.as_deref()), arguments.first);
     }
     let time_limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let seeds = match (arguments.seeds, time_limit, mutant) {
@@ -295,10 +300,21 @@ fn print_raft_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) 
     println!("{} seeds in {} s, {} qualify: {counts}", summary.run, elapsed.as_secs(), summary.counted);
 }
 
-/// Checks that every injected bug is detected, or every one in the given scenario.
-fn check_all_mutants(first: u64, only: Option<Scenario>) -> Result<bool, BoxError> {
+/// The bugs of one scenario or of all, or a sample of them.
+fn choose_mutants(only: Option<Scenario>, sample: Option<&str>) -> Vec<Mutant> {
+    let mut mutants = Mutant::ALL.to_vec();
+    mutants.retain(|mutant| only.is_none_or(|only| Scenario::of(*mutant) == only));
+    if let Some(sample) = sample {
+        mutants.sort_by_key(|mutant| xxhash_rust::xxh3::xxh3_64(format!("{sample} {mutant:?}").as_bytes()));
+        mutants.truncate(SAMPLE_SIZE);
+    }
+    mutants
+}
+
+/// Checks that each of these bugs is detected.
+fn check_mutants(mutants: &[Mutant], first: u64) -> Result<bool, BoxError> {
     let mut all_found = true;
-    for mutant in Mutant::ALL.iter().filter(|mutant| only.is_none_or(|only| Scenario::of(**mutant) == only)) {
+    for mutant in mutants {
         let options = SearchOptions {
             scenario: Scenario::of(*mutant),
             seeds: driver::MUTANT_SEEDS,

@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, new_vm, node_verb, spec, user, verb};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::{RULES_HISTORY, RULES_SNAPSHOTS};
 use blixard::engine::state::{
-    Command, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, Principal, SpecChanges, State, VmSpec, VmVerb,
+    Command, ENTRY_FORMAT, NodeRole, NodeVerb, Principal, SpecChanges, State, VmSpec, VmVerb,
 };
 use blixard::ipam::{Attachment, Pool, PoolServices, PoolSettings};
 use blixard::text::Code;
@@ -98,7 +98,7 @@ fn node_addresses_follow_the_members_and_avoid_leases() {
     assert_eq!(pool(&cluster, "default").mtu(), Some(1450));
 
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Remove));
-    assert_eq!(pool(&cluster, "default").node_address(NodeId(2)), None);
+    assert_eq!(pool(&cluster, "default").address_of_node(2), None);
     join(&mut cluster, 3, "2001:db8::3");
     assert_eq!(node_addresses(&cluster.state, "default"), ["1=10.42.255.254", "3=10.42.255.252"]);
     assert_eq!(pool(&cluster, "default").mtu(), Some(1430), "IPv6 has a longer header");

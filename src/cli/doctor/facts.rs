@@ -1,7 +1,7 @@
 //! Observations of the host, without any verdict. An `Err` holds the message of the probe that failed.
 
 use super::firewall::Table;
-use crate::engine::hypervisor::Capabilities;
+use blixard_engine_hypervisor::Capabilities;
 use ipnetwork::IpNetwork;
 use std::path::PathBuf;
 

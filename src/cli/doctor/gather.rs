@@ -2,20 +2,20 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{self, Table};
-use crate::cli::status_file::own_node_status;
-use crate::cluster::member_file::Member;
-use crate::config::Config;
-use crate::engine::agent::find_guest_agent;
-use crate::engine::host::command::run;
-use crate::engine::host::net::probe;
-use crate::engine::host::{CgroupTree, GUEST_UID_BASE};
-use crate::engine::hypervisor::{Hypervisor, Qemu, qemu};
-use crate::engine::state::{DEFAULT_NETWORK, DEFAULT_POOL};
-use crate::ninep::client::Client;
-use crate::peers::host_and_port;
-use crate::serve::{QEMU, bind_addresses};
-use crate::text::Dial;
-use crate::text::dial::{ANY_HOST, TLS_PORT};
+use crate::status_file::own_node_status;
+use blixard_cluster::member_file::Member;
+use blixard_config::Config;
+use blixard_engine_agent::find_guest_agent;
+use blixard_engine_host::command::run;
+use blixard_engine_host::net::probe;
+use blixard_engine_host::{CgroupTree, GUEST_UID_BASE};
+use blixard_engine_hypervisor::{Hypervisor, Qemu, qemu};
+use blixard_engine_state::{DEFAULT_NETWORK, DEFAULT_POOL};
+use blixard_ninep::client::Client;
+use blixard_peers::host_and_port;
+use blixard_serve::{QEMU, bind_addresses};
+use blixard_text::Dial;
+use blixard_text::dial::{ANY_HOST, TLS_PORT};
 use ipnetwork::IpNetwork;
 use std::io;
 use std::net::SocketAddr;
@@ -52,7 +52,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         missing_programs: missing_programs().await,
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
             .map(|agent| GuestAgent { is_dynamic: has_interpreter(&agent.bytes), path: agent.path }),
-        fuse: crate::fs::fuse::check().map_err(|error| error.to_string()),
+        fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
         ports: ports(config, member.as_ref()),
         clock: clock(client.as_ref()).await,
         data_dir: config.data_dir.clone(),

@@ -2,11 +2,11 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{Direction, Packet, Table};
-use crate::engine::host::command::package;
-use crate::engine::host::net::USE_ANOTHER_POOL;
-use crate::engine::hypervisor::Capabilities;
-use crate::engine::log::DISK_RESERVE_BYTES;
-use crate::engine::storage::blobs;
+use blixard_engine::storage::blobs;
+use blixard_engine_host::command::package;
+use blixard_engine_host::net::USE_ANOTHER_POOL;
+use blixard_engine_hypervisor::Capabilities;
+use blixard_engine_log::DISK_RESERVE_BYTES;
 use std::io::ErrorKind;
 use std::path::Path;
 

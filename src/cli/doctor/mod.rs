@@ -11,7 +11,7 @@ mod gather;
 mod judge;
 
 use super::output::print;
-use crate::config::{Config, ConfigFlags};
+use blixard_config::{Config, ConfigFlags};
 use clap::Args;
 use judge::{Finding, Level};
 use std::path::PathBuf;

@@ -2,10 +2,10 @@
 
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
-use crate::cli::failure::{Failure, at};
-use crate::ninep::client::{Client, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::failure::{Failure, at};
+use blixard_ninep::client::{Client, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use clap::Args;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -42,7 +42,7 @@ pub struct OpenConsole {
 }
 
 impl OpenConsole {
-    pub(in crate::cli) async fn open(client: &Client, directory: &str, vm: &str) -> Result<OpenConsole, Failure> {
+    pub(crate) async fn open(client: &Client, directory: &str, vm: &str) -> Result<OpenConsole, Failure> {
         let path = format!("{directory}/console");
         let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
         // The first use subscribes to the output, and fails if the VM is not running.
@@ -51,7 +51,7 @@ impl OpenConsole {
     }
 
     /// Relays between the terminal and the console, and returns how that ended. The caller must catch signals.
-    pub(in crate::cli) async fn attach(&self, stdin: &mut Stdin) -> Result<String, Failure> {
+    pub(crate) async fn attach(&self, stdin: &mut Stdin) -> Result<String, Failure> {
         let OpenConsole { file, path, vm } = self;
         let raw_mode = RawMode::enter()?;
         let is_terminal = raw_mode.is_some();

@@ -3,9 +3,9 @@
 use super::session::{Session, attribute};
 use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
-use crate::cli::failure::Failure;
-use crate::ninep::client::Client;
-use crate::util::signals::ShutdownSignals;
+use crate::failure::Failure;
+use blixard_ninep::client::Client;
+use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;

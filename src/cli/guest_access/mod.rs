@@ -15,9 +15,9 @@ pub(super) use copy::{Cp, copy};
 pub(super) use exec::{Exec, exec};
 
 use super::failure::{Failure, at};
-use crate::ninep::client::{Client, ClientError, Follow};
-use crate::text::{Code, attrs::shown};
-use crate::util::signals::ShutdownSignals;
+use blixard_ninep::client::{Client, ClientError, Follow};
+use blixard_text::{Code, attrs::shown};
+use blixard_util::signals::ShutdownSignals;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::ExitCode;

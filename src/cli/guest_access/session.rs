@@ -1,11 +1,11 @@
 //! The client of one session in `vms/ID/exec`.
 
 use super::{Sink, code_of, vm_directory};
-use crate::cli::failure::{Failure, at};
-use crate::ninep::client::{Client, ClientError, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::Code;
-use crate::text::attrs::quote;
+use crate::failure::{Failure, at};
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
+use blixard_text::attrs::quote;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};

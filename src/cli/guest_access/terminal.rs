@@ -1,6 +1,6 @@
 //! The terminal on standard input.
 
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 use rustix::termios::{
     OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
 };

@@ -2,8 +2,8 @@
 
 use super::paths::{GuestPath, PERMISSION_BITS, is_standard_stream, local, not_utf8};
 use super::session::Session;
-use crate::cli::failure::Failure;
-use crate::ninep::client::Client;
+use crate::failure::Failure;
+use blixard_ninep::client::Client;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -9,9 +9,9 @@ pub(super) use usage::{Usage, usage};
 use super::failure::{Failure, at};
 use super::files::print_file;
 use super::files::read_stdin;
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
-use crate::text::Code;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use clap::Args;
 
 /// The arguments of `blixard sql`.

@@ -1,16 +1,16 @@
 //! `blixard usage`: CPU and memory hours per user, computed by one query.
 
 use super::{FormatArgs, print_rows};
-use crate::cli::failure::{Failure, at};
-use crate::cli::status_file::status_value;
-use crate::ninep::client::Client;
-use crate::text::time::{self, rfc3339};
-use crate::text::{Refusal, attrs::shown, duration, name, sql};
+use crate::failure::{Failure, at};
+use crate::status_file::status_value;
+use blixard_ninep::client::Client;
+use blixard_text::time::{self, rfc3339};
+use blixard_text::{Refusal, attrs::shown, duration, name, sql};
 use clap::Args;
 
 /// The arguments of `blixard usage`.
 #[derive(Debug, Clone, Args)]
-pub(in crate::cli) struct Usage {
+pub(crate) struct Usage {
     /// The start of the period: a duration before now, a date in UTC such as 2026-12-01, or a time with a zone
     #[arg(long, value_name = "TIME", default_value = "30d")]
     since: String,
@@ -24,7 +24,7 @@ pub(in crate::cli) struct Usage {
     format: FormatArgs,
 }
 
-pub(in crate::cli) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> {
+pub(crate) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> {
     // The rows have the cluster's times, from which this host's clock may differ.
     let clock = client.read_all("clock").await.map_err(at("clock"))?;
     let clock = String::from_utf8_lossy(&clock);
@@ -90,7 +90,7 @@ mod tests {
         let args = Usage { since: since.to_owned(), until, user, format: FormatArgs { csv: false, json: false } };
         let statement = args.statement(time::parse("2026-12-02T00:00:00Z", 0)?)?;
         let connection = Connection::open_in_memory().unwrap();
-        connection.execute_batch(crate::engine::storage::archive::SCHEMA).unwrap();
+        connection.execute_batch(blixard_engine::storage::archive::SCHEMA).unwrap();
         connection.execute_batch(ROWS).unwrap();
         let cell = |value: Value| match value {
             Value::Text(text) => text,

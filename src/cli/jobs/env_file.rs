@@ -1,7 +1,7 @@
 //! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
 
-use crate::cli::failure::Failure;
-use crate::text::attrs;
+use crate::failure::Failure;
+use blixard_text::attrs;
 use std::io::{self, Read};
 use std::path::Path;
 

@@ -2,12 +2,12 @@
 
 use super::received::Received;
 use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_key_values, read_state};
-use crate::cli::failure::{Failure, at};
-use crate::cli::output::{print, stdout_closed};
-use crate::cli::progress::{Spinner, record_output, with_spinner};
-use crate::ninep::client::{Client, ClientError, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::failure::{Failure, at};
+use crate::output::{print, stdout_closed};
+use crate::progress::{Spinner, record_output, with_spinner};
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use futures::future::try_join;
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,10 +1,10 @@
 //! A job's input from the command line: standard input, an archive, or a directory as a tar archive.
 
 use super::{cancel_one, read_key_values};
-use crate::cli::failure::{Failure, at};
-use crate::ninep::client::{Client, ClientError, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::failure::{Failure, at};
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::io;
@@ -98,13 +98,13 @@ pub(super) async fn feed_or_cancel(client: &Client, job: &str, source: InputSour
 }
 
 /// The job whose `in` file this path names.
-pub(in crate::cli) fn input_of(path: &str) -> Option<&str> {
+pub(crate) fn input_of(path: &str) -> Option<&str> {
     let job = path.trim_start_matches('/').strip_prefix("jobs/")?.strip_suffix("/in")?;
     job.parse::<u64>().is_ok().then_some(job)
 }
 
 /// `blixard write jobs/ID/in`: streams standard input, which need not fit in one write.
-pub(in crate::cli) async fn write_input(client: &Client, path: &str) -> Result<(), Failure> {
+pub(crate) async fn write_input(client: &Client, path: &str) -> Result<(), Failure> {
     let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
     let fed = feed(&file, path, (Box::new(tokio::io::stdin()), async { Ok(()) }.boxed())).await;
     // The node knows of its own failures, but would take the close after this one for the end of the input.

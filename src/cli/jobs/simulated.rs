@@ -1,7 +1,7 @@
 //! The warning that a job may be placed on a node that only simulates it.
 
 use super::read_key_values;
-use crate::ninep::client::Client;
+use blixard_ninep::client::Client;
 use std::io::{self, Write};
 
 /// Warns if the cluster has simulated nodes.

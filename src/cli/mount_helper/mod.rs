@@ -7,10 +7,10 @@ mod identity_path;
 mod options;
 
 use super::client::block_on;
-use crate::ninep::client::{ClientOptions, NodeList};
-use crate::ninep::identity::Identity;
-use crate::ninep::relay::relay;
-use crate::text::Dial;
+use blixard_ninep::client::{ClientOptions, NodeList};
+use blixard_ninep::identity::Identity;
+use blixard_ninep::relay::relay;
+use blixard_text::Dial;
 use clap::Parser;
 use options::{Access, MountOptions};
 use rustix::io::Errno;
@@ -183,7 +183,7 @@ pub(super) async fn relay_stdin(
     };
     let socket = socket().map_err(|error| format!("standard input must be a socket: {error}"))?;
     let ended = relay(socket, nodes, &options, user).await.map_err(|error| error.to_string());
-    ended.inspect_err(|error| tracing::error!(%error, "the relay has stopped; mount again"))
+    ended.inspect_err(|error| blixard_util::error!(%error, "the relay has stopped; mount again"))
 }
 
 /// Sends each write to the system log as one message, without ever blocking.

@@ -1,7 +1,7 @@
 //! The `-o` options of `mount.blixard`.
 
-use crate::ninep::{MSIZE_MAX, MSIZE_MIN};
-use crate::text::attrs::shown;
+use blixard_ninep::{MSIZE_MAX, MSIZE_MIN};
+use blixard_text::attrs::shown;
 use rustix::mount::MountFlags;
 use std::os::fd::RawFd;
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! Compares two OpenTofu states by address. Values are compared and never printed, because they may be secrets.
 
-use crate::text::one_line;
+use blixard_text::one_line;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,8 +5,8 @@ mod diff;
 use super::failure::{Failure, at};
 use super::files::cat;
 use super::output::print;
-use crate::ninep::client::Client;
-use crate::text::{Code, name};
+use blixard_ninep::client::Client;
+use blixard_text::{Code, name};
 use clap::Subcommand;
 use diff::Inventory;
 

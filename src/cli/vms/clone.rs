@@ -2,10 +2,10 @@
 
 use super::wait::{self, Goal};
 use super::{Status, parse_name, parse_vm, write};
-use crate::cli::failure::Failure;
-use crate::cli::output::print;
-use crate::ninep::client::Client;
-use crate::text::Refusal;
+use crate::failure::Failure;
+use crate::output::print;
+use blixard_ninep::client::Client;
+use blixard_text::Refusal;
 use clap::Args;
 
 #[derive(Debug, Clone, Args)]

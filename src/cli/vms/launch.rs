@@ -2,13 +2,13 @@
 
 use super::wait::{self, Goal};
 use super::{Status, parse_duration, write};
-use crate::cli::failure::{Failure, at};
-use crate::cli::files::quote_attribute;
-use crate::cli::output::print;
-use crate::cli::unknown_node;
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
-use crate::text::{attrs::shown, userdata};
+use crate::failure::{Failure, at};
+use crate::files::quote_attribute;
+use crate::output::print;
+use crate::unknown_node;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::{attrs::shown, userdata};
 use clap::Args;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};

@@ -1,12 +1,12 @@
 //! `blixard migrate`: the verbs `migrate` and `migrate-cancel`, and the wait for the outcome.
 
 use super::{Status, parse_name, parse_vm, write};
-use crate::cli::failure::{Failure, at};
-use crate::cli::output::print;
-use crate::cli::progress::Spinner;
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
-use crate::text::size;
+use crate::failure::{Failure, at};
+use crate::output::print;
+use crate::progress::Spinner;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::size;
 use clap::Args;
 use std::time::Duration;
 

@@ -9,9 +9,9 @@ mod snapshot;
 mod wait;
 
 use super::failure::{Failure, at, explain, read_error_log};
-use crate::ninep::client::{Client, ClientError};
-use crate::ninep::linux::open;
-use crate::text::{Code, Refusal, duration, name};
+use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::linux::open;
+use blixard_text::{Code, Refusal, duration, name};
 use clap::Subcommand;
 use std::process::ExitCode;
 use std::time::Duration;

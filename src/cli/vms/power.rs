@@ -2,9 +2,9 @@
 
 use super::wait::{self, Goal};
 use super::{parse_duration, parse_vm, print_duration, write};
-use crate::cli::failure::Failure;
-use crate::cli::output::print;
-use crate::ninep::client::Client;
+use crate::failure::Failure;
+use crate::output::print;
+use blixard_ninep::client::Client;
 use clap::Args;
 use std::io::{self, Write};
 use std::process::ExitCode;

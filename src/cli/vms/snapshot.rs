@@ -2,11 +2,11 @@
 
 use super::wait::{self, Goal};
 use super::{Status, parse_duration, parse_name, parse_vm, write};
-use crate::cli::failure::{Failure, at};
-use crate::cli::output::print;
-use crate::cli::progress::Spinner;
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
+use crate::failure::{Failure, at};
+use crate::output::print;
+use crate::progress::Spinner;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
 use super::Status;
-use crate::cli::failure::{Failure, at};
-use crate::cli::progress;
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
+use crate::failure::{Failure, at};
+use crate::progress;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
 use std::io::{self, Write};
 use std::time::Duration;
 

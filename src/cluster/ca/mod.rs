@@ -9,12 +9,12 @@ mod renewal;
 
 pub use renewal::renew_if_due;
 
-use crate::ninep::identity::IdentityError;
-use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
-use crate::text::attrs::{quote, shown};
-use crate::text::{Refusal, columns::Table, name, time::rfc3339};
-use crate::util::atomic_file;
-use crate::util::clock::{ClockError, system_millis};
+use blixard_ninep::identity::IdentityError;
+use blixard_ninep::tls::cert_info::{CertInfo, CertPurpose};
+use blixard_text::attrs::{quote, shown};
+use blixard_text::{Refusal, columns::Table, name, time::rfc3339};
+use blixard_util::atomic_file;
+use blixard_util::clock::{ClockError, system_millis};
 use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,

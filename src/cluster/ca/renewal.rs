@@ -4,10 +4,10 @@
 //! it without the others. Its first certificate stays first in `ca.pem`, because join tokens contain that one's hash.
 
 use super::{Authority, CaError, DAYS_MAX, NamedNode, PEM_CERTIFICATE, Subject, authority_params, node_identity};
-use crate::ninep::identity::Identity;
-use crate::ninep::tls::cert_info::CertInfo;
-use crate::ninep::tls::expiry::Expiry;
-use crate::util::clock::system_millis;
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls::cert_info::CertInfo;
+use blixard_ninep::tls::expiry::Expiry;
+use blixard_util::clock::system_millis;
 use rcgen::{CertificateParams, DistinguishedName, DnType, date_time_ymd};
 use std::path::Path;
 use std::time::Duration;

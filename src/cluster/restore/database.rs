@@ -1,9 +1,9 @@
 //! The history database in a restore: finds it in the source, and installs it at the restored state.
 
-use crate::engine::OfflineState;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::storage::archive::{ArchiveFile, ArchiveStore, Position, Records, SqliteStore, StoreError};
-use crate::engine::storage::backup::DatabaseHeader;
+use blixard_engine::OfflineState;
+use blixard_engine::storage::archive::{ArchiveFile, ArchiveStore, Position, Records, SqliteStore, StoreError};
+use blixard_engine::storage::backup::DatabaseHeader;
+use blixard_engine_state::rules::RULES_HISTORY;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;

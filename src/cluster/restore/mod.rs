@@ -10,18 +10,18 @@ use super::ca::CaError;
 use super::key::{keys_for_restore, missing_keys_warning};
 use super::member_file;
 use super::member_file::{Member, MemberError};
-use crate::engine::keyring::{KeyFileError, KeyRing};
-use crate::engine::log::{ChainHash, LogError, Snapshot, raft};
-use crate::engine::state::job::stored_input::StoredInput;
-use crate::engine::state::restore::FirstNode;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{ActualState, InputPart, Role, State};
-use crate::engine::storage::archive::{Position, StoreError};
-use crate::engine::storage::backup::{BackupError, BackupHeader};
-use crate::engine::storage::{backup, inputs};
-use crate::engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, replay_offline_log};
-use crate::text::{Refusal, hex, time::rfc3339};
-use crate::util::clock::system_millis;
+use blixard_engine::keyring::{KeyFileError, KeyRing};
+use blixard_engine::storage::archive::{Position, StoreError};
+use blixard_engine::storage::backup::{BackupError, BackupHeader};
+use blixard_engine::storage::{backup, inputs};
+use blixard_engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, replay_offline_log};
+use blixard_engine_log::{ChainHash, LogError, Snapshot, raft};
+use blixard_engine_state::job::stored_input::StoredInput;
+use blixard_engine_state::restore::FirstNode;
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{ActualState, InputPart, Role, State};
+use blixard_text::{Refusal, hex, time::rfc3339};
+use blixard_util::clock::system_millis;
 use bytes::Bytes;
 use clap::Args;
 use database::SourceDatabase;
@@ -272,7 +272,7 @@ fn write_data_dir(
         && let Err(error) = std::fs::remove_dir_all(&log)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, path = %log.display(), "cannot remove the partially created log");
+        blixard_util::warn!(%error, path = %log.display(), "cannot remove the partially created log");
     }
     result
 }

@@ -11,7 +11,7 @@
 //! After a successful probe, a single fault reopens the breaker, until an attempt has run. The breaker is pure: the
 //! caller passes the time.
 
-use crate::util::backoff::Backoff;
+use blixard_util::backoff::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// The circuit breaker of one adapter.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Breaker {
+pub struct Breaker {
     /// Consecutive faults.
     faults: u32,
     /// How often it has opened since an attempt last ran.
@@ -41,12 +41,12 @@ struct OpenState {
 
 impl Breaker {
     /// The reason that the breaker is open; `None` if it is closed.
-    pub(crate) fn open(&self) -> Option<Arc<str>> {
+    pub fn open(&self) -> Option<Arc<str>> {
         self.open.as_ref().map(|open| open.reason.clone())
     }
 
     /// The time of the next probe.
-    pub(crate) fn next_probe(&self) -> Option<Instant> {
+    pub fn next_probe(&self) -> Option<Instant> {
         self.open.as_ref().map(|open| open.until)
     }
 
@@ -59,7 +59,7 @@ impl Breaker {
     }
 
     /// Records that an attempt failed to start because of the host.
-    pub(crate) fn record_fault(&mut self, reason: &str, now: Instant) {
+    pub fn record_fault(&mut self, reason: &str, now: Instant) {
         self.faults = self.faults.saturating_add(1);
         if self.open.is_none() && self.faults >= FAULTS_MAX {
             self.trip(reason, now);
@@ -67,7 +67,7 @@ impl Breaker {
     }
 
     /// Records the result of a probe.
-    pub(crate) fn record_probe(&mut self, outcome: Result<(), String>, now: Instant) {
+    pub fn record_probe(&mut self, outcome: Result<(), String>, now: Instant) {
         match outcome {
             Ok(()) => self.open = None,
             Err(reason) => self.trip(&reason, now),

@@ -118,7 +118,7 @@ impl AdapterRegistry {
     async fn probe_adapter(&self, entry: &AdapterEntry) {
         let outcome = entry.adapter.probe().await.map_err(|error| error.to_string());
         if let Err(why) = &outcome {
-            tracing::warn!(adapter = entry.adapter.name(), why, "adapter probe failed; it is disabled for now");
+            blixard_util::warn!(adapter = entry.adapter.name(), why, "adapter probe failed; it is disabled for now");
         }
         entry.breaker().record_probe(outcome, Instant::now());
         self.publish_availability();
@@ -279,7 +279,7 @@ impl AdapterRegistry {
                     entry.adapter.remove(&self.attempt_dirs.dir(&attempt_dir)).await?;
                     self.attempt_dirs.remove(&attempt_dir);
                 }
-                Err(why) => tracing::warn!(job, attempt, %why, "cannot remove an attempt"),
+                Err(why) => blixard_util::warn!(job, attempt, %why, "cannot remove an attempt"),
             }
         }
         Ok(())
@@ -308,8 +308,8 @@ mod tests {
     use super::super::SimulatedAdapter;
     use super::super::breaker::{BACKOFF_INITIAL, FAULTS_MAX};
     use super::*;
-    use crate::engine::host::HostClock;
     use async_trait::async_trait;
+    use blixard_engine_host::HostClock;
     use std::sync::Mutex;
 
     /// A simulated adapter with its own name and a configurable result of `start`.

@@ -5,9 +5,9 @@
 //! (not found).
 
 use super::{Adapter, AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, JobOutput, OutputStream};
-use crate::engine::host::BootClock;
-use crate::text::duration;
 use async_trait::async_trait;
+use blixard_engine_host::BootClock;
+use blixard_text::duration;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -345,7 +345,7 @@ impl JobOutput for SimulatedOutput {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::host::HostClock;
+    use blixard_engine_host::HostClock;
 
     fn test_spec(line: &str, run_dir: &Path) -> AttemptSpec {
         AttemptSpec {

@@ -82,7 +82,7 @@ pub(super) fn is_condition(error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::vm::ERROR_BYTES_MAX;
+    use blixard_engine_state::vm::ERROR_BYTES_MAX;
 
     #[test]
     fn every_condition_is_recognised_even_if_truncated() {

@@ -5,8 +5,8 @@
 
 use super::AgentError;
 use super::vm::record::VmRecords;
-use crate::engine::host::process::{boot_id, start_ticks};
-use crate::util::atomic_file;
+use blixard_engine_host::process::{boot_id, start_ticks};
+use blixard_util::atomic_file;
 use std::path::{Path, PathBuf};
 
 /// The file in the data directory that names the host that last used it.
@@ -53,8 +53,8 @@ fn check_with_host(data_dir: &Path, records: &VmRecords, host_boot: &str, this_h
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::agent::vm::record::VmRecord;
-    use crate::engine::hypervisor::{LaunchSpec, VmProcessId};
+    use crate::vm::record::VmRecord;
+    use blixard_engine_hypervisor::{LaunchSpec, VmProcessId};
 
     /// Sets up a data directory as if a VM had started in it, with this process as the VM's.
     fn with_running_vm(data_dir: &Path, this_host: &str) -> VmRecords {

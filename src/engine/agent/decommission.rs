@@ -7,10 +7,10 @@ use super::vm::record::VmRecords;
 use super::vm::resources::{Leftovers, Resource};
 use super::vm::teardown::kill_orphans;
 use super::{AgentError, disk_markers_dir};
-use crate::engine::adapters::Adapter;
-use crate::engine::host::HostParts;
-use crate::engine::host::files::ignore_missing;
-use crate::engine::hypervisor::Hypervisor;
+use blixard_engine_adapters::Adapter;
+use blixard_engine_host::HostParts;
+use blixard_engine_host::files::ignore_missing;
+use blixard_engine_hypervisor::Hypervisor;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Errors that keep the agent from starting.
 
-use crate::engine::host::HostError;
-use crate::engine::hypervisor::HypervisorError;
-use crate::text::Refusal;
+use blixard_engine_host::HostError;
+use blixard_engine_hypervisor::HypervisorError;
+use blixard_text::Refusal;
 use std::path::PathBuf;
 
 /// Why the agent failed to start.

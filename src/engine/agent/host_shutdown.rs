@@ -3,8 +3,8 @@
 
 use super::Agent;
 use super::vm::actor::VM_RETRY_DELAY;
-use crate::engine::hypervisor::{HypervisorError, Instance};
-use crate::engine::state::VmId;
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::VmId;
 use futures::FutureExt;
 use futures::future::join_all;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Agent {
         let grace = |vm: &VmId| Duration::from_millis(state.vms.get(*vm).map_or(0, |vm| vm.spec.grace_ms));
         let is_fenced = |vm: &VmId| state.vms.get(*vm).is_some_and(|vm| vm.fenced);
         let guests = self.0.instances.all();
-        tracing::info!(guests = guests.len(), "the host is shutting down: asking its guests to power off");
+        blixard_util::info!(guests = guests.len(), "the host is shutting down: asking its guests to power off");
         let (fenced, others): (Vec<_>, Vec<_>) = guests.into_iter().partition(|(vm, _)| is_fenced(vm));
         let power_off_all = |guests: Vec<(VmId, Arc<dyn Instance>)>| {
             join_all(guests.into_iter().map(|(vm, guest)| power_off(vm, guest, grace(&vm).min(GUEST_SHUTDOWN_TIMEOUT))))
@@ -53,11 +53,11 @@ async fn power_off(vm: VmId, instance: Arc<dyn Instance>, timeout: Duration) {
     };
     tokio::select! {
         exit = instance.exited() => {
-            tracing::info!(%vm, ?exit, "the guest exited before the host shutdown");
+            blixard_util::info!(%vm, ?exit, "the guest exited before the host shutdown");
             instance.discard().await;
         }
         () = requesting => {}
-        () = tokio::time::sleep(timeout) => tracing::warn!(%vm,
+        () = tokio::time::sleep(timeout) => blixard_util::warn!(%vm,
             "the guest did not power off in time, and will be killed with its host"),
     }
 }

@@ -1,7 +1,7 @@
 //! The running VMs of this host. Actors add and remove them; consoles, stats and guest commands look them up.
 
-use crate::engine::hypervisor::Instance;
-use crate::engine::state::VmId;
+use blixard_engine_hypervisor::Instance;
+use blixard_engine_state::VmId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;

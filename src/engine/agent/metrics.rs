@@ -2,12 +2,12 @@
 //! when the host is in trouble. The sampler of the `usage` files shares the measurements.
 
 use super::AgentShared;
-use crate::engine::host::stats;
-use crate::engine::hypervisor::{DiskStats, HypervisorError, Instance};
-use crate::engine::local::host_metrics::{DiskSpace, HostMetrics, VmUsage};
-use crate::engine::state::VmId;
-use crate::text::Refusal;
-use crate::util::blocking;
+use blixard_engine::local::host_metrics::{DiskSpace, HostMetrics, VmUsage};
+use blixard_engine_host::stats;
+use blixard_engine_hypervisor::{DiskStats, HypervisorError, Instance};
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use futures::future::join_all;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) struct Errors(u64);
 impl Errors {
     pub(super) fn check<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
         self.0 += u64::from(result.is_err());
-        result.inspect_err(|error| tracing::debug!(%error, "a metric is missing")).ok()
+        result.inspect_err(|error| blixard_util::debug!(%error, "a metric is missing")).ok()
     }
 }
 

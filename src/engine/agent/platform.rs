@@ -3,10 +3,10 @@
 use super::AgentShared;
 use super::vm::disk::SharedStorage;
 use super::vm::reconciler::wake_all;
-use crate::engine::hypervisor::Capabilities;
-use crate::engine::state::rules::RULES_MIGRATION;
-use crate::engine::state::{Command, Platform};
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_engine_hypervisor::Capabilities;
+use blixard_engine_state::rules::RULES_MIGRATION;
+use blixard_engine_state::{Command, Platform};
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -1,9 +1,9 @@
 //! Submits the agent's reports to the log, with retries. An exit that does not commit promptly is shown locally.
 
-use crate::engine::Engine;
-use crate::engine::state::{Command, Principal};
-use crate::text::{Code, Refusal};
-use crate::util::backoff::Backoff;
+use blixard_engine::Engine;
+use blixard_engine_state::{Command, Principal};
+use blixard_text::{Code, Refusal};
+use blixard_util::backoff::Backoff;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ pub(super) async fn report_with_retry(
         match engine.submit(Principal::Agent, commands.to_vec()).await {
             Ok(_replies) => return Ok(()),
             Err(refusal) if is_transient(refusal.code) => {
-                let command = commands.last().map(tracing::field::display);
-                tracing::warn!(command, %refusal, "report failed; retrying");
+                let command = commands.last().map(Command::to_string);
+                blixard_util::warn!(command, %refusal, "report failed; retrying");
                 tokio::time::sleep(backoff.next_delay()).await;
             }
             Err(refusal) => return Err(refusal),

@@ -2,12 +2,12 @@
 //!
 //! Each step is an entry, so every member deletes the same rows, and is bounded, so no member's writer stalls.
 
-use crate::engine::Engine;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{ClusterSettings, Command, Principal};
-use crate::engine::storage::archive::{Archive, OldestRows};
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
+use blixard_engine::Engine;
+use blixard_engine::storage::archive::{Archive, OldestRows};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{ClusterSettings, Command, Principal};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -49,7 +49,7 @@ async fn run(engine: &Engine, archive: &Archive) -> Result<(), String> {
         }
         let (settings, position, started) = (engine.state().settings(), archive.status().position, Instant::now());
         let next = step(engine, archive, settings).await.unwrap_or_else(|refusal| {
-            tracing::debug!(%refusal, "cannot prune the history");
+            blixard_util::debug!(%refusal, "cannot prune the history");
             Next::Retry
         });
         let wait = match next {

@@ -1,8 +1,8 @@
 //! The timer for `snapshot-every=`: reports to the log when a VM of this node is due for a snapshot.
 
 use super::{Agent, AgentShared};
-use crate::engine::state::{Command, State, Vm, VmId, VmReport};
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,7 @@ async fn report_due(shared: &AgentShared, vm: VmId, due_ms: u64) {
     let Some(generation) = generation_if_due() else { return };
     let report = VmReport::SnapshotDue { due_ms };
     if let Err(refusal) = shared.report(Command::VmReport { vm, generation, report }).await {
-        tracing::debug!(%vm, %refusal, "cannot report that a snapshot is due");
+        blixard_util::debug!(%vm, %refusal, "cannot report that a snapshot is due");
     }
     if generation_if_due().is_some() {
         sleep(RETRY_DELAY).await;

@@ -1,12 +1,12 @@
 //! Resource usage of this host and its VMs, collected when a `stats` file is read.
 
 use super::AgentShared;
-use crate::engine::host::stats;
-use crate::engine::host::stats::DeviceStats;
-use crate::engine::hypervisor::{DiskStats, HypervisorError, VmStats};
-use crate::engine::local::StatLines;
-use crate::engine::state::VmId;
-use crate::text::{Code, Refusal, duration, size};
+use blixard_engine::local::StatLines;
+use blixard_engine_host::stats;
+use blixard_engine_host::stats::DeviceStats;
+use blixard_engine_hypervisor::{DiskStats, HypervisorError, VmStats};
+use blixard_engine_state::VmId;
+use blixard_text::{Code, Refusal, duration, size};
 use std::time::Duration;
 
 /// The timeout for the hypervisor's stats. Only the reader waits.

@@ -7,11 +7,11 @@
 use super::group_commit::GroupCommit;
 use super::pending::{PendingEntry, Waiters};
 use super::quorum_loss::QuorumLossDetector;
-use crate::engine::failure::EngineFailure;
-use crate::engine::log::{AppendError, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Log};
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
-use crate::util::mutants::{Mutant, injected};
+use crate::failure::EngineFailure;
+use blixard_engine_log::{AppendError, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Log};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
+use blixard_util::mutants::{Mutant, injected};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Appender {
                     return Ok(None);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the outcome of an append is unknown; retrying");
+                    blixard_util::warn!(%error, "the outcome of an append is unknown; retrying");
                     in_doubt = true;
                 }
             }

@@ -14,12 +14,12 @@ use super::replay_check::ReplayCheck;
 use super::snapshots::SnapshotScheduler;
 use super::speculative_apply::{AppliedBatch, BatchApplier, RecordCheckpoint, SpeculativeApply};
 use super::view::View;
-use crate::engine::failure::EngineFailure;
-use crate::engine::log::{CommitReceiver, Log, Record};
-use crate::engine::state::{EntryId, rules};
-use crate::engine::storage::archive::Archive;
-use crate::engine::storage::format_stamp::FormatStamp;
-use crate::engine::storage::replica::{ReplayError, Replica, consistency_checksum};
+use crate::failure::EngineFailure;
+use crate::storage::archive::Archive;
+use crate::storage::format_stamp::FormatStamp;
+use crate::storage::replica::{ReplayError, Replica, consistency_checksum};
+use blixard_engine_log::{CommitReceiver, Log, Record};
+use blixard_engine_state::{EntryId, rules};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -106,7 +106,7 @@ impl Applier {
 
     /// Reads and applies the records that overflowed the channel, up to and including `upto`.
     async fn catch_up(&mut self, upto: u64) -> Result<(), EngineFailure> {
-        tracing::debug!(from = self.replica.seq, upto, "reading missed records from the log");
+        blixard_util::debug!(from = self.replica.seq, upto, "reading missed records from the log");
         let mut deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
         while self.replica.seq < upto {
             let after = self.replica.seq;
@@ -142,7 +142,7 @@ impl Applier {
         let snapshot = self.log.snapshot().await.map_err(|error| error.to_string())?;
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.seq > self.replica.seq) else { return Ok(false) };
         let replica = Replica::from_snapshot(&snapshot).map_err(|error| error.to_string())?;
-        tracing::info!(
+        blixard_util::info!(
             from = self.replica.seq,
             to = replica.seq,
             "installing a snapshot: the records before it have been compacted"

@@ -3,7 +3,7 @@
 //! Each lease renewal carries its node's applied sequence number and state digest. Every node that applies the renewal
 //! compares that with its own recent digests. A replica that disagrees with a majority of the voters is the wrong one.
 
-use crate::engine::state::{ConsistencyChecksum, NodeId, State};
+use blixard_engine_state::{ConsistencyChecksum, NodeId, State};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How many entries back a checksum can be compared. A renewal is applied moments after it is submitted.
@@ -48,7 +48,7 @@ impl DivergenceDetector {
         let Some(agrees) = self.recent.agrees_with(claim) else { return };
         let differs = !agrees;
         if self.differs.insert(node, differs) != Some(differs) && differs {
-            tracing::error!(%node, seq = claim.seq, "another node's replica differs from this one's");
+            blixard_util::error!(%node, seq = claim.seq, "another node's replica differs from this one's");
         }
     }
 
@@ -67,8 +67,8 @@ impl DivergenceDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Command, ENTRY_FORMAT, Entry, EntryId, NodeRole, Principal, Role};
-    use crate::util::clock::HybridTime;
+    use blixard_engine_state::{Command, ENTRY_FORMAT, Entry, EntryId, NodeRole, Principal, Role};
+    use blixard_util::clock::HybridTime;
 
     fn three_voters() -> State {
         let mut state = State::new();

@@ -6,7 +6,7 @@
 //! Lingering hurts open-loop clients. A single append does not show which kind is writing, so both modes are measured,
 //! and the one with the higher throughput is kept until the next trial.
 
-use crate::engine::log::BATCH_RECORDS_MAX;
+use blixard_engine_log::BATCH_RECORDS_MAX;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -163,7 +163,7 @@ impl ModeSelector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::commit::pending::Waiters;
+    use crate::commit::pending::Waiters;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 

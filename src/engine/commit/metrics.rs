@@ -1,7 +1,7 @@
 //! Metrics of the entries that this node submits.
 
 use super::pending::Applied;
-use crate::text::{Code, Refusal};
+use blixard_text::{Code, Refusal};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use std::time::Duration;

@@ -5,10 +5,10 @@
 //! deadline, when the submitter may have retried elsewhere. An entry that is unsent at its deadline is never sent. For
 //! one that was sent, the appender resends an abort record instead; see [`PendingEntry::abort_record`].
 
-use crate::engine::log::{BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
-use crate::engine::state::{Command, Entry, EntryId, NodeId, Outcome, Principal};
-use crate::text::{Code, Refusal};
-use crate::util::clock::{HybridClock, HybridTime};
+use blixard_engine_log::{BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
+use blixard_engine_state::{Command, Entry, EntryId, NodeId, Outcome, Principal};
+use blixard_text::{Code, Refusal};
+use blixard_util::clock::{HybridClock, HybridTime};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

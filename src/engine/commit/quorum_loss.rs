@@ -5,8 +5,8 @@
 //! renewals, are never refused here: they are the probes.
 
 use super::view::View;
-use crate::engine::log::Log;
-use crate::text::Refusal;
+use blixard_engine_log::Log;
+use blixard_text::Refusal;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;

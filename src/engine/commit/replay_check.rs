@@ -7,9 +7,9 @@
 
 use super::divergence::RecentDigests;
 use super::speculative_apply::RecordCheckpoint;
-use crate::engine::log::Watermark;
-use crate::engine::state::NodeId;
-use crate::engine::storage::replica::{ReplayError, consistency_checksum};
+use crate::storage::replica::{ReplayError, consistency_checksum};
+use blixard_engine_log::Watermark;
+use blixard_engine_state::NodeId;
 
 /// The check of one replay, from a snapshot up to the watermark.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub(super) fn decided_differently(seq: u64) -> ReplayError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::log::ChainHash;
+    use blixard_engine_log::ChainHash;
 
     const OWN: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);

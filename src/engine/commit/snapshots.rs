@@ -4,11 +4,11 @@
 //! snapshot. This keeps snapshot I/O proportional to log I/O, and limits the replay at startup to records of about half
 //! the state's size.
 
-use crate::engine::log::{AppendError, Log, Record, Role};
-use crate::engine::storage::archive::Archive;
-use crate::engine::storage::audit::AuditRecorder;
-use crate::engine::storage::replica::Replica;
-use crate::util::blocking;
+use crate::storage::archive::Archive;
+use crate::storage::audit::AuditRecorder;
+use crate::storage::replica::Replica;
+use blixard_engine_log::{AppendError, Log, Record, Role};
+use blixard_util::blocking;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, mpsc};
@@ -163,7 +163,7 @@ pub(crate) async fn write_snapshots(
             continue;
         }
         if previous == Some(seq) {
-            tracing::info!(seq, "snapshot written already: nothing has changed since");
+            blixard_util::info!(seq, "snapshot written already: nothing has changed since");
             continue;
         }
         // A restart replays only from the snapshot, so the audit lines of earlier entries must be durable first.
@@ -172,7 +172,7 @@ pub(crate) async fn write_snapshots(
         if let Some(archive) = &archive
             && let Err(error) = archive.sync(&replica).await
         {
-            tracing::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due");
+            blixard_util::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due");
             continue;
         }
         // Encoding a large state would block the async runtime for too long.
@@ -180,11 +180,13 @@ pub(crate) async fn write_snapshots(
         queue.size.store(snapshot.bytes.len() as u64, Ordering::Relaxed);
         match save(&*log, snapshot, previous).await {
             Ok(()) => {
-                tracing::info!(seq, "snapshot written");
+                blixard_util::info!(seq, "snapshot written");
                 previous = Some(seq);
             }
             Err(AppendError::Fatal(reason)) => return Err(reason),
-            Err(error) => tracing::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due"),
+            Err(error) => {
+                blixard_util::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due")
+            }
         }
     }
     Ok(())
@@ -192,7 +194,7 @@ pub(crate) async fn write_snapshots(
 
 /// Saves a snapshot and compacts the log up to the previous one. If the newest is ever damaged, the state can still be
 /// rebuilt from the previous one and the records after it.
-async fn save(log: &dyn Log, snapshot: crate::engine::log::Snapshot, previous: Option<u64>) -> Result<(), AppendError> {
+async fn save(log: &dyn Log, snapshot: blixard_engine_log::Snapshot, previous: Option<u64>) -> Result<(), AppendError> {
     log.save_snapshot(snapshot).await?;
     match previous {
         Some(previous) => log.compact(previous).await,

@@ -5,12 +5,12 @@
 //! different records commit, as after a leader change, the speculative result is discarded.
 
 use super::pending::Applied;
-use crate::engine::log::{ChainHash, Record};
-use crate::engine::state::{Command, ConsistencyChecksum, Event, NodeId};
-use crate::engine::storage::archive::Step;
-use crate::engine::storage::audit::{AuditBatch, AuditRecorder};
-use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
-use crate::util::mutants::{Mutant, injected};
+use crate::storage::archive::Step;
+use crate::storage::audit::{AuditBatch, AuditRecorder};
+use crate::storage::replica::{AppliedRecord, ReplayError, Replica};
+use blixard_engine_log::{ChainHash, Record};
+use blixard_engine_state::{Command, ConsistencyChecksum, Event, NodeId};
+use blixard_util::mutants::{Mutant, injected};
 use std::collections::VecDeque;
 
 /// The most appends applied speculatively. Each node has one append in flight, and more concurrent writing nodes than
@@ -137,9 +137,9 @@ impl SpeculativeApply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{ENTRY_FORMAT, Entry, EntryId, Principal, Role};
-    use crate::engine::storage::audit;
-    use crate::util::clock::HybridTime;
+    use crate::storage::audit;
+    use blixard_engine_state::{ENTRY_FORMAT, Entry, EntryId, Principal, Role};
+    use blixard_util::clock::HybridTime;
     use proptest::prelude::*;
 
     fn record(seq: u64, commands: Vec<Command>) -> Record {

@@ -1,7 +1,7 @@
 //! The exits of this host's VMs and jobs whose reports have not committed, and the preview of the state that has them.
 
-use crate::engine::state::uncommitted::ExitSubject;
-use crate::engine::state::{Command, State};
+use blixard_engine_state::uncommitted::ExitSubject;
+use blixard_engine_state::{Command, State};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -2,11 +2,11 @@
 //! It also has the exits that the agent could not commit.
 
 use super::uncommitted_exits::UncommittedExits;
-use crate::engine::log::ChainHash;
-use crate::engine::state::{Command, ConsistencyChecksum, Event, State};
-use crate::engine::storage::replica::consistency_checksum;
-use crate::engine::storage::saved_events::SavedEvents;
+use crate::storage::replica::consistency_checksum;
+use crate::storage::saved_events::SavedEvents;
 use arc_swap::ArcSwap;
+use blixard_engine_log::ChainHash;
+use blixard_engine_state::{Command, ConsistencyChecksum, Event, State};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

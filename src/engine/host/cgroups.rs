@@ -4,7 +4,7 @@
 
 use super::HostError;
 use super::files::ignore_missing;
-use crate::util::backoff::Backoff;
+use blixard_util::backoff::Backoff;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn cpu_weight_is_proportional_to_vcpus() {
-        if crate::util::skip::unless_root() {
+        if crate::skip::unless_root() {
             return;
         }
         let groups = HostCgroups::detect(&format!("test{}", std::process::id())).unwrap();

@@ -20,7 +20,7 @@
 
 use super::HostError;
 use super::clock::BootClock;
-use crate::util::mutants::{Mutant, injected};
+use blixard_util::mutants::{Mutant, injected};
 use rustix::fs::{FsWord, OFlags};
 use std::fs::File;
 use std::io;
@@ -432,7 +432,7 @@ mod tests {
     fn a_malformed_file_allows_nothing() {
         let data_dir = tempfile::tempdir().unwrap();
         let path = data_dir.path().join("deadline");
-        let clock = crate::engine::host::clock::HostClock;
+        let clock = crate::clock::HostClock;
         assert!(!allows(&path, 1, &clock));
         for text in ["", "soon\n", &"9".repeat(2 * LINE_BYTES)] {
             std::fs::write(&path, text).unwrap();

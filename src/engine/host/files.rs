@@ -7,20 +7,20 @@ use std::path::Path;
 const DESCRIPTORS_MIN: usize = 8;
 
 /// Treats a missing file or directory as success.
-pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
 }
 
-pub(crate) fn remove_if_exists(file: &Path) -> io::Result<()> {
+pub fn remove_if_exists(file: &Path) -> io::Result<()> {
     ignore_missing(std::fs::remove_file(file))
 }
 
 /// Whether this process, or the host, has too few file descriptors left. Any operation can fail for that reason alone.
 /// One free descriptor proves nothing, because a failed operation has already closed those that it got.
-pub(crate) fn is_out_of_descriptors() -> bool {
+pub fn is_out_of_descriptors() -> bool {
     use rustix::io::Errno;
     let held: io::Result<Vec<std::fs::File>> = (0..DESCRIPTORS_MIN).map(|_| std::fs::File::open("/")).collect();
     held.is_err_and(|error| matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)))

@@ -3,7 +3,7 @@
 //! The kernel sends that signal when the spawning thread exits, and the runtime's threads come and go. Each such child
 //! therefore gets a thread of its own.
 
-use crate::util::task::TaskKind;
+use blixard_util::task::TaskKind;
 use std::io;
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;

@@ -1,6 +1,6 @@
 //! Writes large sparse files without filling the file system.
 
-use crate::util::atomic_file;
+use blixard_util::atomic_file;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
@@ -15,7 +15,7 @@ static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// Appends to a file, leaving holes for zeros. Its methods block.
 #[derive(Debug)]
-pub(crate) struct SparseWriter {
+pub struct SparseWriter {
     file: Arc<File>,
     /// The free space that must remain on the file system.
     reserve_bytes: u64,
@@ -27,16 +27,16 @@ pub(crate) struct SparseWriter {
 }
 
 impl SparseWriter {
-    pub(crate) fn new(file: Arc<File>, reserve_bytes: u64) -> SparseWriter {
+    pub fn new(file: Arc<File>, reserve_bytes: u64) -> SparseWriter {
         SparseWriter { file, reserve_bytes, len: 0, flushed: 0, allowance: 0 }
     }
 
-    pub(crate) fn size_bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.len
     }
 
     /// Fails with [`io::ErrorKind::StorageFull`] if the data would use the reserve.
-    pub(crate) fn append(&mut self, data: &[u8]) -> io::Result<()> {
+    pub fn append(&mut self, data: &[u8]) -> io::Result<()> {
         for block in data.chunks(BLOCK_BYTES) {
             if !ZEROS.starts_with(block) {
                 self.allocate(block.len() as u64)?;
@@ -48,12 +48,12 @@ impl SparseWriter {
     }
 
     /// Continues after bytes that the file already has.
-    pub(crate) fn skip(&mut self, bytes: u64) {
+    pub fn skip(&mut self, bytes: u64) {
         self.len += bytes;
     }
 
     /// Sets the file's length, which a trailing hole has not extended, and returns it.
-    pub(crate) fn finish(self) -> io::Result<u64> {
+    pub fn finish(self) -> io::Result<u64> {
         self.file.set_len(self.len).map(|()| self.len)
     }
 
@@ -70,13 +70,13 @@ impl SparseWriter {
 }
 
 /// The free space on a file's file system, less a reserve.
-pub(crate) fn usable_bytes(file: &File, reserve_bytes: u64) -> io::Result<u64> {
+pub fn usable_bytes(file: &File, reserve_bytes: u64) -> io::Result<u64> {
     let stats = rustix::fs::fstatvfs(file)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize).saturating_sub(reserve_bytes))
 }
 
 /// `count` zeros, or one block of them if that is less.
-pub(crate) fn zeros(count: u64) -> Bytes {
+pub fn zeros(count: u64) -> Bytes {
     Bytes::from_static(&ZEROS).slice(..usize::try_from(count).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES))
 }
 

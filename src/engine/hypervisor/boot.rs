@@ -72,7 +72,7 @@ pub enum ImageFormat {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::hypervisor::LaunchSpec;
+    use crate::LaunchSpec;
 
     #[test]
     fn a_record_of_the_first_release_is_read() {

@@ -1,8 +1,8 @@
 //! Access to the agents in the guests of this host.
 
-use crate::engine::state::VmId;
-use crate::guest::client::GuestClient;
-use crate::text::Refusal;
+use blixard_engine_state::VmId;
+use blixard_guest::client::GuestClient;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 

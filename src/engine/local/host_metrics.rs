@@ -1,9 +1,9 @@
 //! The figures that this host contributes to `/metrics`.
 
-use crate::engine::host::stats::{DaemonStats, DeviceStats, HostStats, ProcessStats};
-use crate::engine::hypervisor::DiskStats;
-use crate::engine::state::VmId;
-use crate::util::task::TaskCount;
+use blixard_engine_host::stats::{DaemonStats, DeviceStats, HostStats, ProcessStats};
+use blixard_engine_hypervisor::DiskStats;
+use blixard_engine_state::VmId;
+use blixard_util::task::TaskCount;
 
 /// One sample of the host. A part that could not be measured is `None`.
 #[derive(Debug, Clone, Default)]

@@ -1,9 +1,9 @@
 //! The output and files of this host's job attempts.
 
-use crate::engine::ChunkReader;
-use crate::engine::adapters::{JobOutput, OutputStream};
-use crate::engine::state::JobId;
-use crate::text::Refusal;
+use crate::ChunkReader;
+use blixard_engine_adapters::{JobOutput, OutputStream};
+use blixard_engine_state::JobId;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 
 /// The host side of the files in `/jobs/ID`.

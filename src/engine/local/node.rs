@@ -3,7 +3,7 @@
 use super::StatLines;
 use super::host_metrics::HostMetrics;
 use super::usage::HostUsageRow;
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 
 /// The host side of the files in `/nodes`.

@@ -1,7 +1,7 @@
 //! Lets the tree refuse a published port at write(2), before the host would fail to publish it.
 
-use crate::engine::state::PortForward;
-use crate::text::Refusal;
+use blixard_engine_state::PortForward;
+use blixard_text::Refusal;
 use std::net::IpAddr;
 
 /// Checks ports against the host. Implemented by the agent.

@@ -1,12 +1,12 @@
 //! The bounded queue between an open file and the task that stores its data. If the task fails, the next write returns
 //! the reason.
 
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 
 /// `interrupted` is the error of a write after the receiver was dropped without a reason.
-pub(crate) fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, UploadReceiver<T>) {
+pub fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, UploadReceiver<T>) {
     let ((sender, receiver), failure) = (mpsc::channel(writes_max), UploadFailure::default());
     (UploadSender { queue: sender, failure: failure.clone(), interrupted }, UploadReceiver { queue: receiver, failure })
 }
@@ -30,29 +30,29 @@ impl<T> UploadSender<T> {
 }
 
 #[derive(Debug)]
-pub(crate) struct UploadReceiver<T> {
+pub struct UploadReceiver<T> {
     queue: mpsc::Receiver<T>,
     failure: UploadFailure,
 }
 
 impl<T> UploadReceiver<T> {
     /// The next write; None at the end.
-    pub(crate) async fn next(&mut self) -> Option<T> {
+    pub async fn next(&mut self) -> Option<T> {
         self.queue.recv().await
     }
 
-    pub(crate) fn failure(&self) -> UploadFailure {
+    pub fn failure(&self) -> UploadFailure {
         self.failure.clone()
     }
 }
 
 /// The reason why an upload failed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UploadFailure(Arc<OnceLock<Refusal>>);
+pub struct UploadFailure(Arc<OnceLock<Refusal>>);
 
 impl UploadFailure {
     /// Sets the error of later writes, unless one is set. Call it before the receiver is dropped.
-    pub(crate) fn set(&self, refusal: Refusal) {
+    pub fn set(&self, refusal: Refusal) {
         self.0.get_or_init(|| refusal);
     }
 }

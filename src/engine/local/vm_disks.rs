@@ -1,11 +1,11 @@
 //! The interface between `vms/ID/disk` and the agent that has the disk: export and write-back.
 
 use super::upload::UploadSender;
-use crate::engine::ChunkReader;
-use crate::engine::host::disks::chunked::ChunkedDisk;
-use crate::engine::state::{SnapshotId, VmId};
-use crate::text::Refusal;
+use crate::ChunkReader;
 use async_trait::async_trait;
+use blixard_engine_host::disks::chunked::ChunkedDisk;
+use blixard_engine_state::{SnapshotId, VmId};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 

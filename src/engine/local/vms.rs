@@ -4,10 +4,10 @@ use super::StatLines;
 use super::port_check::PortCheck;
 use super::usage::VmUsageRow;
 use super::vm_disks::VmDisks;
-use crate::engine::ChunkReader;
-use crate::engine::hypervisor::Console;
-use crate::engine::state::VmId;
-use crate::text::Refusal;
+use crate::ChunkReader;
+use blixard_engine_hypervisor::Console;
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 

@@ -8,10 +8,10 @@
 
 use super::worker_log::SNAPSHOT_CHUNK_BYTES;
 use super::{Log, LogError, Record, Snapshot};
-use crate::text::Refusal;
-use crate::util::task::{LinkedTask, TaskKind};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use blixard_text::Refusal;
+use blixard_util::task::{LinkedTask, TaskKind};
 use std::fmt::Write;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -188,8 +188,8 @@ impl SnapshotReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::log::worker_log::{FeedAssembler, FeedBatch, LINE_BYTES_MAX};
-    use crate::engine::log::{MemoryLog, RECORD_BYTES_MAX};
+    use crate::worker_log::{FeedAssembler, FeedBatch, LINE_BYTES_MAX};
+    use crate::{MemoryLog, RECORD_BYTES_MAX};
 
     /// A log of ten records with the first eight compacted, and a snapshot of `size` bytes.
     async fn compacted_log(size: usize) -> (Arc<MemoryLog>, Snapshot) {

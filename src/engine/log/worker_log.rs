@@ -168,7 +168,7 @@ impl WorkerLog {
                 },
                 () = self.closed.cancelled() => return Err(LogError::Failed("it was closed".to_owned())),
             };
-            tracing::warn!(why, "cannot read the log from any member; retrying");
+            blixard_util::warn!(why, "cannot read the log from any member; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

@@ -18,9 +18,9 @@
 use super::dispatch::run_entry;
 use super::entry::Effects;
 use super::{ArchiveRecord, Command, Entry, Event, Outcome, State};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 
 impl State {
     /// Returns the state after the entry, the entry's outcome and its events. `seq` is its sequence number, one more
@@ -111,7 +111,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{EntryId, Node, NodeId, Principal};
+    use crate::{EntryId, Node, NodeId, Principal};
     use proptest::prelude::*;
 
     proptest! {

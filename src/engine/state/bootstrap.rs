@@ -7,8 +7,8 @@ use super::transaction::Transaction;
 use super::{
     ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
 };
-use crate::ipam::PoolSettings;
-use crate::text::{Refusal, name};
+use blixard_ipam::PoolSettings;
+use blixard_text::{Refusal, name};
 
 /// The node that bootstraps the cluster.
 const FIRST_NODE: NodeId = NodeId(1);

@@ -2,7 +2,7 @@
 
 use super::archive::EventRow;
 use super::{ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -35,8 +35,8 @@ use super::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
 use super::transaction::Transaction;
 use super::vm::apply::{create_vm, vm_report, vm_verb};
 use super::{AccessTarget, Command, Entry, JobId, Operation, Principal, Reply, State};
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 
 /// Runs an admitted entry's commands and their consequences. After a refusal the state must be discarded.
 pub(super) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Refusal> {

@@ -11,8 +11,9 @@
 
 use super::rules::{RULES_MIGRATION, RULES_POSITIONAL};
 use super::{Command, Entry, Job, State};
-use crate::util::mutants::{Mutant, injected};
-use crate::util::no_size_hints::NoSizeHints;
+use blixard_util::msgpack;
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::no_size_hints::NoSizeHints;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -86,18 +87,14 @@ impl Encoding {
         written.map(|()| bytes).unwrap_or_default()
     }
 
-    fn read<T: DeserializeOwned>(self, mut bytes: &[u8]) -> Result<T, DecodeError> {
+    fn read<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, DecodeError> {
         let decoded = match self {
             Encoding::Positional => {
                 let mut deserializer = postcard::Deserializer::from_bytes(bytes);
                 let value = T::deserialize(NoSizeHints(&mut deserializer));
                 value.and_then(|value| Ok((value, deserializer.finalize()?))).map_err(|error| error.to_string())
             }
-            Encoding::Named => {
-                let value =
-                    T::deserialize(NoSizeHints(&mut rmp_serde::Deserializer::new(&mut bytes).with_human_readable()));
-                value.map(|value| (value, bytes)).map_err(|error| error.to_string())
-            }
+            Encoding::Named => msgpack::take_from_bytes(bytes).map_err(|error| error.to_string()),
         };
         match decoded.map_err(DecodeError::Damaged)? {
             (value, []) => Ok(value),
@@ -219,7 +216,7 @@ impl State {
     }
 
     /// Writes the state in [`State::format`], without the format byte and the hash.
-    pub fn write_body(&self, into: impl Write) -> io::Result<()> {
+    pub fn write_body(&self, into: &mut dyn Write) -> io::Result<()> {
         Encoding::of_state(self.format()).write(self, into)
     }
 

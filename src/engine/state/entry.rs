@@ -1,8 +1,8 @@
 //! Log entries. An entry is one transaction of commands, timestamped by its submitter.
 
 use super::{Command, NodeId};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// Identifies an entry permanently, so that an entry appended twice takes effect only once.

@@ -2,7 +2,7 @@
 
 use super::tofu::TofuEvent;
 use super::{CloudInitStatus, DiskJobEvent, HealthState, HookId, JobId, NodeId, ObjectKind, VmId};
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -338,7 +338,7 @@ impl fmt::Display for EventKind {
 /// `SEQ TIME SUBJECT DESCRIPTION`, without a newline.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {} {}", self.seq, crate::text::time::rfc3339(self.at.millis()), self.subject, self.kind)
+        write!(f, "{} {} {} {}", self.seq, blixard_text::time::rfc3339(self.at.millis()), self.subject, self.kind)
     }
 }
 

@@ -9,8 +9,8 @@
 //! events for the same entry and diverge. A new wording needs a new rules number.
 
 use super::{Isolation, QuotaResource};
-use crate::text::attrs::shown;
-use crate::text::{Code, Refusal};
+use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal};
 use std::fmt::Display;
 
 pub(super) fn node_lost(node: &str) -> String {

@@ -3,7 +3,7 @@
 use super::EventKind;
 use super::encoding::append;
 use super::event::EVENT_MESSAGE_BYTES_MAX;
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The number of events kept per object.

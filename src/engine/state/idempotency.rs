@@ -3,8 +3,8 @@
 
 use super::job::spec::InputMode;
 use super::{Command, JobId, Reply};
-use crate::text::{Refusal, attrs::shown};
-use crate::util::clock::HybridTime;
+use blixard_text::{Refusal, attrs::shown};
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn key_of_an_unfinished_job_survives_eviction() {
         let mut keys = IdempotencyKeys::default();
-        let job = Command::JobNew { request: Box::new(crate::engine::state::JobSpec::default().into()), key: None };
+        let job = Command::JobNew { request: Box::new(crate::JobSpec::default().into()), key: None };
         keys.insert(("ann", "nightly"), &job, Reply::Created(7), HybridTime::from_millis(1), |_| true);
         for n in 0..KEYS_MAX + 10 {
             let now = HybridTime::from_millis(n as u64 + 2);

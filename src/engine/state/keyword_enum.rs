@@ -24,11 +24,11 @@ macro_rules! words {
         }
 
         impl std::str::FromStr for $name {
-            type Err = crate::text::Refusal;
-            fn from_str(word: &str) -> Result<$name, crate::text::Refusal> {
+            type Err = blixard_text::Refusal;
+            fn from_str(word: &str) -> Result<$name, blixard_text::Refusal> {
                 match word {
                     $($word => Ok($name::$variant),)*
-                    _ => Err(crate::text::unknown($kind, word, $name::WORDS)),
+                    _ => Err(blixard_text::unknown($kind, word, $name::WORDS)),
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! Modification times and versions for each object directory and its summary files.
 
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The kinds of objects; each has one directory in the tree.

@@ -8,7 +8,7 @@
 use super::archive::emit::switch_history;
 use super::transaction::Transaction;
 use super::{Command, Event, EventKind, State, Subject};
-use crate::text::Refusal;
+use blixard_text::Refusal;
 
 /// The rules of the first release, and the last ones with positional encodings.
 pub const RULES_POSITIONAL: u8 = 16;

@@ -20,9 +20,9 @@ use super::{
     AdapterRecord, Allocation, ClusterSettings, DirectoryTimes, Image, Invite, Job, JobId, JobInput, Node, NodeId,
     ObjectKind, QueueRecord, Routes, State, User, UserAccess, UserId, Vm, VmId,
 };
-use crate::ipam::Ipam;
-use crate::util::added;
-use crate::util::clock::HybridTime;
+use blixard_ipam::Ipam;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -111,8 +111,8 @@ pub(super) struct StoredJobs {
 /// the other fields.
 macro_rules! stored_as {
     ($name:ident { $($field:ident: $($place:ident).+),+ $(,)? } $(derived { $($derived:ident: $derive:path),+ })?) => {
-        impl $crate::engine::state::stored::SubState for $name {
-            fn take_from(stored: &mut $crate::engine::state::stored::StoredState) -> $name {
+        impl $crate::stored::SubState for $name {
+            fn take_from(stored: &mut $crate::stored::StoredState) -> $name {
                 let loaded = $name {
                     $($field: std::mem::take(&mut stored.$($place).+),)+
                     $($($derived: Default::default(),)+)?
@@ -121,7 +121,7 @@ macro_rules! stored_as {
                 loaded
             }
 
-            fn move_into(self, stored: &mut $crate::engine::state::stored::StoredState) {
+            fn move_into(self, stored: &mut $crate::stored::StoredState) {
                 $(stored.$($place).+ = self.$field;)+
             }
         }

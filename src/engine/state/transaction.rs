@@ -2,8 +2,8 @@
 
 use super::context::Context;
 use super::{ANONYMOUS_USER, AccessTarget, Operation, Principal, State};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use std::fmt::Display;
 
 /// The application of one entry to a working copy of the state.

@@ -27,10 +27,10 @@
 //! A backup is streamed: holding a version of the state is free, and only a few chunks are in memory at a time.
 
 use super::archive::ArchiveFile;
-use crate::engine::log::STATE_BYTES_MAX;
-use crate::engine::state::job::stored_input::{HeldPart, PART_BYTES_MAX};
-use crate::engine::state::{DecodeError, ENTRY_FORMAT, JobId, State};
-use crate::util::chunk_stream::{CHUNK_BYTES, ChunkReader};
+use blixard_engine_log::STATE_BYTES_MAX;
+use blixard_engine_state::job::stored_input::{HeldPart, PART_BYTES_MAX};
+use blixard_engine_state::{DecodeError, ENTRY_FORMAT, JobId, State};
+use blixard_util::chunk_stream::{CHUNK_BYTES, ChunkReader};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -91,7 +91,7 @@ impl BackupHeader {
 /// A copy of the history database that waits to be streamed.
 #[derive(Debug)]
 pub struct DatabaseCopy {
-    pub(crate) file: ArchiveFile,
+    pub file: ArchiveFile,
     /// Limits the disk space that copies take.
     pub(crate) _slot: OwnedSemaphorePermit,
 }

@@ -9,11 +9,11 @@
 //! A [`BlobWriter`] hashes what it writes and becomes a [`StagedBlob`], which can be inspected and then committed or
 //! dropped. The store does not know who uses a blob: [`Blobs::collect`] is given the hashes to keep.
 
-use crate::engine::host::files::{ignore_missing, remove_if_exists};
-use crate::engine::host::sparse::{self, SparseWriter};
-use crate::engine::log::DISK_RESERVE_BYTES;
-use crate::text::hex;
-use crate::util::blocking;
+use blixard_engine_host::files::{ignore_missing, remove_if_exists};
+use blixard_engine_host::sparse::{self, SparseWriter};
+use blixard_engine_log::DISK_RESERVE_BYTES;
+use blixard_text::hex;
+use blixard_util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -168,7 +168,7 @@ impl Drop for TempFile {
             return;
         }
         if let Err(error) = remove_if_exists(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a temporary file");
+            blixard_util::warn!(path = %self.path.display(), %error, "cannot remove a temporary file");
         }
         // The last close frees the blocks, which can take seconds.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {

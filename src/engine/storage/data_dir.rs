@@ -2,8 +2,8 @@
 
 use super::data_dir_error::DataDirError;
 use super::format_stamp::FormatStamp;
-use crate::util::task::TaskKind;
-use crate::util::{atomic_file, disk_reserve};
+use blixard_util::task::TaskKind;
+use blixard_util::{atomic_file, disk_reserve};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -235,7 +235,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         std::fs::create_dir(&path).unwrap();
-        if crate::util::skip::unless_root() {
+        if crate::skip::unless_root() {
             return;
         }
         std::os::unix::fs::chown(&path, Some(4711), None).unwrap();

@@ -1,6 +1,6 @@
 //! Errors of the data directory and its format stamp.
 
-use crate::engine::state::ENTRY_FORMAT;
+use blixard_engine_state::ENTRY_FORMAT;
 use std::path::PathBuf;
 
 /// Why the data directory cannot be used.

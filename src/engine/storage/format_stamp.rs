@@ -5,10 +5,10 @@
 //! the new rules, so it also covers the local files that those rules allow. A directory of the first release has none.
 
 use super::data_dir_error::DataDirError;
-use crate::engine::state::ENTRY_FORMAT;
-use crate::engine::state::rules::RULES_POSITIONAL;
-use crate::text::attrs::shown;
-use crate::util::atomic_file;
+use blixard_engine_state::ENTRY_FORMAT;
+use blixard_engine_state::rules::RULES_POSITIONAL;
+use blixard_text::attrs::shown;
+use blixard_util::atomic_file;
 use std::io;
 use std::path::{Path, PathBuf};
 

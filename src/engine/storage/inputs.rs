@@ -3,8 +3,8 @@
 //! It is separate from the store of images, which every uid may read, because a job's input is private.
 
 use super::blobs::{self, Blobs};
-use crate::engine::state::InputPart;
-use crate::text::hex;
+use blixard_engine_state::InputPart;
+use blixard_text::hex;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};

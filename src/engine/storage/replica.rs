@@ -1,10 +1,10 @@
 //! This node's replica of the state. Each record is decoded, applied and added to the running hashes. No I/O.
 
-use crate::engine::failure::EngineFailure;
-use crate::engine::log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
-use crate::engine::state::entry::Effects;
-use crate::engine::state::rules::RULES_POSITIONAL;
-use crate::engine::state::{ArchiveRecord, ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
+use crate::failure::EngineFailure;
+use blixard_engine_log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
+use blixard_engine_state::entry::Effects;
+use blixard_engine_state::rules::RULES_POSITIONAL;
+use blixard_engine_state::{ArchiveRecord, ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
 use bytes::{BufMut, BytesMut};
 use serde::{Serialize, Serializer};
 use std::sync::Arc;
@@ -286,9 +286,9 @@ fn has_applied(state: &State, id: EntryId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Command, ENTRY_FORMAT, EventKind, NodeId, Principal, Reply, Role, Subject, VmId};
-    use crate::text::{Code, Refusal};
-    use crate::util::clock::HybridTime;
+    use blixard_engine_state::{Command, ENTRY_FORMAT, EventKind, NodeId, Principal, Reply, Role, Subject, VmId};
+    use blixard_text::{Code, Refusal};
+    use blixard_util::clock::HybridTime;
 
     fn encode_decision(outcome: &Outcome, events: &[Event]) -> Vec<u8> {
         let mut bytes = b"what was there".to_vec();

@@ -4,16 +4,16 @@
 //! nothing. Without this file, `from=SEQ` could not resume across a restart. The file is only a cache: if it is
 //! missing, damaged or belongs to another snapshot, readers get a notice of the lost events.
 
-use crate::engine::log::ChainHash;
-use crate::engine::state::Event;
-use crate::util::atomic_file;
+use blixard_engine_log::ChainHash;
+use blixard_engine_state::Event;
+use blixard_util::atomic_file;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
 /// The events that led to one state.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::engine) struct SavedEvents {
+pub(crate) struct SavedEvents {
     /// The decision digest of that state.
     pub digest: ChainHash,
     /// The last entry whose events are not included.

@@ -1,12 +1,12 @@
 //! Visibility rules for confined users. Such a user sees only the permitted objects, the directories that lead to them,
 //! and the per-user files. Everything else is hidden, on every frontend.
 
-use crate::engine::state::{
+use crate::core::qid::{QidParts, ROOT, kind, public_file};
+use blixard_engine_state::{
     ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, SecretId, State, VmId, WorkspaceId,
 };
-use crate::fs::core::qid::{QidParts, ROOT, kind, public_file};
-use crate::fs::core::tree::{Caller, QidPath, gone};
-use crate::text::Refusal;
+use blixard_fs_tree::{Caller, QidPath, gone};
+use blixard_text::Refusal;
 
 /// The object against which an operation on this file is authorized.
 pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {

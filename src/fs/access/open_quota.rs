@@ -1,8 +1,8 @@
 //! Per-user quotas on open files and on the text buffered for them, across all frontends and connections. No user can
 //! exhaust the file slots or the memory.
 
-use crate::fs::core::tree::Caller;
-use crate::text::Refusal;
+use blixard_fs_tree::Caller;
+use blixard_text::Refusal;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

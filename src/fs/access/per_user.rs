@@ -1,6 +1,6 @@
 //! A per-user map with least-recently-updated eviction.
 
-use crate::fs::core::tree::Caller;
+use blixard_fs_tree::Caller;
 use std::collections::BTreeMap;
 
 /// Holds values for at most `WRITE_BYTES_MAX` users. Anonymous users are distinguished by uid.

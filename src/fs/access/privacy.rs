@@ -2,10 +2,10 @@
 //!
 //! Every file states its [`Readers`]: the [`Clearance`] needed to open it, and the one needed to see all of it. Between
 //! the two a caller gets a redacted text. With `private=no` every caller has the highest clearance, and only the rights
-//! of [`FileDef::read_right`](crate::fs::core::table::FileDef::read_right) apply.
+//! of [`FileDef::read_right`](crate::core::table::FileDef::read_right) apply.
 
-use crate::engine::state::{ANONYMOUS_USER, Role, State};
-use crate::fs::core::tree::{AUTH_BY_NODE, Caller};
+use blixard_engine_state::{ANONYMOUS_USER, Role, State};
+use blixard_fs_tree::{AUTH_BY_NODE, Caller};
 
 /// The keys and columns that anonymous callers see. All others are hidden from them, including any added later.
 const PUBLIC_KEYS: [&str; 3] = ["id", "name", "state"];
@@ -90,7 +90,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Whether the caller is another node acting on its own behalf.
-pub(in crate::fs) fn is_node(caller: &Caller) -> bool {
+pub(crate) fn is_node(caller: &Caller) -> bool {
     caller.authenticated_by == AUTH_BY_NODE && caller.user == ANONYMOUS_USER
 }
 

@@ -3,10 +3,10 @@
 //!
 //! Role changes need no revocation, because permissions are checked on every request.
 
-use super::sessions::SessionInfo;
-use crate::engine::state::{ObjectKind, State};
-use crate::fs::core::server::Server;
-use crate::fs::core::tree::{Credential, Tree};
+use crate::core::server::Server;
+use blixard_engine_state::{ObjectKind, State};
+use blixard_fs_tree::sessions::SessionInfo;
+use blixard_fs_tree::{Credential, Tree};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

@@ -5,10 +5,10 @@ use super::handles::{OpenContext, with_line_number};
 use super::reply_buffer::ReplyBuffer;
 use super::table::CloneFile;
 use super::text_files::TextHandle;
-use super::tree::{Completion, Handle, OpenMode};
 use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
-use crate::engine::state::{Command, Reply};
-use crate::text::{Refusal, attrs, typography};
+use blixard_engine_state::{Command, Reply};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Refusal, attrs, typography};
 use bytes::Bytes;
 
 /// A ctl file: reads return the usage, writes are verbs.

@@ -4,12 +4,12 @@ use super::qid::QidParts;
 use super::recent_errors::is_editor_scratch_file;
 use super::resolve::Resolved;
 use super::server::Server;
-use super::tree::{
+use super::{open, permissions, readdir, remove, stat, walk};
+use blixard_fs_tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, OpenMode, OpenedFile, QidInfo, QidPath, Sizing, Stat, Tree,
     gone,
 };
-use super::{open, permissions, readdir, remove, stat, walk};
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use std::time::Duration;
 
 impl Tree for Server {

@@ -1,7 +1,7 @@
 //! Exclusive checkout of a value by one blocked read. The value is returned on drop, so also when the read is
 //! cancelled.
 
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use std::sync::{Mutex, PoisonError};
 
 /// A guard that holds the checked-out value.

@@ -2,9 +2,9 @@
 
 use super::server::Server;
 use super::table::RequestContext;
-use super::tree::{Caller, Completion, Handle, StreamRequest};
-use crate::engine::state::{Command, Principal, Reply, State};
-use crate::text::{Code, Refusal};
+use blixard_engine_state::{Command, Principal, Reply, State};
+use blixard_fs_tree::{Caller, Completion, Handle, StreamRequest};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 

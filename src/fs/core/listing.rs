@@ -2,10 +2,10 @@
 //! of the state. It is as consistent as one rendered at once, but its time to first line and its memory use do not
 //! depend on the number of objects.
 
-use super::tree::Caller;
-use crate::engine::state::State;
-use crate::fs::access::privacy::{Reader, is_public};
-use crate::text::columns::Table;
+use crate::access::privacy::{Reader, is_public};
+use blixard_engine_state::State;
+use blixard_fs_tree::Caller;
+use blixard_text::columns::Table;
 use bytes::{Buf, Bytes, BytesMut};
 use serde_json::Value;
 use std::fmt::Write;
@@ -210,7 +210,7 @@ mod tests {
         ) {
             let (all, mut pages) = (read(&mut pages(&SAMPLES[which]), 0, usize::MAX), pages(&SAMPLES[which]));
             for (offset, count) in reads {
-                let expected = crate::fs::core::handles::slice(&all, offset, count);
+                let expected = crate::core::handles::slice(&all, offset, count);
                 prop_assert_eq!(read(&mut pages, offset, count), expected);
             }
         }

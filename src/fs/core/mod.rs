@@ -1,12 +1,11 @@
 //! The machinery that all directories share. It names none of them: [`server::Server`] is given their tables.
 //!
-//! [`tree`] is the interface that the frontends serve, and `dispatch` implements it with one module per operation:
+//! `Tree` is the interface that the frontends serve, and `dispatch` implements it with one module per operation:
 //! `walk`, `stat`, `readdir`, `open` and `remove`. Each starts by turning a qid path into table rows (`resolve`). The
 //! remaining modules are the handles of open files, and their parts.
 
 mod command_files;
 mod dispatch;
-pub(super) mod error_replay;
 pub(super) mod events;
 pub(super) mod evicted;
 pub(super) mod exclusive;
@@ -29,6 +28,5 @@ pub(super) mod streams;
 pub(super) mod table;
 mod text_cache;
 mod text_files;
-pub mod tree;
 pub(super) mod verbs;
 mod walk;

@@ -1,10 +1,10 @@
 //! Commands triggered by closing a file. A close cannot report an error, so they are retried in the background until
 //! they are committed or rejected for good.
 
-use crate::engine::Engine;
-use crate::engine::state::{Command, Principal};
-use crate::text::Code;
-use crate::util::backoff::Backoff;
+use blixard_engine::Engine;
+use blixard_engine_state::{Command, Principal};
+use blixard_text::Code;
+use blixard_util::backoff::Backoff;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -46,7 +46,7 @@ impl OnCloseQueue {
         }
         let mut queue = self.queue();
         if queue.len() >= QUEUE_MAX {
-            tracing::error!(%command, "dropped an on-close command: {QUEUE_MAX} others are queued");
+            blixard_util::error!(%command, "dropped an on-close command: {QUEUE_MAX} others are queued");
             return;
         }
         queue.push_back((by, command));
@@ -79,7 +79,7 @@ impl OnCloseQueue {
                     retry = true;
                     self.queue().push_back((by, command));
                 } else {
-                    tracing::debug!(%command, %refusal, "an on-close command was rejected");
+                    blixard_util::debug!(%command, %refusal, "an on-close command was rejected");
                 }
             }
             if retry {

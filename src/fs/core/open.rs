@@ -1,7 +1,6 @@
 //! Opening a file: chooses the handle for its contents, and wraps it in the checks that all open files share.
 
 use super::command_files::{CloneHandle, CtlHandle};
-use super::error_replay::ErrorReplay;
 use super::handles::{OpenContext, not_open_for};
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
 use super::qid::QidParts;
@@ -10,11 +9,12 @@ use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef, RequestContext};
 use super::text_files::TextHandle;
-use super::tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
-use crate::engine::state::{AccessTarget, Operation};
-use crate::fs::access::open_quota::QuotaGuard;
-use crate::fs::forward;
-use crate::text::{Code, Refusal};
+use crate::access::open_quota::QuotaGuard;
+use crate::forward;
+use blixard_engine_state::{AccessTarget, Operation};
+use blixard_fs_tree::error_replay::ErrorReplay;
+use blixard_fs_tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 

@@ -5,13 +5,13 @@ use super::qid::QidParts;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef};
-use super::tree::{Caller, Credential, OpenMode, QidPath};
-use crate::engine::state::tofu::WorkspaceAccess;
-use crate::engine::state::{ANONYMOUS_USER, AccessTarget, Operation, State, User, UserId};
-use crate::fs::access::confinement::{access_target, check_visible};
-use crate::fs::access::logins;
-use crate::fs::access::privacy::{Clearance, Reader, is_node};
-use crate::text::{Code, Refusal};
+use crate::access::confinement::{access_target, check_visible};
+use crate::access::privacy::{Clearance, Reader, is_node};
+use blixard_engine_state::tofu::WorkspaceAccess;
+use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Operation, State, User, UserId};
+use blixard_fs_tree::logins;
+use blixard_fs_tree::{Caller, Credential, OpenMode, QidPath};
+use blixard_text::{Code, Refusal};
 use std::time::Duration;
 
 /// Checks that the holder of a credential may connect.

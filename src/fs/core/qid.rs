@@ -14,7 +14,7 @@
 //! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their paths have bit
 //! 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
 
-use super::tree::QidPath;
+use blixard_fs_tree::QidPath;
 
 /// The numbers of the kinds of object. They must never change or be reused.
 pub(crate) mod kind {

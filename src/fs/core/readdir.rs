@@ -7,10 +7,10 @@ use super::qid::{LINK, QidParts};
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileDef, KindTable, Layout, MemberScope, Subdirectory};
-use super::tree::{Caller, DirEntry, FileKind, QidPath};
-use crate::engine::state::{State, VmId};
-use crate::fs::access::confinement::is_visible;
-use crate::text::{Code, Refusal};
+use crate::access::confinement::is_visible;
+use blixard_engine_state::{State, VmId};
+use blixard_fs_tree::{Caller, DirEntry, FileKind, QidPath};
+use blixard_text::{Code, Refusal};
 
 const SUBDIRECTORY_COOKIE_BASE: u64 = 1 << 8;
 const KIND_COOKIE_BASE: u64 = 1 << 47;

@@ -1,9 +1,9 @@
 //! `/err`: the full messages of each user's recent errors. If errors occurred on the reader's own connection, only
 //! those are shown, so each of a user's concurrent programs finds its own.
 
-use super::tree::Caller;
-use crate::fs::access::per_user::PerUser;
-use crate::text::{Refusal, time::rfc3339};
+use crate::access::per_user::PerUser;
+use blixard_fs_tree::Caller;
+use blixard_text::{Refusal, time::rfc3339};
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 

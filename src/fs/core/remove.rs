@@ -4,10 +4,10 @@ use super::qid::QidParts;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, KindTable, Subdirectory};
-use super::tree::{Caller, Completion, CreateKind, QidPath, gone};
 use super::walk::walk;
-use crate::engine::state::{Command, Principal};
-use crate::text::{Code, Refusal, attrs::shown};
+use blixard_engine_state::{Command, Principal};
+use blixard_fs_tree::{Caller, Completion, CreateKind, QidPath, gone};
+use blixard_text::{Code, Refusal, attrs::shown};
 
 pub(super) fn remove(server: &Server, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {
     let (server, caller) = (server.clone(), caller.clone());

@@ -7,8 +7,8 @@
 use super::handles::{OpenContext, submit};
 use super::table::ReplaceableFile;
 use super::text_files::TextHandle;
-use super::tree::{Completion, Handle, OpenMode, ends_mid_line, may_continue};
-use crate::text::{Code, Refusal, attrs};
+use blixard_fs_tree::{Completion, Handle, OpenMode, ends_mid_line, may_continue};
+use blixard_text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -153,7 +153,7 @@ impl Writer {
         if draft.committed == Some(self.stored())
             && let Err(refusal) = self.commit(draft.original, false).await
         {
-            tracing::warn!(%refusal, "cannot roll back the first part of a rejected text");
+            blixard_util::warn!(%refusal, "cannot roll back the first part of a rejected text");
         }
     }
 }

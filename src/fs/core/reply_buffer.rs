@@ -5,9 +5,9 @@
 //! get the reply in one round trip.
 
 use super::handles::{OpenContext, slice, submit};
-use super::tree::Completion;
-use crate::engine::state::{Command, Reply};
-use crate::text::Refusal;
+use blixard_engine_state::{Command, Reply};
+use blixard_fs_tree::Completion;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;

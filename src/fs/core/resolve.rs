@@ -3,10 +3,10 @@
 use super::qid::{LINK, QidParts, ROOT};
 use super::server::Server;
 use super::table::{FileDef, KindTable, MemberScope, ObjectMeta, Subdirectory};
-use super::tree::{Caller, QidPath, gone};
-use crate::engine::state::State;
-use crate::fs::access::confinement::check_visible;
-use crate::text::Refusal;
+use crate::access::confinement::check_visible;
+use blixard_engine_state::State;
+use blixard_fs_tree::{Caller, QidPath, gone};
+use blixard_text::Refusal;
 
 /// The entry that a qid path resolves to.
 pub(super) enum Resolved {

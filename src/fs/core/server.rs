@@ -4,16 +4,16 @@ use super::on_close::OnCloseQueue;
 use super::recent_errors::RecentErrors;
 use super::table::Layout;
 use super::text_cache::TextCache;
-use super::tree::Caller;
-use crate::engine::agent::{ImageStore, InputStore, KeyStore};
-use crate::engine::state::{Command, NodeId, Principal, State};
-use crate::engine::{Engine, LocalHost};
-use crate::fs::access::open_quota::OpenQuota;
-use crate::fs::access::sessions::Sessions;
-use crate::fs::forward::peer_pool::PeerPool;
-use crate::ninep::identity::Identity;
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use crate::access::open_quota::OpenQuota;
+use crate::forward::peer_pool::PeerPool;
+use blixard_engine::{Engine, LocalHost};
+use blixard_engine_agent::{ImageStore, InputStore, KeyStore};
+use blixard_engine_state::{Command, NodeId, Principal, State};
+use blixard_fs_tree::Caller;
+use blixard_fs_tree::sessions::Sessions;
+use blixard_ninep::identity::Identity;
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 use futures::future::{BoxFuture, join_all};
 use std::any::{Any, type_name};
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ pub(crate) trait Extension: Any + Send + Sync {
 }
 
 impl Server {
-    pub(in crate::fs) fn with_layout(
+    pub(crate) fn with_layout(
         layout: &'static Layout,
         extensions: Vec<Arc<dyn Extension>>,
         engine: Engine,
@@ -95,12 +95,12 @@ impl Server {
         self.0.loaded_identity.get_or_init(|| identity);
     }
 
-    pub(in crate::fs) fn loaded_identity(&self) -> Option<&Identity> {
+    pub(crate) fn loaded_identity(&self) -> Option<&Identity> {
         self.0.loaded_identity.get().map(Arc::as_ref)
     }
 
     /// A warning if this node's certificate or the CA's expires soon.
-    pub(in crate::fs) fn certificate_warning(&self) -> Option<String> {
+    pub(crate) fn certificate_warning(&self) -> Option<String> {
         self.loaded_identity()?.expiry_warning()
     }
 
@@ -136,17 +136,17 @@ impl Server {
     }
 
     /// True once open files are dropped because the node stops, not because their users closed them.
-    pub(in crate::fs) fn is_shutting_down(&self) -> bool {
+    pub(crate) fn is_shutting_down(&self) -> bool {
         self.0.on_close.is_shutting_down()
     }
 
     /// Queues a command triggered by a close.
-    pub(in crate::fs) fn submit_on_close(&self, by: Principal, command: Command) {
+    pub(crate) fn submit_on_close(&self, by: Principal, command: Command) {
         self.0.on_close.push(by, command);
     }
 
     /// The extension of this type. Fails only if the server was created without it.
-    pub(in crate::fs) fn extension<T: Extension>(&self) -> Result<Arc<T>, Refusal> {
+    pub(crate) fn extension<T: Extension>(&self) -> Result<Arc<T>, Refusal> {
         let downcast = |extension: &Arc<dyn Extension>| Arc::downcast(extension.clone()).ok();
         let missing = || Refusal::fault(format!("this server has no {}", type_name::<T>()));
         self.extensions().iter().find_map(downcast).ok_or_else(missing)
@@ -156,49 +156,49 @@ impl Server {
         &self.0.extensions
     }
 
-    pub(in crate::fs) fn layout(&self) -> &'static Layout {
+    pub(crate) fn layout(&self) -> &'static Layout {
         self.0.layout
     }
 
-    pub(in crate::fs) fn engine(&self) -> &Engine {
+    pub(crate) fn engine(&self) -> &Engine {
         &self.0.engine
     }
 
     /// The state to show, which may have uncommitted exits. Never store it.
-    pub(in crate::fs) fn state(&self) -> Arc<State> {
+    pub(crate) fn state(&self) -> Arc<State> {
         self.0.engine.shown_state()
     }
 
-    pub(in crate::fs) fn host(&self) -> &dyn LocalHost {
+    pub(crate) fn host(&self) -> &dyn LocalHost {
         &*self.0.host
     }
 
-    pub(in crate::fs) fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         self.0.node
     }
 
     /// The path of the node's TLS identity.
-    pub(in crate::fs) fn identity(&self) -> &Path {
+    pub(crate) fn identity(&self) -> &Path {
         &self.0.identity
     }
 
-    pub(in crate::fs) fn image_store(&self) -> Option<&Arc<ImageStore>> {
+    pub(crate) fn image_store(&self) -> Option<&Arc<ImageStore>> {
         self.0.image_store.get()
     }
 
-    pub(in crate::fs) fn input_store(&self) -> Option<&InputStore> {
+    pub(crate) fn input_store(&self) -> Option<&InputStore> {
         self.0.input_store.get().map(|store| &**store)
     }
 
-    pub(in crate::fs) fn key_store(&self) -> Option<&KeyStore> {
+    pub(crate) fn key_store(&self) -> Option<&KeyStore> {
         self.0.key_store.get().map(|store| &**store)
     }
 
-    pub(in crate::fs) fn peer_pool(&self) -> &PeerPool {
+    pub(crate) fn peer_pool(&self) -> &PeerPool {
         &self.0.peer_pool
     }
 
-    pub(in crate::fs) fn open_quota(&self) -> &OpenQuota {
+    pub(crate) fn open_quota(&self) -> &OpenQuota {
         &self.0.open_quota
     }
 
@@ -207,25 +207,27 @@ impl Server {
     }
 
     /// The current time, for resolving relative times. The state's own time does not advance while nothing is written.
-    pub(in crate::fs) fn now(&self) -> Result<HybridTime, Refusal> {
+    pub(crate) fn now(&self) -> Result<HybridTime, Refusal> {
         let now = self.engine().time().map_err(|error| Refusal::again(error.to_string()))?;
         // Use the cluster's time if this host's clock is behind it.
         Ok(now.max(self.state().now()))
     }
 
     /// The text of the caller's `/err`.
-    pub(in crate::fs) fn errors_of(&self, caller: &Caller) -> String {
+    pub(crate) fn errors_of(&self, caller: &Caller) -> String {
         self.0.errors.text_for(caller)
     }
 
-    pub(in crate::fs) fn record_error_for(&self, caller: &Caller, refusal: &Refusal) {
-        let now =
-            self.engine().time().inspect_err(|error| tracing::warn!(%error, "recording an error without a timestamp"));
+    pub(crate) fn record_error_for(&self, caller: &Caller, refusal: &Refusal) {
+        let now = self
+            .engine()
+            .time()
+            .inspect_err(|error| blixard_util::warn!(%error, "recording an error without a timestamp"));
         self.0.errors.record(caller, refusal, now.ok().map(|now| now.millis()));
     }
 
     /// Drops everything that this node remembers about a deleted user.
-    pub(in crate::fs) fn forget_user(&self, user: &str) {
+    pub(crate) fn forget_user(&self, user: &str) {
         self.0.errors.forget(user);
         self.extensions().iter().for_each(|extension| extension.forget_user(user));
     }

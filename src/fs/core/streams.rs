@@ -7,11 +7,11 @@
 
 use super::handles::OpenContext;
 use super::table::RequestContext;
-use super::tree::{Completion, Handle, OpenMode};
 use super::verbs::Attributes;
-use crate::engine::Engine;
-use crate::engine::state::{ActualState, State, VmId};
-use crate::text::{Attr, Refusal, attrs};
+use blixard_engine::Engine;
+use blixard_engine_state::{ActualState, State, VmId};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

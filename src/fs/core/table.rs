@@ -3,12 +3,12 @@
 use super::listing::Listing;
 use super::qid::QidParts;
 use super::server::Server;
-use super::tree::{self, Caller, Handle, OpenMode};
 use super::verbs::Verb;
-use crate::engine::state::{Command, ObjectKind, Operation, State};
-use crate::fs::access::privacy::{Reader, Readers};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use crate::access::privacy::{Reader, Readers};
+use blixard_engine_state::{Command, ObjectKind, Operation, State};
+use blixard_fs_tree::{Caller, Handle, OpenMode};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 /// The tables of a whole tree.
@@ -73,21 +73,21 @@ pub(crate) struct FileDef {
 
 impl FileDef {
     /// The file type that clients see.
-    pub(crate) fn kind(&self) -> tree::FileKind {
+    pub(crate) fn kind(&self) -> blixard_fs_tree::FileKind {
         match self.content {
-            FileContent::Blob(_) => tree::FileKind::File,
-            FileContent::WriteOnly(_) => tree::FileKind::Stream,
+            FileContent::Blob(_) => blixard_fs_tree::FileKind::File,
+            FileContent::WriteOnly(_) => blixard_fs_tree::FileKind::Stream,
             FileContent::New(_)
             | FileContent::Stream(..)
             | FileContent::AdminOnly(..)
             | FileContent::Restricted(_)
-            | FileContent::Export(_) => tree::FileKind::Stream,
+            | FileContent::Export(_) => blixard_fs_tree::FileKind::Stream,
             FileContent::Text(_)
             | FileContent::Listing(_)
             | FileContent::Live(_)
             | FileContent::NodeLocal(_)
             | FileContent::Ctl(_)
-            | FileContent::Replaceable(_) => tree::FileKind::File,
+            | FileContent::Replaceable(_) => blixard_fs_tree::FileKind::File,
         }
     }
 
@@ -178,7 +178,7 @@ pub(crate) struct CloneFile {
     pub(crate) right: Operation,
     /// Parses a line of attributes into a command. The open mode matters, because a client that reads the id back may
     /// go on to send input.
-    pub(crate) command: fn(&RequestContext<'_>, &[crate::text::Attr], OpenMode) -> Result<Command, Refusal>,
+    pub(crate) command: fn(&RequestContext<'_>, &[blixard_text::Attr], OpenMode) -> Result<Command, Refusal>,
     /// The usage text, with the attributes and their defaults.
     pub(crate) usage: fn(&State) -> String,
 }

@@ -1,8 +1,8 @@
 //! A cache of rendered texts. One read of a file needs its text several times (for the size, then the bytes), and many
 //! clients read the same files.
 
-use super::tree::QidPath;
-use crate::fs::access::privacy::Clearance;
+use crate::access::privacy::Clearance;
+use blixard_fs_tree::QidPath;
 use bytes::Bytes;
 use std::sync::{Mutex, PoisonError};
 

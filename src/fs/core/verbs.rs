@@ -1,8 +1,8 @@
 //! Parses writes to ctl files: one verb per line, with its attributes. All lines of a write form one transaction.
 
 use super::table::RequestContext;
-use crate::engine::state::{Command, Conditions};
-use crate::text::{Attr, Refusal, attrs::shown, unknown};
+use blixard_engine_state::{Command, Conditions};
+use blixard_text::{Attr, Refusal, attrs::shown, unknown};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;

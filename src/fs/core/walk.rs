@@ -4,10 +4,10 @@ use super::qid::{LINK, QidParts, ROOT};
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileDef, KindTable, MemberScope};
-use super::tree::{Caller, QidPath};
-use crate::engine::state::State;
-use crate::fs::access::confinement::is_visible;
-use crate::text::{Code, Refusal, attrs::shown, nearest};
+use crate::access::confinement::is_visible;
+use blixard_engine_state::State;
+use blixard_fs_tree::{Caller, QidPath};
+use blixard_text::{Code, Refusal, attrs::shown, nearest};
 
 /// Linux's NAME_MAX.
 const NAME_BYTES_MAX: usize = 255;

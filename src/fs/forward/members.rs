@@ -1,11 +1,11 @@
 //! A node's requests for data that other members have. They are its own, so it checks the user's rights itself.
 
 use super::peer_pool::PeerKey;
-use crate::engine::state::{ANONYMOUS_USER, Node, NodeRole, State};
-use crate::fs::core::server::Server;
-use crate::ninep::client::ClientError;
-use crate::ninep::linux::open as flags;
-use crate::text::{Code, Refusal};
+use crate::core::server::Server;
+use blixard_engine_state::{ANONYMOUS_USER, Node, NodeRole, State};
+use blixard_ninep::client::ClientError;
+use blixard_ninep::linux::open as flags;
+use blixard_text::{Code, Refusal};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -18,12 +18,12 @@ const LARGE_FILE_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// EIO if that is the answer of every member, as for damaged data. Otherwise EAGAIN, since one of them may yet succeed.
-pub(in crate::fs) async fn ask_any_member(server: &Server, path: &str, request: &str) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn ask_any_member(server: &Server, path: &str, request: &str) -> Result<Vec<u8>, Refusal> {
     on_any_member(server, path, MEMBER_TIMEOUT, |member| ask(server, member, path, request)).await
 }
 
 /// Reads a file of up to 64 MiB on a member that has applied everything committed. Fails like [`ask_any_member`].
-pub(in crate::fs) async fn read_on_any_member(server: &Server, path: &str) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn read_on_any_member(server: &Server, path: &str) -> Result<Vec<u8>, Refusal> {
     let read_current = |member: PeerKey| async move {
         read(server, &member, "sync").await?;
         read(server, &member, path).await
@@ -32,7 +32,7 @@ pub(in crate::fs) async fn read_on_any_member(server: &Server, path: &str) -> Re
 }
 
 /// The voters and learners, live ones first.
-pub(in crate::fs) fn members_to_try(state: &State) -> Vec<&Node> {
+pub(crate) fn members_to_try(state: &State) -> Vec<&Node> {
     let mut members: Vec<&Node> = state.nodes.iter().filter(|node| node.role != NodeRole::Worker).collect();
     members.sort_by_key(|node| !node.is_live());
     members

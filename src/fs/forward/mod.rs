@@ -9,12 +9,12 @@ pub(super) mod peer_pool;
 
 use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
-use super::core::tree::{AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
-use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::{Image, Node, NodeId, NodeRole, VmId};
-use crate::ninep::client::{ClientError, ClientFile};
-use crate::ninep::linux::open as flags;
-use crate::text::{Code, Refusal};
+use blixard_engine_state::rules::RULES_STORED_INPUT;
+use blixard_engine_state::{Image, Node, NodeId, NodeRole, VmId};
+use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
+use blixard_ninep::client::{ClientError, ClientFile};
+use blixard_ninep::linux::open as flags;
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use peer_pool::{PeerConnection, PeerKey};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -57,7 +57,7 @@ pub(super) fn open_vm_file(
     mode: OpenMode,
     read_timeout: ReadTimeout,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(blixard_fs_tree::gone)?;
     let Some(node) = vm.node.filter(|node| *node != request.server.node()) else { return Ok(None) };
     let Some(node) = request.state.nodes.get(node) else { return Ok(None) };
     let moved = || format!("vm {} has moved to node '{}'; try again", request.object, node.name);
@@ -75,7 +75,7 @@ pub(super) fn open_at_disk(
     file: &str,
     mode: OpenMode,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let vm = request.state.vms.get(VmId(request.object)).ok_or_else(blixard_fs_tree::gone)?;
     let Some(node) = vm.disk_node().filter(|node| *node != request.server.node()) else { return Ok(None) };
     let gone =
         || Refusal::new(Code::HostDown, format!("the file is on node {node}, which is no longer in this cluster"));
@@ -91,7 +91,7 @@ pub(super) fn open_image(
     mode: OpenMode,
 ) -> Result<Arc<dyn Handle>, Refusal> {
     let holders = image.nodes.iter().filter_map(|id| request.state.nodes.get(*id));
-    let node = holders.max_by_key(|node| node.is_live()).ok_or_else(super::core::tree::gone)?;
+    let node = holders.max_by_key(|node| node.is_live()).ok_or_else(blixard_fs_tree::gone)?;
     let absent = || format!("this node has no copy of image '{}'", image.name);
     let forwarded = forwarded(request, node, format!("images/{}/data", image.name), mode, READ_TIMEOUT, absent)?;
     Ok(Arc::new(SeekableHandle(forwarded)))
@@ -128,7 +128,7 @@ pub(super) fn open_slow_node_file(
     mode: OpenMode,
     read_timeout: ReadTimeout,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let node = request.state.nodes.get(NodeId(request.object)).ok_or_else(super::core::tree::gone)?;
+    let node = request.state.nodes.get(NodeId(request.object)).ok_or_else(blixard_fs_tree::gone)?;
     if node.id == request.server.node() {
         return Ok(None);
     }

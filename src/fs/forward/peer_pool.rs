@@ -1,9 +1,9 @@
 //! A pool of 9P connections to other nodes, keyed by node and user. Files share a connection, so a user who opens
 //! thousands takes only one or a few of the connection slots that the peer allows this node.
 
-use crate::ninep::client::{Client, ClientError, ClientFile, ClientOptions};
-use crate::ninep::tls::revoked_nodes::RevokedNodes;
-use crate::text::Dial;
+use blixard_ninep::client::{Client, ClientError, ClientFile, ClientOptions};
+use blixard_ninep::tls::revoked_nodes::RevokedNodes;
+use blixard_text::Dial;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use std::collections::{BTreeSet, VecDeque};

@@ -1,6 +1,6 @@
 //! Blocked FUSE requests: their limit and their interruption.
 
-use crate::fs::access::fair_slots::FairSlots;
+use blixard_fs_tree::fair_slots::FairSlots;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;

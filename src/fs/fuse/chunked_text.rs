@@ -3,7 +3,7 @@
 //! The tree holds a chunk of `jobs/routes` that ends inside a line until the rest arrives, and drops it if none does.
 //! The write has succeeded by then, so only the close can tell the writer.
 
-use crate::fs::core::tree::{Completion, Handle, ends_mid_line};
+use blixard_fs_tree::{Completion, Handle, ends_mid_line};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 //! The tree saves a state at the write that completes it. If the data ends before that, every write has succeeded, so
 //! only the close can tell the writer. The tree answers an empty write with the outcome.
 
-use crate::fs::core::tree::{Completion, Handle};
+use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,8 +4,8 @@ use super::chunked_text::ChunkedText;
 use super::document::Document;
 use super::mountable::BLOCK_BYTES;
 use super::poll::PollableFile;
-use crate::fs::access::fair_slots::FairSlots;
-use crate::fs::core::tree::{Completion, Handle};
+use blixard_fs_tree::fair_slots::FairSlots;
+use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -98,7 +98,7 @@ impl FileTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fs::fuse::WRITE_BYTES_MAX;
+    use crate::WRITE_BYTES_MAX;
 
     #[test]
     fn a_stream_never_fills_a_part_of_a_longer_read() {

@@ -1,10 +1,10 @@
 //! Implements [`Mountable`] for the tree of this process. Inode numbers are the tree's qid paths.
 
 use super::mountable::{Attributes, BLOCK_BYTES, LookupEntry, Mountable, ReaddirBuffer, StatFs};
-use crate::fs::core::tree::{
+use blixard_fs_tree::{
     Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Sizing, Stat, Tree,
 };
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use rustix::fs::FileType;
 use std::convert::Infallible;
 use std::sync::Arc;

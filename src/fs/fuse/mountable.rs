@@ -1,8 +1,8 @@
 //! The inode-based interface between the FUSE frontend and a tree. Each operation completes immediately or returns a
 //! future.
 
-use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile, Sizing};
-use crate::text::Refusal;
+use blixard_fs_tree::{Completion, CreateKind, OpenMode, OpenedFile, Sizing};
+use blixard_text::Refusal;
 use fuser::{FileAttr, FileType, INodeNo, ReplyDirectory};
 use std::convert::Infallible;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Mount point checks, and cleanup of a stale mount left by a killed server.
 
 use super::FuseError;
-use crate::util::mountinfo;
+use blixard_util::mountinfo;
 use rustix::io::Errno;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -25,7 +25,7 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
         }
         Ok(_) => {}
         Err(error) if is_stale_mount(&error) => {
-            tracing::info!(path = %shown, "replacing the stale mount of a killed server");
+            blixard_util::info!(path = %shown, "replacing the stale mount of a killed server");
             detach(path).map_err(|e| {
                 setup_error(format!("{shown} has a stale mount that cannot be removed: {e}; run umount -l {shown}"))
             })?;
@@ -59,7 +59,7 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
         }
         // The mode shows that the directory is ours. Root can still write to it while the node is down, which must not
         // keep the node from starting.
-        tracing::warn!(first = %first.path().display(),
+        blixard_util::warn!(first = %first.path().display(),
             "the mount hides files that were written to {shown} while it was unmounted");
     }
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(|e| setup_error(format!("{shown}: {e}")))

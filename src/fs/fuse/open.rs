@@ -8,7 +8,7 @@ use super::poll::PollableFile;
 use super::program::Program;
 use super::seekable::SeekableStream;
 use super::sizes::{FullReads, MeasuredStream};
-use crate::fs::core::tree::{BlockingKind, OpenMode, OpenedFile, Sizing, joins_chunks, takes_document};
+use blixard_fs_tree::{BlockingKind, OpenMode, OpenedFile, Sizing, joins_chunks, takes_document};
 use fuser::{FopenFlags, OpenFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
-use crate::fs::core::tree::{Completion, CreateKind};
-use crate::text::Refusal;
+use blixard_fs_tree::{Completion, CreateKind};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,

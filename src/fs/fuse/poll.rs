@@ -9,9 +9,9 @@
 
 use super::mountable::BLOCK_BYTES;
 use super::spawn::spawn_eagerly;
-use crate::fs::core::tree::{BlockingKind, Completion, Handle};
-use crate::text::{Code, Refusal};
-use crate::util::task::TaskKind;
+use blixard_fs_tree::{BlockingKind, Completion, Handle};
+use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use fuser::PollNotifier;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -217,7 +217,7 @@ impl ReadAhead {
         let Some(poller) = poller else { return };
         self.changed.notify_waiters();
         if let Err(error) = poller.notify() {
-            tracing::debug!(%error, "cannot notify the kernel of a readable file");
+            blixard_util::debug!(%error, "cannot notify the kernel of a readable file");
         }
     }
 }

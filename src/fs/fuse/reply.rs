@@ -7,9 +7,9 @@
 use super::blocked::BlockedRequests;
 use super::mountable::Mountable;
 use super::spawn::spawn_eagerly;
-use crate::fs::core::tree::Completion;
-use crate::text::{Code, Refusal};
-use crate::util::task::TaskKind;
+use blixard_fs_tree::Completion;
+use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use fuser::{Errno, Request};
 use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;

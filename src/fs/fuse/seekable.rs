@@ -6,8 +6,8 @@
 
 use super::mountable::BLOCK_BYTES;
 use super::sizes::MeasuredStream;
-use crate::fs::core::tree::{Completion, Handle, StreamRequest};
-use crate::text::Refusal;
+use blixard_fs_tree::{Completion, Handle, StreamRequest};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,8 +4,8 @@
 //! fstat(2) is for, so it is matched by the caller. A stat without an open file gets an estimate.
 
 use super::mountable::{Attributes, Mountable};
-use crate::fs::core::tree::{Completion, Handle, OpenMode, Sizing, StreamRequest};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::{Completion, Handle, OpenMode, Sizing, StreamRequest};
+use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 use fuser::FileType;
 use std::collections::BTreeMap;

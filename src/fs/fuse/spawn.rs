@@ -1,7 +1,7 @@
 //! Work that starts on a FUSE request thread. Its panic fails one request, and spares the thread.
 
-use crate::util::task::TaskKind;
 use async_task::Runnable;
+use blixard_util::task::TaskKind;
 use futures::FutureExt;
 use tokio::runtime::Handle as Runtime;
 

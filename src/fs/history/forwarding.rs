@@ -2,11 +2,11 @@
 
 use super::render::Format;
 use super::slots::WAIT_TIMEOUT;
-use crate::engine::storage::archive::Query;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::tree::{Handle, OpenMode};
-use crate::fs::forward::{self, members::members_to_try};
-use crate::text::{Code, Refusal};
+use crate::core::handles::OpenContext;
+use crate::forward::{self, members::members_to_try};
+use blixard_engine::storage::archive::Query;
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use serde_bytes::ByteBuf;
 use std::time::Duration;

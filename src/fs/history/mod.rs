@@ -11,8 +11,8 @@ pub(super) use slots::QuerySlots;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{FileContent, FileDef, KindTable};
-use crate::engine::state::{ObjectKind, Operation};
-use crate::engine::storage::archive;
+use blixard_engine::storage::archive;
+use blixard_engine_state::{ObjectKind, Operation};
 use render::Format;
 
 static FILES: &[FileDef] = &[

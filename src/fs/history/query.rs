@@ -6,19 +6,19 @@
 use super::forwarding;
 use super::render::Format;
 use super::slots::QuerySlots;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{AccessTarget, Operation};
-use crate::engine::storage::archive::{Archive, Query};
-use crate::fs::access::open_quota::QuotaGuard;
-use crate::fs::core::handles::{OpenContext, slice};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
-use crate::text::{Code, Refusal, attrs};
-use crate::util::blocking;
+use crate::access::open_quota::QuotaGuard;
+use crate::core::handles::{OpenContext, slice};
+use crate::core::table::RequestContext;
+use blixard_engine::storage::archive::{Archive, Query};
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{AccessTarget, Operation};
+use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal, attrs};
+use blixard_util::blocking;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # Write one SELECT statement, then read its rows from the same open:
 #   exec 3<>history/query; echo 'select * from jobs limit 5' >&3; cat <&3
 # The statement may take several writes. The first read runs it, and fails if it is invalid: see err.

@@ -1,7 +1,7 @@
 //! A query's rows as aligned columns, CSV or JSON.
 
-use crate::engine::storage::archive::{Rows, Value};
-use crate::text::{Code, Refusal, hex};
+use blixard_engine::storage::archive::{Rows, Value};
+use blixard_text::{Code, Refusal, hex};
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::io::{self, Write};

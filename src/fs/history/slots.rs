@@ -1,7 +1,7 @@
 //! The limit on concurrent queries. Each may keep a core busy and use all the memory that a query is allowed.
 
-use crate::fs::core::server::Extension;
-use crate::text::Refusal;
+use crate::core::server::Extension;
+use blixard_text::Refusal;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -15,7 +15,7 @@ const RUNNING_PER_USER_MAX: usize = 2;
 /// How long a query waits for a slot. The quota on open files bounds the number that wait.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(in crate::fs) struct QuerySlots {
+pub(crate) struct QuerySlots {
     node: Arc<Semaphore>,
     /// The users who have a query running or waiting.
     users: Mutex<HashMap<String, Weak<Semaphore>>>,
@@ -64,7 +64,7 @@ impl QuerySlots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::Code;
+    use blixard_text::Code;
 
     #[tokio::test(start_paused = true)]
     async fn a_user_cannot_take_every_slot() {

@@ -1,13 +1,13 @@
 //! Parses the attributes of `hooks/new` and of a hook's `set`.
 
-use crate::engine::agent::check_hook_url;
-use crate::engine::state::hook::{HookChanges, HookSpec, TIMEOUT_MS_DEFAULT, pattern};
-use crate::engine::state::{Command, HookId, HookVerb, State};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{OpenMode, gone};
-use crate::fs::core::verbs::Attributes;
-use crate::text::attrs::shown;
-use crate::text::{Attr, Refusal, duration, name, yes_no};
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use blixard_engine_agent::check_hook_url;
+use blixard_engine_state::hook::{HookChanges, HookSpec, TIMEOUT_MS_DEFAULT, pattern};
+use blixard_engine_state::{Command, HookId, HookVerb, State};
+use blixard_fs_tree::{OpenMode, gone};
+use blixard_text::attrs::shown;
+use blixard_text::{Attr, Refusal, duration, name, yes_no};
 
 pub(super) const SETTABLE: &[&str] = &["url", "events", "secret", "allow-private", "timeout", "attempts"];
 

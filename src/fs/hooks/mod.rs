@@ -8,7 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Verb, VerbAction};
-use crate::engine::state::{Command, HookId, HookVerb, ObjectKind, Operation};
+use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Operation};
 
 static FILES: &[FileDef] = &[
     FileDef {

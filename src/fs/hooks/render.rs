@@ -1,13 +1,13 @@
 //! The texts of `/hooks`. A URL may hold a token and an error may name the receiver, so both are for the hook's owner
 //! and admins, even if the cluster is not private.
 
-use crate::engine::agent::message_id;
-use crate::engine::state::hook::{Content, Hook, HookChanges};
-use crate::engine::state::{AccessTarget, HookId, Operation, RaftId};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::gone;
-use crate::text::attrs::quote;
-use crate::text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
+use crate::core::table::RequestContext;
+use blixard_engine_agent::message_id;
+use blixard_engine_state::hook::{Content, Hook, HookChanges};
+use blixard_engine_state::{AccessTarget, HookId, Operation, RaftId};
+use blixard_fs_tree::gone;
+use blixard_text::attrs::quote;
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
 
 const HIDDEN: &str = "hidden";
 

@@ -1,12 +1,12 @@
 //! The dashboard's page and its files, which build.rs embeds. They hold no data of the cluster, and need no login.
 
 use super::response::HttpError;
-use crate::fs::access::logins::random_secret;
-use crate::text::{Refusal, attrs::shown};
 use axum::extract::Path;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, IntoResponse, Response};
+use blixard_fs_tree::logins::random_secret;
+use blixard_text::{Refusal, attrs::shown};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Each file's path below dashboard/public, and its contents.

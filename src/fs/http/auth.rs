@@ -6,18 +6,18 @@
 use super::cookie::LoginCookie;
 use super::cross_site;
 use super::response::HttpError;
-use crate::fs::access::logins;
-use crate::fs::access::sessions::{ConnectionIdentity, SessionGuard, SessionInfo, Sessions};
-use crate::fs::core::tree::{Caller, Credential, Tree};
-use crate::ninep::tls::https::HttpsAcceptor;
-use crate::text::{Code, Refusal};
-use crate::util::token;
 use axum::extract::FromRequestParts;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use blixard_fs_tree::logins;
+use blixard_fs_tree::sessions::{ConnectionIdentity, SessionGuard, SessionInfo, Sessions};
+use blixard_fs_tree::{Caller, Credential, Tree};
+use blixard_ninep::tls::https::HttpsAcceptor;
+use blixard_text::{Code, Refusal};
+use blixard_util::token;
 use futures::future::BoxFuture;
 use std::future::pending;
 use std::net::SocketAddr;
@@ -89,7 +89,7 @@ impl Peer {
 
     /// Logs a failed authentication, and returns its response.
     pub(super) fn reject(&self, refusal: Refusal) -> HttpError {
-        tracing::warn!(from = %self.from, why = %refusal, "an HTTP request was refused");
+        blixard_util::warn!(from = %self.from, why = %refusal, "an HTTP request was refused");
         match refusal.code {
             Code::Denied => HttpError::new(StatusCode::UNAUTHORIZED, refusal.message),
             _ => refusal.into(),

@@ -2,11 +2,11 @@
 //! requests of any site's pages, and cookies to those from any port of the host. But it also states where each request
 //! comes from and which name it was sent to, in headers that a page cannot set.
 
-use crate::ninep::tls::https::HttpsAcceptor;
-use crate::text::{Refusal, attrs::shown};
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method};
+use blixard_ninep::tls::https::HttpsAcceptor;
+use blixard_text::{Refusal, attrs::shown};
 use std::net::IpAddr;
 
 /// Rejects a write that a page of another origin has sent.

@@ -1,12 +1,12 @@
 //! Reads and writes of the tree's files. Each request is one open, which lasts until its response ends.
 
 use super::auth::Access;
-use crate::fs::core::tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
-use crate::text::Refusal;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use blixard_fs_tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};

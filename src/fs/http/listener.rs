@@ -4,15 +4,15 @@
 use super::auth::Peer;
 use super::limits::Limits;
 use super::routes;
-use crate::fs::access::logins::Endpoint;
-use crate::fs::access::sessions::Sessions;
-use crate::fs::core::tree::Tree;
-use crate::ninep::sockets;
-use crate::ninep::tls::HANDSHAKE_TIMEOUT;
-use crate::ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
-use crate::ninep::tls::https::HttpsAcceptor;
-use crate::util::task::{TaskKind, TaskSet};
 use axum::Router;
+use blixard_fs_tree::Tree;
+use blixard_fs_tree::logins::Endpoint;
+use blixard_fs_tree::sessions::Sessions;
+use blixard_ninep::sockets;
+use blixard_ninep::tls::HANDSHAKE_TIMEOUT;
+use blixard_ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
+use blixard_ninep::tls::https::HttpsAcceptor;
+use blixard_util::task::{TaskKind, TaskSet};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -102,7 +102,7 @@ impl Server {
                         connections.spawn(self.shared.clone().serve_socket(stream, from, self.anonymous.admit(from)));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "cannot accept an HTTP connection");
+                        blixard_util::warn!(%error, "cannot accept an HTTP connection");
                         sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
@@ -116,14 +116,14 @@ impl ServerShared {
     async fn serve_socket(self: Arc<Self>, stream: TcpStream, from: SocketAddr, slot: HandshakeSlot) {
         // Its TCP_USER_TIMEOUT also closes the connection of a client that stops reading.
         if let Err(error) = sockets::configure(&stream) {
-            tracing::debug!(%from, %error, "cannot set the socket options of a connection");
+            blixard_util::debug!(%from, %error, "cannot set the socket options of a connection");
         }
         let ended = match &self.options.tls {
             None => self.serve_requests(stream, from, slot).await,
             Some(acceptor) => self.serve_tls(acceptor, stream, from, slot).await,
         };
         if let Err(why) = ended {
-            tracing::debug!(%from, why, "an HTTP connection ended");
+            blixard_util::debug!(%from, why, "an HTTP connection ended");
         }
     }
 
@@ -170,7 +170,7 @@ impl ServerShared {
             }
             ended = login_ended(&peer, slot) => ended?,
         };
-        tracing::info!(%from, why, "an HTTP connection was closed");
+        blixard_util::info!(%from, why, "an HTTP connection was closed");
         connection.as_mut().graceful_shutdown();
         let _served = timeout(CLOSE_GRACE, connection).await;
         Ok(())

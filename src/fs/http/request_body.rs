@@ -1,9 +1,9 @@
 //! Request bodies, within a size limit and a deadline.
 
 use super::response::HttpError;
-use crate::text::{Refusal, size};
 use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::http::StatusCode;
+use blixard_text::{Refusal, size};
 use bytes::Bytes;
 use futures::StreamExt;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Error responses, and the headers that every response has.
 
-use crate::text::{Code, Refusal};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use blixard_text::{Code, Refusal};
 
 /// A status, with a message that becomes a `text/plain` body.
 #[derive(Debug)]

@@ -6,8 +6,6 @@ use super::limits::Limits;
 use super::request_body::receive;
 use super::response::{HttpError, add_security_headers};
 use super::{assets, events, session, socket, tofu};
-use crate::fs::core::tree::{Credential, Tree};
-use crate::text::{Refusal, attrs::shown};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, Request, State};
@@ -16,6 +14,8 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::{any, get, post};
+use blixard_fs_tree::{Credential, Tree};
+use blixard_text::{Refusal, attrs::shown};
 use std::sync::Arc;
 
 /// Prometheus's text exposition format.

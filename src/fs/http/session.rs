@@ -4,16 +4,16 @@ use super::auth::Peer;
 use super::limits::Limits;
 use super::request_body::receive;
 use super::response::HttpError;
-use crate::fs::access::logins::{self, Grant};
-use crate::fs::core::tree::Credential;
-use crate::text::Refusal;
-use crate::util::token;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::SET_COOKIE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use blixard_fs_tree::Credential;
+use blixard_fs_tree::logins::{self, Grant};
+use blixard_text::Refusal;
+use blixard_util::token;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -74,7 +74,7 @@ fn start(peer: &Peer, code_or_token: &str, lifetime: Duration) -> Result<String,
 async fn apply_changes(peer: &Peer) {
     let sessions = peer.sessions.clone();
     if timeout(SAVE_TIMEOUT, spawn_blocking(move || sessions.logins().save())).await.is_err() {
-        tracing::warn!("saving the browser logins is slow, and continues in the background");
+        blixard_util::warn!("saving the browser logins is slow, and continues in the background");
     }
     peer.sessions.terminate_matching(|session| match &session.identity.credential {
         Credential::Browser { sha256 } => peer.sessions.logins().find(sha256).err().map(|refusal| refusal.message),

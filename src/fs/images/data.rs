@@ -3,14 +3,14 @@
 //! It is seekable, because cp(1) seeks over the holes of a sparse file and other nodes resume a fetch at an offset.
 
 use super::image;
-use crate::engine::agent::{ImageStore, Upload};
-use crate::engine::state::{Image, ImageId};
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::server::Server;
-use crate::fs::core::table::{BlobFile, RequestContext};
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::{Code, Refusal};
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::server::Server;
+use crate::core::table::{BlobFile, RequestContext};
+use crate::forward;
+use blixard_engine_agent::{ImageStore, Upload};
+use blixard_engine_state::{Image, ImageId};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -9,11 +9,11 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use super::core::tree::{Handle, OpenMode};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use crate::engine::state::image::Import;
-use crate::engine::state::{Command, Image, ImageId, NodeId, ObjectKind, State};
-use crate::text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
+use blixard_engine_state::image::Import;
+use blixard_engine_state::{Command, Image, ImageId, NodeId, ObjectKind, State};
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
@@ -135,7 +135,7 @@ fn format(image: &Image) -> Option<String> {
 }
 
 fn image<'a>(request: &'a RequestContext<'_>) -> Result<&'a Image, Refusal> {
-    by_id(request.state, request.object).ok_or_else(super::core::tree::gone)
+    by_id(request.state, request.object).ok_or_else(blixard_fs_tree::gone)
 }
 
 /// The comma-separated names of the nodes.

@@ -1,18 +1,18 @@
 //! `images/new`: the attributes of an import.
 
-use crate::engine::agent::{catalogue, parse_url};
-use crate::engine::state::image::{ImageSource, ImportRequest};
-use crate::engine::state::{Command, Firmware, Operation, State, VmId};
-use crate::fs::core::table::{CloneFile, RequestContext};
-use crate::fs::core::tree::OpenMode;
-use crate::fs::core::verbs::Attributes;
-use crate::text::attr_table::AttributeDoc;
-use crate::text::{Attr, Refusal, attrs::shown, size};
+use crate::core::table::{CloneFile, RequestContext};
+use crate::core::verbs::Attributes;
+use blixard_engine_agent::{catalogue, parse_url};
+use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::image::{ImageSource, ImportRequest};
+use blixard_engine_state::{Command, Firmware, Operation, State, VmId};
+use blixard_fs_tree::OpenMode;
+use blixard_text::{Attr, Refusal, attrs::shown, size};
 
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command, usage };
 
 /// The attributes that the file accepts.
-pub(in crate::fs) fn attribute_docs() -> [AttributeDoc; 8] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 8] {
     let entries: Vec<&str> = catalogue::CATALOGUE.iter().map(|entry| entry.name).collect();
     [
         AttributeDoc::new("name", "NAME", "required"),

@@ -1,13 +1,13 @@
 //! `/adapters`: the adapters that run jobs.
 
-use crate::engine::state::job::adapters::isolations_of;
-use crate::engine::state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
-use crate::fs::access::privacy::Readers;
-use crate::fs::core::qid::kind;
-use crate::fs::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use crate::fs::core::tree::gone;
-use crate::fs::core::verbs::{Verb, VerbAction};
-use crate::text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
+use crate::access::privacy::Readers;
+use crate::core::qid::kind;
+use crate::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::verbs::{Verb, VerbAction};
+use blixard_engine_state::job::adapters::isolations_of;
+use blixard_engine_state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
+use blixard_fs_tree::gone;
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[FileDef {
     number: 1,

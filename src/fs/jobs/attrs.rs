@@ -1,12 +1,12 @@
 //! Turns the lines of `jobs/new` into job requests. [`JobSpec::ATTRIBUTES`] defines the attributes; those that depend
 //! on the clock, the cluster's state or each other are resolved here.
 
-use crate::engine::state::job::schedule::JobSchedule;
-use crate::engine::state::{Command, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::OpenMode;
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Attr, Refusal, attrs::shown, duration, time, yes_no};
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use blixard_engine_state::job::schedule::JobSchedule;
+use blixard_engine_state::{Command, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
+use blixard_fs_tree::OpenMode;
+use blixard_text::{Attr, Refusal, attrs::shown, duration, time, yes_no};
 
 /// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();

@@ -1,11 +1,11 @@
 //! `jobs/evicted`: serves evicted jobs to workers, which have no archive.
 
-use crate::fs::core::evicted::fetch::respond;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::reply_buffer::ReplyBuffer;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::text::Refusal;
+use crate::core::evicted::fetch::respond;
+use crate::core::handles::OpenContext;
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 

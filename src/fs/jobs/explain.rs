@@ -1,8 +1,8 @@
 //! Each user's last reply from `jobs/ctl`, so that it can be read back after the file is reopened.
 
-use crate::fs::access::per_user::PerUser;
-use crate::fs::core::server::Extension;
-use crate::fs::core::tree::Caller;
+use crate::access::per_user::PerUser;
+use crate::core::server::Extension;
+use blixard_fs_tree::Caller;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Replies are kept for this many of the most recent users.

@@ -1,12 +1,12 @@
 //! `jobs/ID/get`: a tar archive of the working directory that a job left, served by the node where it ran.
 
-use crate::engine::ChunkReader;
-use crate::engine::state::JobId;
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
-use crate::fs::forward;
-use crate::text::Refusal;
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine::ChunkReader;
+use blixard_engine_state::JobId;
+use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

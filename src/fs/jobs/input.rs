@@ -4,16 +4,16 @@
 //! A small write is a log entry, and extends the input's tail in the state. A large write, or one that finds the tail
 //! full, moves the tail to the content store.
 
-use crate::engine::agent::{InputRead, read_input};
-use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::{
+use crate::access::privacy::is_node;
+use crate::core::handles::OpenContext;
+use crate::core::table::RequestContext;
+use blixard_engine_agent::{InputRead, read_input};
+use blixard_engine_state::rules::RULES_STORED_INPUT;
+use blixard_engine_state::{
     Command, Conditions, InputMode, InputStep, JobId, JobVerb, Principal, State, TAIL_BYTES_MAX,
 };
-use crate::fs::access::privacy::is_node;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -19,9 +19,9 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use crate::engine::adapters::OutputStream;
-use crate::engine::state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Operation};
-use crate::text::Refusal;
+use blixard_engine_adapters::OutputStream;
+use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Operation};
+use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
     FileDef {

@@ -1,13 +1,13 @@
 //! `/jobs/queues`: the job queues.
 
-use crate::engine::state::queue::settings::SETTABLE;
-use crate::engine::state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
-use crate::fs::access::privacy::Readers;
-use crate::fs::core::qid::kind;
-use crate::fs::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use crate::fs::core::tree::{OpenMode, gone};
-use crate::fs::core::verbs::{Attributes, Verb, VerbAction};
-use crate::text::{Attr, Refusal, columns::Table, name, time::rfc3339};
+use crate::access::privacy::Readers;
+use crate::core::qid::kind;
+use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::verbs::{Attributes, Verb, VerbAction};
+use blixard_engine_state::queue::settings::SETTABLE;
+use blixard_engine_state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
+use blixard_fs_tree::{OpenMode, gone};
+use blixard_text::{Attr, Refusal, columns::Table, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
     FileDef {

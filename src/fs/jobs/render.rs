@@ -1,12 +1,12 @@
 //! Renders a job as text: `status`, `spec`, `result`, `why`, `json` and its row in `list`.
 
-use crate::engine::adapters::SIMULATED;
-use crate::engine::state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, State};
-use crate::fs::access::privacy::Reader;
-use crate::fs::core::listing::{Listing, ListingFormat};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::gone;
-use crate::text::{Refusal, attrs::quote, duration, kv::KeyValues, size, time::rfc3339};
+use crate::access::privacy::Reader;
+use crate::core::listing::{Listing, ListingFormat};
+use crate::core::table::RequestContext;
+use blixard_engine_adapters::SIMULATED;
+use blixard_engine_state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, State};
+use blixard_fs_tree::gone;
+use blixard_text::{Refusal, attrs::quote, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The job that the request refers to. The core has loaded it if it is evicted and the file is a `Text`.

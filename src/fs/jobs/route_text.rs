@@ -4,9 +4,9 @@
 //! tree accepts are therefore rewritten before the entry is built. All other text stays as written, and the state
 //! machine reports its errors.
 
-use crate::engine::state::route::RULE_BYTES_MAX;
-use crate::engine::state::{JobSpec, Routes};
-use crate::text::{Attr, Refusal, attrs, duration, size, typography};
+use blixard_engine_state::route::RULE_BYTES_MAX;
+use blixard_engine_state::{JobSpec, Routes};
+use blixard_text::{Attr, Refusal, attrs, duration, size, typography};
 
 /// Rewrites values to their canonical form where necessary. Fails with EINVAL, the line and the column.
 pub(super) fn normalize(text: &str) -> Result<String, Refusal> {

@@ -1,15 +1,15 @@
 //! `jobs/ctl`: a dry run of job routing, which explains where a job would go without creating it.
 
 use super::explain::ExplainCache;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::reply_buffer::ReplyBuffer;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::text::{Refusal, attrs, typography, unknown};
+use crate::core::handles::OpenContext;
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Refusal, attrs, typography, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
 
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # explain ATTR=VALUE ...   attributes as for jobs/new: show where your job would be routed, and why\n\
 #                          read the last reply here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
 

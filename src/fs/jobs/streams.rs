@@ -1,14 +1,14 @@
 //! `jobs/ID/wait`, `out` and `err`.
 
-use crate::engine::adapters::{JobOutput, OutputStream};
-use crate::engine::state::{JobId, JobState, JobSummary};
-use crate::fs::core::exclusive::Checkout;
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::streams;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, StreamRequest, gone};
-use crate::fs::forward;
-use crate::text::Refusal;
+use crate::core::exclusive::Checkout;
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::streams;
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_adapters::{JobOutput, OutputStream};
+use blixard_engine_state::{JobId, JobState, JobSummary};
+use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest, gone};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::FutureExt;
 use std::sync::{Arc, Mutex};

@@ -2,9 +2,9 @@
 
 use super::families::Families;
 use super::{Sample, seconds};
-use crate::engine::state::hook::Hook;
-use crate::engine::state::{ActualState, HealthState, JobState, State};
-use crate::ipam::Pool;
+use blixard_engine_state::hook::Hook;
+use blixard_engine_state::{ActualState, HealthState, JobState, State};
+use blixard_ipam::Pool;
 use std::fmt;
 
 pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {

@@ -2,11 +2,11 @@
 
 use super::families::Families;
 use super::{Sample, seconds};
-use crate::engine::local::host_metrics::HostMetrics;
-use crate::engine::log::Role;
-use crate::engine::state::{HealthState, Node, NodePart};
-use crate::engine::storage::archive::{Archive, ArchiveCondition};
-use crate::util::task::TaskCount;
+use blixard_engine::local::host_metrics::HostMetrics;
+use blixard_engine::storage::archive::{Archive, ArchiveCondition};
+use blixard_engine_log::Role;
+use blixard_engine_state::{HealthState, Node, NodePart};
+use blixard_util::task::TaskCount;
 use std::fmt;
 
 pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {

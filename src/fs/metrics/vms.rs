@@ -2,8 +2,8 @@
 
 use super::Sample;
 use super::families::Families;
-use crate::engine::local::host_metrics::VmUsage;
-use crate::engine::state::Vm;
+use blixard_engine::local::host_metrics::VmUsage;
+use blixard_engine_state::Vm;
 use std::fmt;
 
 type Labels<'a> = [(&'static str, &'a str); 2];

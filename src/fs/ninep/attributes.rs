@@ -3,13 +3,13 @@
 use super::error::{RequestError, frontend_error, unchanged_attributes};
 use super::responder::{Responder, qid};
 use super::session::NinepSession;
-use crate::fs::core::tree::{Completion, CreateKind, FileKind, QidInfo, Stat};
-use crate::ninep::linux::{self, Attributes, getattr, setattr};
-use crate::ninep::{IO_HEADER_BYTES, Reply};
-use crate::text::Code;
+use blixard_fs_tree::{Completion, CreateKind, FileKind, QidInfo, Stat};
+use blixard_ninep::linux::{self, Attributes, getattr, setattr};
+use blixard_ninep::{IO_HEADER_BYTES, Reply};
+use blixard_text::Code;
 
 /// The preferred I/O size: the longest text that one write may hold.
-const BLOCK_BYTES: u32 = crate::text::attrs::TEXT_BYTES_MAX as u32;
+const BLOCK_BYTES: u32 = blixard_text::attrs::TEXT_BYTES_MAX as u32;
 
 /// The bits of a mode that chmod sets.
 const MODE_BITS: u32 = 0o7777;

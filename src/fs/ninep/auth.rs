@@ -6,13 +6,13 @@ use super::counting_stream::CountingStream;
 use super::listener::Accepted;
 use super::peer::Peer;
 use super::session::{NinepSession, ProtocolError};
-use crate::fs::access::sessions::{SessionGuard, Sessions};
-use crate::fs::core::tree::{Credential, Tree};
-use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
-use crate::ninep::tls::handshake_limit::HandshakeLimiter;
-use crate::ninep::tls::{self, HANDSHAKE_TIMEOUT};
-use crate::ninep::{Malformed, sockets};
-use crate::util::clock::system_millis;
+use blixard_fs_tree::sessions::{SessionGuard, Sessions};
+use blixard_fs_tree::{Credential, Tree};
+use blixard_ninep::tls::cert_info::{CertInfo, CertPurpose};
+use blixard_ninep::tls::handshake_limit::HandshakeLimiter;
+use blixard_ninep::tls::{self, HANDSHAKE_TIMEOUT};
+use blixard_ninep::{Malformed, sockets};
+use blixard_util::clock::system_millis;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -113,7 +113,7 @@ impl Authenticator {
         tokio::select! {
             end = connection.run() => log_end(&from, &end),
             why = session_info.terminated() => {
-                tracing::warn!(%from, user = %session_info.identity.user, %why, "a connection was closed");
+                blixard_util::warn!(%from, user = %session_info.identity.user, %why, "a connection was closed");
             }
         }
     }
@@ -136,17 +136,17 @@ fn log_end(from: &str, end: &ConnectionEnd) {
     match end {
         ConnectionEnd::Protocol(broken) => log_refusal(from, &format!("{broken}{}", hint(broken))),
         ConnectionEnd::VersionTimeout => log_refusal(from, &end.to_string()),
-        ConnectionEnd::Closed | ConnectionEnd::Socket(_) => tracing::debug!(%from, %end, "a 9P connection ended"),
+        ConnectionEnd::Closed | ConnectionEnd::Socket(_) => blixard_util::debug!(%from, %end, "a 9P connection ended"),
     }
 }
 
 fn log_refusal(from: &str, why: &str) {
-    tracing::warn!(%from, %why, "a connection was refused");
+    blixard_util::warn!(%from, %why, "a connection was refused");
 }
 
 fn configure_socket(stream: &TcpStream, peer: SocketAddr) {
     if let Err(error) = sockets::configure(stream) {
-        tracing::debug!(%peer, %error, "cannot set the socket options of a connection");
+        blixard_util::debug!(%peer, %error, "cannot set the socket options of a connection");
     }
 }
 
@@ -190,7 +190,7 @@ async fn until_expired(cert: &CertInfo, connection: impl Future<Output = ()>) {
     tokio::select! {
         () = connection => {}
         () = sleep(Duration::from_millis(left_ms)) => {
-            tracing::warn!(user = %cert.name, serial = %cert.serial,
+            blixard_util::warn!(user = %cert.name, serial = %cert.serial,
                 "a connection was closed: its certificate has expired");
         }
     }

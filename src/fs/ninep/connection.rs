@@ -6,8 +6,8 @@
 
 use super::limits::{DRAIN_TIMEOUT, FIRST_MESSAGE_TIMEOUT, UNSENT_BYTES_MAX};
 use super::session::{NinepSession, ProtocolError};
-use crate::ninep::Malformed;
-use crate::ninep::frame::{FrameReader, FrameWriter};
+use blixard_ninep::Malformed;
+use blixard_ninep::frame::{FrameReader, FrameWriter};
 use std::future::poll_fn;
 use std::io;
 use std::task::{Context, Poll};

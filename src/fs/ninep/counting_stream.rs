@@ -1,6 +1,6 @@
 //! A stream wrapper that counts the bytes sent and received.
 
-use crate::fs::access::sessions::SessionInfo;
+use blixard_fs_tree::sessions::SessionInfo;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;

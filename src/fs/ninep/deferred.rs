@@ -4,10 +4,10 @@ use super::error::RequestError;
 use super::pending::{CompletedRequest, RequestFuture, RequestKind, RequestResult};
 use super::responder::Responder;
 use super::session::NinepSession;
-use crate::fs::core::tree::Stat;
-use crate::ninep::frame::FrameWriter;
-use crate::ninep::{Malformed, Reply};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::Stat;
+use blixard_ninep::frame::FrameWriter;
+use blixard_ninep::{Malformed, Reply};
+use blixard_text::{Code, Refusal};
 use futures::future::{Aborted, BoxFuture};
 use std::task::{Context, Poll};
 

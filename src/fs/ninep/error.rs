@@ -1,7 +1,7 @@
 //! The errors of single requests, which are sent to the client.
 
-use crate::ninep::Dialect;
-use crate::text::{Code, Refusal};
+use blixard_ninep::Dialect;
+use blixard_text::{Code, Refusal};
 
 /// Why a request failed.
 pub(super) enum RequestError {

@@ -1,7 +1,7 @@
 //! Error strings for plain 9P2000, which has no errno. Clients on Unix derive one from the string: plan9port's 9pfuse
 //! searches it for keywords, and Linux compares all of it with a list. `/err` always has the unchanged message.
 
-use crate::text::{Code, Refusal};
+use blixard_text::{Code, Refusal};
 
 /// The keywords that 9pfuse searches for, ignoring case. The first one in this order that occurs anywhere in the string
 /// decides. Without any, the errno is ERANGE. See src/cmd/9pfuse/errstr.c in plan9port.

@@ -2,8 +2,8 @@
 
 use super::error::{RequestError, frontend_error};
 use super::limits::FIDS_MAX;
-use crate::fs::core::tree::{Caller, FileKind, Handle, OpenMode, QidPath};
-use crate::text::Code;
+use blixard_fs_tree::{Caller, FileKind, Handle, OpenMode, QidPath};
+use blixard_text::Code;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -82,7 +82,7 @@ impl FidTable {
 
     /// Checks that a new fid with this number may be created.
     pub fn check_free(&self, number: u32) -> Result<(), RequestError> {
-        if number == crate::ninep::NOFID {
+        if number == blixard_ninep::NOFID {
             Err(frontend_error(Code::Invalid, "invalid fid: NOFID is reserved"))
         } else if self.table.contains_key(&number) {
             Err(frontend_error(

@@ -7,10 +7,10 @@ use super::responder::{Responder, qid, qid_kind};
 use super::session::NinepSession;
 use super::short_reads::ShortReads;
 use super::walk::check_name;
-use crate::fs::core::tree::{BlockingKind, Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
-use crate::ninep::field::Field;
-use crate::ninep::{self, Dialect, Qid, Reply, linux};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::{BlockingKind, Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_ninep::field::Field;
+use blixard_ninep::{Dialect, Qid, Reply, linux};
+use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use std::sync::Arc;
@@ -264,7 +264,7 @@ impl ReaddirRecords {
     /// Appends a record if it fits. Returns false once the buffer is full.
     fn push(&mut self, qid_path: QidPath, kind: FileKind, cookie: u64, name: &str) -> bool {
         let qid = Qid { kind: qid_kind(kind), version: 0, path: qid_path.0 };
-        let record = ninep::DirEntry { qid, offset: cookie, kind: dirent_kind(kind), name };
+        let record = blixard_ninep::DirEntry { qid, offset: cookie, kind: dirent_kind(kind), name };
         self.full |=
             self.bytes.len() + record.size() > self.capacity || record.put(Dialect::L, &mut self.bytes).is_err();
         !self.full

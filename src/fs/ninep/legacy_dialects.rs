@@ -5,12 +5,11 @@ use super::fids::{DirCursor, Fid, OpenFid};
 use super::responder::{Responder, qid};
 use super::session::NinepSession;
 use super::walk::check_name;
-use crate::fs::core::tree;
-use crate::fs::core::tree::{Completion, CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
-use crate::ninep::field::Field;
-use crate::ninep::stat::{CountedStat, mode, open};
-use crate::ninep::{Dialect, Extended, NumericId, Reply, Stat};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::{Completion, CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
+use blixard_ninep::field::Field;
+use blixard_ninep::stat::{CountedStat, mode, open};
+use blixard_ninep::{Dialect, Extended, NumericId, Reply, Stat};
+use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 
 /// The name of the attach point; see stat(5).
@@ -177,7 +176,7 @@ impl NinepSession {
 }
 
 /// Whether a Twstat only sets the mode, owner and group to their current values.
-fn changes_nothing(mut wanted: Stat<'_>, current: &tree::Stat) -> bool {
+fn changes_nothing(mut wanted: Stat<'_>, current: &blixard_fs_tree::Stat) -> bool {
     let current = stat_record(current, "", "");
     if wanted.mode == current.mode {
         wanted.mode = Stat::UNTOUCHED.mode;
@@ -192,7 +191,7 @@ fn changes_nothing(mut wanted: Stat<'_>, current: &tree::Stat) -> bool {
 }
 
 /// A link's target; empty for other files.
-fn link_target(tree: &dyn Tree, fid: &Fid, stat: &tree::Stat) -> Result<String, Refusal> {
+fn link_target(tree: &dyn Tree, fid: &Fid, stat: &blixard_fs_tree::Stat) -> Result<String, Refusal> {
     match stat.kind {
         FileKind::Link => tree.readlink(&fid.caller, stat.qid_path),
         FileKind::Directory | FileKind::File | FileKind::Stream => Ok(String::new()),
@@ -200,7 +199,7 @@ fn link_target(tree: &dyn Tree, fid: &Fid, stat: &tree::Stat) -> Result<String, 
 }
 
 /// The record of stat(5).
-fn stat_record<'a>(stat: &'a tree::Stat, name: &'a str, target: &'a str) -> Stat<'a> {
+fn stat_record<'a>(stat: &'a blixard_fs_tree::Stat, name: &'a str, target: &'a str) -> Stat<'a> {
     let (kind, length) = match stat.kind {
         FileKind::Directory => (mode::DIRECTORY, 0),
         FileKind::Link => (mode::LINK, stat.size),

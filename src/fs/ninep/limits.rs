@@ -1,6 +1,6 @@
 //! The limits of the 9P server. Each bounds the resources that one client, or all clients together, can use.
 
-use crate::fs::access::sessions::{NODES_CONNECTIONS_MAX, USERS_CONNECTIONS_MAX};
+use blixard_fs_tree::sessions::{NODES_CONNECTIONS_MAX, USERS_CONNECTIONS_MAX};
 use std::time::Duration;
 
 /// Concurrent connections per server, including those not yet authenticated. Each costs a file descriptor and a few

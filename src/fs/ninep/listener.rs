@@ -1,9 +1,9 @@
 //! The 9P listeners: unix sockets, TLS, loopback TCP and, if configured, unauthenticated TCP.
 
-use crate::ninep::identity::IdentityError;
-use crate::ninep::tls;
-use crate::text::Dial;
-use crate::text::dial::ANY_HOST;
+use blixard_ninep::identity::IdentityError;
+use blixard_ninep::tls;
+use blixard_text::Dial;
+use blixard_text::dial::ANY_HOST;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -209,7 +209,7 @@ impl Drop for SocketFile {
         if file_id(&self.path).is_ok_and(|now| now == self.file_id)
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "the socket could not be removed");
+            blixard_util::warn!(path = %self.path.display(), %error, "the socket could not be removed");
         }
     }
 }

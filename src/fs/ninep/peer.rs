@@ -1,9 +1,9 @@
 //! Peer identification, from kernel credentials or a TLS certificate.
 
 use super::sock_diag;
-use crate::fs::access::sessions::ConnectionIdentity;
-use crate::fs::core::tree::{AUTH_BY_NODE, Caller, Credential, Tree};
-use crate::ninep::NumericId;
+use blixard_fs_tree::sessions::ConnectionIdentity;
+use blixard_fs_tree::{AUTH_BY_NODE, Caller, Credential, Tree};
+use blixard_ninep::NumericId;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 use super::error::RequestError;
 use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
 use super::responder::Responder;
-use crate::text::{Code, Refusal};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, Aborted, BoxFuture};
 use futures::stream::{FuturesUnordered, StreamExt};

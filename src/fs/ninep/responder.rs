@@ -1,10 +1,10 @@
 //! Encoding of replies, and message tracing.
 
 use super::error::{RequestError, frontend_error};
-use crate::fs::core::tree::{FileKind, QidInfo};
-use crate::ninep::frame::FrameWriter;
-use crate::ninep::{Data, Dialect, Malformed, Qid, Reply, print};
-use crate::text::Code;
+use blixard_fs_tree::{FileKind, QidInfo};
+use blixard_ninep::frame::FrameWriter;
+use blixard_ninep::{Data, Dialect, Malformed, Qid, Reply, print};
+use blixard_text::Code;
 use bytes::Bytes;
 
 /// The tracing target that logs each message on one line, in the format of plan9port's `9pserve -D`.

@@ -7,13 +7,13 @@ use super::fids::{Fid, FidTable};
 use super::peer::Peer;
 use super::pending::PendingRequests;
 use super::responder::{Responder, is_tracing, trace};
-use crate::fs::access::sessions::SessionInfo;
-use crate::fs::core::tree::{Caller, CreateKind, Tree};
-use crate::ninep::frame::FrameWriter;
-use crate::ninep::{
+use blixard_fs_tree::sessions::SessionInfo;
+use blixard_fs_tree::{Caller, CreateKind, Tree};
+use blixard_ninep::frame::FrameWriter;
+use blixard_ninep::{
     Dialect, Extended, Header, MSIZE_MAX, MSIZE_MIN, Malformed, NOTAG, Reply, Request, VERSION_UNKNOWN, print,
 };
-use crate::text::{Code, Refusal};
+use blixard_text::{Code, Refusal};
 use bytes::BytesMut;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ impl NinepSession {
 
     /// The largest payload of one message.
     pub(super) fn data_max(&self) -> usize {
-        usize::try_from(self.size_max().saturating_sub(crate::ninep::IO_HEADER_BYTES)).unwrap_or(usize::MAX)
+        usize::try_from(self.size_max().saturating_sub(blixard_ninep::IO_HEADER_BYTES)).unwrap_or(usize::MAX)
     }
 
     /// Replies to one message, or defers it.

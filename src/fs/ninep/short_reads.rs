@@ -4,7 +4,7 @@
 //! buffer is full or a reply is empty. So this follow-up request gets an empty reply. read(2) then returns the data,
 //! and the caller sees no end of file. Other clients would see one, which is why a mount has to ask for this.
 
-use crate::fs::core::tree::{Completion, Handle};
+use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
 use futures::FutureExt;
 use std::sync::{Arc, Mutex, PoisonError};

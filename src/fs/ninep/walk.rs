@@ -4,9 +4,9 @@ use super::error::{RequestError, frontend_error, lookup_error};
 use super::fids::Fid;
 use super::responder::{Responder, qid};
 use super::session::NinepSession;
-use crate::fs::core::tree::{FileKind, QidInfo, QidPath};
-use crate::ninep::{Dialect, List, NOFID, NumericId, Qid, Reply, WALK_NAMES_MAX, linux};
-use crate::text::{Code, Refusal};
+use blixard_fs_tree::{FileKind, QidInfo, QidPath};
+use blixard_ninep::{Dialect, List, NOFID, NumericId, Qid, Reply, WALK_NAMES_MAX, linux};
+use blixard_text::{Code, Refusal};
 use std::sync::Arc;
 
 /// The suffix of `aname` by which a mount declares that the client is Linux. No file name has a colon.

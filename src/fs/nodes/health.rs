@@ -1,9 +1,9 @@
 //! `nodes/NAME/health`, and the summary of all nodes in `/status`.
 
 use super::{liveness, node};
-use crate::engine::state::{HealthState, NodePart, State};
-use crate::fs::core::table::RequestContext;
-use crate::text::{Refusal, kv::KeyValues};
+use crate::core::table::RequestContext;
+use blixard_engine_state::{HealthState, NodePart, State};
+use blixard_text::{Refusal, kv::KeyValues};
 
 pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
@@ -22,12 +22,12 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 /// The number of nodes with this health.
-pub(in crate::fs) fn count(state: &State, health: HealthState) -> usize {
+pub(crate) fn count(state: &State, health: HealthState) -> usize {
     state.nodes.iter().filter(|node| state.node_health(node) == health).count()
 }
 
 /// The cluster's health: that of its nodes if they all agree, and otherwise degraded. It is unhealthy without a quorum.
-pub(in crate::fs) fn summary(state: &State, has_quorum: bool) -> HealthState {
+pub(crate) fn summary(state: &State, has_quorum: bool) -> HealthState {
     let of_all = HealthState::ALL.iter().find(|health| count(state, **health) == state.nodes.iter().len());
     if has_quorum { of_all.copied().unwrap_or(HealthState::Degraded) } else { HealthState::Unhealthy }
 }

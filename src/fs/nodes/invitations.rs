@@ -1,20 +1,20 @@
 //! `/nodes/new`: write an invitation, then read the join token from the same open. The token is not stored; the cluster
 //! keeps only the hash of its secret.
 
-use crate::engine::state::{Command, NodeRole};
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::reply_buffer::ReplyBuffer;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Refusal, attrs, duration};
+use crate::core::handles::OpenContext;
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use blixard_engine_state::{Command, NodeRole};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Refusal, attrs, duration};
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// How long an invitation is valid by default.
 const DEFAULT_EXPIRY_MS: u64 = 3_600_000;
 
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # Write attr=value here to invite one host; read the token back from the same open file, and start that host with
 #     blixard serve --join TOKEN --advertise HOST
 # role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log);

@@ -1,10 +1,10 @@
 //! `nodes/NAME/leaks`: the differences between a host and the state, found at each read by that node.
 
-use crate::fs::core::streams::{StreamChunk, StreamHandle, StreamPosition};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::Refusal;
+use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,12 +4,12 @@
 //! comes first. Only nodes and admins may read it: it holds nothing that the tree does not, but exposes all of it at
 //! once.
 
-use crate::engine::Engine;
-use crate::engine::log::feed::{FeedResponse, SnapshotReader, encode_records};
-use crate::fs::core::streams::{StreamChunk, StreamHandle, StreamPosition};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Handle, OpenMode};
-use crate::text::Refusal;
+use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
+use crate::core::table::RequestContext;
+use blixard_engine::Engine;
+use blixard_engine_log::feed::{FeedResponse, SnapshotReader, encode_records};
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -13,19 +13,19 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::server::Server;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use super::core::tree::{Handle, OpenMode};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
-use crate::engine::state::vm::constraints::parse_labels;
-use crate::engine::state::{
+use blixard_engine::storage::archive::Archive;
+use blixard_engine_state::vm::constraints::parse_labels;
+use blixard_engine_state::{
     Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation, Vm,
 };
-use crate::engine::storage::archive::Archive;
-use crate::text::columns::Table;
-use crate::text::kv::KeyValues;
-use crate::text::time::rfc3339;
-use crate::text::{Code, Refusal, log_filter, percent, size};
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::columns::Table;
+use blixard_text::kv::KeyValues;
+use blixard_text::time::rfc3339;
+use blixard_text::{Code, Refusal, log_filter, percent, size};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
@@ -228,7 +228,7 @@ const TRACE: VerbAction = VerbAction::Local(|request, attributes| {
 });
 
 pub(super) fn node<'a>(request: &'a RequestContext<'_>) -> Result<&'a Node, Refusal> {
-    request.state.nodes.get(NodeId(request.object)).ok_or_else(super::core::tree::gone)
+    request.state.nodes.get(NodeId(request.object)).ok_or_else(blixard_fs_tree::gone)
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {

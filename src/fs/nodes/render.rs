@@ -1,8 +1,8 @@
 //! Renders a node's `spec` and `json`.
 
 use super::{liveness, node};
-use crate::fs::core::table::RequestContext;
-use crate::text::{Refusal, attrs::quote, percent, time::rfc3339};
+use crate::core::table::RequestContext;
+use blixard_text::{Refusal, attrs::quote, percent, time::rfc3339};
 use serde_json::json;
 
 /// One line of attributes.

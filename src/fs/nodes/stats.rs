@@ -1,11 +1,11 @@
 //! `nodes/NAME/stats`: live metrics, sampled at each read by that node.
 
-use crate::fs::core::server::Server;
-use crate::fs::core::streams;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::{Refusal, kv::KeyValues};
+use crate::core::server::Server;
+use crate::core::streams;
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::{Refusal, kv::KeyValues};
 use std::sync::Arc;
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

@@ -3,11 +3,11 @@
 
 use super::link::RemoteSession;
 use super::{RemoteError, RemoteShared, RequestEffect};
-use crate::fs::fuse::ReaddirBuffer;
-use crate::ninep::Qid;
-use crate::ninep::client::{ClientFile, ListedEntry};
-use crate::ninep::linux::{mode, open};
-use crate::text::{Code, Refusal};
+use blixard_fs_fuse::ReaddirBuffer;
+use blixard_ninep::Qid;
+use blixard_ninep::client::{ClientFile, ListedEntry};
+use blixard_ninep::linux::{mode, open};
+use blixard_text::{Code, Refusal};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

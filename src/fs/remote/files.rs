@@ -3,11 +3,11 @@
 
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
-use crate::fs::core::error_replay::ErrorReplay;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, OpenedFile, StreamRequest, ends_mid_line};
-use crate::ninep::client::{ClientFile, OpenPrefetch};
-use crate::ninep::linux::open;
-use crate::text::Refusal;
+use blixard_fs_tree::error_replay::ErrorReplay;
+use blixard_fs_tree::{Completion, Handle, OpenMode, OpenedFile, StreamRequest, ends_mid_line};
+use blixard_ninep::client::{ClientFile, OpenPrefetch};
+use blixard_ninep::linux::open;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -2,9 +2,9 @@
 //! size, as an entry is removed when the kernel forgets it.
 
 use super::link::FileHints;
-use crate::fs::core::tree::Sizing;
-use crate::fs::fuse::ROOT_INODE;
-use crate::ninep::client::Fid;
+use blixard_fs_fuse::ROOT_INODE;
+use blixard_fs_tree::Sizing;
+use blixard_ninep::client::Fid;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -2,11 +2,11 @@
 //! backoff.
 
 use super::{GetattrReply, RemoteError};
-use crate::fs::fuse::ROOT_INODE;
-use crate::ninep::client::{Client, ClientError, ClientOptions, ConnectError, Fid, NodeList};
-use crate::ninep::linux::getattr;
-use crate::text::{Code, Dial, Refusal};
-use crate::util::task::{LinkedTask, TaskKind};
+use blixard_fs_fuse::ROOT_INODE;
+use blixard_ninep::client::{Client, ClientError, ClientOptions, ConnectError, Fid, NodeList};
+use blixard_ninep::linux::getattr;
+use blixard_text::{Code, Dial, Refusal};
+use blixard_util::task::{LinkedTask, TaskKind};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -175,10 +175,10 @@ impl Reconnector {
     async fn run(self, mut session: Arc<RemoteSession>) -> Result<(), String> {
         loop {
             session.client.closed().await;
-            tracing::warn!(server = %session.dial, "lost the connection");
+            blixard_util::warn!(server = %session.dial, "lost the connection");
             self.state.send_replace(LinkState::Reconnecting);
             session = self.connect(&session).await;
-            tracing::info!(server = %session.dial, "connected again");
+            blixard_util::info!(server = %session.dial, "connected again");
             self.state.send_replace(LinkState::Up(session.clone()));
         }
     }
@@ -191,7 +191,7 @@ impl Reconnector {
                 Err(error) => {
                     let why: Arc<str> = error.to_string().into();
                     if last_logged.replace(why.clone()).as_ref() != Some(&why) {
-                        tracing::warn!(server = %self.nodes, %why, "cannot connect; retrying");
+                        blixard_util::warn!(server = %self.nodes, %why, "cannot connect; retrying");
                     }
                     self.state.send_replace(LinkState::Down(why));
                 }

@@ -7,10 +7,10 @@ use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use super::core::tree::{OpenMode, gone};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use crate::engine::state::{Command, KeyVerb, ObjectKind, Operation, SecretId, SecretVerb, State};
-use crate::text::{Attr, Refusal};
+use blixard_engine_state::{Command, KeyVerb, ObjectKind, Operation, SecretId, SecretVerb, State};
+use blixard_fs_tree::{OpenMode, gone};
+use blixard_text::{Attr, Refusal};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -136,6 +136,6 @@ fn usage(_state: &State) -> String {
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, &["name"], "secrets/new")?;
     let missing = || Refusal::invalid("invalid secret: name= is missing; read secrets/new for its usage");
-    let name = attributes.parsed("name", |text| crate::text::name::check(text).map(|()| text.to_owned()))?;
+    let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
     Ok(Command::Secret { name: name.ok_or_else(missing)?, verb: SecretVerb::Create })
 }

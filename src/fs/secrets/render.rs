@@ -1,10 +1,10 @@
 //! The texts of `/secrets`. None of them shows a value or its length.
 
-use crate::engine::state::secret::Secret;
-use crate::engine::state::{SecretId, State};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::gone;
-use crate::text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
+use crate::core::table::RequestContext;
+use blixard_engine_state::secret::Secret;
+use blixard_engine_state::{SecretId, State};
+use blixard_fs_tree::gone;
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
 
 fn key_id(secret: &Secret) -> Option<&str> {
     secret.value.as_ref().map(|value| value.data_key.key_id.as_str())

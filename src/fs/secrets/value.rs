@@ -2,13 +2,13 @@
 //! commits the value, or discards it after a failed write. An empty write also commits it, and waits for the result.
 //! If the first write is empty, only another empty one commits, so a lost connection cannot leave part of a value.
 
-use crate::engine::agent::envelope::ValueSealer;
-use crate::engine::state::secret::{Secret, VALUE_BYTES_MAX, value_too_long};
-use crate::engine::state::{Command, Principal, SecretId, SecretVerb};
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
-use crate::text::Refusal;
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::table::RequestContext;
+use blixard_engine_agent::envelope::ValueSealer;
+use blixard_engine_state::secret::{Secret, VALUE_BYTES_MAX, value_too_long};
+use blixard_engine_state::{Command, Principal, SecretId, SecretVerb};
+use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

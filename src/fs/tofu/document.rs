@@ -1,6 +1,6 @@
 //! State documents: JSON objects of up to 64 MiB. They are checked without building a tree, and never re-serialized.
 
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;

@@ -3,15 +3,15 @@
 use super::lookup::command;
 use super::memory::Reservation;
 use super::versions::unique_name;
-use crate::engine::agent::StateKey;
-use crate::engine::state::Principal;
-use crate::engine::state::tofu::{TofuVerb, Version};
-use crate::engine::storage::archive::Archive;
-use crate::fs::access::privacy::is_node;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::forward::members::{members_to_try, read_on_any_member};
-use crate::text::{Code, Refusal};
-use crate::util::blocking;
+use crate::access::privacy::is_node;
+use crate::core::handles::OpenContext;
+use crate::forward::members::{members_to_try, read_on_any_member};
+use blixard_engine::storage::archive::Archive;
+use blixard_engine_agent::StateKey;
+use blixard_engine_state::Principal;
+use blixard_engine_state::tofu::{TofuVerb, Version};
+use blixard_text::{Code, Refusal};
+use blixard_util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
@@ -126,7 +126,7 @@ async fn report_damage(
 async fn emit_damaged(open: &OpenContext, workspace: &str, version: &Version) {
     let event = command(workspace, TofuVerb::Damaged { version: version.number });
     if let Err(refusal) = open.server.engine().submit(Principal::Agent, vec![event]).await {
-        tracing::warn!(%refusal, "cannot emit the event for a damaged state");
+        blixard_util::warn!(%refusal, "cannot emit the event for a damaged state");
     }
 }
 

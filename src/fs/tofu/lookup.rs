@@ -1,10 +1,10 @@
 //! Finds the workspace of a request, and addresses commands to one.
 
-use crate::engine::state::tofu::{TofuVerb, Workspace};
-use crate::engine::state::{Command, WorkspaceId};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::gone;
-use crate::text::Refusal;
+use crate::core::table::RequestContext;
+use blixard_engine_state::tofu::{TofuVerb, Workspace};
+use blixard_engine_state::{Command, WorkspaceId};
+use blixard_fs_tree::gone;
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 pub(super) fn workspace<'r>(request: &RequestContext<'r>) -> Result<&'r Arc<Workspace>, Refusal> {

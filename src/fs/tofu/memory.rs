@@ -1,9 +1,9 @@
 //! The limit on the large states that a node holds in memory while they are read or written.
 
-use crate::fs::access::fair_slots::FairSlots;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::server::Extension;
-use crate::text::Refusal;
+use crate::core::handles::OpenContext;
+use crate::core::server::Extension;
+use blixard_fs_tree::fair_slots::FairSlots;
+use blixard_text::Refusal;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -16,7 +16,7 @@ const SLOTS: usize = 8;
 /// Shorter than a 9P client's timeout for a read.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(in crate::fs) struct LargeStates {
+pub(crate) struct LargeStates {
     slots: Mutex<FairSlots<String>>,
     released: Notify,
 }

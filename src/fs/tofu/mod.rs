@@ -20,8 +20,8 @@ use super::access::privacy::Readers;
 use super::core::handles::FixedText;
 use super::core::qid::kind;
 use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
-use crate::engine::state::tofu::TofuVerb;
-use crate::engine::state::{ObjectKind, Operation, WorkspaceId};
+use blixard_engine_state::tofu::TofuVerb;
+use blixard_engine_state::{ObjectKind, Operation, WorkspaceId};
 use std::sync::Arc;
 
 /// A read-only text for those who may read the workspace's state.

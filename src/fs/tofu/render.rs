@@ -2,11 +2,11 @@
 
 use super::lookup::workspace;
 use super::versions::{named, unique_name, version};
-use crate::engine::state::tofu::Workspace;
-use crate::fs::core::table::RequestContext;
-use crate::text::{Refusal, columns::Table, duration, hex, kv::KeyValues, time::rfc3339, yes_no};
+use crate::core::table::RequestContext;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use blixard_engine_state::tofu::Workspace;
+use blixard_text::{Refusal, columns::Table, duration, hex, kv::KeyValues, time::rfc3339, yes_no};
 use bytes::Bytes;
 use serde_json::Value;
 

@@ -2,12 +2,12 @@
 
 use super::document::Summary;
 use super::lookup::command;
-use crate::engine::agent::StateKey;
-use crate::engine::state::tofu::{StateSummary, StateWrite, TofuVerb, WorkspaceAccess, WriteIntent};
-use crate::engine::state::{Command, Principal};
-use crate::fs::core::handles::OpenContext;
-use crate::text::Refusal;
-use crate::util::blocking;
+use crate::core::handles::OpenContext;
+use blixard_engine_agent::StateKey;
+use blixard_engine_state::tofu::{StateSummary, StateWrite, TofuVerb, WorkspaceAccess, WriteIntent};
+use blixard_engine_state::{Command, Principal};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use futures::stream::{FuturesOrdered, TryStreamExt};
 use md5::Md5;
 use sha2::{Digest, Sha256};

@@ -4,12 +4,12 @@
 //! listed as `SERIAL.NUMBER`. That form can be looked up for every version.
 
 use super::lookup::workspace;
-use crate::engine::state::WorkspaceId;
-use crate::engine::state::tofu::{Version, Versions};
-use crate::fs::core::qid::MEMBER_MAX;
-use crate::fs::core::table::{MemberScope, RequestContext};
-use crate::fs::core::tree::gone;
-use crate::text::Refusal;
+use crate::core::qid::MEMBER_MAX;
+use crate::core::table::{MemberScope, RequestContext};
+use blixard_engine_state::WorkspaceId;
+use blixard_engine_state::tofu::{Version, Versions};
+use blixard_fs_tree::gone;
+use blixard_text::Refusal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -7,12 +7,12 @@
 use super::document::EndFinder;
 use super::memory::Reservation;
 use super::save::{Packed, Upload};
-use crate::engine::state::tofu::{STATE_BYTES_MAX, WriteIntent, state_too_long};
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Refusal, attrs};
+use crate::core::handles::OpenContext;
+use crate::core::verbs::Attributes;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use blixard_engine_state::tofu::{STATE_BYTES_MAX, WriteIntent, state_too_long};
+use blixard_text::{Refusal, attrs};
 use std::sync::Arc;
 
 const OPTIONS: [&str; 2] = ["lock", "md5"];

@@ -2,15 +2,15 @@
 
 pub(super) mod tokens;
 
-use crate::engine::state::{
+use crate::access::privacy::Readers;
+use crate::core::qid::kind;
+use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::verbs::{Attributes, Verb, VerbAction};
+use blixard_engine_state::{
     Command, ObjectKind, Operation, QuotaChanges, QuotaResource, Role, State, User, UserId, VmId,
 };
-use crate::fs::access::privacy::Readers;
-use crate::fs::core::qid::kind;
-use crate::fs::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
-use crate::fs::core::tree::OpenMode;
-use crate::fs::core::verbs::{Attributes, Verb, VerbAction};
-use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, size, time::rfc3339};
+use blixard_fs_tree::OpenMode;
+use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, size, time::rfc3339};
 use serde_json::{Map, Value, json};
 
 /// The attributes of `set`.
@@ -175,7 +175,7 @@ pub(super) fn within(state: &State, user: &str) -> Option<String> {
 }
 
 fn user<'a>(request: &'a RequestContext<'_>) -> Result<&'a User, Refusal> {
-    request.state.users.get(UserId(request.object)).ok_or_else(crate::fs::core::tree::gone)
+    request.state.users.get(UserId(request.object)).ok_or_else(blixard_fs_tree::gone)
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -2,19 +2,19 @@
 //! here and read back from the same open; the cluster stores only its hash.
 
 use super::user;
-use crate::engine::state::{Command, TokenVerb};
-use crate::fs::access::logins;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::reply_buffer::ReplyBuffer;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Attr, Refusal, attrs, columns::Table, duration, time::rfc3339, unknown};
-use crate::util::token;
+use crate::core::handles::OpenContext;
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use blixard_engine_state::{Command, TokenVerb};
+use blixard_fs_tree::logins;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Attr, Refusal, attrs, columns::Table, duration, time::rfc3339, unknown};
+use blixard_util::token;
 use bytes::Bytes;
 use std::sync::Arc;
 
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # Read this file for the list of tokens, or write one line:
 # issue [expires=DURATION] [comment=TEXT]   read the token back from the same open file; it is shown only once
 # revoke token=ID                           also closes the connections that use it

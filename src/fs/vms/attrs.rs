@@ -1,13 +1,13 @@
 //! Turns the lines of `vms/new` and of the verbs `set` and `address` into commands. The attributes themselves are
 //! defined by [`VmSpec::ATTRIBUTES`].
 
-use crate::engine::state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
-use crate::engine::state::{Command, SpecChanges, State, VmSpec, VmVerb};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::OpenMode;
-use crate::fs::core::verbs::Attributes;
-use crate::text::attr_table::syntax::parse_address;
-use crate::text::{Attr, Refusal, name};
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use blixard_engine_state::attr_table::syntax::parse_address;
+use blixard_engine_state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
+use blixard_engine_state::{Command, SpecChanges, State, VmSpec, VmVerb};
+use blixard_fs_tree::OpenMode;
+use blixard_text::{Attr, Refusal, name};
 
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();

@@ -3,15 +3,15 @@
 //! A write only records a request. The read that follows does the work, because forwarded reads have no time limit.
 
 use super::render::snapshot;
-use crate::engine::host::disks::chunked::ChunkedDisk;
-use crate::engine::state::{SnapshotId, VmId};
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::chunk_request::{ChunkRequest, USAGE};
-use crate::text::{Refusal, attrs};
-use crate::util::blocking;
+use crate::core::handles::OpenContext;
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_host::disks::chunked::ChunkedDisk;
+use blixard_engine_state::{SnapshotId, VmId};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::chunk_request::{ChunkRequest, USAGE};
+use blixard_text::{Refusal, attrs};
+use blixard_util::blocking;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

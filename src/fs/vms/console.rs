@@ -1,14 +1,14 @@
 //! `vms/ID/console`: the serial console, full duplex through one open.
 
 use super::following;
-use crate::engine::hypervisor::Console;
-use crate::engine::state::VmId;
-use crate::fs::core::exclusive::Checkout;
-use crate::fs::core::handles::{OpenContext, slice};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::Refusal;
+use crate::core::exclusive::Checkout;
+use crate::core::handles::{OpenContext, slice};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_hypervisor::Console;
+use blixard_engine_state::VmId;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,13 +3,13 @@
 //! A store's header has its length. The write that completes it replaces the file, and so can report a failure.
 
 use super::render;
-use crate::engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
-use crate::engine::state::VmId;
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
-use crate::fs::forward;
-use crate::text::{Refusal, size};
+use crate::core::handles::OpenContext;
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
+use blixard_engine_state::VmId;
+use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_text::{Refusal, size};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

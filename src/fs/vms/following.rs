@@ -1,11 +1,11 @@
 //! A stream of a VM's process that follows the VM through live migrations, by opening it again on each new node.
 
-use crate::engine::state::{State, VmId};
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
-use crate::text::{Code, Refusal};
-use crate::util::backoff::Backoff;
+use crate::core::handles::OpenContext;
+use crate::core::table::RequestContext;
+use blixard_engine_state::{State, VmId};
+use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal};
+use blixard_util::backoff::Backoff;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! `vms/ID/health`: the state of a VM's checks, and their settings.
 
 use super::render;
-use crate::engine::state::{HealthState, Vm};
-use crate::fs::core::table::RequestContext;
-use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339};
+use crate::core::table::RequestContext;
+use blixard_engine_state::{HealthState, Vm};
+use blixard_text::{Refusal, duration, kv::KeyValues, time::rfc3339};
 
 pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let vm = render::vm(request)?;

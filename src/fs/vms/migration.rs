@@ -1,8 +1,8 @@
 //! Live migration in a VM's files: the verb `migrate`, and the keys in `status` and `json`.
 
-use crate::engine::state::{State, Vm, VmVerb};
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Refusal, kv::KeyValues, name, percent, size};
+use crate::core::verbs::Attributes;
+use blixard_engine_state::{State, Vm, VmVerb};
+use blixard_text::{Refusal, kv::KeyValues, name, percent, size};
 use serde_json::Value;
 
 pub(super) fn verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {

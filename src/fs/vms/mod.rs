@@ -22,8 +22,8 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
-use crate::engine::state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
-use crate::text::{Refusal, duration};
+use blixard_engine_state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
+use blixard_text::{Refusal, duration};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -322,7 +322,7 @@ fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VmVerb)
 
 fn stop(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let grace_ms = attributes.parsed("grace", duration::parse)?;
-    let max_ms = *crate::engine::state::vm::spec::GRACE_MS.end();
+    let max_ms = *blixard_engine_state::vm::spec::GRACE_MS.end();
     if grace_ms.is_some_and(|ms| ms > max_ms) {
         return Err(Refusal::invalid(format!("invalid grace=: the limit is {}", duration::print(max_ms))));
     }

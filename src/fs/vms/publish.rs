@@ -1,8 +1,8 @@
 //! The checks of `publish=` that the replicated state cannot make, because they depend on the host.
 
-use crate::engine::state::{Command, VmVerb};
-use crate::fs::core::table::RequestContext;
-use crate::text::Refusal;
+use crate::core::table::RequestContext;
+use blixard_engine_state::{Command, VmVerb};
+use blixard_text::Refusal;
 
 /// Passes a command on, unless it publishes a port that cannot work.
 ///

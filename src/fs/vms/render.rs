@@ -1,12 +1,12 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
 use super::migration;
-use crate::engine::state::vm::HEALTH_RESTARTS_MAX;
-use crate::engine::state::{HealthCheck, Snapshot, State, Vm, VmId, VmSpec};
-use crate::fs::core::listing::{Listing, ListingFormat};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::gone;
-use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
+use crate::core::listing::{Listing, ListingFormat};
+use crate::core::table::RequestContext;
+use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
+use blixard_engine_state::{HealthCheck, Snapshot, State, Vm, VmId, VmSpec};
+use blixard_fs_tree::gone;
+use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 

@@ -1,11 +1,11 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
 use super::{chunks, disk, render, verb};
-use crate::engine::state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
-use crate::fs::access::privacy::{Reader, Readers};
-use crate::fs::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
-use crate::fs::core::verbs::Attributes;
-use crate::text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339};
+use crate::access::privacy::{Reader, Readers};
+use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
+use crate::core::verbs::Attributes;
+use blixard_engine_state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 24,

@@ -1,11 +1,11 @@
 //! `vms/ID/stats`: live metrics, sampled at each read by the VM's node.
 
-use crate::engine::state::VmId;
-use crate::fs::core::streams::{StreamChunk, StreamHandle, StreamPosition};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Handle, OpenMode};
-use crate::fs::forward;
-use crate::text::{Refusal, kv::KeyValues};
+use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_state::VmId;
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::{Refusal, kv::KeyValues};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 

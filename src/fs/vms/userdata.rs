@@ -4,13 +4,13 @@
 //! lock from its open until its commit, and readers, later writers and `start` queue for the same lock. If the close
 //! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
 
-use crate::engine::state::{Command, Conditions, Principal, State, VmId, VmVerb};
-use crate::fs::core::handles::{OpenContext, not_open_for, slice};
-use crate::fs::core::replaceable::WritePosition;
-use crate::fs::core::server::{Extension, Server};
-use crate::fs::core::table::{BlobFile, RequestContext};
-use crate::fs::core::tree::{Caller, Completion, Handle, OpenMode, gone};
-use crate::text::{Refusal, userdata};
+use crate::core::handles::{OpenContext, not_open_for, slice};
+use crate::core::replaceable::WritePosition;
+use crate::core::server::{Extension, Server};
+use crate::core::table::{BlobFile, RequestContext};
+use blixard_engine_state::{Command, Conditions, Principal, State, VmId, VmVerb};
+use blixard_fs_tree::{Caller, Completion, Handle, OpenMode, gone};
+use blixard_text::{Refusal, userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use futures::stream::FuturesUnordered;

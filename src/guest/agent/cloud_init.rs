@@ -1,6 +1,6 @@
 //! `blixard-guest wait-cloud-init`: waits until cloud-init has finished this boot, and prints its result.
 
-use crate::guest::cloud_init::RUNNING_LINE;
+use blixard_guest::cloud_init::RUNNING_LINE;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::fs::File;
 use std::io::{self, Read, Write};

@@ -2,10 +2,10 @@
 
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
-use crate::guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason, GuestUsage};
-use crate::guest::session::{SessionSpec, WindowSize};
-use crate::text::{Code, Refusal};
-use crate::util::task::{Task, TaskKind};
+use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason, GuestUsage};
+use blixard_guest::session::{SessionSpec, WindowSize};
+use blixard_text::{Code, Refusal};
+use blixard_util::task::{Task, TaskKind};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
 use std::collections::BTreeSet;

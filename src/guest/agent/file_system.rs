@@ -1,6 +1,6 @@
 //! Finds the guest's writable file systems on block devices, and freezes or thaws one.
 
-use crate::util::mountinfo::{self, Mount};
+use blixard_util::mountinfo::{self, Mount};
 use rustix::fs::{Mode, OFlags};
 use rustix::ioctl::{NoArg, Opcode, ioctl, opcode};
 use std::ffi::c_int;

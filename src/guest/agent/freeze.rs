@@ -5,9 +5,9 @@
 //! freeze, or the agent's main thread blocks on a frozen file system.
 
 use super::file_system::FileSystem;
-use crate::text::attrs::shown;
-use crate::text::{Code, Refusal};
-use crate::util::task::TaskKind;
+use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use rustix::io::Errno;
 use std::convert::Infallible;
 use std::fmt::Display;

@@ -4,7 +4,7 @@
 //! create a session, take the controlling terminal and change the directory. Failures are reported as a shell reports
 //! them, on the session's standard error and in the exit status.
 
-use crate::guest::session::SessionSpec;
+use blixard_guest::session::SessionSpec;
 use nix::sys::signal::{SigSet, Signal, raise};
 use rustix::process::{Pid, ioctl_tiocsctty, setsid};
 use std::ffi::OsString;

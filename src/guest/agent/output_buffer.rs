@@ -1,8 +1,8 @@
 //! A command's output buffer: a sliding window that keeps output until the host has acknowledged it. A command whose
 //! output is not read blocks, as on a pipe.
 
-use crate::text::{Code, Refusal};
-use crate::util::task::TaskKind;
+use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use bytes::{Buf, Bytes, BytesMut};
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,7 +1,7 @@
 //! The guest's end of a virtio-serial port. Linux lets only one process open it, returns 0 from reads while no host is
 //! connected, and wakes pollers when the connection state changes.
 
-use crate::guest::CHANNEL_NAME_PREFIX;
+use blixard_guest::CHANNEL_NAME_PREFIX;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeSet;

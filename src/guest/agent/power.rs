@@ -1,8 +1,8 @@
 //! The verbs of the guest's `/ctl`: ping, power off and set the clock.
 
-use crate::text::Refusal;
-use crate::text::attrs::shown;
-use crate::util::task::TaskKind;
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::task::TaskKind;
 use rustix::system::{RebootCommand, reboot};
 use rustix::time::{ClockId, Timespec, clock_settime};
 use std::path::Path;

@@ -5,7 +5,7 @@
 
 use super::leader;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
-use crate::guest::session::{SessionSpec, WindowSize};
+use blixard_guest::session::{SessionSpec, WindowSize};
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};

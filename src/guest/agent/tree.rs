@@ -1,15 +1,15 @@
-//! The file tree that the guest agent serves, defined by one table. [`crate::guest`] documents the files.
+//! The file tree that the guest agent serves, defined by one table. [`blixard_guest`] documents the files.
 
 use super::command::GuestCommand;
 use super::freeze::Freezer;
-use crate::fs::core::tree::{
+use blixard_fs_tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
     gone,
 };
-use crate::guest::exec_protocol::GuestCommandSpec;
-use crate::guest::session::SessionSpec;
-use crate::text::attrs::shown;
-use crate::text::{Code, Refusal};
+use blixard_guest::exec_protocol::GuestCommandSpec;
+use blixard_guest::session::SessionSpec;
+use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +116,7 @@ impl GuestTree {
 
     fn start_session(&self, data: &Bytes) -> Result<u64, Refusal> {
         // Not trimmed: an argument may end with Unicode white space.
-        let spec = SessionSpec::parse(crate::text::attrs::utf8(data)?)?;
+        let spec = SessionSpec::parse(blixard_text::attrs::utf8(data)?)?;
         let mut commands = self.commands();
         let number = commands.next_number()?;
         let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
@@ -195,7 +195,7 @@ impl GuestFileHandle {
 }
 
 fn text(data: &Bytes) -> Result<String, Refusal> {
-    crate::text::attrs::utf8(data).map(|text| text.trim().to_owned())
+    blixard_text::attrs::utf8(data).map(|text| text.trim().to_owned())
 }
 
 impl Handle for GuestFileHandle {

@@ -2,8 +2,8 @@
 //! cluster also gives each node an address.
 
 use super::Pool;
-use crate::ipam::IpamError;
-use crate::util::clock::HybridTime;
+use crate::IpamError;
+use blixard_util::clock::HybridTime;
 use std::net::IpAddr;
 
 /// The MTU of a guest that is given none.
@@ -70,12 +70,7 @@ impl Pool {
 
     /// Brings the node addresses and the default MTU up to date. Returns false if nothing changed. After an error the
     /// pool must be discarded.
-    pub(in crate::ipam) fn follow(
-        &mut self,
-        underlay: &Underlay,
-        now: HybridTime,
-        seq: u64,
-    ) -> Result<bool, IpamError> {
+    pub(crate) fn follow(&mut self, underlay: &Underlay, now: HybridTime, seq: u64) -> Result<bool, IpamError> {
         let before = (self.nodes.clone(), self.tunnel_mtu);
         let mut members: &[u64] = &[];
         if self.attachment() == Attachment::Overlay {

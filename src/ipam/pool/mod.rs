@@ -6,9 +6,9 @@ pub use attachment::{Attachment, ETHERNET_MTU, Underlay};
 
 use super::addresses::AddressSet;
 use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, next_available_suffix};
-use crate::util::added;
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};

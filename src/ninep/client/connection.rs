@@ -6,10 +6,11 @@
 //! stays allocated until its reply or its Rflush arrives.
 
 use super::ClientError;
-use crate::ninep::frame::{FrameReader, FrameWriter};
-use crate::ninep::tls::describe_disconnect;
-use crate::ninep::{Dialect, Header, Malformed, Reply, Request, print};
-use crate::util::task::TaskKind;
+use crate::frame::{FrameReader, FrameWriter};
+use crate::tls::describe_disconnect;
+use crate::{Dialect, Header, Malformed, Reply, Request, print};
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -32,7 +33,7 @@ const UNTIMED_REQUESTS_MAX: usize = 960;
 /// The Tflush for tag T uses the tag T plus this.
 const FLUSH_TAG_OFFSET: u16 = 0x4000;
 /// The tag of the initial Tversion.
-const VERSION_TAG: u16 = crate::ninep::NOTAG;
+const VERSION_TAG: u16 = crate::NOTAG;
 /// The maximum number of fids waiting for a tag for their Tclunk. Beyond it the server is considered unresponsive and
 /// the connection is closed.
 const CLUNKS_MAX: usize = 16 * 1024;
@@ -149,7 +150,7 @@ impl Connection {
 
     /// The maximum payload of one message.
     pub fn data_max(&self) -> u32 {
-        self.state().msize.saturating_sub(crate::ninep::IO_HEADER_BYTES)
+        self.state().msize.saturating_sub(crate::IO_HEADER_BYTES)
     }
 
     /// Allocates a fid number. Numbers are not reused until the counter wraps.
@@ -305,9 +306,8 @@ impl Connection {
     fn cancel(&self, tag: u16) {
         let mut state = self.state();
         // The reply may have just arrived, and the tag may now belong to a request that is still awaited.
-        if !matches!(state.slots.get(&tag), Some(TagSlot::Waiting(sender, _)) if sender.is_closed())
-            || tag == VERSION_TAG
-        {
+        let Some(TagSlot::Waiting(sender, _)) = state.slots.get(&tag) else { return };
+        if (!sender.is_closed() && !injected(Mutant::FlushReusedTag)) || tag == VERSION_TAG {
             return;
         }
         self.flush(&mut state, tag);

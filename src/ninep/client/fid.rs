@@ -2,9 +2,9 @@
 
 use super::connection::{Connection, RawReply};
 use super::{ClientError, MUTATION_TIMEOUT, REQUEST_TIMEOUT, unexpected};
-use crate::ninep::field::{Cursor, DirEntry, Field};
-use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, setattr};
-use crate::ninep::{Data, Dialect, List, Qid, Reply, Request};
+use crate::field::{Cursor, DirEntry, Field};
+use crate::linux::{AT_REMOVEDIR, Attributes, mode, setattr};
+use crate::{Data, Dialect, List, Qid, Reply, Request};
 use bytes::BytesMut;
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl Drop for Fid {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GetattrReply {
     pub qid: Qid,
-    /// The valid attributes and any extra flags: bits from [`crate::ninep::linux::getattr`].
+    /// The valid attributes and any extra flags: bits from [`crate::linux::getattr`].
     pub valid: u64,
     pub attributes: Attributes,
 }

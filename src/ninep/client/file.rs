@@ -3,7 +3,7 @@
 use super::connection::RawReply;
 use super::fid::{Fid, ListedEntry};
 use super::{ClientError, MUTATION_TIMEOUT, REQUEST_TIMEOUT, TEXT_BYTES_MAX, unexpected};
-use crate::ninep::{Data, Reply, Request};
+use crate::{Data, Reply, Request};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -27,7 +27,7 @@ use super::identity::{Identity, IdentityError};
 use super::linux::{Attributes, getattr, mode, open};
 use super::tls::revoked_nodes::RevokedNodes;
 use super::{MSIZE_MAX, MSIZE_MIN, NOFID, NumericId, Qid, Reply, Request, VERSION_L, sockets, tls};
-use crate::text::{Code, Dial};
+use blixard_text::{Code, Dial};
 use connection::Connection;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! A list of interchangeable nodes, and connecting to the first one that answers.
 
 use super::{Client, ClientError, ClientOptions};
-use crate::text::{Dial, Refusal};
+use blixard_text::{Dial, Refusal};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};

@@ -4,8 +4,8 @@ use super::connection::RawReply;
 use super::fid::{Fid, GetattrReply, decode_getattr, decode_walk, newfid_may_exist, walk_request};
 use super::file::{ClientFile, decode_read};
 use super::{ClientError, REQUEST_TIMEOUT, unexpected};
-use crate::ninep::linux::open;
-use crate::ninep::{Qid, Reply, Request};
+use crate::linux::open;
+use crate::{Qid, Reply, Request};
 use bytes::{Bytes, BytesMut};
 
 /// The data prefetched with an open.
@@ -24,7 +24,7 @@ impl Fid {
         Ok(ClientFile::new(self))
     }
 
-    /// Opens the file on a new fid, with flags from [`crate::ninep::linux::open`].
+    /// Opens the file on a new fid, with flags from [`crate::linux::open`].
     pub async fn open(&self, flags: u32) -> Result<ClientFile, ClientError> {
         let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let twalk = walk_request(self.number, to.number, &[], &mut scratch)?;

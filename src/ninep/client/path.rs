@@ -1,8 +1,8 @@
 //! Path resolution: walks of any length, and symbolic links, which 9P leaves to the client.
 
 use super::{Client, ClientError, Fid};
-use crate::ninep::linux::open;
-use crate::ninep::{Qid, WALK_NAMES_MAX};
+use crate::linux::open;
+use crate::{Qid, WALK_NAMES_MAX};
 use bytes::Bytes;
 
 /// The maximum number of links followed in one path. More fail with ELOOP, as on Linux (whose limit is 40).

@@ -14,7 +14,7 @@ mod upstream;
 use super::client::{ClientOptions, ConnectError, NodeList};
 use super::frame::{FrameReader, FrameWriter};
 use super::{Dialect, Header, MSIZE_MIN, Malformed, NOTAG, Reply, Request};
-use crate::text::Dial;
+use blixard_text::Dial;
 use session::{Fault, Link, Route, Session};
 use std::future::poll_fn;
 use std::io;
@@ -275,7 +275,7 @@ impl Relay<'_> {
         };
         match resumed {
             Ok((dial, (node, stale))) => {
-                tracing::info!(node = %dial, "connected again");
+                blixard_util::info!(node = %dial, "connected again");
                 stale.into_iter().for_each(|fid| session.mark_stale(fid));
                 self.adopt_node(dial, node);
             }
@@ -291,7 +291,7 @@ impl Relay<'_> {
     fn record_failure(&mut self, error: &ConnectError) {
         let message = error.to_string();
         if self.failure.as_ref().is_none_or(|(_, logged)| *logged != message) {
-            tracing::warn!("{message}");
+            blixard_util::warn!("{message}");
         }
         self.failure = Some((Instant::now(), message));
     }
@@ -299,7 +299,7 @@ impl Relay<'_> {
     fn drop_node(&mut self, reason: &str) -> Result<(), Malformed> {
         self.node = None;
         if let Some(dial) = &self.dial {
-            tracing::warn!(node = %dial, reason, "lost the connection");
+            blixard_util::warn!(node = %dial, reason, "lost the connection");
         }
         self.session.as_mut().map_or(Ok(()), |session| session.fail_all(&mut self.output))
     }

@@ -1,8 +1,8 @@
 //! The relay's record of a client's session: its fids and its requests in flight. It performs no I/O.
 
-use crate::ninep::frame::FrameWriter;
-use crate::ninep::{Dialect, Extended, Header, Malformed, NumericId, Reply, Request};
-use crate::text::Code;
+use crate::frame::FrameWriter;
+use crate::{Dialect, Extended, Header, Malformed, NumericId, Reply, Request};
+use blixard_text::Code;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -138,12 +138,15 @@ pub(super) struct Session {
     /// The only uid besides root's that may attach; `None` for any.
     local_user: Option<u32>,
     fids: HashMap<u32, Fid>,
-    pending: HashMap<u16, Pending>,
+    /// The requests in flight by tag, each with its sequence number.
+    pending: HashMap<u16, (u64, Pending)>,
+    /// The number of requests forwarded so far.
+    sent: u64,
 }
 
 impl Session {
     pub fn new(dialect: Dialect, msize: u32, local_user: Option<u32>) -> Session {
-        Session { dialect, msize, is_linux: false, local_user, fids: HashMap::new(), pending: HashMap::new() }
+        Session { dialect, msize, is_linux: false, local_user, fids: HashMap::new(), pending: HashMap::new(), sent: 0 }
     }
 
     pub fn is_pending(&self, tag: u16) -> bool {
@@ -172,7 +175,8 @@ impl Session {
             (Some(FidState::Broken(fault)), _) => fault,
             _ if matches!(&pending, Pending::Attach { attach, .. } if !self.admits(attach.n_uname)) => Fault::OtherUser,
             (_, Link::Up) => {
-                self.pending.insert(tag, pending);
+                self.pending.insert(tag, (self.sent, pending));
+                self.sent += 1;
                 return Ok(Route::Forward);
             }
             // An unmount must not wait for a node.
@@ -208,7 +212,7 @@ impl Session {
     /// Records a reply from the node. Fids change here and not in `route`, because a request may fail, and may use a
     /// fid that an earlier request in flight creates.
     pub fn record_reply(&mut self, header: Header, body: &[u8]) {
-        let Some(pending) = self.pending.remove(&header.tag) else { return };
+        let Some((_, pending)) = self.pending.remove(&header.tag) else { return };
         match (pending, Reply::decode(self.dialect, header.kind, body)) {
             (Pending::Clunk { fid } | Pending::Remove { fid }, _) => drop(self.fids.remove(&fid)),
             (Pending::Flush { oldtag }, _) => drop(self.pending.remove(&oldtag)),
@@ -241,10 +245,10 @@ impl Session {
 
     /// Fails the requests in flight and the open fids, after the loss of the node. Nothing is ever sent again.
     pub fn fail_all(&mut self, output: &mut FrameWriter) -> Result<(), Malformed> {
-        let mut pending: Vec<(u16, Pending)> = self.pending.drain().collect();
-        // No reply to a request may follow its Rflush; see flush(5).
-        pending.sort_by_key(|(_, pending)| matches!(pending, Pending::Flush { .. }));
-        for (tag, pending) in pending {
+        let mut pending: Vec<_> = self.pending.drain().collect();
+        // No reply to a request may follow its Rflush, and several flushes are answered in order; see flush(5).
+        pending.sort_by_key(|(_, (sequence, _))| *sequence);
+        for (tag, (_, pending)) in pending {
             let is_mutation = match &pending {
                 Pending::Mutation | Pending::Write { .. } | Pending::Remove { .. } => true,
                 Pending::Clunk { fid } => self.fids.get(fid).is_some_and(|fid| fid.is_written),

@@ -1,11 +1,11 @@
 //! The relay's connection to a node: opening it, and restoring a session's fids on it.
 
 use super::session::{Attach, Location, Session};
-use crate::ninep::client::{CONNECT_TIMEOUT, Client, ClientError, ClientOptions, Stream, open_stream, with_timeout};
-use crate::ninep::frame::{FrameReader, FrameWriter};
-use crate::ninep::tls::describe_disconnect;
-use crate::ninep::{Dialect, Header, List, MSIZE_MAX, NOFID, NOTAG, Reply, Request};
-use crate::text::Dial;
+use crate::client::{CONNECT_TIMEOUT, Client, ClientError, ClientOptions, Stream, open_stream, with_timeout};
+use crate::frame::{FrameReader, FrameWriter};
+use crate::tls::describe_disconnect;
+use crate::{Dialect, Header, List, MSIZE_MAX, NOFID, NOTAG, Reply, Request};
+use blixard_text::Dial;
 use bytes::BytesMut;
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};

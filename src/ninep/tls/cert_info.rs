@@ -1,7 +1,7 @@
 //! Certificate parsing: the subject's name, the serial number, the validity period and the purpose.
 
-use crate::text::hex;
-use crate::text::time::rfc3339;
+use blixard_text::hex;
+use blixard_text::time::rfc3339;
 use std::net::IpAddr;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;

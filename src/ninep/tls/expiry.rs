@@ -1,7 +1,7 @@
 //! When a node's certificate and its CA expire, when to renew them, and the warning if that has not happened.
 
 use super::cert_info::CertInfo;
-use crate::text::time::rfc3339;
+use blixard_text::time::rfc3339;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A certificate is renewed in the last third of its validity, but no earlier than this before its end.

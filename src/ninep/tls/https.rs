@@ -2,7 +2,7 @@
 //! one from the operator's files. Either can be renewed without a restart.
 
 use super::{CurrentCertificate, ServerStream, provider};
-use crate::ninep::identity::Identity;
+use crate::identity::Identity;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -138,7 +138,7 @@ impl ResolvesServerCert for ReloadingCertificate {
             match self.files.load() {
                 Ok(renewed) => loaded.1 = renewed,
                 // The two files are not replaced at the same moment.
-                Err(error) => tracing::warn!(error, "HTTPS keeps using the previous certificate"),
+                Err(error) => blixard_util::warn!(error, "HTTPS keeps using the previous certificate"),
             }
         }
         Some(loaded.1.clone())

@@ -12,7 +12,7 @@ pub mod https;
 pub mod revoked_nodes;
 
 use super::identity::{Identity, IdentityError};
-use crate::text::time::rfc3339;
+use blixard_text::time::rfc3339;
 use cert_info::{CertInfo, CertPurpose};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

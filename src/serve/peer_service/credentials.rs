@@ -1,9 +1,9 @@
 //! The credentials that a member hands to other nodes: certificates, the CA key and the Raft secret.
 
 use super::{OpenLog, ServiceState};
-use crate::cluster::ca;
-use crate::engine::state::{Node, NodeRole};
-use crate::text::Refusal;
+use blixard_cluster::ca;
+use blixard_engine_state::{Node, NodeRole};
+use blixard_text::Refusal;
 
 pub(super) fn check_has_ca_key(service: &ServiceState) -> Result<(), Refusal> {
     if ca::has_authority_key(&service.data_dir) {

@@ -1,16 +1,16 @@
 //! Dispatches incoming peer connections to Raft, the leader's log, the 9P server, the agent or the RPC handlers.
 
 use super::{ServiceState, rpc};
-use crate::engine::log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderResponse};
-use crate::engine::log::raft::MESSAGE_BYTES_MAX;
-use crate::engine::state::NodeId;
-use crate::ninep::tls::ServerStream;
-use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
-use crate::peers::archive::{ArchiveOffer, ArchiveRequest};
-use crate::peers::listener::PeerHandler;
-use crate::peers::rpc::{PeerRequest, PeerResponse};
-use crate::serve::forward_policy::check_forwarded;
-use crate::text::Refusal;
+use crate::forward_policy::check_forwarded;
+use blixard_engine_log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderResponse};
+use blixard_engine_log::raft::MESSAGE_BYTES_MAX;
+use blixard_engine_state::NodeId;
+use blixard_ninep::tls::ServerStream;
+use blixard_ninep::tls::cert_info::{CertInfo, CertPurpose};
+use blixard_peers::archive::{ArchiveOffer, ArchiveRequest};
+use blixard_peers::listener::PeerHandler;
+use blixard_peers::rpc::{PeerRequest, PeerResponse};
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -96,7 +96,9 @@ impl PeerHandler for PeerDispatcher {
         Box::pin(async move {
             match ninep_acceptor {
                 Some(ninep_acceptor) => ninep_acceptor.serve(stream, cert_info, from).await,
-                None => tracing::warn!(%from, "a connection was refused: the node is starting and has no tree yet"),
+                None => {
+                    blixard_util::warn!(%from, "a connection was refused: the node is starting and has no tree yet")
+                }
             }
         })
     }

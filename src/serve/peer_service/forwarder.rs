@@ -1,12 +1,12 @@
 //! The log's transport to the other members.
 
-use crate::engine::log::AppendError;
-use crate::engine::log::forward::{
+use blixard_engine_log::AppendError;
+use blixard_engine_log::forward::{
     LEADER_REQUEST_BYTES_MAX, LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin,
 };
-use crate::engine::log::raft::MESSAGE_BYTES_MAX;
-use crate::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
-use crate::peers::raft_transport::RaftTransport;
+use blixard_engine_log::raft::MESSAGE_BYTES_MAX;
+use blixard_peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
+use blixard_peers::raft_transport::RaftTransport;
 use std::time::Duration;
 
 /// Carries forwarded requests to the leader, and Raft messages to the other members.

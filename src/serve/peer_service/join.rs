@@ -2,11 +2,11 @@
 
 use super::credentials::{authority_key, check_has_ca_key, members_secret, sign_certificate};
 use super::{OpenLog, ServiceState, peers_of};
-use crate::cluster::{bootstrap, ca};
-use crate::engine::state::node::membership::unknown_token;
-use crate::engine::state::{Command, NodeId, NodeRole, NodeScheduleState, Principal, Reply, STATE_FORMAT_MIN};
-use crate::peers::rpc::{JoinGrant, PeerRequest, PeerResponse};
-use crate::text::{Code, Refusal};
+use blixard_cluster::{bootstrap, ca};
+use blixard_engine_state::node::membership::unknown_token;
+use blixard_engine_state::{Command, NodeId, NodeRole, NodeScheduleState, Principal, Reply, STATE_FORMAT_MIN};
+use blixard_peers::rpc::{JoinGrant, PeerRequest, PeerResponse};
+use blixard_text::{Code, Refusal};
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 use tokio::time::timeout;

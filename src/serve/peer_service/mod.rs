@@ -10,28 +10,28 @@ use super::ServeError;
 use super::address_change::AddressOverrides;
 use super::archive_transfer::{ArchiveClient, ArchiveServer};
 use super::tasks::start_once;
-use crate::cluster::ca;
-use crate::cluster::member_file::Member;
-use crate::engine::Engine;
-use crate::engine::agent::{Agent, ConnectForMigration};
-use crate::engine::hypervisor::Channel;
-use crate::engine::log::forward::MemberTransport;
-use crate::engine::log::{RaftLog, RaftRpcHandler};
-use crate::engine::state::{Node, NodeRole, State};
-use crate::engine::storage::archive::Archive;
-use crate::fs::ninep::NinepDispatcher;
-use crate::ninep::identity::Identity;
-use crate::ninep::tls::PeerAcceptor;
-use crate::ninep::tls::cert_info::CertInfo;
-use crate::ninep::tls::revoked_nodes::RevokedNodes;
-use crate::peers::connect::connect_for_migration;
-use crate::peers::leader_client::LeaderClient;
-use crate::peers::listener::{self, PeerHandler};
-use crate::peers::raft_transport::RaftTransport;
-use crate::peers::{Peer, Service, host_and_port};
-use crate::text::Dial;
-use crate::text::dial::ANY_HOST;
-use crate::util::supervisor::Supervisor;
+use blixard_cluster::ca;
+use blixard_cluster::member_file::Member;
+use blixard_engine::Engine;
+use blixard_engine::storage::archive::Archive;
+use blixard_engine_agent::{Agent, ConnectForMigration};
+use blixard_engine_hypervisor::Channel;
+use blixard_engine_log::forward::MemberTransport;
+use blixard_engine_log::{RaftLog, RaftRpcHandler};
+use blixard_engine_state::{Node, NodeRole, State};
+use blixard_fs_ninep::NinepDispatcher;
+use blixard_ninep::identity::Identity;
+use blixard_ninep::tls::PeerAcceptor;
+use blixard_ninep::tls::cert_info::CertInfo;
+use blixard_ninep::tls::revoked_nodes::RevokedNodes;
+use blixard_peers::connect::connect_for_migration;
+use blixard_peers::leader_client::LeaderClient;
+use blixard_peers::listener::{self, PeerHandler};
+use blixard_peers::raft_transport::RaftTransport;
+use blixard_peers::{Peer, Service, host_and_port};
+use blixard_text::Dial;
+use blixard_text::dial::ANY_HOST;
+use blixard_util::supervisor::Supervisor;
 use dispatcher::PeerDispatcher;
 use forwarder::PeerForwarder;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -215,7 +215,7 @@ pub(super) async fn bind(address: &str, listen: &[Dial]) -> Result<(TcpListener,
 
 /// The addresses to bind: that of a TLS `listen` entry for this port, or else the advertised address. A host name could
 /// resolve to anything, so it binds all interfaces.
-pub(crate) fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
+pub fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
     let all_interfaces = vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
     let configured = listen.iter().find_map(|dial| match dial {
         Dial::Tls { host, port: listen_port } if *listen_port == port => Some(host.as_str()),

@@ -4,13 +4,13 @@
 use super::credentials::{authority_key, check_has_ca_key, members_secret, sign_certificate};
 use super::join::join;
 use super::{OpenLog, ServiceState, peers_of};
-use crate::cluster::{bootstrap, ca};
-use crate::engine::state::{Command, Node, Principal, RaftId, Reply, State};
-use crate::ninep::tls::cert_info::CertInfo;
-use crate::peers::rpc::{PeerRequest, PeerResponse};
-use crate::peers::{Peer, host_and_port};
-use crate::serve::cluster_keys;
-use crate::text::Refusal;
+use crate::cluster_keys;
+use blixard_cluster::{bootstrap, ca};
+use blixard_engine_state::{Command, Node, Principal, RaftId, Reply, State};
+use blixard_ninep::tls::cert_info::CertInfo;
+use blixard_peers::rpc::{PeerRequest, PeerResponse};
+use blixard_peers::{Peer, host_and_port};
+use blixard_text::Refusal;
 
 /// Handles one request. `caller` is None if the peer has no node certificate, which only a join allows.
 pub(super) async fn handle(

@@ -193,3 +193,12 @@ fn an_event_stream_resumes_across_a_clean_restart() {
     let line = String::from_utf8(node.shell("sh", &script).stdout).unwrap();
     assert!(line.ends_with(" users/ann created\n"), "{line}");
 }
+
+#[test]
+fn a_log_filter_selects_the_crates_below_its_path() {
+    let node = Node::with_args(&["--hypervisor", "simulated", "--trace", "off,blixard::fs=debug"]);
+    assert!(node.shell("sh", "blixard cat status").status.success());
+    let has_line = || node.log_text().contains(" blixard::fs::ninep::auth: a 9P connection ended");
+    wait_for("the line of the 9P server", has_line);
+    assert!(!node.log_text().contains("blixard::serve"), "{}", node.log_text());
+}

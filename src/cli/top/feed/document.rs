@@ -1,11 +1,11 @@
 //! Keeps the open file of a VM, a node or a job current.
 
 use super::session::{Session, until};
-use crate::cli::top::model::cluster::{Cluster, Document};
-use crate::cli::top::model::row::Row;
-use crate::cli::top::model::view::Page;
-use crate::ninep::client::ClientError;
-use crate::ninep::linux::open;
+use crate::top::model::cluster::{Cluster, Document};
+use crate::top::model::row::Row;
+use crate::top::model::view::Page;
+use blixard_ninep::client::ClientError;
+use blixard_ninep::linux::open;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -1,10 +1,10 @@
 //! Follows the event streams, and marks the rows that they are about as stale.
 
 use super::session::{LineBuffer, Session, until};
-use crate::cli::top::model::row::{Kind, Row};
-use crate::ninep::client::ClientError;
-use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::top::model::row::{Kind, Row};
+use blixard_ninep::client::ClientError;
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use futures::future::try_join_all;
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Detects a silent node and a lost quorum. Both need a probe: an event would need a commit and a working connection.
 
 use super::session::Session;
-use crate::cli::top::model::cluster::Link;
-use crate::ninep::client::ClientError;
-use crate::text::Code;
+use crate::top::model::cluster::Link;
+use blixard_ninep::client::ClientError;
+use blixard_text::Code;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -1,11 +1,11 @@
 //! What the readers of one connection share.
 
-use crate::cli::failure::{explain, read_error_log};
-use crate::cli::top::model::cluster::{Cluster, Link, Table};
-use crate::cli::top::model::row::{Kind, PerKind};
-use crate::cli::top::model::view::Focus;
-use crate::ninep::client::{Client, ClientError};
-use crate::text::{Code, kv};
+use crate::failure::{explain, read_error_log};
+use crate::top::model::cluster::{Cluster, Link, Table};
+use crate::top::model::row::{Kind, PerKind};
+use crate::top::model::view::Focus;
+use blixard_ninep::client::{Client, ClientError};
+use blixard_text::{Code, kv};
 use std::collections::BTreeSet;
 use tokio::sync::watch;
 

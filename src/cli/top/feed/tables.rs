@@ -1,11 +1,11 @@
 //! Reads the stale rows of VMs, nodes and jobs.
 
 use super::session::{CONCURRENT_READS, LineBuffer, Session, Stale, read_text, until};
-use crate::cli::top::model::cluster::Table;
-use crate::cli::top::model::row::{Heading, Kind, Row};
-use crate::ninep::client::ClientError;
-use crate::ninep::linux::open;
-use crate::text::Code;
+use crate::top::model::cluster::Table;
+use crate::top::model::row::{Heading, Kind, Row};
+use blixard_ninep::client::ClientError;
+use blixard_ninep::linux::open;
+use blixard_text::Code;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -1,8 +1,8 @@
 //! Reads the usage files at the rate at which nodes take samples.
 
 use super::session::{CONCURRENT_READS, Session, read_text, until};
-use crate::cli::top::model::cluster::Cluster;
-use crate::cli::top::model::usage::{self, SAMPLE_SECONDS, Sample};
+use crate::top::model::cluster::Cluster;
+use crate::top::model::usage::{self, SAMPLE_SECONDS, Sample};
 use futures::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

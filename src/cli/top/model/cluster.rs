@@ -2,7 +2,7 @@
 
 use super::row::{Kind, PerKind, Row};
 use super::usage::{Metric, Sample};
-use crate::text::kv;
+use blixard_text::kv;
 use std::collections::BTreeMap;
 
 const EVENTS_MAX: usize = 2_000;

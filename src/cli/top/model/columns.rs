@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use super::row::{Kind, Row};
 use super::usage::Metric;
-use crate::text::size;
+use blixard_text::size;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {

@@ -1,7 +1,7 @@
 //! The kinds of rows, and how they are parsed from `list`, `status` and `events` files.
 
 use super::printable::printable;
-use crate::text::kv;
+use blixard_text::kv;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {

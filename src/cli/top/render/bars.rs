@@ -2,11 +2,11 @@
 
 use super::format::wrap;
 use super::theme::{self, ACCENT, ALERT, BAD, GOOD, MUTED, PLAIN, SELECTED, STRONG};
-use crate::cli::top::model::cluster::{Cluster, Link};
-use crate::cli::top::model::printable::printable;
-use crate::cli::top::model::row::Kind;
-use crate::cli::top::model::view::{Message, Mode, View};
-use crate::text::kv;
+use crate::top::model::cluster::{Cluster, Link};
+use crate::top::model::printable::printable;
+use crate::top::model::row::Kind;
+use crate::top::model::view::{Message, Mode, View};
+use blixard_text::kv;
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;

@@ -2,8 +2,8 @@
 
 use super::bars;
 use super::theme::{self, ACCENT, MUTED, PLAIN, STRONG, WARNING};
-use crate::cli::top::model::bindings::HELP;
-use crate::cli::top::model::view::Mode;
+use crate::top::model::bindings::HELP;
+use crate::top::model::view::Mode;
 use ratatui::Frame;
 use ratatui::layout::Constraint::Length;
 use ratatui::style::{Color, Modifier};

@@ -1,6 +1,6 @@
 //! Compact text for figures, and the fitting of text to a width.
 
-use crate::cli::top::model::usage::Metric;
+use crate::top::model::usage::Metric;
 use ratatui::text::Span;
 
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];

@@ -3,9 +3,9 @@
 use super::bars;
 use super::format::{clip, wrap};
 use super::theme::{self, BAD, MUTED, PLAIN, STRONG};
-use crate::cli::top::model::cluster::Document;
-use crate::cli::top::model::printable::{printable, without_formatting};
-use crate::cli::top::model::view::{Page, View};
+use crate::top::model::cluster::Document;
+use crate::top::model::printable::{printable, without_formatting};
+use crate::top::model::view::{Page, View};
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};

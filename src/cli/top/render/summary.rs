@@ -2,10 +2,10 @@
 
 use super::format;
 use super::theme::{self, BAD, FRAME, MUTED, PLAIN, STRONG, WARNING};
-use crate::cli::top::model::cluster::Cluster;
-use crate::cli::top::model::row::{Kind, Row};
-use crate::cli::top::model::usage::{self, Metric, SAMPLE_SECONDS, Sample};
-use crate::cli::top::model::view::{Target, View};
+use crate::top::model::cluster::Cluster;
+use crate::top::model::row::{Kind, Row};
+use crate::top::model::usage::{self, Metric, SAMPLE_SECONDS, Sample};
+use crate::top::model::view::{Target, View};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};

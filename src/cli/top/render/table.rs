@@ -2,11 +2,11 @@
 
 use super::theme::{self, ACCENT, BAD, FRAME, GOOD, MUTED, PLAIN, SELECTED, STRONG, WARNING};
 use super::{bars, format, summary};
-use crate::cli::top::model::cluster::{Cluster, Table};
-use crate::cli::top::model::columns::{self, Column, Content};
-use crate::cli::top::model::list::List;
-use crate::cli::top::model::row::{Kind, Row};
-use crate::cli::top::model::view::View;
+use crate::top::model::cluster::{Cluster, Table};
+use crate::top::model::columns::{self, Column, Content};
+use crate::top::model::list::List;
+use crate::top::model::row::{Kind, Row};
+use crate::top::model::view::View;
 use jiff::{Timestamp, ZonedDateTime};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Rect};

@@ -1,6 +1,6 @@
 //! Styles. They use the terminal's own palette, so they suit light and dark themes, and colour is never the only cue.
 
-use crate::cli::top::model::usage::Metric;
+use crate::top::model::usage::Metric;
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Padding};

@@ -1,7 +1,7 @@
 //! The manifest of one backup, and the indexes that list the chunks of its disk.
 
-use crate::text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
-use crate::text::hex;
+use blixard_text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
+use blixard_text::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;

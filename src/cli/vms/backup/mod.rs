@@ -9,11 +9,11 @@ mod restore_spec;
 pub(super) mod save;
 mod store;
 
-use crate::cli::failure::{Failure, at, explain, read_error_log};
-use crate::ninep::client::Client;
-use crate::ninep::linux::open;
-use crate::text::Code;
-use crate::util::signals::ShutdownSignals;
+use crate::failure::{Failure, at, explain, read_error_log};
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::Code;
+use blixard_util::signals::ShutdownSignals;
 use std::io::{self, Write};
 
 /// Runs `work` and adds the server's message to its failure, before a cleanup causes further messages.

@@ -3,7 +3,7 @@
 //! The file has its header, the L1 table and the refcounts. Then, for each segment with data, come its L2 table and its
 //! chunks. Zeros are left unallocated.
 
-use crate::text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
+use blixard_text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
 use std::collections::BTreeMap;
 
 const CLUSTER_BITS: u32 = 16;

@@ -5,16 +5,16 @@ use super::qcow2::Layout;
 use super::restore_spec::RestoreSpec;
 use super::store::Store;
 use super::{explained, interruptible, note, read, read_if_exists, settle};
-use crate::cli::failure::{Failure, at};
-use crate::cli::output::print;
-use crate::cli::progress::{Spinner, with_spinner};
-use crate::cli::vms::{Status, launch, write};
-use crate::ninep::client::{Client, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::chunk_request::CHUNK_BYTES;
-use crate::text::columns::Table;
-use crate::text::{attrs::shown, size};
-use crate::util::signals::ShutdownSignals;
+use crate::failure::{Failure, at};
+use crate::output::print;
+use crate::progress::{Spinner, with_spinner};
+use crate::vms::{Status, launch, write};
+use blixard_ninep::client::{Client, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::chunk_request::CHUNK_BYTES;
+use blixard_text::columns::Table;
+use blixard_text::{attrs::shown, size};
+use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -50,7 +50,7 @@ pub struct RestoreVm {
 
 impl RestoreVm {
     /// Runs `--list` or `--check`. Returns `None` for a restore, which needs a node.
-    pub(in crate::cli) fn run_offline(&self) -> Option<Result<(), Failure>> {
+    pub(crate) fn run_offline(&self) -> Option<Result<(), Failure>> {
         let store = Store::open(&self.dir);
         match (self.list, self.check) {
             (true, _) => Some(list(&store)),
@@ -125,7 +125,7 @@ struct Created {
     vm: Option<String>,
 }
 
-pub(in crate::cli::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
+pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
     let store = Store::open(&arguments.dir);
     let backup = select(&store, arguments.backup.as_deref())?;
     let mut spec = RestoreSpec::new(&store.manifest(&backup)?, arguments.name.as_deref(), &arguments.attrs)?;

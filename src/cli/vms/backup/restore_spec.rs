@@ -2,9 +2,9 @@
 
 use super::manifest::Manifest;
 use super::{note, read_if_exists};
-use crate::cli::failure::Failure;
-use crate::ninep::client::Client;
-use crate::text::{attrs, kv, name};
+use crate::failure::Failure;
+use blixard_ninep::client::Client;
+use blixard_text::{attrs, kv, name};
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
 const OPTIONAL_OBJECTS: [(&str, &str); 3] = [("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];

@@ -3,17 +3,17 @@
 use super::manifest::{ChunkId, Disk, Manifest, parse_index};
 use super::store::{FILE_BYTES_MAX, Store};
 use super::{interruptible, note, read};
-use crate::cli::failure::{Failure, at};
-use crate::cli::output::print;
-use crate::cli::progress::with_spinner;
-use crate::cli::vms::{Status, parse_vm, write};
-use crate::ninep::client::{Client, ClientError, ClientFile};
-use crate::ninep::linux::open;
-use crate::text::Code;
-use crate::text::chunk_request::{ChunkRequest, SEGMENT_BYTES};
-use crate::text::kv::KeyValues;
-use crate::text::time::rfc3339;
-use crate::util::signals::ShutdownSignals;
+use crate::failure::{Failure, at};
+use crate::output::print;
+use crate::progress::with_spinner;
+use crate::vms::{Status, parse_vm, write};
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::Code;
+use blixard_text::chunk_request::{ChunkRequest, SEGMENT_BYTES};
+use blixard_text::kv::KeyValues;
+use blixard_text::time::rfc3339;
+use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ struct Transfer {
     repaired: u64,
 }
 
-pub(in crate::cli::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
+pub(in crate::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
     let vm = &arguments.vm;
     let status = match Status::read(client, vm).await {
         Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => {

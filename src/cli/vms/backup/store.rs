@@ -1,9 +1,9 @@
 //! A backup directory: `chunks/XX/SHA256`, each a zstd frame, and `manifests/VM@TIME`.
 
 use super::manifest::{ChunkId, Index, Manifest, parse_index};
-use crate::cli::failure::Failure;
-use crate::text::chunk_request::CHUNK_BYTES;
-use crate::util::atomic_file;
+use crate::failure::Failure;
+use blixard_text::chunk_request::CHUNK_BYTES;
+use blixard_util::atomic_file;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};

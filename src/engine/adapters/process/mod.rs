@@ -14,10 +14,10 @@ pub(super) use plan::VmProcessSpec;
 pub(super) use shim::vm_exit::VmExitReport;
 
 use super::{Adapter, AdapterError, Attempt, AttemptOutcome, AttemptSpec, JobOutput, OutputStream, daemon_run_id};
-use crate::engine::host::process::boot_id;
-use crate::engine::host::{CgroupLimits, CgroupTree, job_uid};
-use crate::util::blocking;
 use async_trait::async_trait;
+use blixard_engine_host::process::boot_id;
+use blixard_engine_host::{CgroupLimits, CgroupTree, job_uid};
+use blixard_util::blocking;
 use daemon::attempt::ProcessAttempt;
 use daemon::output::ShimOutputReader;
 use limits::{ARGUMENT_BYTES_MAX, DISK_BYTES_MAX, MEMORY_BYTES_MIN, ONE_ARGUMENT_BYTES_MAX, START_TIMEOUT, TASKS_MAX};
@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 /// The name prefix of the run directories of probe jobs.
 const PROBE_PREFIX: &str = "probe-";
 /// The cgroup of all shims.
-pub(crate) const SHIMS_CGROUP: &str = "shims";
+pub const SHIMS_CGROUP: &str = "shims";
 
 /// Keeps alive a warm VM that has no job yet. The VM exits when this is dropped or the daemon dies.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl ProcessAdapter {
     /// Detects the host's support for sandboxing; the error names the missing prerequisite.
     ///
     /// `program` is the blixard executable. `dir` holds the run directories of jobs and of probes (`probe-*`). `tag`
-    /// distinguishes this data directory's resources from another's, as in [`crate::engine::host::HostParts::detect`].
+    /// distinguishes this data directory's resources from another's, as in [`blixard_engine_host::HostParts::detect`].
     pub fn detect(program: &Path, dir: &Path, tag: &str) -> Result<ProcessAdapter, AdapterError> {
         let groups = Arc::new(detect_cgroups(tag).map_err(AdapterError::Unavailable)?);
         let (zygote, dir) = (Arc::new(Zygote::new(program)), dir.to_owned());
@@ -229,7 +229,7 @@ impl ProcessAdapter {
 }
 
 /// The name of the cgroup that the attempt in this run directory uses, if its plan can be read.
-pub(crate) fn cgroup_of(run_dir: &Path) -> Option<String> {
+pub fn cgroup_of(run_dir: &Path) -> Option<String> {
     plan::read::<ShimPlan>(run_dir, PLAN).ok().flatten().map(|plan| plan.group)
 }
 
@@ -379,7 +379,7 @@ impl Adapter for ProcessAdapter {
         stop.cancelled().await;
         let groups = self.groups.clone();
         if let Err(why) = blocking::run(move || groups.remove_if_alone(SHIMS_CGROUP)).await {
-            tracing::warn!(why, "cannot remove the shims' cgroup; leaving it for the next start");
+            blixard_util::warn!(why, "cannot remove the shims' cgroup; leaving it for the next start");
         }
     }
 

@@ -2,7 +2,7 @@
 //! absent.
 
 use super::super::{AttemptExit, AttemptOutcome, AttemptSpec};
-use crate::util::disk_reserve;
+use blixard_util::disk_reserve;
 use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, unlinkat};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fs::File;
@@ -49,18 +49,18 @@ pub(super) struct ShimPlan {
 
 /// The host process that runs a job in a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::adapters) struct VmProcessSpec {
+pub(crate) struct VmProcessSpec {
     /// The arguments for blixard itself, which is executed as this process.
-    pub(in crate::engine::adapters) arguments: Vec<String>,
+    pub(crate) arguments: Vec<String>,
     /// The host files that it reads, each with its name in `/image`.
-    pub(in crate::engine::adapters) files: Vec<(PathBuf, String)>,
+    pub(crate) files: Vec<(PathBuf, String)>,
     /// A device that it uses, and the gid that grants access to it.
-    pub(in crate::engine::adapters) device: Option<(PathBuf, u32)>,
+    pub(crate) device: Option<(PathBuf, u32)>,
     /// A host socket to mount at `/image/channel`. The socket's owner is untrusted and may have replaced it with
     /// anything.
-    pub(in crate::engine::adapters) socket: Option<PathBuf>,
+    pub(crate) socket: Option<PathBuf>,
     /// Its memory overhead in addition to the job's memory.
-    pub(in crate::engine::adapters) memory_bytes: u64,
+    pub(crate) memory_bytes: u64,
 }
 
 /// Identifies the shim's process.

@@ -2,9 +2,9 @@
 //! sandbox on the host.
 
 use super::GUEST_WORK_DIR;
-use crate::guest::client::{GuestClient, GuestCommandHandle};
-use crate::guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
-use crate::ninep::client::ClientError;
+use blixard_guest::client::{GuestClient, GuestCommandHandle};
+use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
+use blixard_ninep::client::ClientError;
 use std::io;
 use std::process::Stdio;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

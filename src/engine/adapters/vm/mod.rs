@@ -16,12 +16,12 @@ pub use shared::SharedVmAdapter;
 
 use super::process::{ProcessAdapter, VmProcessSpec};
 use super::{Adapter, AdapterError, Attempt, AttemptExit, AttemptSpec, JobBootImage, JobOutput, OutputStream};
-use crate::engine::host::cgroups::mapping_overhead_bytes;
-use crate::engine::host::command;
-use crate::engine::hypervisor::Qemu;
-use crate::engine::hypervisor::qemu::{JobVmSpec, TCG_CACHE_MIB};
-use crate::guest::exec_protocol::GuestCommandSpec;
 use async_trait::async_trait;
+use blixard_engine_host::cgroups::mapping_overhead_bytes;
+use blixard_engine_host::command;
+use blixard_engine_hypervisor::Qemu;
+use blixard_engine_hypervisor::qemu::{JobVmSpec, TCG_CACHE_MIB};
+use blixard_guest::exec_protocol::GuestCommandSpec;
 use shared::ChannelClaim;
 use std::io;
 use std::path::Path;

@@ -5,12 +5,10 @@
 //! this run of the daemon: its shim stops it when the daemon exits for any reason.
 
 use super::{REQUEST_FILE, VmAdapter, exec_request, request_file_error};
-use crate::engine::adapters::process::WarmVmGuard;
-use crate::engine::adapters::{
-    Adapter, AdapterError, Attempt, AttemptSpec, JobBootImage, JobOutput, OutputStream, daemon_run_id,
-};
-use crate::util::blocking;
+use crate::process::WarmVmGuard;
+use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobBootImage, JobOutput, OutputStream, daemon_run_id};
 use async_trait::async_trait;
+use blixard_util::blocking;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -191,7 +189,7 @@ impl PoolAdapter {
         drop(warm.guard);
         if let Err(error) = self.vm.remove(&warm.run_dir).await {
             // The next start of the daemon retries this.
-            tracing::warn!(%error, "cannot remove a warm VM");
+            blixard_util::warn!(%error, "cannot remove a warm VM");
         }
     }
 
@@ -213,7 +211,7 @@ impl PoolAdapter {
 }
 
 /// Is this the name of the directory of a warm VM that this run of the daemon started?
-pub(crate) fn is_warm_dir(name: &str) -> bool {
+pub fn is_warm_dir(name: &str) -> bool {
     name.strip_prefix(WARM_PREFIX).is_some_and(|rest| rest.starts_with(&format!("{}-", daemon_run_id())))
 }
 
@@ -237,7 +235,7 @@ impl Adapter for PoolAdapter {
                 Err(error @ AdapterError::Indeterminate(_)) => return Err(error),
                 Ok(attempt) => return Ok(attempt),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot use a warm VM");
+                    blixard_util::debug!(%error, "cannot use a warm VM");
                     self.vm.remove(&spec.run_dir).await?;
                     let created = std::fs::DirBuilder::new().mode(0o700).create(&spec.run_dir);
                     created.map_err(|error| request_file_error(&spec.run_dir, &error))?;
@@ -270,7 +268,7 @@ impl Adapter for PoolAdapter {
                 Some(shape) => match self.start_warm(shape).await {
                     Ok(()) => continue,
                     Err(error) => {
-                        tracing::warn!(%error, "cannot start a warm VM");
+                        blixard_util::warn!(%error, "cannot start a warm VM");
                         Some(Instant::now() + RETRY_DELAY)
                     }
                 },

@@ -10,11 +10,11 @@
 //! in the job's sandbox, which also confines any code that escapes from the guest.
 
 use super::{files, secrets};
-use crate::engine::adapters::AttemptOutcome;
-use crate::engine::adapters::process::VmExitReport;
-use crate::guest::client::{GuestClient, GuestCommandHandle};
-use crate::guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason};
-use crate::ninep::client::ClientError;
+use crate::AttemptOutcome;
+use crate::process::VmExitReport;
+use blixard_guest::client::{GuestClient, GuestCommandHandle};
+use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason};
+use blixard_ninep::client::ClientError;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,11 +1,11 @@
 //! Passes a job's secrets from the runner's sandbox into the guest. The exec request on disk does not contain them.
 
 use super::GUEST_WORK_DIR;
-use crate::engine::adapters::secrets::{AttemptSecret, GUEST_SECRETS_FILE, SECRETS_DIR, read_secrets, tmpfs_bytes};
-use crate::guest::client::GuestClient;
-use crate::guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
-use crate::ninep::client::ClientError;
-use crate::text::Code;
+use crate::secrets::{AttemptSecret, GUEST_SECRETS_FILE, SECRETS_DIR, read_secrets, tmpfs_bytes};
+use blixard_guest::client::GuestClient;
+use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
+use blixard_ninep::client::ClientError;
+use blixard_text::Code;
 use std::fs::File;
 use std::io;
 

@@ -4,10 +4,10 @@
 //! VM has. When that process exits for any reason, the guest agent kills the command.
 
 use super::{REQUEST_FILE, VmAttempt, exec_request, request_file_error};
-use crate::engine::adapters::process::{ProcessAdapter, VmProcessSpec};
-use crate::engine::adapters::{Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream};
-use crate::engine::hypervisor::qemu::{EXEC_SLOTS, exec_socket};
+use crate::process::{ProcessAdapter, VmProcessSpec};
+use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream};
 use async_trait::async_trait;
+use blixard_engine_hypervisor::qemu::{EXEC_SLOTS, exec_socket};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -14,7 +14,7 @@
 //! unhealthy. While the state is unknown, failures within the grace period do not count. A round that could not be made
 //! leads from any state to unknown.
 
-use crate::engine::state::HealthState;
+use blixard_engine_state::HealthState;
 
 /// The result of one round of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

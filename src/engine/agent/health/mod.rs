@@ -13,8 +13,8 @@ mod probe;
 mod vms;
 
 use super::{Agent, AgentShared};
-use crate::engine::state::HealthState;
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_engine_state::HealthState;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -2,10 +2,10 @@
 
 use super::machine::{HealthMachine, Input};
 use super::probe::{CheckError, GuestRoute, Target};
-use crate::engine::adapters::breaker::{BACKOFF_MAX, Breaker};
-use crate::engine::agent::AgentShared;
-use crate::engine::state::{Command, HealthState, Node, Vm, VmId, VmReport};
-use crate::text::Refusal;
+use crate::AgentShared;
+use blixard_engine_adapters::breaker::{BACKOFF_MAX, Breaker};
+use blixard_engine_state::{Command, HealthState, Node, Vm, VmId, VmReport};
+use blixard_text::Refusal;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -94,7 +94,7 @@ impl Monitors {
             return;
         }
         if let Err(refusal) = self.report(vm, VmReport::RestartUnhealthy).await {
-            tracing::warn!(vm = %vm.id, %refusal, "cannot restart an unhealthy VM; retrying later");
+            blixard_util::warn!(vm = %vm.id, %refusal, "cannot restart an unhealthy VM; retrying later");
             *restart_at = Some(now + BACKOFF_MAX);
         }
     }

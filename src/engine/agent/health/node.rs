@@ -1,13 +1,13 @@
 //! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
 use super::HealthOptions;
-use crate::engine::agent::AgentShared;
-use crate::engine::host::stats;
-use crate::engine::log::DISK_RESERVE_BYTES;
-use crate::engine::state::rules::{RULES_HISTORY, RULES_MONITORING};
-use crate::engine::state::{Command, HealthState, NodePart, NodeProblem};
-use crate::engine::storage::blobs;
-use crate::util::blocking;
+use crate::AgentShared;
+use blixard_engine::storage::blobs;
+use blixard_engine_host::stats;
+use blixard_engine_log::DISK_RESERVE_BYTES;
+use blixard_engine_state::rules::{RULES_HISTORY, RULES_MONITORING};
+use blixard_engine_state::{Command, HealthState, NodePart, NodeProblem};
+use blixard_util::blocking;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) async fn run(shared: Arc<AgentShared>, options: HealthOptions) -> Res
         if is_due {
             better_scans = 0;
             if let Err(refusal) = shared.report(Command::NodeHealth { problems }).await {
-                tracing::warn!(%refusal, "cannot report this node's health");
+                blixard_util::warn!(%refusal, "cannot report this node's health");
             }
         }
         tokio::time::sleep(SCAN_INTERVAL).await;

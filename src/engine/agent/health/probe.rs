@@ -3,13 +3,13 @@
 //! A connection goes to the VM's leased address, from a socket that is bound to its pool's bridge, so no route can lead
 //! it elsewhere. Nothing that the guest sends is stored, except for an HTTP status or an exit code.
 
-use crate::engine::host::ServiceMode;
-use crate::engine::hypervisor::{HypervisorError, Instance};
-use crate::engine::state::{HealthCheck, State, Vm};
-use crate::guest::client::{GuestClient, GuestCommandHandle, is_at_capacity, is_unsupported};
-use crate::guest::exec_protocol::GuestExitReason;
-use crate::guest::session::SessionSpec;
-use crate::text::duration;
+use blixard_engine_host::ServiceMode;
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::{HealthCheck, State, Vm};
+use blixard_guest::client::{GuestClient, GuestCommandHandle, is_at_capacity, is_unsupported};
+use blixard_guest::exec_protocol::GuestExitReason;
+use blixard_guest::session::SessionSpec;
+use blixard_text::duration;
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use std::fmt::Display;

@@ -1,8 +1,8 @@
 //! Keeps a monitor running for each VM of this node that has checks. Other VMs have no timer and no record here.
 
 use super::monitor::Monitors;
-use crate::engine::agent::AgentShared;
-use crate::engine::state::{State, Vm, VmId};
+use crate::AgentShared;
+use blixard_engine_state::{State, Vm, VmId};
 use futures::StreamExt;
 use futures::future::{AbortHandle, abortable};
 use futures::stream::FuturesUnordered;

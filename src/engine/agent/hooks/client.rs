@@ -4,9 +4,9 @@
 use super::destination::{check_public, parse_url};
 use super::payload::{CONTENT_TYPE, SigningKey};
 use super::retry::{SendError, parse_retry_after};
-use crate::engine::state::hook::HookSpec;
-use crate::text::duration;
-use crate::util::blocking;
+use blixard_engine_state::hook::HookSpec;
+use blixard_text::duration;
+use blixard_util::blocking;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Url, header};

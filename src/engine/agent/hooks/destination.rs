@@ -1,6 +1,6 @@
 //! The rule for where a hook may send: public addresses only, unless an admin has set `allow-private=yes`.
 
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use reqwest::Url;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -11,7 +11,7 @@ pub use destination::check_hook_url;
 pub use payload::message_id;
 
 use super::secrets::KeyStore;
-use crate::engine::Engine;
+use blixard_engine::Engine;
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;

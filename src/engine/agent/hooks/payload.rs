@@ -1,11 +1,11 @@
 //! The form of a message on the wire: a CloudEvents 1.0 JSON body, and its Standard Webhooks signature.
 
-use crate::engine::state::hook::{Content, Hook, Message};
-use crate::engine::state::{HookId, State, Subject};
-use crate::text::time::rfc3339;
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use blixard_engine_state::hook::{Content, Hook, Message};
+use blixard_engine_state::{HookId, State, Subject};
+use blixard_text::time::rfc3339;
 use serde::Serialize;
 use zeroize::Zeroizing;
 

@@ -1,8 +1,8 @@
 //! The retry policy: whether a failed message is sent again, and when. It is pure: the caller passes the time.
 
-use crate::engine::adapters::breaker::Breaker;
-use crate::engine::state::hook::FailureAction;
-use crate::util::backoff::Backoff;
+use blixard_engine_adapters::breaker::Breaker;
+use blixard_engine_state::hook::FailureAction;
+use blixard_util::backoff::Backoff;
 use reqwest::StatusCode;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;

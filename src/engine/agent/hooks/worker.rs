@@ -4,11 +4,11 @@
 use super::client::HookClient;
 use super::payload::{self, SigningKey};
 use super::retry::{RetryState, SendError};
-use crate::engine::Engine;
-use crate::engine::agent::report::report;
-use crate::engine::agent::secrets::{KeyStore, open_secret};
-use crate::engine::state::hook::{Failure, FailureAction, Hook, HookVerb, Message};
-use crate::engine::state::{Command, HookId, SecretId, State};
+use crate::report::report;
+use crate::secrets::{KeyStore, open_secret};
+use blixard_engine::Engine;
+use blixard_engine_state::hook::{Failure, FailureAction, Hook, HookVerb, Message};
+use blixard_engine_state::{Command, HookId, SecretId, State};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -43,7 +43,7 @@ async fn commit_progress(engine: &Engine, id: HookId, mut positions: watch::Rece
 async fn submit(engine: &Engine, hook: HookId, verb: HookVerb) {
     // The hook may have been deleted meanwhile.
     if let Err(refusal) = report(engine, &[Command::Hook { hook, verb }]).await {
-        tracing::debug!(%hook, %refusal, "the report about a hook was refused");
+        blixard_util::debug!(%hook, %refusal, "the report about a hook was refused");
     }
 }
 

@@ -3,8 +3,8 @@
 use super::checksum::Checksum;
 use super::download;
 use super::source::Source;
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 
 /// A vendor's image for x86-64.
 #[derive(Debug)]

@@ -1,9 +1,9 @@
 //! Vendors' checksum files.
 
 use super::error::storage_error;
-use crate::engine::storage::blobs::StagedBlob;
-use crate::text::{Refusal, hex};
-use crate::util::blocking;
+use blixard_engine::storage::blobs::StagedBlob;
+use blixard_text::{Refusal, hex};
+use blixard_util::blocking;
 use sha2::{Digest, Sha512};
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,9 +1,9 @@
 //! Downloads over HTTP and HTTPS, with timeouts, a redirect limit, and a guard against metadata services.
 
 use super::source::{Chunk, Source};
-use crate::engine::state::image::public_url;
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use blixard_engine_state::image::public_url;
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use futures::stream::{self, StreamExt};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::{Action, Attempt, Policy};

@@ -1,7 +1,7 @@
 //! Refusals for failures of the blob store.
 
-use crate::engine::storage::blobs::RESERVE_BYTES;
-use crate::text::{Refusal, size};
+use blixard_engine::storage::blobs::RESERVE_BYTES;
+use blixard_text::{Refusal, size};
 use std::io;
 
 pub(super) fn storage_error(error: io::Error) -> Refusal {

@@ -3,12 +3,12 @@
 
 use super::error::storage_error;
 use super::store::ImageStore;
-use crate::engine::agent::condition::Condition;
-use crate::engine::agent::report::report;
-use crate::engine::state::{ActualState, Command, Image, NodeId, VmReport};
-use crate::engine::storage::blobs::{BlobPin, BlobWriter};
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
+use crate::condition::Condition;
+use crate::report::report;
+use blixard_engine::storage::blobs::{BlobPin, BlobWriter};
+use blixard_engine_state::{ActualState, Command, Image, NodeId, VmReport};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
 use futures::TryStreamExt;
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
             Ok(_pin) => {
                 let copy = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: true };
                 if let Err(refusal) = report(&store.engine, &[copy]).await {
-                    tracing::info!(image = name, %refusal, "the image changed while it was fetched");
+                    blixard_util::info!(image = name, %refusal, "the image changed while it was fetched");
                 }
                 return;
             }
             Err(refusal) => {
-                tracing::warn!(image = name, %refusal, "cannot fetch the image; retrying");
+                blixard_util::warn!(image = name, %refusal, "cannot fetch the image; retrying");
                 update_waiting_vms(store, name, &refusal).await;
             }
         }
@@ -42,7 +42,7 @@ async fn fetch(store: &ImageStore, image: &Image, round: usize) -> Result<BlobPi
     // Without a peer this only verifies a file that was found in the store.
     if writer.size_bytes() < image.size_bytes && !image.nodes.is_empty() {
         let (node, node_name) = choose_peer(store, image, round)?;
-        tracing::info!(image = image.name, from = node_name, offset = writer.size_bytes(), "fetching an image");
+        blixard_util::info!(image = image.name, from = node_name, offset = writer.size_bytes(), "fetching an image");
         let copied = copy(store, image, node, writer).await;
         writer = copied.map_err(|refusal| Refusal::new(refusal.code, format!("from node '{node_name}': {refusal}")))?;
     }
@@ -85,7 +85,7 @@ async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) 
     drop(state);
     for command in reports {
         if let Err(refusal) = report(&store.engine, &[command]).await {
-            tracing::debug!(%refusal, "the VM no longer waits for the image");
+            blixard_util::debug!(%refusal, "the VM no longer waits for the image");
         }
     }
 }

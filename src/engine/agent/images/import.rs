@@ -6,11 +6,11 @@ use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
 use super::{download, snapshot, unpack};
-use crate::engine::agent::report::report;
-use crate::engine::state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
-use crate::engine::state::{Command, DiskImage};
-use crate::engine::storage::blobs::{BlobPin, StagedBlob};
-use crate::text::{Refusal, duration, size};
+use crate::report::report;
+use blixard_engine::storage::blobs::{BlobPin, StagedBlob};
+use blixard_engine_state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
+use blixard_engine_state::{Command, DiskImage};
+use blixard_text::{Refusal, duration, size};
 use futures::stream::TryStreamExt;
 use std::time::Duration;
 
@@ -71,11 +71,13 @@ impl Importer<'_> {
     async fn report(&self, outcome: ImportReport) -> bool {
         let command = Command::ImageReport { name: self.name.clone(), attempt: self.id.attempt, report: outcome };
         let reported = report(&self.store.engine, &[command]).await;
-        reported.inspect_err(|refusal| tracing::info!(image = self.name, %refusal, "the import was cancelled")).is_ok()
+        reported
+            .inspect_err(|refusal| blixard_util::info!(image = self.name, %refusal, "the import was cancelled"))
+            .is_ok()
     }
 
     async fn fail(&self, refusal: &Refusal) {
-        tracing::info!(image = self.name, %refusal, "the import failed");
+        blixard_util::info!(image = self.name, %refusal, "the import failed");
         if let Some(upload) = self.store.uploads().get(&self.id) {
             upload.fail(refusal);
         }

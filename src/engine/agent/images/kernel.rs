@@ -1,11 +1,11 @@
 //! Kernel images: a directory each, with an `image.toml`.
 
 use super::watch::ImagesWatch;
-use crate::engine::adapters::JobBootImage;
-use crate::engine::hypervisor::HypervisorError;
-use crate::text::hex;
-use crate::text::name;
-use crate::util::blocking;
+use blixard_engine_adapters::JobBootImage;
+use blixard_engine_hypervisor::HypervisorError;
+use blixard_text::hex;
+use blixard_text::name;
+use blixard_util::blocking;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,31 +51,31 @@ type ScanResult = (Vec<ScannedImage>, Vec<String>);
 
 /// The directory of kernel images. Clones share the same state.
 #[derive(Debug, Clone)]
-pub(in crate::engine::agent) struct KernelImages {
+pub(crate) struct KernelImages {
     dir: Arc<Path>,
     readers: Arc<Semaphore>,
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl KernelImages {
-    pub(in crate::engine::agent) fn new(dir: &Path) -> KernelImages {
+    pub(crate) fn new(dir: &Path) -> KernelImages {
         KernelImages { dir: dir.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
     }
 
     /// The files that the last scan ignored.
-    pub(in crate::engine::agent) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn note_ignored_files(&self) {
         let ignored = ignored_files(&self.dir);
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| tracing::warn!("{warning}"));
+        ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| blixard_util::warn!("{warning}"));
         *warnings = ignored;
     }
 
     /// Reads an image's boot parameters. Read errors are transient, because the file may appear shortly.
-    pub(in crate::engine::agent) async fn read(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
+    pub(crate) async fn read(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
         let (dir, name) = (self.dir.clone(), image.to_owned());
         let read = self.run_blocking(READ_TIMEOUT, move || read(&dir, &name)).await;
         let (file, dir) = read.map_err(HypervisorError::Transient)??;

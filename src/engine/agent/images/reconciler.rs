@@ -6,12 +6,12 @@
 use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
-use crate::engine::agent::report::report;
-use crate::engine::agent::vm::disk::layers;
-use crate::engine::state::image::{ImageSource, ImportStatus};
-use crate::engine::state::{Command, Image, ObjectKind, State};
-use crate::util::blocking;
-use crate::util::task::{TaskKind, TaskSet};
+use crate::report::report;
+use crate::vm::disk::layers;
+use blixard_engine_state::image::{ImageSource, ImportStatus};
+use blixard_engine_state::{Command, Image, ObjectKind, State};
+use blixard_util::blocking;
+use blixard_util::task::{TaskKind, TaskSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -130,14 +130,14 @@ impl ImageStore {
                 })
             });
             if let Err(error) = collected {
-                tracing::warn!(%error, "cannot remove unused blobs");
+                blixard_util::warn!(%error, "cannot remove unused blobs");
             }
             store.lost_copies()
         });
         for command in lost.await.unwrap_or_default() {
-            tracing::warn!(%command, "the file of an image is missing");
+            blixard_util::warn!(%command, "the file of an image is missing");
             if let Err(refusal) = report(&self.engine, &[command]).await {
-                tracing::debug!(%refusal, "the image has changed meanwhile");
+                blixard_util::debug!(%refusal, "the image has changed meanwhile");
             }
         }
     }

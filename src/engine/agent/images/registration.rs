@@ -2,11 +2,11 @@
 
 use super::kernel::{KernelImages, ScannedImage};
 use super::watch::ImagesWatch;
-use crate::engine::Engine;
-use crate::engine::agent::report::report_with_retry;
-use crate::engine::agent::{Agent, AgentOptions, AgentShared, HOST_RETRY_DELAY};
-use crate::engine::state::{Command, NodeId};
-use crate::text::Code;
+use crate::report::report_with_retry;
+use crate::{Agent, AgentOptions, AgentShared, HOST_RETRY_DELAY};
+use blixard_engine::Engine;
+use blixard_engine_state::{Command, NodeId};
+use blixard_text::Code;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -70,11 +70,7 @@ impl Agent {
 }
 
 /// Scans the images directory and updates the log to match. Returns one message per problem.
-pub(in crate::engine::agent) async fn scan_images(
-    engine: &Engine,
-    images: &KernelImages,
-    options: &AgentOptions,
-) -> Vec<String> {
+pub(crate) async fn scan_images(engine: &Engine, images: &KernelImages, options: &AgentOptions) -> Vec<String> {
     match images.scan(&options.data_dir).await {
         Ok((found, scan_faults)) => [scan_faults, register_images(engine, options.node, found).await].concat(),
         Err(reason) => vec![reason],

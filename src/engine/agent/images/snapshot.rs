@@ -2,9 +2,9 @@
 
 use super::source::{Chunk, Source};
 use super::store::ImageStore;
-use crate::engine::ChunkReader;
-use crate::engine::state::VmId;
-use crate::text::Refusal;
+use blixard_engine::ChunkReader;
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
 use futures::{StreamExt, stream};
 
 pub(super) async fn open(store: &ImageStore, vm: VmId, name: &str) -> Result<Source, Refusal> {

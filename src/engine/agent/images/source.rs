@@ -1,7 +1,7 @@
 //! The data of an import as it arrives, from an upload, a download or a snapshot.
 
 use super::checksum::Checksum;
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 

@@ -1,13 +1,13 @@
 //! The imported images of this node: their blobs, and the uploads and imports in progress.
 
 use super::upload::{self, Upload, UploadInput};
-use crate::engine::Engine;
-use crate::engine::local::vm_disks::VmDisks;
-use crate::engine::state::image::{ImageSource, ImportStatus};
-use crate::engine::state::{Image, ImageId, NodeId};
-use crate::engine::storage::blobs::Blobs;
-use crate::text::Refusal;
-use crate::util::blocking;
+use blixard_engine::Engine;
+use blixard_engine::local::vm_disks::VmDisks;
+use blixard_engine::storage::blobs::Blobs;
+use blixard_engine_state::image::{ImageSource, ImportStatus};
+use blixard_engine_state::{Image, ImageId, NodeId};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::collections::BTreeMap;

@@ -4,13 +4,13 @@
 
 use super::error::storage_error;
 use super::store::ImageStore;
-use crate::engine::host::disks::format::{self, DetectedFormat};
-use crate::engine::host::sandbox::{Sandbox, SandboxError};
-use crate::engine::state::DiskFormat;
-use crate::engine::state::image::IMAGE_BYTES_MAX;
-use crate::engine::storage::blobs::StagedBlob;
-use crate::text::Refusal;
-use crate::util::blocking;
+use blixard_engine::storage::blobs::StagedBlob;
+use blixard_engine_host::disks::format::{self, DetectedFormat};
+use blixard_engine_host::sandbox::{Sandbox, SandboxError};
+use blixard_engine_state::DiskFormat;
+use blixard_engine_state::image::IMAGE_BYTES_MAX;
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use bytes::BytesMut;
 use std::fmt::Display;
 use std::io;

@@ -1,8 +1,8 @@
 //! The bounded queue between an open `images/NAME/data` and the task that imports it.
 
 use super::source::Chunk;
-use crate::engine::local::upload::{self, UploadFailure, UploadReceiver, UploadSender};
-use crate::text::Refusal;
+use blixard_engine::local::upload::{self, UploadFailure, UploadReceiver, UploadSender};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use std::sync::Arc;

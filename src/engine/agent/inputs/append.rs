@@ -1,9 +1,9 @@
 //! Appends a write to a job's input through the content store: stage, wait for the second copy, commit.
 
 use super::store::{FETCH_TIMEOUT, InputStore};
-use crate::engine::state::job::stored_input::{COPIES, StagedPart, StoredInput};
-use crate::engine::state::{Command, InputPart, InputStep, JobId, NodeId, Principal, State};
-use crate::text::{Code, Refusal};
+use blixard_engine_state::job::stored_input::{COPIES, StagedPart, StoredInput};
+use blixard_engine_state::{Command, InputPart, InputStep, JobId, NodeId, Principal, State};
+use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

@@ -2,12 +2,12 @@
 //! are down or leaving, reports lost files and collects garbage.
 
 use super::store::InputStore;
-use crate::engine::agent::report::report;
-use crate::engine::state::job::stored_input::HeldPart;
-use crate::engine::state::{Command, InputStep, JobId, NodeId, State};
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
-use crate::util::blocking;
+use crate::report::report;
+use blixard_engine_state::job::stored_input::HeldPart;
+use blixard_engine_state::{Command, InputStep, JobId, NodeId, State};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
+use blixard_util::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +72,9 @@ impl InputStore {
             let (sha256, _pin) = self.put(self.read_part(job, held).await?).await?;
             self.report_copies(job, vec![sha256], true).await
         };
-        copy.await.inspect_err(|refusal| tracing::warn!(%job, %refusal, "cannot copy a part of a job's input")).is_ok()
+        copy.await
+            .inspect_err(|refusal| blixard_util::warn!(%job, %refusal, "cannot copy a part of a job's input"))
+            .is_ok()
     }
 
     async fn report_copies(&self, job: JobId, hashes: Vec<String>, present: bool) -> Result<(), Refusal> {
@@ -139,14 +141,14 @@ impl InputStore {
         let store = self.clone();
         let lost = blocking::run(move || {
             if let Err(error) = store.blobs.collect(|| store.engine.state().jobs.input_hashes()) {
-                tracing::warn!(%error, "cannot remove unused job input");
+                blixard_util::warn!(%error, "cannot remove unused job input");
             }
             store.lost_copies()
         });
         for (job, hashes) in lost.await.unwrap_or_default() {
-            tracing::warn!(%job, parts = hashes.len(), "files of a job's input are missing");
+            blixard_util::warn!(%job, parts = hashes.len(), "files of a job's input are missing");
             if let Err(refusal) = self.report_copies(job, hashes, false).await {
-                tracing::debug!(%refusal, "the job has changed meanwhile");
+                blixard_util::debug!(%refusal, "the job has changed meanwhile");
             }
         }
     }

@@ -1,14 +1,14 @@
 //! This node's store of input parts, and reads of a job's input wherever its bytes are.
 
-use crate::engine::Engine;
-use crate::engine::agent::images::PeerReader;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::job::stored_input::HeldPart;
-use crate::engine::state::{InputPart, JobId, NodeId, State};
-use crate::engine::storage::blobs::{BlobPin, Blobs, RESERVE_BYTES};
-use crate::engine::storage::inputs;
-use crate::text::{Code, Refusal, size};
-use crate::util::blocking;
+use crate::images::PeerReader;
+use blixard_engine::Engine;
+use blixard_engine::storage::blobs::{BlobPin, Blobs, RESERVE_BYTES};
+use blixard_engine::storage::inputs;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::job::stored_input::HeldPart;
+use blixard_engine_state::{InputPart, JobId, NodeId, State};
+use blixard_text::{Code, Refusal, size};
+use blixard_util::blocking;
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
 use std::io;
@@ -155,7 +155,7 @@ impl InputStore {
             Ok(data) => return Some(data),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot read a part of a job's input");
+                blixard_util::warn!(%error, "cannot read a part of a job's input");
                 self.sweep_needed.notify_one();
             }
         }

@@ -3,14 +3,14 @@
 
 use super::feed::{Feed, FeedError};
 use super::{JobsShared, RunningGuard};
-use crate::engine::adapters::registry::{AdapterRegistry, StartedAttempt};
-use crate::engine::adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
-use crate::engine::agent::secrets::job_secrets;
-use crate::engine::host::files::is_out_of_descriptors;
-use crate::engine::state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
-use crate::engine::state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
-use crate::text::{Code, Refusal, size};
-use crate::util::mutants::{Mutant, injected};
+use crate::secrets::job_secrets;
+use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
+use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
+use blixard_engine_host::files::is_out_of_descriptors;
+use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
+use blixard_engine_state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
+use blixard_text::{Code, Refusal, size};
+use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -65,7 +65,7 @@ impl JobActor {
         loop {
             match self.reconcile().await {
                 Err(error) if is_out_of_descriptors() => {
-                    tracing::warn!(job = %self.id, error, "out of file descriptors; retrying");
+                    blixard_util::warn!(job = %self.id, error, "out of file descriptors; retrying");
                 }
                 outcome => return outcome,
             }

@@ -1,6 +1,6 @@
 //! Inspects the archive of an `in=files` job as it streams by: its compression, its size and its end.
 
-use crate::text::size;
+use blixard_text::size;
 
 /// The limit on the size of an archive after decompression.
 pub(super) const UNPACKED_BYTES_MAX: u64 = 4 << 30;

@@ -2,14 +2,14 @@
 //! way, so the job's environment needs only tar(1).
 
 use super::archive::{SIGNATURE_BYTES_MAX, TarScanner, decompressor};
-use crate::engine::Engine;
-use crate::engine::adapters::{AdapterError, Attempt};
-use crate::engine::agent::inputs::{InputRead, InputStore, read_input};
-use crate::engine::host::sandbox::{Sandbox, SandboxError};
-use crate::engine::state::{InputMode, Job};
-use crate::text::Code;
-use crate::util::backoff::Backoff;
-use crate::util::mutants::{Mutant, injected};
+use crate::inputs::{InputRead, InputStore, read_input};
+use blixard_engine::Engine;
+use blixard_engine_adapters::{AdapterError, Attempt};
+use blixard_engine_host::sandbox::{Sandbox, SandboxError};
+use blixard_engine_state::{InputMode, Job};
+use blixard_text::Code;
+use blixard_util::backoff::Backoff;
+use blixard_util::mutants::{Mutant, injected};
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -146,7 +146,7 @@ impl Feed<'_> {
                     if refusal.code != Code::HostDown || since.elapsed() > UNREACHABLE_TIMEOUT {
                         return Err(FeedError::Unavailable(refusal.message));
                     }
-                    tracing::warn!(%refusal, "a job waits for its input");
+                    blixard_util::warn!(%refusal, "a job waits for its input");
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
             }

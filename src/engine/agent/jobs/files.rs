@@ -1,6 +1,6 @@
 //! Streams a job's working directory as a tar archive.
 
-use crate::engine::adapters::process::limits::FILES_DEPTH_MAX;
+use blixard_engine_adapters::process::limits::FILES_DEPTH_MAX;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;

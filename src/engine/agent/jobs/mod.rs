@@ -12,18 +12,18 @@ use super::inputs::InputStore;
 use super::secrets::KeyStore;
 use super::vm::record::VmRecords;
 use super::{AgentError, AgentOptions};
-use crate::engine::adapters::registry::AdapterAvailability;
-use crate::engine::adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
-use crate::engine::hypervisor::qemu::EXEC_SLOTS;
-use crate::engine::state::{
+use actor::{JobActor, PassOutcome, remove_attempts};
+use blixard_engine::{ChunkReader, Engine};
+use blixard_engine_adapters::registry::AdapterAvailability;
+use blixard_engine_adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
+use blixard_engine_hypervisor::qemu::EXEC_SLOTS;
+use blixard_engine_state::{
     Command, JOBS_PER_VM_MAX, JobId, JobReport, JobState, JobSummary, NodeId, Principal, State, VmId,
 };
-use crate::engine::{ChunkReader, Engine};
-use crate::text::{Code, Refusal};
-use crate::util::backoff::Backoff;
-use crate::util::mutants::{Mutant, injected};
-use crate::util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
-use actor::{JobActor, PassOutcome, remove_attempts};
+use blixard_text::{Code, Refusal};
+use blixard_util::backoff::Backoff;
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -288,7 +288,7 @@ async fn report_adapters(shared: &JobsShared, state: &State) {
         return;
     }
     if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
-        tracing::warn!(%refusal, "cannot report this node's adapters yet");
+        blixard_util::warn!(%refusal, "cannot report this node's adapters yet");
     }
 }
 
@@ -375,18 +375,18 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
 /// Kills the attempt and reports it lost, after the job's actor has failed too often. The job gets no new actor until
 /// this finishes.
 async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: String) {
-    tracing::error!(job = %id, failure, "the job's task failed repeatedly");
+    blixard_util::error!(job = %id, failure, "the job's task failed repeatedly");
     let mut backoff = GIVE_UP_BACKOFF;
     while let Err(reason) = kill_and_report_lost(shared, id, &failure).await {
         // The attempt may still be running, so it must not be restarted elsewhere yet.
-        tracing::error!(job = %id, reason, "cannot give up on the job yet");
+        blixard_util::error!(job = %id, reason, "cannot give up on the job yet");
         tokio::time::sleep(backoff.next_delay()).await;
     }
     let mut actors = shared.actors();
     let woken = actors.remove(&id).is_some_and(|changed| changed.notified().now_or_never().is_some());
     drop(actors);
     if woken && let Err(reason) = wake(shared, id) {
-        tracing::error!(job = %id, reason, "cannot start a new task for the job");
+        blixard_util::error!(job = %id, reason, "cannot start a new task for the job");
     }
     // This must come last: the caller is that task, and forgetting the name ends it.
     shared.supervisor.upgrade().iter().for_each(|supervisor| supervisor.forget(task));

@@ -3,9 +3,9 @@
 //! Each voter submits by its own clock, and cluster time follows the majority. The runs that a schedule produces are
 //! submitted in the same entry.
 
-use crate::engine::Engine;
-use crate::engine::state::job::schedule::DueRuns;
-use crate::engine::state::{Command, JobId, NodeId, NodeRole, Principal, State};
+use blixard_engine::Engine;
+use blixard_engine_state::job::schedule::DueRuns;
+use blixard_engine_state::{Command, JobId, NodeId, NodeRole, Principal, State};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
                 }
                 let commands = due_commands(&engine.state());
                 if let Err(refusal) = engine.submit(Principal::Agent, commands).await {
-                    tracing::debug!(%refusal, "cannot report that a job is due");
+                    blixard_util::debug!(%refusal, "cannot report that a job is due");
                 }
             }
             changed = changes.changed() => if changed.is_err() { return Ok(()) },

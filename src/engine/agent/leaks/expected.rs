@@ -1,12 +1,12 @@
 //! Derives from the replicated state which resources must or may exist on a node. Pure.
 
 use super::compare::{Expected, Kind, Owner};
-use crate::engine::adapters::SIMULATED;
-use crate::engine::agent::network;
-use crate::engine::agent::vm::disk::{DISK, layers, shared_name};
-use crate::engine::host::net::{Names, inventory};
-use crate::engine::hypervisor::qemu::CONTROL_SOCKETS;
-use crate::engine::state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
+use crate::network;
+use crate::vm::disk::{DISK, layers, shared_name};
+use blixard_engine_adapters::SIMULATED;
+use blixard_engine_host::net::{Names, inventory};
+use blixard_engine_hypervisor::qemu::CONTROL_SOCKETS;
+use blixard_engine_state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

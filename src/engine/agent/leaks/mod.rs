@@ -13,8 +13,8 @@ mod expected;
 mod scan;
 
 use super::AgentShared;
-use crate::text::Refusal;
-use crate::util::blocking;
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use compare::{Difference, Finding, compare, confirm};
 use std::sync::Arc;
 use std::time::Duration;

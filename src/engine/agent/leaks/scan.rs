@@ -5,14 +5,14 @@
 
 use super::compare::{Found, Inventory, Kind, Owner};
 use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS, SHARED};
-use crate::engine::adapters::process::{SHIMS_CGROUP, cgroup_of};
-use crate::engine::adapters::vm::pool::is_warm_dir;
-use crate::engine::agent::vm::disk::layers::{bases, is_layer};
-use crate::engine::agent::vm::disk::{DISK, shared_bases};
-use crate::engine::agent::{AgentShared, disk_markers_dir};
-use crate::engine::host::ServiceMode;
-use crate::engine::host::net::{Names, inventory};
-use crate::util::blocking;
+use crate::vm::disk::layers::{bases, is_layer};
+use crate::vm::disk::{DISK, shared_bases};
+use crate::{AgentShared, disk_markers_dir};
+use blixard_engine_adapters::process::{SHIMS_CGROUP, cgroup_of};
+use blixard_engine_adapters::vm::pool::is_warm_dir;
+use blixard_engine_host::ServiceMode;
+use blixard_engine_host::net::{Names, inventory};
+use blixard_util::blocking;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use rustix::io::Errno;

@@ -1,9 +1,9 @@
 //! Clock offset: how far this host's wall clock is from the leader's. It is only shown to operators; no decision
 //! depends on it.
 
-use crate::engine::Engine;
-use crate::engine::host::fence_deadline::LeaseTerm;
-use crate::util::clock::{DRIFT_MAX_MS, system_millis};
+use blixard_engine::Engine;
+use blixard_engine_host::fence_deadline::LeaseTerm;
+use blixard_util::clock::{DRIFT_MAX_MS, system_millis};
 use std::fmt;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -6,10 +6,10 @@
 //! never expires for other nodes before it expires for its holder. An observer whose host is suspended waits longer
 //! still.
 
-use crate::engine::Engine;
-use crate::engine::log::Role;
-use crate::engine::state::{Command, Lease, NodeId, Principal, State};
-use crate::util::mutants::{Mutant, injected};
+use blixard_engine::Engine;
+use blixard_engine_log::Role;
+use blixard_engine_state::{Command, Lease, NodeId, Principal, State};
+use blixard_util::mutants::{Mutant, injected};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -94,7 +94,7 @@ pub(crate) async fn watch(
         for (node, counter) in overdue.iter().filter(|_| should_expire) {
             let expire = Command::LeaseExpire { node: *node, counter: *counter };
             if let Err(refusal) = engine.submit(Principal::Agent, vec![expire]).await {
-                tracing::warn!(%node, %refusal, "cannot report an expired lease; retrying");
+                blixard_util::warn!(%node, %refusal, "cannot report an expired lease; retrying");
             }
         }
         // The leader retries rejected expiries. A follower has nothing to do: if it becomes the leader, other nodes'
@@ -111,8 +111,8 @@ pub(crate) async fn watch(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Entry, EntryId, NodeVerb};
-    use crate::util::clock::HybridTime;
+    use blixard_engine_state::{Entry, EntryId, NodeVerb};
+    use blixard_util::clock::HybridTime;
 
     fn apply(state: &mut State, node: u64, by: Principal, command: Command) {
         let last = state.nodes.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
@@ -133,17 +133,17 @@ mod tests {
             node: text("alpha"),
             admin: text("root"),
             admin_uid: 0,
-            rules: Some(crate::engine::state::ENTRY_FORMAT),
+            rules: Some(blixard_engine_state::ENTRY_FORMAT),
         };
         apply(&mut state, 1, Principal::Agent, init);
-        let (secret_sha256, role) = ([7; 32], crate::engine::state::NodeRole::Voter);
+        let (secret_sha256, role) = ([7; 32], blixard_engine_state::NodeRole::Voter);
         let invite = Command::InviteNew { secret_sha256, role, expires_ms: 2_000_000 };
         apply(&mut state, 1, Principal::User(text("root")), invite);
         let join = Command::NodeJoin {
             secret_sha256,
             name: text("beta"),
             address: text("beta!5640"),
-            entry_format: crate::engine::state::ENTRY_FORMAT,
+            entry_format: blixard_engine_state::ENTRY_FORMAT,
             release: text("1"),
         };
         apply(&mut state, 1, Principal::Agent, join);

@@ -5,9 +5,9 @@ pub mod expiry;
 pub(super) mod renew;
 
 use super::{AgentError, AgentOptions};
-use crate::engine::Engine;
-use crate::engine::host::HostParts;
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_engine::Engine;
+use blixard_engine_host::HostParts;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use clock_offset::ClockOffset;
 use renew::LeaseHolder;
 use std::sync::Arc;

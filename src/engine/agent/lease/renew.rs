@@ -9,13 +9,13 @@
 //! deadline before a bounded renewal is submitted.
 
 use super::expiry::LeaseOptions;
-use crate::engine::Engine;
-use crate::engine::host::fence_deadline::{DeadlineFile, LeaseTerm};
-use crate::engine::host::{BootClock, DeadlineDir, HostError, HostParts};
-use crate::engine::hypervisor::FenceSpec;
-use crate::engine::state::{Command, Lease, NodeId, Principal, State};
-use crate::text::Code;
-use crate::util::mutants::{Mutant, injected};
+use blixard_engine::Engine;
+use blixard_engine_host::fence_deadline::{DeadlineFile, LeaseTerm};
+use blixard_engine_host::{BootClock, DeadlineDir, HostError, HostParts};
+use blixard_engine_hypervisor::FenceSpec;
+use blixard_engine_state::{Command, Lease, NodeId, Principal, State};
+use blixard_text::Code;
+use blixard_util::mutants::{Mutant, injected};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -168,14 +168,14 @@ impl LeaseHolder {
         if let Some(deadline_file) = file.as_mut()
             && let Err(error) = deadline_file.write(term)
         {
-            tracing::error!(file = %deadline_file.path().display(), %error,
+            blixard_util::error!(file = %deadline_file.path().display(), %error,
                 "cannot publish the renewed deadline to the fences");
             return;
         }
         if needs_mark {
             match file.as_mut().map_or(Ok(()), |deadline_file| deadline_file.set_unbounded(true)) {
                 Ok(()) => self.is_unbounded.store(true, Ordering::Relaxed),
-                Err(error) => tracing::error!(%error, "cannot publish the unbounded lease to the fences"),
+                Err(error) => blixard_util::error!(%error, "cannot publish the unbounded lease to the fences"),
             }
         }
         self.term.send_replace(term);
@@ -222,7 +222,7 @@ impl LeaseHolder {
     /// Renews the lease once, and returns the delay until the next renewal.
     async fn renew(&self, engine: &Engine, counter: u64, is_unbounded: bool) -> Duration {
         if !is_unbounded && let Err(error) = self.revoke_unbounded() {
-            tracing::error!(%error, "cannot put the fences back on a deadline; retrying");
+            blixard_util::error!(%error, "cannot put the fences back on a deadline; retrying");
             return RETRY_DELAY;
         }
         let (started, started_ns) = (Instant::now(), self.clock.now_ns());
@@ -241,7 +241,7 @@ impl LeaseHolder {
             // An earlier renewal committed late.
             Err(refusal) if refusal.code == Code::Stale => Duration::ZERO,
             Err(refusal) => {
-                tracing::warn!(%refusal, "lease renewal failed; retrying");
+                blixard_util::warn!(%refusal, "lease renewal failed; retrying");
                 RETRY_DELAY.min(Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE)
             }
         }

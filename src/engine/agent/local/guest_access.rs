@@ -1,11 +1,11 @@
 //! [`GuestAccess`] for the VMs that this agent runs.
 
-use crate::engine::GuestAccess;
-use crate::engine::agent::Agent;
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::state::VmId;
-use crate::guest::client::GuestClient;
-use crate::text::Refusal;
+use crate::Agent;
+use blixard_engine::GuestAccess;
+use blixard_engine_hypervisor::HypervisorError;
+use blixard_engine_state::VmId;
+use blixard_guest::client::GuestClient;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
 //! [`LocalJobs`] for the attempts that this agent runs.
 
-use crate::engine::ChunkReader;
-use crate::engine::adapters::{JobOutput, OutputStream};
-use crate::engine::agent::Agent;
-use crate::engine::local::LocalJobs;
-use crate::engine::state::JobId;
-use crate::text::Refusal;
+use crate::Agent;
+use blixard_engine::ChunkReader;
+use blixard_engine::local::LocalJobs;
+use blixard_engine_adapters::{JobOutput, OutputStream};
+use blixard_engine_state::JobId;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 
 impl LocalJobs for Agent {

@@ -1,4 +1,4 @@
-//! The agent's implementations of the traits in [`crate::engine::local`].
+//! The agent's implementations of the traits in [`blixard_engine::local`].
 
 mod guest_access;
 mod jobs;

@@ -1,11 +1,11 @@
 //! [`LocalNode`] for this agent's node.
 
-use crate::engine::agent::{Agent, leaks, metrics, stats};
-use crate::engine::host::process;
-use crate::engine::local::host_metrics::HostMetrics;
-use crate::engine::local::usage::HostUsageRow;
-use crate::engine::local::{LocalNode, StatLines};
-use crate::text::Refusal;
+use crate::{Agent, leaks, metrics, stats};
+use blixard_engine::local::host_metrics::HostMetrics;
+use blixard_engine::local::usage::HostUsageRow;
+use blixard_engine::local::{LocalNode, StatLines};
+use blixard_engine_host::process;
+use blixard_text::Refusal;
 use futures::future::BoxFuture;
 
 impl LocalNode for Agent {
@@ -59,7 +59,7 @@ impl LocalNode for Agent {
         for task in shared.supervisor.upgrade().map(|s| s.status_lines()).unwrap_or_default() {
             line("task", task);
         }
-        crate::util::task::status_lines().into_iter().for_each(|task| line("task", task));
+        blixard_util::task::status_lines().into_iter().for_each(|task| line("task", task));
         lines
     }
 

@@ -1,14 +1,14 @@
 //! [`LocalVms`] for the VMs that this agent runs.
 
-use crate::engine::ChunkReader;
-use crate::engine::agent::vm::disk;
-use crate::engine::agent::{Agent, stats};
-use crate::engine::hypervisor::{Console, HypervisorError};
-use crate::engine::local::usage::VmUsageRow;
-use crate::engine::local::vm_disks::VmDisks;
-use crate::engine::local::{LocalVms, PortCheck, StatLines};
-use crate::engine::state::VmId;
-use crate::text::Refusal;
+use crate::vm::disk;
+use crate::{Agent, stats};
+use blixard_engine::ChunkReader;
+use blixard_engine::local::usage::VmUsageRow;
+use blixard_engine::local::vm_disks::VmDisks;
+use blixard_engine::local::{LocalVms, PortCheck, StatLines};
+use blixard_engine_hypervisor::{Console, HypervisorError};
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 

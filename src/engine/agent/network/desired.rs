@@ -1,10 +1,10 @@
 //! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
 use super::overlay;
-use crate::engine::agent::vm::start::mac;
-use crate::engine::host::net::{AllowedPort, Guest, HostNames, Pool, Port, Topology, Transport};
-use crate::engine::state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
-use crate::ipam::PoolServices;
+use crate::vm::start::mac;
+use blixard_engine_host::net::{AllowedPort, Guest, HostNames, Pool, Port, Topology, Transport};
+use blixard_engine_state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
+use blixard_ipam::PoolServices;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 

@@ -11,15 +11,15 @@ mod user_mode;
 pub(super) use taps::tap_lost;
 
 use super::{AgentOptions, AgentShared};
-use crate::engine::PortCheck;
-use crate::engine::host::net::{DOMAIN, PortError, Report, ServiceMode, Services, Topology};
-use crate::engine::host::{HostError, HostParts};
-use crate::engine::hypervisor::{HypervisorError, Nic};
-use crate::engine::state::{NodeId, PortForward, State, VmId};
-use crate::ipam::Pool;
-use crate::text::{Code, Refusal};
-use crate::util::backoff::Backoff;
-use crate::util::supervisor::RestartPolicy;
+use blixard_engine::PortCheck;
+use blixard_engine_host::net::{DOMAIN, PortError, Report, ServiceMode, Services, Topology};
+use blixard_engine_host::{HostError, HostParts};
+use blixard_engine_hypervisor::{HypervisorError, Nic};
+use blixard_engine_state::{NodeId, PortForward, State, VmId};
+use blixard_ipam::Pool;
+use blixard_text::{Code, Refusal};
+use blixard_util::backoff::Backoff;
+use blixard_util::supervisor::RestartPolicy;
 use desired::DesiredNetwork;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -79,7 +79,7 @@ impl NetworkReconciler {
         let own_ports = topology.guests.values().flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
         shared.network.status.send_modify(|status| {
             for warning in report.warnings.iter().filter(|warning| !status.report.warnings.contains(warning)) {
-                tracing::warn!("{warning}");
+                blixard_util::warn!("{warning}");
             }
             *status = PassStatus { request, report, own_ports };
         });

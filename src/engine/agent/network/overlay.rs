@@ -1,9 +1,9 @@
 //! Derives from the replicated state where the cluster's nodes and running VMs are, for overlay pools.
 
-use crate::engine::agent::vm::start::mac_bytes;
-use crate::engine::host::net::{Endpoint, Overlay, Segment};
-use crate::engine::state::{NodeId, ObjectKind, State, Vm};
-use crate::ipam::{Attachment, Pool};
+use crate::vm::start::mac_bytes;
+use blixard_engine_host::net::{Endpoint, Overlay, Segment};
+use blixard_engine_state::{NodeId, ObjectKind, State, Vm};
+use blixard_ipam::{Attachment, Pool};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -3,9 +3,9 @@
 //! A notification may be older than the process, so it only makes the VM a suspect. The actor then checks the tap that
 //! its own process was given.
 
-use crate::engine::agent::AgentShared;
-use crate::engine::host::net::{ServiceMode, TapWatch, link_exists};
-use crate::engine::state::VmId;
+use crate::AgentShared;
+use blixard_engine_host::net::{ServiceMode, TapWatch, link_exists};
+use blixard_engine_state::VmId;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) async fn watch(shared: &AgentShared) -> Infallible {
     let watch = loop {
         match TapWatch::open(&options.names) {
             Ok(watch) => break watch,
-            Err(error) => tracing::warn!(error = %error.0, "cannot watch for deleted taps; retrying"),
+            Err(error) => blixard_util::warn!(error = %error.0, "cannot watch for deleted taps; retrying"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     };
@@ -46,7 +46,7 @@ pub(super) fn inspect(shared: &AgentShared, vm: VmId) {
 }
 
 /// Resolves when the tap of this VM's process is gone. Cancel safe.
-pub(in crate::engine::agent) async fn tap_lost(shared: &AgentShared, vm: VmId) {
+pub(crate) async fn tap_lost(shared: &AgentShared, vm: VmId) {
     let suspects = &shared.network.tap_suspects;
     let mut changes = suspects.subscribe();
     loop {

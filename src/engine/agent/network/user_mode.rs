@@ -2,10 +2,10 @@
 //!
 //! Nothing else reaches such a guest, so `allow=` is enforced by forwarding only the ports that it opens to everyone.
 
-use crate::engine::agent::AgentShared;
-use crate::engine::host::net::{AllowedPort, Port, Report, Topology};
-use crate::engine::hypervisor::{HypervisorError, VmProcessId};
-use crate::engine::state::VmId;
+use crate::AgentShared;
+use blixard_engine_host::net::{AllowedPort, Port, Report, Topology};
+use blixard_engine_hypervisor::{HypervisorError, VmProcessId};
+use blixard_engine_state::VmId;
 use std::collections::BTreeMap;
 
 /// QEMU makes a guest's connections as an ordinary program of the host.
@@ -82,7 +82,7 @@ pub(super) fn check_sources(ports: &[Port], allowed: &[AllowedPort]) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::agent::network::desired;
+    use crate::network::desired;
 
     #[test]
     fn a_port_is_forwarded_only_if_it_is_open_to_all() {

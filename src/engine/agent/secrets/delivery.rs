@@ -2,13 +2,13 @@
 
 use super::envelope;
 use super::key_store::KeyStore;
-use crate::engine::adapters::AdapterError;
-use crate::engine::adapters::secrets::AttemptSecret;
-use crate::engine::keyring::Plaintext;
-use crate::engine::state::job::spec::JobSecret;
-use crate::engine::state::secret::Secret;
-use crate::engine::state::{Job, State};
-use crate::text::{Code, Refusal};
+use blixard_engine::keyring::Plaintext;
+use blixard_engine_adapters::AdapterError;
+use blixard_engine_adapters::secrets::AttemptSecret;
+use blixard_engine_state::job::spec::JobSecret;
+use blixard_engine_state::secret::Secret;
+use blixard_engine_state::{Job, State};
+use blixard_text::{Code, Refusal};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +19,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const VARIABLE_BYTES_MAX: usize = 16 << 10;
 
 /// The values for an attempt. The error is [`AdapterError::Failed`] if another attempt may succeed.
-pub(in crate::engine::agent) async fn job_secrets(
-    store: Option<&KeyStore>,
-    job: &Job,
-) -> Result<Vec<AttemptSecret>, AdapterError> {
+pub(crate) async fn job_secrets(store: Option<&KeyStore>, job: &Job) -> Result<Vec<AttemptSecret>, AdapterError> {
     let (mut secrets, mut variable_bytes) = (Vec::new(), 0);
     for JobSecret { variable, name, as_file } in &job.spec.secrets {
         let store = store.ok_or_else(|| AdapterError::Failed("this node has no key store".to_owned()))?;
@@ -46,11 +43,7 @@ pub(in crate::engine::agent) async fn job_secrets(
 }
 
 /// The value of a secret that this user may use.
-pub(in crate::engine::agent) async fn open_secret(
-    store: &KeyStore,
-    user: &str,
-    name: &str,
-) -> Result<Plaintext, Refusal> {
+pub(crate) async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Result<Plaintext, Refusal> {
     store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
     // The secret may have been deleted, or the user's rights reduced, since the job was created.
     let secret: Arc<Secret> = store.engine.state().secret_for(user, name)?.clone();

@@ -2,8 +2,8 @@
 //!
 //! The authenticated context names the secret and the chunk's position, so ciphertext that is moved does not open.
 
-use crate::engine::keyring::{CryptoError, Key, KeyRing, Plaintext};
-use crate::engine::state::secret::{SealedValue, Secret, SecretVerb, WrappedKey};
+use blixard_engine::keyring::{CryptoError, Key, KeyRing, Plaintext};
+use blixard_engine_state::secret::{SealedValue, Secret, SecretVerb, WrappedKey};
 
 fn key_context(secret: &Secret, upload: u64) -> String {
     format!("secret {} {} upload {upload}", secret.id, secret.name)

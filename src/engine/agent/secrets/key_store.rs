@@ -2,11 +2,11 @@
 //!
 //! The file is read at each use, so damage is noticed, and a repair takes effect, without a restart.
 
-use crate::engine::Engine;
-use crate::engine::keyring::{CryptoError, Key, KeyFileError, KeyRing};
-use crate::engine::state::{Command, KeyVerb, NodeId, Principal, Reply, State};
-use crate::text::{Code, Refusal};
-use crate::util::blocking;
+use blixard_engine::Engine;
+use blixard_engine::keyring::{Key, KeyFileError, KeyRing};
+use blixard_engine_state::{Command, KeyVerb, NodeId, Principal, Reply, State};
+use blixard_text::{Code, Refusal};
+use blixard_util::blocking;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,18 +29,6 @@ pub struct KeyStore {
     update_lock: Mutex<()>,
     /// The problem with the file at its last use.
     fault: std::sync::Mutex<Option<String>>,
-}
-
-impl From<CryptoError> for Refusal {
-    fn from(error: CryptoError) -> Refusal {
-        Refusal::fault(error.to_string())
-    }
-}
-
-impl From<KeyFileError> for Refusal {
-    fn from(error: KeyFileError) -> Refusal {
-        Refusal::fault(error.to_string())
-    }
 }
 
 impl KeyStore {
@@ -145,7 +133,7 @@ impl KeyStore {
         if self.fetch_missing(&state, &mut ring).await {
             if let Some(error) = damage.take() {
                 let aside = self.path.with_extension("key.damaged");
-                tracing::warn!(%error, aside = %aside.display(), "replacing the key file with other nodes' keys");
+                blixard_util::warn!(%error, aside = %aside.display(), "replacing the key file with other nodes' keys");
                 let renamed = std::fs::rename(&self.path, aside);
                 renamed.map_err(|source| KeyFileError::Io { path: self.path.clone(), source })?;
             }
@@ -177,7 +165,7 @@ impl KeyStore {
                         has_gained |= !new.is_empty();
                         new.into_iter().for_each(|key| ring.insert(key));
                     }
-                    Err(refusal) => tracing::warn!(node = %holder.name, %refusal, "cannot fetch the cluster keys"),
+                    Err(refusal) => blixard_util::warn!(node = %holder.name, %refusal, "cannot fetch the cluster keys"),
                 }
             }
         }

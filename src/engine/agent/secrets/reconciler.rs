@@ -4,10 +4,10 @@
 use super::envelope;
 use super::key_store::KeyStore;
 use super::state_envelope::StateKey;
-use crate::engine::keyring::{Key, KeyRing};
-use crate::engine::state::{Command, NodeId, ObjectKind, Principal, Reply, State, TofuVerb};
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
+use blixard_engine::keyring::{Key, KeyRing};
+use blixard_engine_state::{Command, NodeId, ObjectKind, Principal, Reply, State, TofuVerb};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -47,7 +47,7 @@ impl KeyStore {
                     None
                 }
                 Err(refusal) => {
-                    tracing::warn!(%refusal, "cannot bring the cluster keys up to date; retrying");
+                    blixard_util::warn!(%refusal, "cannot bring the cluster keys up to date; retrying");
                     Some(Instant::now() + backoff.next_delay())
                 }
             };
@@ -109,7 +109,8 @@ fn rewraps(state: &State, ring: &KeyRing) -> Vec<Command> {
         let value = secret.value.as_ref()?;
         ring.get(&value.data_key.key_id).filter(|_| value.data_key.key_id != id)?;
         let verb = envelope::rewrap(ring, key, secret, value);
-        let verb = verb.inspect_err(|error| tracing::warn!(secret = %secret.name, %error, "cannot rewrap a value"));
+        let verb =
+            verb.inspect_err(|error| blixard_util::warn!(secret = %secret.name, %error, "cannot rewrap a value"));
         Some(Command::Secret { name: secret.name.clone(), verb: verb.ok()? })
     });
     commands.take(BATCH_MAX).collect()
@@ -122,7 +123,8 @@ fn state_rewraps(state: &State, ring: &KeyRing) -> Vec<Command> {
         ring.get(&version.data_key.key_id).filter(|_| version.data_key.key_id != id)?;
         let name = workspace.name.to_string();
         let data_key = StateKey::of(ring, &name, version).and_then(|data_key| data_key.wrapped_by(key));
-        let data_key = data_key.inspect_err(|error| tracing::warn!(workspace = %name, %error, "cannot rewrap a state"));
+        let data_key =
+            data_key.inspect_err(|error| blixard_util::warn!(workspace = %name, %error, "cannot rewrap a state"));
         Some(Command::Tofu { name, verb: TofuVerb::Rewrap { version: version.number, data_key: data_key.ok()? } })
     });
     commands.take(BATCH_MAX).collect()

@@ -3,10 +3,10 @@
 //! The authenticated context names the workspace, the state's hash and the part's position, so ciphertext that is moved
 //! does not open. The version's number cannot be part of it, because it is assigned after the encryption.
 
-use crate::engine::keyring::{CryptoError, Key, KeyRing, Plaintext};
-use crate::engine::state::secret::WrappedKey;
-use crate::engine::state::tofu::{StateSummary, Version};
-use crate::text::hex;
+use blixard_engine::keyring::{CryptoError, Key, KeyRing, Plaintext};
+use blixard_engine_state::secret::WrappedKey;
+use blixard_engine_state::tofu::{StateSummary, Version};
+use blixard_text::hex;
 
 /// The data key of one version.
 pub struct StateKey {

@@ -1,7 +1,7 @@
 //! The ring buffers that hold the last hour of usage.
 
-use crate::engine::local::usage::{HostUsageRow, UsageRow, VmUsageRow};
-use crate::engine::state::VmId;
+use blixard_engine::local::usage::{HostUsageRow, UsageRow, VmUsageRow};
+use blixard_engine_state::VmId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +10,7 @@ const KEEP_MS: u64 = 3_600_000;
 const ROWS_MAX: usize = (KEEP_MS / 1_000 / super::INTERVAL.as_secs()) as usize;
 
 #[derive(Default)]
-pub(in crate::engine::agent) struct UsageHistory(Mutex<Rings>);
+pub(crate) struct UsageHistory(Mutex<Rings>);
 
 #[derive(Default)]
 struct Rings {
@@ -36,15 +36,15 @@ impl UsageHistory {
         rings.newest = vms;
     }
 
-    pub(in crate::engine::agent) fn of_host(&self) -> Vec<HostUsageRow> {
+    pub(crate) fn of_host(&self) -> Vec<HostUsageRow> {
         self.rings().host.iter().copied().collect()
     }
 
-    pub(in crate::engine::agent) fn of_vm(&self, vm: VmId) -> Vec<VmUsageRow> {
+    pub(crate) fn of_vm(&self, vm: VmId) -> Vec<VmUsageRow> {
         self.rings().vms.get(&vm).into_iter().flatten().copied().collect()
     }
 
-    pub(in crate::engine::agent) fn newest_of_vms(&self) -> Vec<(VmId, VmUsageRow)> {
+    pub(crate) fn newest_of_vms(&self) -> Vec<(VmId, VmUsageRow)> {
         self.rings().newest.clone()
     }
 

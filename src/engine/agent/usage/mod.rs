@@ -7,9 +7,9 @@ pub(super) use history::UsageHistory;
 
 use super::metrics::{self, Errors};
 use super::{Agent, AgentShared};
-use crate::engine::host::stats;
-use crate::util::blocking;
-use crate::util::supervisor::{RestartPolicy, Supervisor};
+use blixard_engine_host::stats;
+use blixard_util::blocking;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use sample::Sample;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! One reading of the counters of the host and its VMs, and the rates between two readings.
 
-use crate::engine::host::stats::{CpuTicks, HostStats};
-use crate::engine::local::host_metrics::{DiskSpace, VmUsage};
-use crate::engine::local::usage::{HostUsageRow, VmUsageRow};
-use crate::engine::state::VmId;
+use blixard_engine::local::host_metrics::{DiskSpace, VmUsage};
+use blixard_engine::local::usage::{HostUsageRow, VmUsageRow};
+use blixard_engine_host::stats::{CpuTicks, HostStats};
+use blixard_engine_state::VmId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -62,8 +62,8 @@ impl Sample {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::host::stats::{DeviceStats, ProcessStats};
-    use crate::engine::hypervisor::DiskStats;
+    use blixard_engine_host::stats::{DeviceStats, ProcessStats};
+    use blixard_engine_hypervisor::DiskStats;
     use std::time::Duration;
 
     /// A VM's counters after this many seconds of a steady load.

@@ -1,12 +1,12 @@
 //! What a VM boots from on this host: its kernel or disk image, its CD-ROM, and its pinned machine type.
 
 use super::directory::DiskDir;
-use crate::engine::agent::AgentShared;
-use crate::engine::host::disks::Backing;
-use crate::engine::hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, LaunchSpec};
-use crate::engine::state::{DiskFormat, DiskImage, Firmware, State, Vm};
-use crate::engine::storage::blobs;
-use crate::util::atomic_file;
+use crate::AgentShared;
+use blixard_engine::storage::blobs;
+use blixard_engine_host::disks::Backing;
+use blixard_engine_hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, LaunchSpec};
+use blixard_engine_state::{DiskFormat, DiskImage, Firmware, State, Vm};
+use blixard_util::atomic_file;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

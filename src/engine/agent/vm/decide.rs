@@ -1,8 +1,8 @@
 //! The VM actor's decision function: a pure mapping from desired and observed state to the next step.
 
-use crate::engine::hypervisor::{VcpuState, VmExit};
-use crate::engine::state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, Vm, VmReport};
-use crate::util::mutants::{Mutant, injected};
+use blixard_engine_hypervisor::{VcpuState, VmExit};
+use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, Vm, VmReport};
+use blixard_util::mutants::{Mutant, injected};
 
 /// The state of the VM's process, as the actor observes it.
 #[derive(Debug, Clone, PartialEq, Eq)]

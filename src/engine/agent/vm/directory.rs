@@ -1,12 +1,12 @@
 //! A VM's directory, `DATA/vms/ID`, and the directory of its disk, which is the same one or is on shared storage.
 
 use super::resources::Resource;
-use crate::engine::agent::{AgentShared, disk_markers_dir};
-use crate::engine::host::files::ignore_missing;
-use crate::engine::hypervisor::qemu::disk_links::{self, LINKS_DIR};
-use crate::engine::state::{State, Vm, VmId};
-use crate::text::Refusal;
-use crate::util::blocking;
+use crate::{AgentShared, disk_markers_dir};
+use blixard_engine_host::files::ignore_missing;
+use blixard_engine_hypervisor::qemu::disk_links::{self, LINKS_DIR};
+use blixard_engine_state::{State, Vm, VmId};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -111,7 +111,7 @@ impl DiskDir {
         if self.is_shared
             && let Ok(Err(error)) = blocking::run(move || disk_links::remove_unused(&path)).await
         {
-            tracing::warn!(vm = %self.vm, %error, "cannot remove the links to deleted disk layers");
+            blixard_util::warn!(vm = %self.vm, %error, "cannot remove the links to deleted disk layers");
         }
     }
 }

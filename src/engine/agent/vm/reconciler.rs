@@ -6,13 +6,13 @@ use super::disk::{DISK, creation_marker, is_superseded, set_aside};
 use super::record::is_corrupt;
 use super::resources::Resource;
 use super::teardown::{kill_orphans, release, remove};
-use crate::engine::agent::condition::Condition;
-use crate::engine::agent::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{
+use crate::condition::Condition;
+use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
-use crate::util::supervisor::RestartPolicy;
+use blixard_util::supervisor::RestartPolicy;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -257,7 +257,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     let state = shared.engine.state();
     let Some(vm) = state.vms.get(id) else { return on_vm_deleted(shared, id) };
     if let Err(reason) = wake(shared, vm) {
-        tracing::error!(vm = %id, reason, "cannot start a new task for the vm");
+        blixard_util::error!(vm = %id, reason, "cannot start a new task for the vm");
     }
     if matches!(actors(shared).get(&id), Some(ActorSlot::Running(_))) {
         return;
@@ -266,7 +266,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     drop(state);
     let report = VmReport::Trouble { message: Condition::ActorGivenUp { reason: failure }.to_string() };
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
-        tracing::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");
+        blixard_util::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");
     }
 }
 
@@ -287,11 +287,13 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
             Ok(_) => {}
             // The actor retries the read. Until then, the VM's processes must not be killed as orphans.
             Err(error) if is_local(vm) && !is_corrupt(&error) => {
-                tracing::warn!(vm, %error, "cannot read the vm's record now");
+                blixard_util::warn!(vm, %error, "cannot read the vm's record now");
                 known.extend(shared.records.run_dirs(vm));
                 recorded.insert(vm);
             }
-            Err(error) => tracing::warn!(vm, %error, "the record is corrupt; treating the vm's processes as orphans"),
+            Err(error) => {
+                blixard_util::warn!(vm, %error, "the record is corrupt; treating the vm's processes as orphans")
+            }
         }
     }
     // Processes that survive are listed as leftovers.
@@ -302,7 +304,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
         if shared.records.vm_dir(vm).join(DISK).exists() {
             remove_if_exists(&creation_marker(shared, vm)).map_err(failed)?;
             let aside = set_aside(&shared.records, vm).map_err(failed)?;
-            tracing::warn!(vm, aside = %aside.display(),
+            blixard_util::warn!(vm, aside = %aside.display(),
                 "found the disk of a vm that is not in the log; moved it aside");
         }
     }
@@ -313,7 +315,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     };
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(is_garbage) {
         if let Err(reason) = remove(shared, vm).await {
-            tracing::warn!(vm, reason, "cleanup of a deleted or moved vm failed");
+            blixard_util::warn!(vm, reason, "cleanup of a deleted or moved vm failed");
             // An actor waits for a process that could not be killed, and then removes the rest.
             recorded.insert(vm);
         }

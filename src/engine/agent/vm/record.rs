@@ -3,8 +3,8 @@
 //! `DATA/vms/ID/record` is replaced atomically. It must survive a daemon restart but not a power failure, which kills
 //! the processes too, so it is not synced.
 
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::hypervisor::{LaunchSpec, VmExit, VmProcessId};
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_hypervisor::{LaunchSpec, VmExit, VmProcessId};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ impl VmRecords {
     pub(crate) fn write(&self, record: &VmRecord) -> io::Result<()> {
         let dir = self.vm_dir(record.machine.vm);
         let new = dir.join("record.new");
-        crate::util::disk_reserve::write(&new, serde_json::to_vec(record)?)?;
+        blixard_util::disk_reserve::write(&new, serde_json::to_vec(record)?)?;
         std::fs::rename(new, dir.join("record"))
     }
 

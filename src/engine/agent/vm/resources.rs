@@ -3,11 +3,11 @@
 //! A resource is plain data, so one that could not be released can be saved, shown and retried, even by a later run of
 //! the daemon. Release is idempotent.
 
-use crate::engine::host::files::ignore_missing;
-use crate::engine::host::{HostError, HostParts};
-use crate::engine::hypervisor::VmProcessId;
-use crate::util::atomic_file;
-use crate::util::blocking;
+use blixard_engine_host::files::ignore_missing;
+use blixard_engine_host::{HostError, HostParts};
+use blixard_engine_hypervisor::VmProcessId;
+use blixard_util::atomic_file;
+use blixard_util::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -105,7 +105,7 @@ impl Leftovers {
             Ok(text) => match serde_json::from_slice(&text) {
                 Ok(list) => list,
                 Err(error) => {
-                    tracing::error!(file = %file.display(), %error,
+                    blixard_util::error!(file = %file.display(), %error,
                         "the list of leftovers is corrupt; moving it aside");
                     std::fs::rename(&file, file.with_extension("damaged"))?;
                     Vec::new()
@@ -124,12 +124,12 @@ impl Leftovers {
             .map_err(io::Error::from)
             .and_then(|text| atomic_file::replace(&self.file, 0o600, &text));
         if let Err(error) = written {
-            tracing::error!(file = %self.file.display(), %error, "cannot save the list of leftovers");
+            blixard_util::error!(file = %self.file.display(), %error, "cannot save the list of leftovers");
         }
     }
 
     fn add(&self, resource: &Resource, error: &HostError) {
-        tracing::warn!(%resource, %error, "cannot release the resource; will retry");
+        blixard_util::warn!(%resource, %error, "cannot release the resource; will retry");
         self.change(|list| {
             list.retain(|(r, _)| r != resource);
             list.push((resource.clone(), error.to_string()));

@@ -7,12 +7,12 @@ use super::record::VmRecord;
 use super::resources::{Resource, StartGuard};
 use super::seed::Seed;
 use super::teardown::{SearchScope, kill_processes, remove_record};
-use crate::engine::agent::{AgentShared, network};
-use crate::engine::host::{HostError, Network};
-use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
-use crate::engine::state::{State, Vm};
-use crate::ipam::Attachment;
-use crate::text::hex;
+use crate::{AgentShared, network};
+use blixard_engine_host::{HostError, Network};
+use blixard_engine_hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
+use blixard_engine_state::{State, Vm};
+use blixard_ipam::Attachment;
+use blixard_text::hex;
 use sha2::{Digest, Sha256};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -77,7 +77,7 @@ pub(crate) async fn start(
     let killed = kill_processes(shared, vm, process.as_ref(), SearchScope::Everywhere).await;
     guard.undo().await;
     if let Err(reason) = &killed {
-        tracing::error!(vm, reason, "cannot kill the process of a failed start");
+        blixard_util::error!(vm, reason, "cannot kill the process of a failed start");
     }
     // Otherwise keep the record: it is the only way to find a process that is not listed as a leftover.
     if killed.is_ok() || !shared.leftovers.processes_of(vm).is_empty() {

@@ -3,13 +3,13 @@
 use super::disk::{self, DISK, creation_marker};
 use super::resources::{Leftovers, Resource};
 use super::seed;
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::condition::Condition;
-use crate::engine::host::HostParts;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::hypervisor::qemu::disk_links;
-use crate::engine::hypervisor::{Hypervisor, HypervisorError, VmProcessId};
-use crate::engine::state::{ActualState, VmId};
+use crate::AgentShared;
+use crate::condition::Condition;
+use blixard_engine_host::HostParts;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_hypervisor::qemu::disk_links;
+use blixard_engine_hypervisor::{Hypervisor, HypervisorError, VmProcessId};
+use blixard_engine_state::{ActualState, VmId};
 use std::path::{Path, PathBuf};
 
 /// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
@@ -77,7 +77,7 @@ pub(crate) async fn kill_orphans(
         }
         let of_vm = |run_dir: &Path| run_dir.parent().and_then(|p| p.file_name()?.to_str()?.parse().ok());
         let processes = found.iter().map(|(record, run_dir)| {
-            tracing::warn!(pid = record.pid, run_dir = %run_dir.display(), "killing a process that is in no record");
+            blixard_util::warn!(pid = record.pid, run_dir = %run_dir.display(), "killing a process that is in no record");
             // The run directory is DATA/vms/ID/GENERATION.
             Resource::process(of_vm(run_dir).unwrap_or(0), record)
         });
@@ -93,7 +93,7 @@ pub(crate) async fn kill_orphans(
 
 pub(super) fn remove_record(shared: &AgentShared, vm: u64) {
     if let Err(error) = shared.records.remove(vm) {
-        tracing::warn!(vm, %error, "cannot remove the record; the next start will find that nothing is running");
+        blixard_util::warn!(vm, %error, "cannot remove the record; the next start will find that nothing is running");
     }
 }
 

@@ -5,9 +5,9 @@
 
 use super::qcow2::{self, Header};
 use super::{Backing, set_owner, usable_bytes};
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::host::sandbox::{Sandbox, SandboxError};
-use crate::util::blocking;
+use crate::files::remove_if_exists;
+use crate::sandbox::{Sandbox, SandboxError};
+use blixard_util::blocking;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io;
@@ -21,18 +21,18 @@ const OUTPUT: &str = "/output";
 
 /// The files that make up a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Chain {
+pub struct Chain {
     /// The image under the first layer, and how that layer's header names it.
-    pub(crate) image: Option<(PathBuf, Backing)>,
+    pub image: Option<(PathBuf, Backing)>,
     /// The qcow2 files, oldest first. They are in one directory, and none is smaller than the one before it.
-    pub(crate) layers: Vec<PathBuf>,
+    pub layers: Vec<PathBuf>,
     /// The uid and gid that own the layers.
-    pub(crate) owner: Option<(u32, u32)>,
+    pub owner: Option<(u32, u32)>,
 }
 
 impl Chain {
     /// How a header names the top of the first `depth` layers. At depth 0 that is the image.
-    pub(crate) fn backing(&self, depth: usize) -> Option<Backing> {
+    pub fn backing(&self, depth: usize) -> Option<Backing> {
         match self.layers.iter().take(depth).next_back() {
             Some(layer) => Some(Backing { name: file_name(layer).to_owned(), format: "qcow2".to_owned() }),
             None => self.image.as_ref().map(|(_, backing)| backing.clone()),
@@ -40,21 +40,21 @@ impl Chain {
     }
 
     /// The size of the disk as a guest sees it.
-    pub(crate) fn virtual_bytes(&self) -> io::Result<u64> {
+    pub fn virtual_bytes(&self) -> io::Result<u64> {
         let header = Header::read(self.layers.last().ok_or(io::ErrorKind::NotFound)?)?;
         let header = header.filter(|header| !header.has_data_file);
         header.map(|header| header.virtual_bytes).ok_or_else(|| io::Error::other("its qcow2 header is corrupt"))
     }
 
     /// Copies the whole disk to a new, self-contained file. Locks are off, so that the copy cannot prevent a start.
-    pub(crate) async fn convert(&self, format: &str, to: &Path) -> io::Result<()> {
+    pub async fn convert(&self, format: &str, to: &Path) -> io::Result<()> {
         self.create_output(to)?;
         self.qemu_img(&["convert", "-O", format, &format!("json:{}", self.as_qemu_json()), OUTPUT], to).await
     }
 
     /// Creates an overlay of the first `onto` layers that reads like the first `view` layers. It is as large as the
     /// whole chain, and reads as zeros beyond the end of the view.
-    pub(crate) async fn write_difference(&self, view: usize, onto: usize, to: &Path) -> io::Result<()> {
+    pub async fn write_difference(&self, view: usize, onto: usize, to: &Path) -> io::Result<()> {
         self.check_headers()?;
         self.create_output(to)?;
         let (bytes, backing) = (self.virtual_bytes()?.to_string(), self.backing(view));
@@ -69,7 +69,7 @@ impl Chain {
 
     /// Copies into the last layer what shows through it from the one below, which can then be deleted. The disk reads
     /// the same at every moment, with the lower layer in it.
-    pub(crate) async fn absorb_lower_layer(&self) -> io::Result<()> {
+    pub async fn absorb_lower_layer(&self) -> io::Result<()> {
         let (upper, rest) = self.layers.split_last().ok_or(io::ErrorKind::NotFound)?;
         Chain { layers: rest.to_vec(), ..self.clone() }.check_headers()?;
         // An interrupted run may have changed the header before it had flushed the data.
@@ -144,7 +144,7 @@ fn backing_options(backing: Option<&Backing>) -> Vec<&str> {
 }
 
 /// Flushes a file or a directory to stable storage.
-pub(crate) async fn sync(path: &Path) -> io::Result<()> {
+pub async fn sync(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     blocking::run(move || file.sync_all()).await.map_err(io::Error::other)?
 }

@@ -4,8 +4,8 @@
 //! from a sandbox: an offset in it is only ever used to read the file itself.
 
 use super::qcow2::{HEADER_BYTES, Header};
-use crate::text::chunk_request::{CHUNK_BYTES, ChunkRequest, SEGMENT_BYTES};
-use crate::text::hex;
+use blixard_text::chunk_request::{CHUNK_BYTES, ChunkRequest, SEGMENT_BYTES};
+use blixard_text::hex;
 use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io;
@@ -32,7 +32,7 @@ pub struct ChunkedDisk {
 }
 
 impl ChunkedDisk {
-    pub(crate) fn new(file: File, reader_slot: OwnedSemaphorePermit) -> io::Result<ChunkedDisk> {
+    pub fn new(file: File, reader_slot: OwnedSemaphorePermit) -> io::Result<ChunkedDisk> {
         let mut start = [0; HEADER_BYTES];
         file.read_exact_at(&mut start, 0)?;
         let is_plain = |header: &Header| header.cluster_bits == CLUSTER_BITS && !header.has_extended_l2;

@@ -1,8 +1,8 @@
 //! Writable disks: qcow2 files in the VM's directory. They persist across starts and are deleted with the VM.
 
-pub(crate) mod chain;
+pub mod chain;
 pub mod chunked;
-pub(crate) mod format;
+pub mod format;
 pub mod qcow2;
 
 use super::HostError;
@@ -10,9 +10,9 @@ use super::command::{PROGRAM_TIMEOUT, run};
 use super::files::remove_if_exists;
 use super::sandbox::Sandbox;
 use super::sparse::{self, SparseWriter};
-use crate::text::size;
-use crate::util::blocking;
 use async_trait::async_trait;
+use blixard_text::size;
+use blixard_util::blocking;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
@@ -102,12 +102,12 @@ const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
 
 /// How much a copy of a disk may take on the file system of this file.
-pub(crate) fn usable_bytes(path: &Path) -> io::Result<u64> {
+pub fn usable_bytes(path: &Path) -> io::Result<u64> {
     sparse::usable_bytes(&File::open(path)?, RESERVED_FREE_BYTES)
 }
 
 /// Checks that a disk that takes `bytes` fits into this directory.
-pub(crate) fn check_space(dir: &Path, bytes: u64) -> Result<(), HostError> {
+pub fn check_space(dir: &Path, bytes: u64) -> Result<(), HostError> {
     let usable = usable_bytes(dir).map_err(|error| HostError::io(dir.display(), error))?;
     if bytes <= usable {
         return Ok(());
@@ -120,12 +120,12 @@ pub(crate) fn check_space(dir: &Path, bytes: u64) -> Result<(), HostError> {
 }
 
 /// The space that a file takes.
-pub(crate) fn stored_bytes(file: &Path) -> u64 {
+pub fn stored_bytes(file: &Path) -> u64 {
     file.metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
 }
 
 /// Writes the stream to a new sparse file and syncs it. Returns its size.
-pub(crate) async fn write_sparse<E: From<HostError>>(
+pub async fn write_sparse<E: From<HostError>>(
     path: &Path,
     mut chunks: BoxStream<'_, Result<Bytes, E>>,
 ) -> Result<u64, E> {
@@ -167,7 +167,7 @@ fn header(path: &Path) -> Result<Option<Header>, HostError> {
 }
 
 /// Makes a disk private to the user that its VM runs as.
-pub(crate) fn set_owner(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+pub fn set_owner(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     let (uid, gid) = owner.unzip();
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
     std::os::unix::fs::chown(path, uid, gid)

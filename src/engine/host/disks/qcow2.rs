@@ -1,6 +1,6 @@
 //! The header of a qcow2 file (QEMU's docs/interop/qcow2).
 
-use crate::text::{Refusal, size};
+use blixard_text::{Refusal, size};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;

@@ -3,7 +3,7 @@
 use super::names::{DEVICE_PREFIX, GATEWAY_MAC, Names};
 use super::tap::{self, TUN};
 use super::{Net, Network, blocking, host_bridge, links, sysctl};
-use crate::engine::host::HostError;
+use crate::HostError;
 use async_trait::async_trait;
 use ipnetwork::IpNetwork;
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ fn take_gateway_mac(bridge: &str) -> Result<(), HostError> {
 pub(super) fn configure(setting: &str, value: &str, consequence: &str) -> Result<(), HostError> {
     match sysctl::write(setting, value) {
         Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
-            tracing::warn!(setting, "{consequence}: set it to {value}");
+            blixard_util::warn!(setting, "{consequence}: set it to {value}");
             Ok(())
         }
         written => written.map_err(|error| sysctl::failed(setting, &error)),

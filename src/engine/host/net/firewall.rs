@@ -2,9 +2,9 @@
 
 use super::names::Names;
 use super::netlink::{Message, Subscription, attribute};
-use crate::engine::host::HostError;
-use crate::engine::host::command::run;
-use crate::engine::host::files::is_out_of_descriptors;
+use crate::HostError;
+use crate::command::run;
+use crate::files::is_out_of_descriptors;
 use rustix::net::netlink::NETFILTER;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -115,7 +115,7 @@ impl Firewall {
         .concat();
         // A repair must work on a full disk too.
         if std::fs::read_to_string(&self.script).ok().as_ref() != Some(&script) {
-            crate::util::disk_reserve::write(&self.script, script)
+            blixard_util::disk_reserve::write(&self.script, script)
                 .map_err(|error| HostError::io(self.script.display(), error))?;
         }
         run("nft", &["--file", &self.script.to_string_lossy()]).await.map(drop)
@@ -130,7 +130,7 @@ impl Firewall {
     fn check_changes(&mut self) {
         let (senders, complete) = self.drain();
         if (!senders.is_empty() || !complete) && self.loaded.take().is_some() {
-            tracing::warn!(table = self.table, "another program changed the firewall rules; restoring them");
+            blixard_util::warn!(table = self.table, "another program changed the firewall rules; restoring them");
         }
     }
 

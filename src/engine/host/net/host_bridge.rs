@@ -1,7 +1,7 @@
 //! Attaches taps to a bridge that the host's administrator owns, without changing that bridge.
 
 use super::links::{self, Link};
-use crate::engine::host::HostError;
+use crate::HostError;
 
 /// A bridge without an address of its own takes the lowest one of its ports. This is the highest unicast address.
 const TAP_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];

@@ -9,8 +9,8 @@ use super::ruleset::Ruleset;
 use super::sysctl::EnabledForwarding;
 use super::topology::Topology;
 use super::{blocking, links};
-use crate::engine::host::HostError;
-use crate::engine::host::command::run;
+use crate::HostError;
+use crate::command::run;
 use std::collections::BTreeSet;
 
 /// A part of a node's ruleset.

@@ -3,7 +3,7 @@
 //! The kernel executes a request inside sendmsg(2), and deleting a link waits for an RCU grace period. The requests are
 //! therefore blocking functions, to be called from [`super::blocking`].
 
-use crate::engine::host::HostError;
+use crate::HostError;
 use futures::TryStreamExt;
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::AddressFamily;

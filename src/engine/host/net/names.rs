@@ -77,31 +77,31 @@ impl Names {
         format!("{}-", self.table())
     }
 
-    pub(crate) fn bridge(&self, pool: u64) -> String {
+    pub fn bridge(&self, pool: u64) -> String {
         format!("{}p{}", self.prefix(), print_id(pool, LONG_POOL_ID, "_"))
     }
 
     /// The pool whose bridge on this node has this name.
-    pub(crate) fn pool_of_bridge(&self, name: &str) -> Option<u64> {
+    pub fn pool_of_bridge(&self, name: &str) -> Option<u64> {
         parse_id(name.strip_prefix(&self.prefix())?.strip_prefix('p')?, LONG_POOL_ID, "_")
     }
 
     /// The VXLAN device of a pool.
-    pub(crate) fn tunnel(&self, pool: u64) -> String {
+    pub fn tunnel(&self, pool: u64) -> String {
         format!("{}v{}", self.prefix(), print_id(pool, LONG_POOL_ID, "_"))
     }
 
     /// The pool whose VXLAN device on this node has this name.
-    pub(crate) fn pool_of_tunnel(&self, name: &str) -> Option<u64> {
+    pub fn pool_of_tunnel(&self, name: &str) -> Option<u64> {
         parse_id(name.strip_prefix(&self.prefix())?.strip_prefix('v')?, LONG_POOL_ID, "_")
     }
 
-    pub(crate) fn tap(&self, vm: u64) -> String {
+    pub fn tap(&self, vm: u64) -> String {
         format!("{}{}", self.prefix(), print_id(vm, LONG_VM_ID, ""))
     }
 
     /// The VM whose tap on this node has this name.
-    pub(crate) fn vm_of_tap(&self, name: &str) -> Option<u64> {
+    pub fn vm_of_tap(&self, name: &str) -> Option<u64> {
         parse_id(name.strip_prefix(&self.prefix())?, LONG_VM_ID, "")
     }
 

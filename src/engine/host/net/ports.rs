@@ -147,9 +147,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = Port { host: listener.local_addr().unwrap(), guest_port: 80, transport: Transport::Tcp };
         assert_eq!(port.reserve().unwrap_err(), PortError::InUse(port));
-        drop(listener);
-        let _reservation = port.reserve().unwrap();
-        TcpListener::bind(port.host).unwrap_err();
+        // The kernel chooses another port: if the listener released its own, a concurrent test could take it.
+        let reservation = Port { host: "127.0.0.1:0".parse().unwrap(), ..port }.reserve().unwrap();
+        let reservation = TcpListener::from(reservation);
+        TcpListener::bind(reservation.local_addr().unwrap()).unwrap_err();
 
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = Port { host: socket.local_addr().unwrap(), guest_port: 53, transport: Transport::Udp };

@@ -2,8 +2,8 @@
 
 use super::tap::TUN;
 use super::{blocking, bridges};
-use crate::engine::host::HostError;
-use crate::engine::host::command::run;
+use crate::HostError;
+use crate::command::run;
 use ipnetwork::IpNetwork;
 
 /// Checks that the device for creating taps can be opened.

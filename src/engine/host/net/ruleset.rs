@@ -225,7 +225,7 @@ impl Ruleset<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::host::net::{AllowedPort, Endpoint, Endpoints, Pool, Port, Segment, Transport};
+    use crate::net::{AllowedPort, Endpoint, Endpoints, Pool, Port, Segment, Transport};
 
     fn topology(services: bool) -> Topology {
         let (network, gateway) = ("10.42.0.0/16".parse().unwrap(), "10.42.0.1".parse().ok());

@@ -13,7 +13,7 @@ use super::ruleset::Ruleset;
 use super::sysctl::{self, EnabledForwarding, Sysctls};
 use super::topology::{Guest, HostNames, Topology};
 use super::{blocking, links};
-use crate::engine::host::HostError;
+use crate::HostError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -187,7 +187,7 @@ impl Services {
         for guest in arrived.filter(|guest| !topology.overlay.segments.contains_key(&guest.pool)) {
             let (bridge, address) = (self.names.bridge(guest.pool), guest.address);
             if let Err(error) = blocking(move || links::resolve_neighbour(&bridge, address)).await {
-                tracing::warn!(%error, %address, "a migrated guest may lose its gateway for a minute");
+                blixard_util::warn!(%error, %address, "a migrated guest may lose its gateway for a minute");
             }
         }
     }

@@ -7,9 +7,9 @@
 use super::names::{DEVICE_PREFIX, Names};
 use super::netlink::Subscription;
 use super::topology::Topology;
-use crate::engine::host::HostError;
-use crate::engine::host::files::ignore_missing;
-use crate::engine::host::process::boot_id;
+use crate::HostError;
+use crate::files::ignore_missing;
+use crate::process::boot_id;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -184,7 +184,7 @@ impl Sysctls {
             Some(changes) => drop(changes.drain(|_| ())),
             None => match Subscription::open(None, NETCONF_GROUPS) {
                 Ok(changes) => self.changes = Some(changes),
-                Err(error) => tracing::warn!(%error, "cannot watch for new network interfaces"),
+                Err(error) => blixard_util::warn!(%error, "cannot watch for new network interfaces"),
             },
         }
     }
@@ -196,7 +196,7 @@ impl Sysctls {
         } else {
             let temporary = self.file.with_extension("new");
             let text = serde_json::to_vec(&self.journal).map_err(io::Error::from);
-            text.and_then(|text| crate::util::disk_reserve::write(&temporary, text))
+            text.and_then(|text| blixard_util::disk_reserve::write(&temporary, text))
                 .and_then(|()| std::fs::rename(temporary, &self.file))
         };
         saved.map_err(|error| HostError::io(self.file.display(), error))

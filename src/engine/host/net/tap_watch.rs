@@ -3,7 +3,7 @@
 use super::links;
 use super::names::Names;
 use super::netlink::{Message, Subscription, attribute};
-use crate::engine::host::HostError;
+use crate::HostError;
 
 // From linux/rtnetlink.h and linux/if_link.h.
 const RTNLGRP_LINK: u32 = 1;

@@ -5,10 +5,10 @@ use std::io;
 use std::path::PathBuf;
 
 /// The prefix of a VM's name in its command line. The run directory follows it.
-pub(crate) const VM_NAME_PREFIX: &str = "guest=";
+pub const VM_NAME_PREFIX: &str = "guest=";
 
 /// Is this process a fence? A fence's child also counts until it execs. Returns `None` if the process has exited.
-pub(crate) fn is_fence(pid: u32) -> io::Result<Option<bool>> {
+pub fn is_fence(pid: u32) -> io::Result<Option<bool>> {
     // An exited process has an empty command line.
     let line = command_line(pid)?.filter(|line| !line.is_empty());
     Ok(line.map(|line| runs_fence(&line)))
@@ -16,7 +16,7 @@ pub(crate) fn is_fence(pid: u32) -> io::Result<Option<bool>> {
 
 /// Is this process one of our VMs or a fence, judging by its command line? An exiting process has none and might be
 /// either, so it counts.
-pub(crate) fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
+pub fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
     let Some(line) = command_line(pid)? else { return Ok(false) };
     let is_vm = || line.split(|byte| *byte == 0).any(|word| word.starts_with(VM_NAME_PREFIX.as_bytes()));
     Ok(line.is_empty() || runs_fence(&line) || is_vm())

@@ -1,7 +1,7 @@
 //! Process handles based on pidfd: identify a process despite pid reuse, wait for its exit without polling /proc, and
 //! kill it.
 
-pub(crate) mod command_line;
+pub mod command_line;
 
 use super::{GUEST_UID_BASE, GUEST_UIDS, HostError};
 use async_trait::async_trait;

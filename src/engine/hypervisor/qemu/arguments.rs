@@ -2,9 +2,9 @@
 
 use super::drives::{self, INITRD_FD, KERNEL_FD};
 use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
-use crate::engine::host::process::command_line::VM_NAME_PREFIX;
-use crate::engine::hypervisor::{Boot, CpuSpec, LaunchSpec, Nic};
-use crate::guest::CHANNEL_NAME_PREFIX;
+use crate::{Boot, CpuSpec, LaunchSpec, Nic};
+use blixard_engine_host::process::command_line::VM_NAME_PREFIX;
+use blixard_guest::CHANNEL_NAME_PREFIX;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

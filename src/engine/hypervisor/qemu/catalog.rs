@@ -3,7 +3,7 @@
 use super::Accelerator;
 use super::arguments::{DEFAULT_CPU_PREFIX, MACHINE_ALIAS};
 use super::qmp::{entries, text};
-use crate::engine::hypervisor::{CpuSpec, HypervisorError};
+use crate::{CpuSpec, HypervisorError};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

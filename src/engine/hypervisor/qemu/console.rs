@@ -8,8 +8,8 @@
 
 use super::file_watch::{FileWatcher, WatchedFile};
 use super::files;
-use crate::engine::hypervisor::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
-use crate::util::task::{LinkedTask, TaskKind};
+use crate::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
+use blixard_util::task::{LinkedTask, TaskKind};
 use bytes::Bytes;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use std::fs::File;
@@ -134,7 +134,7 @@ impl Drop for ConsoleTail {
     /// Flushes the final output: the VM's exit may be noticed before that is read.
     fn drop(&mut self) {
         if let Err(error) = self.broadcast_new() {
-            tracing::debug!(%error, "cannot read the final console output");
+            blixard_util::debug!(%error, "cannot read the final console output");
         }
     }
 }

@@ -6,7 +6,7 @@
 use super::disk_links;
 use super::drives::{DISK_NODE, layer_node};
 use super::qmp::{Monitor, QmpEvent};
-use crate::engine::hypervisor::{HypervisorError, LayerMerge};
+use crate::{HypervisorError, LayerMerge};
 use serde_json::{Value, json};
 use std::iter::successors;
 use std::path::Path;
@@ -160,7 +160,7 @@ async fn close_unused_layers(monitor: &Monitor, run_dir: &Path) -> Result<(), Hy
             && !used.contains(&name)
             && let Err(error) = monitor.execute_with("blockdev-del", json!({"node-name": name})).await
         {
-            tracing::warn!(name, %error, "an unused layer stays open until the VM stops");
+            blixard_util::warn!(name, %error, "an unused layer stays open until the VM stops");
         }
     }
     disk_links::remove_except(run_dir, &used);

@@ -8,14 +8,14 @@
 //! and a node that the VM has left has none to remove.
 
 use super::drives::{DISK_NODE, LINK_SUFFIX, disk_nodes, from_run_dir};
-use crate::engine::host::files::{ignore_missing, remove_if_exists};
-use crate::engine::hypervisor::LaunchSpec;
+use crate::LaunchSpec;
+use blixard_engine_host::files::{ignore_missing, remove_if_exists};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// The directory of hard links beside the layers of a shared disk. A local disk has none.
-pub(crate) const LINKS_DIR: &str = "links";
+pub const LINKS_DIR: &str = "links";
 
 /// A node's link, relative to the run directory.
 fn name(node: &str) -> String {
@@ -52,7 +52,7 @@ fn link_beside(file: &Path) -> io::Result<PathBuf> {
 }
 
 /// Removes the links of a shared disk that are the last name of their file.
-pub(crate) fn remove_unused(disk_dir: &Path) -> io::Result<()> {
+pub fn remove_unused(disk_dir: &Path) -> io::Result<()> {
     let remove = |link: PathBuf| if link.metadata()?.nlink() == 1 { remove_if_exists(&link) } else { Ok(()) };
     let links = std::fs::read_dir(disk_dir.join(LINKS_DIR));
     ignore_missing(links.and_then(|mut links| links.try_for_each(|link| remove(link?.path()))))
@@ -69,7 +69,7 @@ fn is_regular(path: &Path) -> bool {
 }
 
 /// Removes the links of all nodes but these. A link would keep the space of a deleted layer.
-pub(crate) fn remove_except(run_dir: &Path, kept: &[String]) {
+pub fn remove_except(run_dir: &Path, kept: &[String]) {
     for entry in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX)).unwrap_or_default();
@@ -77,7 +77,7 @@ pub(crate) fn remove_except(run_dir: &Path, kept: &[String]) {
             && kept.iter().all(|kept| kept != node)
             && let Err(error) = remove_if_exists(&entry.path())
         {
-            tracing::warn!(link = %entry.path().display(), %error, "cannot remove a link to a disk layer");
+            blixard_util::warn!(link = %entry.path().display(), %error, "cannot remove a link to a disk layer");
         }
     }
 }

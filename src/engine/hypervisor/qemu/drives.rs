@@ -4,7 +4,7 @@
 //! format and never opens a file that an image header names.
 
 use super::firmware::OVMF_CODE;
-use crate::engine::hypervisor::{Boot, BootImage, ImageFormat, LaunchSpec};
+use crate::{Boot, BootImage, ImageFormat, LaunchSpec};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -141,7 +141,7 @@ pub(super) fn from_run_dir(file: &Path, run_dir: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::hypervisor::FirmwareBoot;
+    use crate::FirmwareBoot;
 
     fn machine(format: Option<ImageFormat>) -> LaunchSpec {
         let image = format.map(|format| BootImage { path: "/d/blobs/0a".into(), format });

@@ -2,12 +2,12 @@
 //! after a daemon restart.
 
 use super::processes::{open_process, record_of, vm_processes_in};
-use crate::engine::host::fence::{FenceStatus, PARENT_VARIABLE, STATUS_BYTES_MAX};
-use crate::engine::host::fence_deadline::was_fenced;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::host::process::command_line::is_fence;
-use crate::engine::host::process::{Process, boot_id, parent};
-use crate::engine::hypervisor::{HypervisorError, LaunchSpec, VmProcessId};
+use crate::{HypervisorError, LaunchSpec, VmProcessId};
+use blixard_engine_host::fence::{FenceStatus, PARENT_VARIABLE, STATUS_BYTES_MAX};
+use blixard_engine_host::fence_deadline::was_fenced;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_host::process::command_line::is_fence;
+use blixard_engine_host::process::{Process, boot_id, parent};
 use rustix::fs::{CWD, FileType, Mode};
 use std::ffi::OsString;
 use std::io;
@@ -164,7 +164,7 @@ impl FenceProcess {
     /// Waits, with a timeout, for the fence to exit after its VM.
     pub(super) async fn wait_for_exit(&self) {
         if tokio::time::timeout(EXIT_TIMEOUT, self.exited()).await.is_err() {
-            tracing::warn!(fence = self.process.pid(), "a fence did not exit with its VM");
+            blixard_util::warn!(fence = self.process.pid(), "a fence did not exit with its VM");
         }
     }
 

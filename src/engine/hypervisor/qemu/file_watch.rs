@@ -1,7 +1,7 @@
 //! Watches the VMs' output files for growth. All files share one inotify(7) instance, because instances are limited per
 //! user.
 
-use crate::util::task::{LinkedTask, TaskKind};
+use blixard_util::task::{LinkedTask, TaskKind};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use std::collections::BTreeMap;

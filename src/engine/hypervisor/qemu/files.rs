@@ -1,6 +1,6 @@
 //! Files in a VM's run directory. The VM's user owns the directory and can replace them with anything.
 
-use crate::engine::host::files::ignore_missing;
+use blixard_engine_host::files::ignore_missing;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -39,7 +39,7 @@ pub(super) fn trim(path: &Path, kept_bytes: u64) {
         Ok(())
     };
     if let Err(error) = ignore_missing(punch()) {
-        tracing::warn!(file = %path.display(), %error, "cannot trim the file; it will keep growing");
+        blixard_util::warn!(file = %path.display(), %error, "cannot trim the file; it will keep growing");
     }
 }
 

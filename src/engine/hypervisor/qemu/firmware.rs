@@ -1,6 +1,6 @@
 //! UEFI firmware: the files of Debian's `ovmf` package, and each VM's variable store.
 
-use crate::engine::hypervisor::HypervisorError;
+use crate::HypervisorError;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, fchown};

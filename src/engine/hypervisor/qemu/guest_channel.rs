@@ -2,9 +2,9 @@
 
 use super::files;
 use super::sockets::connect;
-use crate::engine::hypervisor::HypervisorError;
-use crate::guest::client::GuestClient;
-use crate::util::task::{LinkedTask, TaskKind};
+use crate::HypervisorError;
+use blixard_guest::client::GuestClient;
+use blixard_util::task::{LinkedTask, TaskKind};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ impl GuestChannel {
                         tokio::time::sleep(RECONNECT_DELAY).await;
                     }
                     Err(why) => {
-                        tracing::debug!(why, "cannot connect to a guest agent");
+                        blixard_util::debug!(why, "cannot connect to a guest agent");
                         tokio::time::sleep(FAILURE_DELAY).await;
                     }
                 }

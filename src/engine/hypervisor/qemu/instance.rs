@@ -8,17 +8,17 @@ use super::guest_channel::GuestChannel;
 use super::migration::{self, INCOMING_STATE};
 use super::qmp::{Monitor, QmpEvent};
 use super::stderr;
-use crate::engine::host::net::Port;
-use crate::engine::host::process::Process;
-use crate::engine::host::stats::of_process;
-use crate::engine::hypervisor::migration::incomplete_error;
-use crate::engine::hypervisor::{
+use crate::migration::incomplete_error;
+use crate::{
     Console, DiskStats, HypervisorError, Instance, LayerMerge, MigrationChannels, ProgressCallback, VcpuState, VmExit,
     VmProcessId, VmStats,
 };
-use crate::guest::client::GuestClient;
-use crate::util::task::{LinkedTask, TaskKind};
 use async_trait::async_trait;
+use blixard_engine_host::net::Port;
+use blixard_engine_host::process::Process;
+use blixard_engine_host::stats::of_process;
+use blixard_guest::client::GuestClient;
+use blixard_util::task::{LinkedTask, TaskKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -208,7 +208,7 @@ async fn watch_exit(
             () = &mut fence_exited => {
                 // The parent-death signal has already killed it, unless the process cleared that signal.
                 if let Err(error) = process.kill() {
-                    tracing::error!(pid = process.pid(), %error, "cannot kill a VM whose fence has exited");
+                    blixard_util::error!(pid = process.pid(), %error, "cannot kill a VM whose fence has exited");
                 }
                 process.exited().await;
                 break;
@@ -217,7 +217,7 @@ async fn watch_exit(
                 Ok(QmpEvent::GuestShutdown) => return VmExit::PoweredOff,
                 Ok(QmpEvent::GuestPanicked) => return panicked(),
                 Ok(QmpEvent::GuestReset) => {
-                    tracing::info!(run_dir = %run_dir.display(), "the guest has reset itself");
+                    blixard_util::info!(run_dir = %run_dir.display(), "the guest has reset itself");
                     reset.notify_waiters();
                 }
                 Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged) => {}
@@ -346,7 +346,7 @@ impl Instance for QemuInstance {
         if tokio::time::timeout(QUIT_TIMEOUT, quit).await.is_err()
             && let Err(error) = self.process.kill()
         {
-            tracing::warn!(pid = self.record.pid, %error, "QEMU did not quit and cannot be killed");
+            blixard_util::warn!(pid = self.record.pid, %error, "QEMU did not quit and cannot be killed");
         }
         // Waiting for the fence also reaps it.
         if let Some(fence) = &self.fence {
@@ -427,7 +427,7 @@ mod tests {
     use super::super::file_watch::FileWatcher;
     use super::super::sockets::open_run_dir;
     use super::*;
-    use crate::engine::host::process;
+    use blixard_engine_host::process;
     use serde_json::json;
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::UnixStream;

@@ -18,12 +18,10 @@ use super::processes::{open_process, record_of};
 use super::qmp::Monitor;
 use super::sockets::{connect, listen, open_run_dir};
 use super::{Accelerator, disk_links, files, setpriv_prefix, stderr};
-use crate::engine::host::command::package;
-use crate::engine::host::process::boot_id;
-use crate::engine::hypervisor::{
-    Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error,
-};
-use crate::util::blocking;
+use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error};
+use blixard_engine_host::command::package;
+use blixard_engine_host::process::boot_id;
+use blixard_util::blocking;
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -138,7 +136,7 @@ pub(super) async fn attach(
     let fence = match spec.fence.is_some().then(|| FenceProcess::parent_of(&process, &spec.run_dir)).transpose()? {
         // Without a fence nothing would stop the VM when the lease expires, so it must not run.
         Some(None) => {
-            tracing::warn!(pid = record.pid, "killing a VM whose fence is missing");
+            blixard_util::warn!(pid = record.pid, "killing a VM whose fence is missing");
             process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", record.pid)))?;
             process.exited().await;
             return Err(HypervisorError::Gone);
@@ -153,7 +151,7 @@ pub(super) async fn attach(
     }
     let console = SerialConsole::new(watcher, &spec.run_dir).map_err(|error| console_error(&spec.run_dir, &error));
     if let Err(error) = &console {
-        tracing::warn!(vm = spec.vm, %error, "the VM runs without a console, and its log may keep growing");
+        blixard_util::warn!(vm = spec.vm, %error, "the VM runs without a console, and its log may keep growing");
     }
     let stderr_trimmer = stderr::spawn_trimmer(watcher, &spec.run_dir);
     let channel = GuestChannel::new(dir);

@@ -14,7 +14,7 @@ mod boot_failure;
 mod catalog;
 mod console;
 mod disk_chain;
-pub(crate) mod disk_links;
+pub mod disk_links;
 mod drives;
 mod fence;
 mod file_watch;

@@ -2,8 +2,8 @@
 
 use super::qmp::Monitor;
 use super::{Accelerator, kvm};
-use crate::engine::host::net::{Port, Transport};
-use crate::engine::hypervisor::HypervisorError;
+use crate::HypervisorError;
+use blixard_engine_host::net::{Port, Transport};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,8 +1,8 @@
 //! Finds and opens the processes of VMs and their fences.
 
-use crate::engine::host::process::command_line::{is_fence, is_vm_or_fence};
-use crate::engine::host::process::{Process, boot_id, processes_with_cwd_below, start_ticks};
-use crate::engine::hypervisor::{HypervisorError, VmProcessId};
+use crate::{HypervisorError, VmProcessId};
+use blixard_engine_host::process::command_line::{is_fence, is_vm_or_fence};
+use blixard_engine_host::process::{Process, boot_id, processes_with_cwd_below, start_ticks};
 use std::path::{Path, PathBuf};
 
 pub(super) fn open_process(record: &VmProcessId) -> Result<Process, HypervisorError> {

@@ -3,8 +3,8 @@
 //! One task owns the connection. It matches responses to commands by id and broadcasts events. Cancelled calls are
 //! cleaned up, and unknown events are ignored.
 
-use crate::engine::hypervisor::HypervisorError;
-use crate::util::task::{LinkedTask, TaskKind};
+use crate::HypervisorError;
+use blixard_util::task::{LinkedTask, TaskKind};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

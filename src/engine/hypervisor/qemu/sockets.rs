@@ -1,6 +1,6 @@
 //! The Unix sockets in a VM's run directory.
 
-use crate::engine::hypervisor::HypervisorError;
+use crate::HypervisorError;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;

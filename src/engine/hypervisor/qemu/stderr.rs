@@ -5,7 +5,7 @@
 
 use super::file_watch::FileWatcher;
 use super::files;
-use crate::util::task::{LinkedTask, TaskKind};
+use blixard_util::task::{LinkedTask, TaskKind};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) fn spawn_trimmer(watcher: &FileWatcher, run_dir: &Path) -> LinkedTask
             Ok(file) => file,
             Err(error) => {
                 // Usually the host's limit on watches, which adopting the VM again would not lift.
-                tracing::warn!(file = %path.display(), %error, "cannot watch the file; it may keep growing");
+                blixard_util::warn!(file = %path.display(), %error, "cannot watch the file; it may keep growing");
                 return Ok(());
             }
         };

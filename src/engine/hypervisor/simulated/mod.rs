@@ -10,11 +10,11 @@ use super::{
     Capabilities, Console, CpuSpec, FenceSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, MigrationChannels,
     ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
-use crate::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
-use crate::engine::host::{BootClock, HostClock, HostError, Processes};
-use crate::guest::client::GuestClient;
-use crate::util::task::TaskKind;
 use async_trait::async_trait;
+use blixard_engine_host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
+use blixard_engine_host::{BootClock, HostClock, HostError, Processes};
+use blixard_guest::client::GuestClient;
+use blixard_util::task::TaskKind;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -146,7 +146,7 @@ impl Simulated {
             && self.end(run_dir, VmExit::Fenced)
             && let Err(error) = mark_fenced(run_dir)
         {
-            tracing::warn!(run_dir = %run_dir.display(), %error, "cannot record that a VM was fenced");
+            blixard_util::warn!(run_dir = %run_dir.display(), %error, "cannot record that a VM was fenced");
         }
     }
 

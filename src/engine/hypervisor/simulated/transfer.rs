@@ -1,8 +1,8 @@
 //! A simulated migration stream. The source sends the number of bytes that remain, step by step, and the target echoes
 //! each one, so a broken channel has the same effect as with real data.
 
-use crate::engine::hypervisor::migration::{STALL_TIMEOUT, channel_error, stall_error};
-use crate::engine::hypervisor::{Channel, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
+use crate::migration::{STALL_TIMEOUT, channel_error, stall_error};
+use crate::{Channel, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -8,7 +8,7 @@ use super::state_machine::{RaftSequencer, SequencerShared};
 use super::store::RaftStore;
 use super::types::RaftTypes;
 use super::{segments, snapshots};
-use crate::engine::log::committed;
+use crate::committed;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The disk under the Raft log. All of the log's file operations go through [`Disk`], so that the simulator can run the
 //! log on a disk that loses unsynced writes.
 
-use crate::util::disk_reserve;
+use blixard_util::disk_reserve;
 use futures::future::BoxFuture;
 use std::ffi::OsString;
 use std::fmt::Debug;
@@ -147,7 +147,7 @@ impl DiskPath {
         self.disk.check_space(&self.path, bytes)
     }
 
-    /// Like [`crate::util::atomic_file::replace`], for a file whose name has no extension.
+    /// Like [`blixard_util::atomic_file::replace`], for a file whose name has no extension.
     pub(super) fn replace(&self, bytes: &[u8]) -> io::Result<()> {
         let temp = self.with_extension("new");
         let file = disk_reserve::retry(0, || temp.open(OpenMode::Truncate))?;

@@ -1,7 +1,7 @@
 //! Maps openraft's errors to [`AppendError`].
 
 use super::types::RaftTypes;
-use crate::engine::log::AppendError;
+use crate::AppendError;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 
 /// A write has certainly failed only if it was rejected before it entered the log. An entry that was discarded here may

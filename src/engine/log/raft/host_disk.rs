@@ -2,7 +2,7 @@
 
 use super::disk::{Disk, DiskFile, DiskPath, OpenMode};
 use super::space;
-use crate::util::atomic_file;
+use blixard_util::atomic_file;
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read};

@@ -3,9 +3,9 @@
 
 use super::types::RecordBatch;
 use super::{RaftLog, errors, members};
-use crate::engine::log::AppendError;
-use crate::engine::log::forward::{LeaderRequest, LeaderResponse, RequestOrigin};
-use crate::util::clock::system_millis;
+use crate::AppendError;
+use crate::forward::{LeaderRequest, LeaderResponse, RequestOrigin};
+use blixard_util::clock::system_millis;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::atomic::Ordering;

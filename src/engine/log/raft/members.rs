@@ -7,7 +7,7 @@ use super::network::RaftRpcHandler;
 use super::state_machine::RaftSequencer;
 use super::types::RaftTypes;
 use super::{ELECTION_TIMEOUT_HEARTBEATS, errors};
-use crate::engine::log::{AppendError, Health, Role};
+use crate::{AppendError, Health, Role};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};

@@ -52,6 +52,7 @@ use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, S
 use async_trait::async_trait;
 use bytes::Bytes;
 use disk::DiskPath;
+use futures::future::BoxFuture;
 use host_disk::HostDisk;
 use network::RaftClientFactory;
 use openraft::entry::RaftEntry;
@@ -191,7 +192,16 @@ impl RaftLog {
     ///
     /// # Errors
     /// The stored log is damaged or inaccessible.
-    pub async fn open(
+    // An async function is compiled in each crate that awaits it. The box keeps all of openraft in this one.
+    pub fn open<'a>(
+        dir: &'a Path,
+        member: &'a RaftMember,
+        options: RaftOptions,
+    ) -> BoxFuture<'a, Result<(RaftLog, CommitReceiver), LogError>> {
+        Box::pin(RaftLog::start(dir, member, options))
+    }
+
+    async fn start(
         dir: &Path,
         member: &RaftMember,
         options: RaftOptions,
@@ -273,7 +283,7 @@ impl RaftLog {
         loop {
             match self.raft.wait_for_recovery(Some(WAIT_WARNING_INTERVAL)).await {
                 Ok(_applied) => return Ok(()),
-                Err(WaitError::Timeout(..)) => tracing::warn!("still reading a long log"),
+                Err(WaitError::Timeout(..)) => blixard_util::warn!("still reading a long log"),
                 Err(ended @ WaitError::ShuttingDown) => return Err(LogError::Failed(ended.to_string())),
             }
         }
@@ -303,7 +313,7 @@ impl RaftLog {
                 Err(WaitError::Timeout(..)) => {}
             }
             waited += WAIT_WARNING_INTERVAL;
-            tracing::warn!(
+            blixard_util::warn!(
                 waited_s = waited.as_secs(),
                 "waiting for the other members: a majority of the voters is down, or they cannot reach this node at \
                  its advertised address (--advertise)"
@@ -321,7 +331,7 @@ impl RaftLog {
                 let response = transport.forward(*other, &request, RequestOrigin::Own).await;
                 match response.and_then(LeaderResponse::into_result) {
                     Ok(_) => break,
-                    Err(error) => tracing::debug!(other, %error, "request to join Raft failed"),
+                    Err(error) => blixard_util::debug!(other, %error, "request to join Raft failed"),
                 }
             }
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
@@ -402,10 +412,14 @@ impl RaftLog {
         if self.raft.trigger().transfer_leader(*next).await.is_ok() {
             let other = |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader.is_some_and(|id| id != self.own_id);
             let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(other, "another leader").await;
-            tracing::info!(next, in_time = transferred.is_ok(), "transferred leadership");
+            blixard_util::info!(next, in_time = transferred.is_ok(), "transferred leadership");
         }
     }
 }
+
+/// openraft's core reads no notifications while it waits for room in the state machine's queue, so the two deadlock if
+/// both queues are full. This one has room for hours of commits; it allocates only for what it holds.
+const APPLY_QUEUE_MAX: u64 = 1 << 26;
 
 fn config(heartbeat: Duration) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -421,6 +435,7 @@ fn config(heartbeat: Duration) -> Config {
         // The engine decides when to take a snapshot and purge the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
+        state_machine_channel_size: Some(APPLY_QUEUE_MAX),
         enable_pre_vote: Some(true),
         // After a restart, this node learns the commit point again from the current leader.
         enable_leader_restore: Some(false),
@@ -550,7 +565,7 @@ impl Log for RaftLog {
 
     async fn close(&self) {
         if self.raft.shutdown().await.is_err() {
-            tracing::warn!("Raft did not shut down cleanly");
+            blixard_util::warn!("Raft did not shut down cleanly");
         }
         self.store.close().await;
     }

@@ -12,9 +12,9 @@ use super::snapshots::{self, SnapshotSource};
 use super::state_machine::RaftSequencer;
 use super::types::{RaftTypes, Vote};
 use super::wire::{RaftRequest, RaftResponse};
-use crate::engine::log::SnapshotGate;
-use crate::engine::log::forward::MemberTransport;
-use crate::util::task::TaskKind;
+use crate::SnapshotGate;
+use crate::forward::MemberTransport;
+use blixard_util::task::TaskKind;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -83,7 +83,7 @@ impl RaftRpcHandler {
         self.1.borrow().is_some_and(|at| at.elapsed() <= time)
     }
 
-    /// See [`Log::is_receiving_snapshot`](crate::engine::log::Log::is_receiving_snapshot).
+    /// See [`Log::is_receiving_snapshot`](crate::Log::is_receiving_snapshot).
     pub(super) fn is_receiving_snapshot(&self) -> bool {
         self.0.get().is_some_and(|server| server.snapshots.is_active())
     }
@@ -340,7 +340,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
 mod tests {
     use super::super::{RaftLog, RaftMember, RaftOptions};
     use super::*;
-    use crate::engine::log::Log;
+    use crate::Log;
     use bytes::Bytes;
 
     /// The message would depose the leader if it were accepted.

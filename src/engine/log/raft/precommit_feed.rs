@@ -3,7 +3,7 @@
 use super::index::next_index;
 use super::state_machine::SequencerShared;
 use super::types::Entry;
-use crate::engine::log::committed::PrecommitSender;
+use crate::committed::PrecommitSender;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 

@@ -4,8 +4,8 @@
 use super::disk::DiskPath;
 use super::host_disk::host_path;
 use super::network::SECRET_BYTES;
-use crate::engine::log::LogError;
-use crate::text::hex;
+use crate::LogError;
+use blixard_text::hex;
 use std::path::Path;
 
 /// The file name, in the log's directory.

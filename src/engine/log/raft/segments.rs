@@ -12,7 +12,7 @@ use super::index::{EntryIndex, FrameLocation, next_index};
 use super::salvage::{self, Surroundings};
 use super::types::{LogId, Vote};
 use super::{damaged, failed};
-use crate::engine::log::LogError;
+use crate::LogError;
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::io;
@@ -132,7 +132,7 @@ pub(super) fn read(dir: &DiskPath, options: ReadOptions) -> Result<RecoveredSegm
             && recovered.index.last.is_some_and(|reached| reached != last)
             && is_covered(last)
         {
-            tracing::warn!(path = %path.display(), "entries before this file are missing; a snapshot covers them");
+            blixard_util::warn!(path = %path.display(), "entries before this file are missing; a snapshot covers them");
             recovered.index.restart_after(last);
         }
         let mut read = read_segment(&bytes, number, &mut recovered);
@@ -149,7 +149,7 @@ pub(super) fn read(dir: &DiskPath, options: ReadOptions) -> Result<RecoveredSegm
             && let Some(resume_at) =
                 salvage::skip_damage(&bytes, *offset, *end == SegmentEnd::Torn, surroundings, &mut recovered.index)
         {
-            tracing::warn!(path = %path.display(), offset, "skipping damage in the log: nothing is lost");
+            blixard_util::warn!(path = %path.display(), offset, "skipping damage in the log: nothing is lost");
             read = read_frames(&bytes, number, resume_at, &mut recovered);
         }
         let (valid_bytes, end) = match read {
@@ -169,11 +169,11 @@ pub(super) fn read(dir: &DiskPath, options: ReadOptions) -> Result<RecoveredSegm
             SegmentEnd::Damaged(what) => what,
         };
         if is_obsolete {
-            tracing::warn!(path = %path.display(), what, "skipping a damaged file: a snapshot covers its entries");
+            blixard_util::warn!(path = %path.display(), what, "skipping a damaged file: a snapshot covers its entries");
             let obsolete = std::mem::take(&mut recovered).segments;
             remove(dir, &obsolete, number).map_err(failed(&path))?;
         } else if accept_loss {
-            tracing::warn!(path = %path.display(), what, "truncating the log here because of --accept-loss");
+            blixard_util::warn!(path = %path.display(), what, "truncating the log here because of --accept-loss");
             set_aside(&path, (&bytes, is_complete), valid_bytes).map_err(failed(&path))?;
             for number in later {
                 let path = self::path(dir, *number);

@@ -112,7 +112,7 @@ impl SeqIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::log::raft::types::RaftTypes;
+    use crate::raft::types::RaftTypes;
     use openraft::type_config::alias::LeaderIdOf;
     use openraft::vote::RaftLeaderId;
 

@@ -55,7 +55,7 @@ pub(super) async fn conclude_election(
     // openraft becomes the leader when it receives its own vote as committed, unless it has seen a higher one by then.
     let committed = VoteRequest { vote: Vote { committed: true, ..vote }, ..request };
     if raft.vote(committed).await.is_ok_and(|response| response.vote_granted) {
-        tracing::warn!(%vote, "elected by votes that took longer than the election timeout: a disk or link is slow");
+        blixard_util::warn!(%vote, "elected by votes that took longer than the election timeout: a disk or link is slow");
     }
 }
 

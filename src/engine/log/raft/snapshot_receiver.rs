@@ -3,8 +3,8 @@
 
 use super::snapshots::PackedSnapshot;
 use super::types::Vote;
-use crate::engine::log::SnapshotGate;
-use crate::util::blocking;
+use crate::SnapshotGate;
+use blixard_util::blocking;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -113,7 +113,7 @@ async fn admit(chunks: Vec<u8>, gate: Option<Arc<dyn SnapshotGate>>) -> Result<P
 mod tests {
     use super::super::snapshots::SnapshotMetadata;
     use super::*;
-    use crate::engine::log::Snapshot;
+    use crate::Snapshot;
 
     #[derive(Debug)]
     struct SlowGate;

@@ -6,7 +6,7 @@
 
 use super::disk::DiskPath;
 use super::types::{LogId, StoredMembership};
-use crate::engine::log::{SNAPSHOT_HEAD_BYTES, STATE_BYTES_MAX, Snapshot};
+use crate::{SNAPSHOT_HEAD_BYTES, STATE_BYTES_MAX, Snapshot};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
@@ -153,7 +153,7 @@ pub(super) fn newest(dir: &DiskPath) -> io::Result<Option<PackedSnapshot>> {
         match path.read().and_then(|bytes| PackedSnapshot::parse(bytes.into())) {
             Ok(packed) => return Ok(Some(packed)),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "skipping an unreadable snapshot");
+                blixard_util::warn!(path = %path.display(), %error, "skipping an unreadable snapshot");
                 if error.kind() == io::ErrorKind::InvalidData {
                     path.rename(&path.with_extension(DAMAGED_EXTENSION))?;
                 }

@@ -2,7 +2,7 @@
 //! is available. The space that the [`disk_reserve`] holds counts as available.
 
 use super::disk::DiskPath;
-use crate::util::disk_reserve;
+use blixard_util::disk_reserve;
 use rustix::thread::CapabilitySet;
 use std::path::Path;
 use std::sync::LazyLock;

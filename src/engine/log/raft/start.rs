@@ -10,7 +10,7 @@ use super::types::{LogId, RaftTypes, StoredMembership, Vote};
 use super::watermark;
 use super::watermark::WatermarkFile;
 use super::{damaged, failed};
-use crate::engine::log::{ChainHash, FormatCheck, LogError, Record, Snapshot, Watermark};
+use crate::{ChainHash, FormatCheck, LogError, Record, Snapshot, Watermark};
 use openraft::Membership;
 use openraft::type_config::alias::LeaderIdOf;
 use openraft::vote::RaftLeaderId;
@@ -53,7 +53,7 @@ pub(super) async fn open(
         let (last, before) = newest.as_ref().map_or((None, 0), |metadata| (metadata.last, metadata.records));
         // A read error resurfaces in the replay.
         if let Ok(kept) = store.scan_records(last, before, drop).await {
-            tracing::warn!("{}", watermark_file.describe_loss(kept));
+            blixard_util::warn!("{}", watermark_file.describe_loss(kept));
         }
     }
     Ok((store, newest))

@@ -6,7 +6,7 @@ use super::seq_index::SeqIndex;
 use super::snapshots::{self, SnapshotMetadata, SnapshotSource};
 use super::space;
 use super::types::{Entry, LogId, RaftTypes, StoredMembership};
-use crate::engine::log::Publisher;
+use crate::Publisher;
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot, SnapshotMeta};

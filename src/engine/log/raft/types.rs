@@ -1,6 +1,6 @@
 //! The openraft type configuration, and the entry payload: the records of one append.
 
-use crate::engine::log::Record;
+use crate::Record;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
 use serde::{Deserialize, Serialize};

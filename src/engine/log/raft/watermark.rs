@@ -12,8 +12,8 @@
 //! The checksum is the start of the SHA-256 of the bytes before it.
 
 use super::disk::{DiskFile, DiskPath, OpenMode};
-use crate::engine::log::{ChainHash, LogError, Watermark};
-use crate::util::task::{LinkedTask, TaskKind};
+use crate::{ChainHash, LogError, Watermark};
+use blixard_util::task::{LinkedTask, TaskKind};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -192,7 +192,7 @@ async fn sync_loop(path: DiskPath, file: Arc<dyn DiskFile>, changed: Arc<Notify>
         let file = file.clone();
         match path.blocking(move |_| file.sync_data()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "cannot sync the log's watermark"),
+            Ok(Err(error)) => blixard_util::warn!(%error, "cannot sync the log's watermark"),
             Err(error) => return Err(error.to_string()),
         }
     }

@@ -278,7 +278,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     fn hex(value: &impl Serialize) -> String {
-        crate::text::hex(postcard::to_stdvec(value).unwrap())
+        blixard_text::hex(postcard::to_stdvec(value).unwrap())
     }
 
     fn assert_bytes(message: &impl Serialize, expected: &str) {

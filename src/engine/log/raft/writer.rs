@@ -10,9 +10,9 @@
 use super::disk::{DiskFile, DiskPath, InlineExecutor, OpenMode};
 use super::segments;
 use super::types::RaftTypes;
-use crate::util::disk_reserve;
-use crate::util::mutants::{Mutant, injected};
-use crate::util::task::TaskKind;
+use blixard_util::disk_reserve;
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::task::TaskKind;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;

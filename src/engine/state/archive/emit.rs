@@ -4,9 +4,9 @@
 //! transition has to remember the archive, however it ends an attempt or a run.
 
 use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
-use crate::engine::state::context::Context;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{ActualState, Job, NodeId, Reply, State, Vm};
+use crate::context::Context;
+use crate::transaction::Transaction;
+use crate::{ActualState, Job, NodeId, Reply, State, Vm};
 use std::sync::Arc;
 
 impl State {
@@ -56,18 +56,14 @@ impl State {
 }
 
 /// Emits the rows of an attempt and a job that have ended.
-pub(in crate::engine::state) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, new: &Arc<Job>) {
+pub(crate) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, new: &Arc<Job>) {
     if tx.cx.keeps_history {
         tx.state.job_records(old, new).for_each(|record| tx.cx.archive(record));
     }
 }
 
 /// Emits the row of a run that has started, ended, migrated or been renamed. `new` is None for a VM that was removed.
-pub(in crate::engine::state) fn archive_vm_change(
-    tx: &mut Transaction<'_>,
-    old: Option<&Arc<Vm>>,
-    new: Option<&Arc<Vm>>,
-) {
+pub(crate) fn archive_vm_change(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>, new: Option<&Arc<Vm>>) {
     let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.started?)));
     let is_same_run = run(old) == run(new);
     if !tx.cx.keeps_history || is_same_run && old.map(|vm| (&vm.name, vm.node)) == new.map(|vm| (&vm.name, vm.node)) {
@@ -83,7 +79,7 @@ pub(in crate::engine::state) fn archive_vm_change(
 
 /// Starts or stops the public rows after a change of the rules or the settings. VMs that are running get their rows, or
 /// have them ended, because nothing would end them later.
-pub(in crate::engine::state) fn switch_history(tx: &mut Transaction<'_>) {
+pub(crate) fn switch_history(tx: &mut Transaction<'_>) {
     let (state, is_on) = (&*tx.state, tx.state.keeps_history());
     if std::mem::replace(&mut tx.cx.keeps_history, is_on) == is_on {
         return;
@@ -93,7 +89,7 @@ pub(in crate::engine::state) fn switch_history(tx: &mut Transaction<'_>) {
     }
 }
 
-pub(in crate::engine::state) fn prune_history(cx: &mut Context, before_ms: u64) -> Reply {
+pub(crate) fn prune_history(cx: &mut Context, before_ms: u64) -> Reply {
     cx.archive(ArchiveRecord::Prune { before_ms });
     Reply::Done
 }

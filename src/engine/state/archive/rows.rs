@@ -1,7 +1,7 @@
 //! The contents of the archive's public rows.
 
-use crate::engine::state::{Event, Job, Vm};
-use crate::util::clock::HybridTime;
+use crate::{Event, Job, Vm};
+use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 /// A job that has reached a final state.

@@ -1,6 +1,6 @@
 //! The verbs and reports of jobs. Their order and serde names are part of the stored format, as for commands.
 
-use crate::engine::state::{JobExit, NodeId};
+use crate::{JobExit, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The ctl verbs of a job.

@@ -19,10 +19,10 @@ use super::{
     AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
     QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
-use crate::ipam::PoolSettings;
-use crate::text::Refusal;
-use crate::util::added;
-use crate::util::mutants::{Mutant, injected};
+use blixard_ipam::PoolSettings;
+use blixard_text::Refusal;
+use blixard_util::added;
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::net::IpAddr;

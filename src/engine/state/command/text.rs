@@ -1,11 +1,11 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
-use crate::engine::state::{
+use crate::{
     AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb, VmId,
     VmReport, VmVerb,
 };
-use crate::ipam::PoolSettings;
-use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
+use blixard_ipam::PoolSettings;
+use blixard_text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
 use std::fmt;
 
 impl fmt::Display for Command {
@@ -122,7 +122,7 @@ impl fmt::Display for Command {
             }
             Command::Node { node, verb, conditions } => write!(f, "node {node} {verb}{conditions}"),
             Command::LeaseRenew { counter, length_ms, claim } => {
-                let length = crate::engine::state::Lease::print_length(*length_ms);
+                let length = crate::Lease::print_length(*length_ms);
                 write!(
                     f,
                     "lease renew counter={counter} length={length} seq={} digest={:016x}",

@@ -1,9 +1,7 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
-use crate::engine::state::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS,
-};
-use crate::engine::state::{
+use crate::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS};
+use crate::{
     CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, HealthState, MigrationReport, SnapshotOrigin,
     SpecChanges, VirtualHardware,
 };

@@ -1,17 +1,17 @@
 //! Applies the commands of hooks.
 
 use super::{Content, Failure, FailureAction, Hook, HookChanges, HookSpec, HookVerb, Spool};
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{AccessTarget, EventKind, HookId, ObjectKind, Operation, Reply, Subject};
-use crate::text::{Refusal, name};
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
+use crate::{AccessTarget, EventKind, HookId, ObjectKind, Operation, Reply, Subject};
+use blixard_text::{Refusal, name};
 use std::sync::Arc;
 
 /// Every event is compared with every hook, and each hook has a connection and a reserved part of the spool.
 const HOOKS_MAX: usize = 256;
 const OWNER_HOOKS_MAX: usize = 32;
 
-pub(in crate::engine::state) fn create_hook(
+pub(crate) fn create_hook(
     tx: &mut Transaction<'_>,
     name: Option<&str>,
     changes: &HookChanges,
@@ -65,11 +65,7 @@ fn changed_spec(tx: &Transaction<'_>, owner: &str, old: &HookSpec, changes: &Hoo
     Ok(new)
 }
 
-pub(in crate::engine::state) fn hook_verb(
-    tx: &mut Transaction<'_>,
-    id: HookId,
-    verb: &HookVerb,
-) -> Result<Reply, Refusal> {
+pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -> Result<Reply, Refusal> {
     let not_found = || Refusal::not_found(format!("hook {id} was not found: see hooks/list"));
     let mut hook = Hook::clone(tx.state.hooks.get(id).ok_or_else(not_found)?);
     if verb.is_report() {
@@ -177,7 +173,7 @@ fn emit(tx: &mut Transaction<'_>, hook: &Hook, event: EventKind) {
 }
 
 /// Deletes the hooks of a deleted user, who would otherwise go on receiving events.
-pub(in crate::engine::state) fn delete_hooks_of(tx: &mut Transaction<'_>, owner: &str) {
+pub(crate) fn delete_hooks_of(tx: &mut Transaction<'_>, owner: &str) {
     let owned: Vec<HookId> = tx.state.hooks.iter().filter(|hook| &*hook.owner == owner).map(|hook| hook.id).collect();
     for id in owned {
         remove(tx, id);

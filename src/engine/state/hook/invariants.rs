@@ -1,9 +1,9 @@
 //! The invariants of hooks.
 
-use crate::engine::state::State;
-use crate::engine::state::check::check_all;
+use crate::State;
+use crate::check::check_all;
 
-pub(in crate::engine::state) fn check_hooks(state: &State) -> Result<(), String> {
+pub(crate) fn check_hooks(state: &State) -> Result<(), String> {
     let hooks = &state.hooks;
     hooks.all.iter().try_for_each(|(id, hook)| {
         let has_own_name = |name: &str| hooks.named(name).is_some_and(|named| named.id == *id);

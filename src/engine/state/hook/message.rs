@@ -1,8 +1,8 @@
 //! The messages in a spool, and how much of one a hook's owner may read.
 
 use super::pattern::EventType;
-use crate::engine::state::{AccessTarget, Event, Operation, State, Subject};
-use crate::util::clock::HybridTime;
+use crate::{AccessTarget, Event, Operation, State, Subject};
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

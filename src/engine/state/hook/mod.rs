@@ -24,7 +24,7 @@ pub use spec::{HookChanges, HookSpec, TIMEOUT_MS_DEFAULT};
 pub use spool::{DEAD_MAX, DeadMessage, SPOOL_MAX, SPOOL_RESERVED, SPOOLS_MAX, Spool};
 
 use super::HookId;
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The types of events as hooks name them, such as `vm.failed`, and the patterns that select them.
 
-use crate::engine::state::{Event, EventKind, HealthState, Subject};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, unknown};
+use crate::{Event, EventKind, HealthState, Subject};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, unknown};
 use std::fmt;
 
 /// Each kind of object, with the events that it can have.

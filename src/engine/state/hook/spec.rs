@@ -1,7 +1,7 @@
 //! The settings of a hook, and their limits.
 
-use crate::text::attrs::quote;
-use crate::text::{Refusal, duration, yes_no};
+use blixard_text::attrs::quote;
+use blixard_text::{Refusal, duration, yes_no};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -145,8 +145,8 @@ impl Spool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::hook::Content;
-    use crate::util::clock::HybridTime;
+    use crate::hook::Content;
+    use blixard_util::clock::HybridTime;
 
     fn spool_of(count: usize) -> Spool {
         let mut spool = Spool::default();

@@ -2,8 +2,8 @@
 
 use super::pattern::EventType;
 use super::{Content, Hook, Message};
-use crate::engine::state::{AccessTarget, Event, HookId, State, Subject};
-use crate::util::clock::HybridTime;
+use crate::{AccessTarget, Event, HookId, State, Subject};
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -51,7 +51,7 @@ impl Hooks {
     }
 
     /// Pauses every hook. The restored cluster may be a copy for testing, whose events would mislead the receivers.
-    pub(in crate::engine::state) fn restore(&mut self, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, seq: u64, now: HybridTime) {
         let paused = |hook: &Hook| Hook { paused: true, changed: now, changed_seq: seq, ..hook.clone() };
         let all = self.iter().map(|hook| (hook.id, Arc::new(paused(hook)))).collect();
         self.all = all;
@@ -59,7 +59,7 @@ impl Hooks {
 }
 
 /// Appends the events of an entry to the spools of the hooks that want them.
-pub(in crate::engine::state) fn spool_events(state: &mut State, events: &[Event]) {
+pub(crate) fn spool_events(state: &mut State, events: &[Event]) {
     if state.hooks.is_empty() || events.is_empty() {
         return;
     }

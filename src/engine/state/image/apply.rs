@@ -2,13 +2,13 @@
 
 use super::import::{check_sha256, check_size};
 use super::{ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{AccessTarget, DiskImage, EventKind, Image, NodeId, Operation, Reply};
-use crate::text::{Refusal, name};
+use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
+use crate::{AccessTarget, DiskImage, EventKind, Image, NodeId, Operation, Reply};
+use blixard_text::{Refusal, name};
 use imbl::{OrdMap, OrdSet};
 
-pub(in crate::engine::state) fn register_image(
+pub(crate) fn register_image(
     tx: &mut Transaction<'_>,
     image_name: &str,
     size_bytes: u64,
@@ -53,10 +53,7 @@ pub(in crate::engine::state) fn register_image(
 }
 
 /// The submitting node no longer has the image. The image is deleted once no node has it and no VM uses it.
-pub(in crate::engine::state) fn image_removed_from_node(
-    tx: &mut Transaction<'_>,
-    image_name: &str,
-) -> Result<Reply, Refusal> {
+pub(crate) fn image_removed_from_node(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
     let (node, image) = (tx.cx.node, tx.state.images.existing(image_name)?);
     if !image.nodes.contains(&node) || image.import.is_some() {
         return Ok(Reply::Unchanged);
@@ -69,7 +66,7 @@ pub(in crate::engine::state) fn image_removed_from_node(
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
+pub(crate) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
     let image = tx.state.images.existing(image_name)?;
     if let Some(vm) = tx.state.vms.iter().find(|vm| vm.uses_image(image_name)) {
         return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
@@ -82,7 +79,7 @@ pub(in crate::engine::state) fn delete_image(tx: &mut Transaction<'_>, image_nam
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn import_image(
+pub(crate) fn import_image(
     tx: &mut Transaction<'_>,
     image_name: &str,
     request: &ImportRequest,
@@ -164,7 +161,7 @@ fn check_replaceable(tx: &Transaction<'_>, image: &Image) -> Result<(), Refusal>
 }
 
 /// Allows admins, and the owner of an imported image.
-pub(in crate::engine::state) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Result<(), Refusal> {
     match tx.state.images.named(image_name).filter(|image| image.import.is_some()) {
         Some(image) => {
             tx.check_permission(AccessTarget::Image(image.id), Operation::Control, format_args!("image '{image_name}'"))
@@ -173,11 +170,7 @@ pub(in crate::engine::state) fn check_image_owner(tx: &Transaction<'_>, image_na
     }
 }
 
-pub(in crate::engine::state) fn set_upload_size(
-    tx: &mut Transaction<'_>,
-    image_name: &str,
-    bytes: u64,
-) -> Result<Reply, Refusal> {
+pub(crate) fn set_upload_size(tx: &mut Transaction<'_>, image_name: &str, bytes: u64) -> Result<Reply, Refusal> {
     check_image_owner(tx, image_name)?;
     check_size(bytes)?;
     let mut image = tx.state.images.existing(image_name)?;
@@ -193,7 +186,7 @@ pub(in crate::engine::state) fn set_upload_size(
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn import_report(
+pub(crate) fn import_report(
     tx: &mut Transaction<'_>,
     image_name: &str,
     attempt: u64,
@@ -255,7 +248,7 @@ fn fail_image(tx: &mut Transaction<'_>, mut image: Image, reason: &str) -> Reply
 }
 
 /// The submitting node has gained or lost its copy of an image.
-pub(in crate::engine::state) fn record_image_copy(
+pub(crate) fn record_image_copy(
     tx: &mut Transaction<'_>,
     image_name: &str,
     sha256: &str,

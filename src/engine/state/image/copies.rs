@@ -1,10 +1,10 @@
 //! Replicas of imported images: which nodes have a copy, which need one, and the effect of removing a node.
 
 use super::ImportStatus;
-use crate::engine::state::context::Context;
-use crate::engine::state::{EventKind, Image, Images, Node, NodeId, NodeScheduleState, State, Vm};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use crate::context::Context;
+use crate::{EventKind, Image, Images, Node, NodeId, NodeScheduleState, State, Vm};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 
 const NO_COPY: &str = "no node has a copy any more; import the same file again under this name";
@@ -38,7 +38,7 @@ impl Images {
     }
 
     /// Refuses to remove a node that has the only copy of an imported image.
-    pub(in crate::engine::state) fn check_no_last_copy(&self, node: &Node) -> Result<(), Refusal> {
+    pub(crate) fn check_no_last_copy(&self, node: &Node) -> Result<(), Refusal> {
         let is_last = |image: &&Image| image.disk.is_some() && image.nodes.iter().eq([&node.id]);
         match self.all.values().find(is_last) {
             None => Ok(()),
@@ -51,7 +51,7 @@ impl Images {
     }
 
     /// Gives up the copies and imports of a node that leaves the cluster.
-    pub(in crate::engine::state) fn lose_copies_on(&mut self, cx: &mut Context, gone: NodeId) {
+    pub(crate) fn lose_copies_on(&mut self, cx: &mut Context, gone: NodeId) {
         let imported = self.all.values().filter(|image| image.import.is_some());
         let changed = |image: &Image| Some(image.without_copies(|node| node == gone)).filter(|after| after != image);
         for image in imported.filter_map(changed).collect::<Vec<_>>() {
@@ -61,7 +61,7 @@ impl Images {
     }
 
     /// Removes a node that leaves the cluster from all images.
-    pub(in crate::engine::state) fn remove_node(&mut self, cx: &mut Context, node: NodeId) {
+    pub(crate) fn remove_node(&mut self, cx: &mut Context, node: NodeId) {
         self.lose_copies_on(cx, node);
         let held: Vec<Image> = self.all.values().filter(|image| image.nodes.contains(&node)).cloned().collect();
         for image in held {
@@ -70,7 +70,7 @@ impl Images {
     }
 
     /// Forgets all copies, because they are on the nodes of the cluster that was backed up.
-    pub(in crate::engine::state) fn restore(&mut self, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, seq: u64, now: HybridTime) {
         let without_old_copies = |image: &Image| Image {
             mismatched: OrdMap::new(),
             changed: now,

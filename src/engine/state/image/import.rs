@@ -11,11 +11,11 @@
 //! the node on which `data` is opened, and the copy of a snapshot by the node that has it.
 
 use super::SHA256_DIGITS;
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS};
-use crate::engine::state::{DiskImage, Firmware, Image, NodeId, VmId};
-use crate::text::attrs::{quote, shown};
-use crate::text::{Refusal, name, size};
+use crate::event::truncate_message;
+use crate::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS};
+use crate::{DiskImage, Firmware, Image, NodeId, VmId};
+use blixard_text::attrs::{quote, shown};
+use blixard_text::{Refusal, name, size};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -129,7 +129,7 @@ impl Image {
     }
 
     /// The VM and the name of the snapshot that it is being imported from.
-    pub(in crate::engine::state) fn snapshot_being_imported(&self) -> Option<(VmId, &str)> {
+    pub(crate) fn snapshot_being_imported(&self) -> Option<(VmId, &str)> {
         match &self.import.as_ref().filter(|import| import.is_active())?.request.source {
             ImageSource::Snapshot { vm, name } => Some((*vm, name.as_str())),
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => None,
@@ -149,7 +149,7 @@ impl Image {
     }
 
     /// Refuses an imported image where only a kernel image works.
-    pub(in crate::engine::state) fn check_for_job(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_for_job(&self) -> Result<(), Refusal> {
         match self.import {
             None => Ok(()),
             Some(_) => Err(Refusal::invalid(format!(
@@ -173,7 +173,7 @@ impl Image {
 
 impl ImportRequest {
     /// The rules that it needs.
-    pub(in crate::engine::state) fn since(&self) -> u8 {
+    pub(crate) fn since(&self) -> u8 {
         match self.source {
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
             ImageSource::Snapshot { .. } => RULES_SNAPSHOTS,

@@ -1,9 +1,9 @@
 //! Invariants of images.
 
-use crate::engine::state::State;
-use crate::engine::state::check::check_all;
+use crate::State;
+use crate::check::check_all;
 
-pub(in crate::engine::state) fn check_images(state: &State) -> Result<(), String> {
+pub(crate) fn check_images(state: &State) -> Result<(), String> {
     for (key, image) in &state.images.all {
         let invariants = [
             (*key == image.name && (1..=state.images.last_id).contains(&image.id.0), "its id has been allocated"),

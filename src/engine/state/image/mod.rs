@@ -10,8 +10,8 @@ pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportReque
 
 use super::keyword_enum::words;
 use super::{ImageId, NodeId};
-use crate::util::added;
-use crate::util::clock::HybridTime;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 

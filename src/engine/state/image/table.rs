@@ -1,12 +1,12 @@
 //! The images of the cluster.
 
 use super::IMAGES_MAX;
-use crate::engine::state::context::Context;
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::user::usage::{Usage, UsageByOwner};
-use crate::engine::state::{DiskImage, EventKind, Image, ImageId, Subject};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, nearest};
+use crate::context::Context;
+use crate::stored::stored_as;
+use crate::user::usage::{Usage, UsageByOwner};
+use crate::{DiskImage, EventKind, Image, ImageId, Subject};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, nearest};
 use imbl::OrdMap;
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl Images {
         self.all.values()
     }
 
-    pub(in crate::engine::state) fn usage_by(&self, owner: &str) -> Usage {
+    pub(crate) fn usage_by(&self, owner: &str) -> Usage {
         self.by_owner.get(owner)
     }
 
@@ -47,11 +47,11 @@ impl Images {
         by_owner
     }
 
-    pub(in crate::engine::state) fn disk_image(&self, name: &str) -> Option<&DiskImage> {
+    pub(crate) fn disk_image(&self, name: &str) -> Option<&DiskImage> {
         self.named(name)?.disk.as_ref()
     }
 
-    pub(in crate::engine::state) fn check_ready(&self, image: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_ready(&self, image: &str) -> Result<(), Refusal> {
         if let Some(image) = self.named(image) {
             return image.check_ready();
         }

@@ -3,16 +3,16 @@
 //! An adapter exists from the first time that a node announces it. An adapter that is disabled, or whose circuit
 //! breaker is open on a node, gets no new attempts; running attempts continue.
 
-use crate::engine::state::context::Context;
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::node::apply::change_node;
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, Isolation, JobSpec, Node, NodeId, Reply, State, Subject, frozen_messages};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, name};
-use crate::util::clock::HybridTime;
+use crate::context::Context;
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::node::apply::change_node;
+use crate::scheduler::capacity::capacity_freed;
+use crate::stored::stored_as;
+use crate::transaction::Transaction;
+use crate::{EventKind, Isolation, JobSpec, Node, NodeId, Reply, State, Subject, frozen_messages};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, name};
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -68,7 +68,7 @@ pub struct AdapterOffers {
 
 impl AdapterOffers {
     /// True if the node has an adapter for the job, even one that is currently broken or disabled.
-    pub(in crate::engine::state) fn has_one_for(&self, spec: &JobSpec) -> bool {
+    pub(crate) fn has_one_for(&self, spec: &JobSpec) -> bool {
         spec.adapters().any(|name| self.has(name))
     }
 
@@ -134,7 +134,7 @@ impl Adapters {
     }
 
     /// True if the node has a usable, enabled adapter for the job.
-    pub(in crate::engine::state) fn has_usable(&self, node: &Node, spec: &JobSpec) -> bool {
+    pub(crate) fn has_usable(&self, node: &Node, spec: &JobSpec) -> bool {
         spec.adapters().any(|name| node.offers.adapters.iter().any(|has| has == name) && !self.is_disabled(node, name))
     }
 
@@ -188,7 +188,7 @@ pub(super) fn check_adapter_offered(state: &State, spec: &JobSpec) -> Result<(),
 }
 
 /// Records the usable and the broken adapters that the submitting node announces.
-pub(in crate::engine::state) fn announce_adapters(
+pub(crate) fn announce_adapters(
     tx: &mut Transaction<'_>,
     adapters: &[String],
     broken: &[(String, String)],
@@ -224,11 +224,7 @@ pub(in crate::engine::state) fn announce_adapters(
     })
 }
 
-pub(in crate::engine::state) fn adapter_verb(
-    tx: &mut Transaction<'_>,
-    adapter_name: &str,
-    verb: &AdapterVerb,
-) -> Result<Reply, Refusal> {
+pub(crate) fn adapter_verb(tx: &mut Transaction<'_>, adapter_name: &str, verb: &AdapterVerb) -> Result<Reply, Refusal> {
     let record = tx.state.adapters.id_of(adapter_name).and_then(|number| tx.state.adapters.get(number));
     let was_disabled =
         record.ok_or_else(|| Refusal::not_found(format!("adapter '{}' was not found", shown(adapter_name))))?.disabled;

@@ -3,9 +3,9 @@
 use super::adapters::check_adapter_offered;
 use super::lifecycle::{apply_job_change, store_job};
 use super::spec::VM_JOB_MEMORY_BYTES_MIN;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, Image, Isolation, Job, JobId, JobSpec};
-use crate::text::{Refusal, size};
+use crate::transaction::Transaction;
+use crate::{EventKind, Image, Isolation, Job, JobId, JobSpec};
+use blixard_text::{Refusal, size};
 
 /// Allocates a job ID if the queue has capacity.
 pub(super) fn new_job_id(tx: &mut Transaction<'_>, queue: &str, owner: &str) -> Result<JobId, Refusal> {

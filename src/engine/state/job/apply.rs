@@ -10,18 +10,18 @@ use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
-use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{
+use crate::rules::RULES_STORED_INPUT;
+use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
+use crate::{
     AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
     JobRequest, JobStopReason, JobVerb, NodeId, Operation, Reply, VmId,
 };
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
-pub(in crate::engine::state) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Result<Reply, Refusal> {
+pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Result<Reply, Refusal> {
     let (now, user) = (tx.cx.now, tx.user());
     let route = tx.state.routes.route(&request.route_query(user)).into_result()?;
     let spec = request.routed(&route);
@@ -51,7 +51,7 @@ pub(in crate::engine::state) fn create_job(tx: &mut Transaction<'_>, request: &J
     Ok(Reply::Created(id.0))
 }
 
-pub(in crate::engine::state) fn job_verb(
+pub(crate) fn job_verb(
     tx: &mut Transaction<'_>,
     id: JobId,
     verb: &JobVerb,
@@ -135,12 +135,7 @@ fn input_closed(id: JobId) -> Refusal {
 }
 
 /// Appends to a job's input, and closes it if `end` is set.
-pub(in crate::engine::state) fn append_job_input(
-    tx: &mut Transaction<'_>,
-    id: JobId,
-    bytes: &[u8],
-    end: bool,
-) -> Result<Reply, Refusal> {
+pub(crate) fn append_job_input(tx: &mut Transaction<'_>, id: JobId, bytes: &[u8], end: bool) -> Result<Reply, Refusal> {
     let (job, mut input) = job_with_input(tx, id)?;
     if input.is_closed() {
         return if bytes.is_empty() { Ok(Reply::Unchanged) } else { Err(input_closed(id)) };
@@ -171,11 +166,7 @@ pub(in crate::engine::state) fn append_job_input(
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn store_job_input(
-    tx: &mut Transaction<'_>,
-    id: JobId,
-    step: &InputStep,
-) -> Result<Reply, Refusal> {
+pub(crate) fn store_job_input(tx: &mut Transaction<'_>, id: JobId, step: &InputStep) -> Result<Reply, Refusal> {
     match step {
         InputStep::Stage { part, tail_bytes, target } => stage_part(tx, id, part, *tail_bytes, *target),
         InputStep::Commit { part } => commit_part(tx, id, part),
@@ -199,7 +190,7 @@ pub(in crate::engine::state) fn store_job_input(
 }
 
 /// Makes the drains check again whether they must wait for a copy of a job's input.
-pub(in crate::engine::state) fn resume_drains(tx: &mut Transaction<'_>) {
+pub(crate) fn resume_drains(tx: &mut Transaction<'_>) {
     if tx.state.nodes.draining().next().is_some() {
         capacity_freed(tx);
     }
@@ -257,7 +248,7 @@ fn check_target_vm_access(tx: &Transaction<'_>, vm: Option<VmId>) -> Result<(), 
     }
 }
 
-pub(in crate::engine::state) fn job_report(
+pub(crate) fn job_report(
     tx: &mut Transaction<'_>,
     id: JobId,
     attempt: u64,

@@ -1,9 +1,9 @@
 //! The transitions that follow from the outcome of an attempt, including retries and their backoff.
 
 use super::{BACKOFF_MAX_MS, JobChange, LOSSES_MAX, final_state_for};
-use crate::engine::state::{EventKind, ExitKind, Job, JobReport, JobState, JobStopReason, OnLost};
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use crate::{EventKind, ExitKind, Job, JobReport, JobState, JobStopReason, OnLost};
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
 impl Job {
@@ -40,7 +40,7 @@ impl Job {
 
     /// The job for a preview: it has the attempt's result, but is `pending`. A job has exactly one final state, and the
     /// cluster may still declare this attempt lost.
-    pub(in crate::engine::state) fn after_exit(&self, report: &JobReport, now: HybridTime, seed: u64) -> Job {
+    pub(crate) fn after_exit(&self, report: &JobReport, now: HybridTime, seed: u64) -> Job {
         let mut job = self.clone();
         job.report(report, now, seed);
         Job { state: JobState::Pending, not_before_ms: None, ..job }

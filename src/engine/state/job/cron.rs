@@ -16,8 +16,8 @@
 //! release therefore agree, but two releases may not, because zone rules change. So the submitter computes due times
 //! and puts them in the entry, and `apply` trusts them as it trusts the timestamp. It never calls [`Cron::next_after`].
 
-use crate::text::attrs::shown;
-use crate::text::{Refusal, nearest};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, nearest};
 use croner::errors::CronError;
 use croner::parser::{CronParser, Seconds, Year};
 use croner::{CivilDate, CivilDateTime, CivilTime, CronDateTime, Resolution, Weekday};

@@ -1,8 +1,8 @@
 //! The dependencies between jobs (`after=`): who waits for whom, and whose dependents remain to be notified.
 
 use super::JobChange;
-use crate::engine::state::{DependencyCondition, Job, JobId, JobSpec, JobState, Jobs};
-use crate::text::Refusal;
+use crate::{DependencyCondition, Job, JobId, JobSpec, JobState, Jobs};
+use blixard_text::Refusal;
 
 impl Jobs {
     /// Registers a new job's dependencies. Returns the number of unfinished ones, plus one if any did not succeed, and

@@ -2,7 +2,7 @@
 //! the job, which for small input is all of it; `stored_input` has what precedes the tail.
 
 use super::JobChange;
-use crate::engine::state::{EventKind, Job, Jobs};
+use crate::{EventKind, Job, Jobs};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -51,7 +51,7 @@ impl JobInput {
         })
     }
 
-    pub(in crate::engine::state) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes = self.bytes.saturating_add(bytes.len() as u64);
         self.chunks.push_back(Arc::new(ByteBuf::from(bytes)));
     }

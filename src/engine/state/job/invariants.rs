@@ -1,12 +1,12 @@
 //! Invariants of jobs and their indexes, checked by the tests and the simulator.
 
 use super::table::JobCounts;
-use crate::engine::state::check::check_all;
-use crate::engine::state::index::changed;
-use crate::engine::state::{Job, JobId, JobState, State};
+use crate::check::check_all;
+use crate::index::changed;
+use crate::{Job, JobId, JobState, State};
 
 /// Checks the jobs that changed since `before`, which is assumed to be valid.
-pub(in crate::engine::state) fn check_jobs(state: &State, before: &State) -> Result<(), String> {
+pub(crate) fn check_jobs(state: &State, before: &State) -> Result<(), String> {
     let jobs = &state.jobs;
     for (id, job) in changed(&jobs.all, &before.jobs.all) {
         let rules = [
@@ -48,7 +48,7 @@ pub(in crate::engine::state) fn check_jobs(state: &State, before: &State) -> Res
 }
 
 /// Checks that every index agrees with the jobs.
-pub(in crate::engine::state) fn check_job_indexes(state: &State) -> Result<(), String> {
+pub(crate) fn check_job_indexes(state: &State) -> Result<(), String> {
     let jobs = &state.jobs;
     let all_jobs = || jobs.all.values();
     let is_valid_dependency = |(dependency, id): &(JobId, JobId)| {
@@ -106,8 +106,8 @@ pub(in crate::engine::state) fn check_job_indexes(state: &State) -> Result<(), S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{Command, Entry, EntryId, JobSpec, NodeId, Principal};
-    use crate::util::clock::HybridTime;
+    use crate::{Command, Entry, EntryId, JobSpec, NodeId, Principal};
+    use blixard_util::clock::HybridTime;
     use std::sync::Arc;
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
                     node: text("n"),
                     admin: text("root"),
                     admin_uid: 0,
-                    rules: Some(crate::engine::state::ENTRY_FORMAT),
+                    rules: Some(crate::ENTRY_FORMAT),
                 },
             ),
             (Principal::Agent, Command::NodeAdapters { adapters: vec![text("process")], broken: Vec::new() }),

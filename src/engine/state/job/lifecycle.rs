@@ -2,16 +2,16 @@
 
 use super::JobChange;
 use super::eviction::remove_evicted_job;
-use crate::engine::state::archive::emit::archive_job_change;
-use crate::engine::state::scheduler::capacity::account_for_job;
-use crate::engine::state::scheduler::parking::park_if_unsuited;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, Job, JobId, JobState, NodeId, Reply, RunProgress};
-use crate::text::Refusal;
+use crate::archive::emit::archive_job_change;
+use crate::scheduler::capacity::account_for_job;
+use crate::scheduler::parking::park_if_unsuited;
+use crate::transaction::Transaction;
+use crate::{EventKind, Job, JobId, JobState, NodeId, Reply, RunProgress};
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// The most jobs that one entry processes in each phase at its end.
-pub(in crate::engine::state) const JOB_BATCH_MAX: usize = 256;
+pub(crate) const JOB_BATCH_MAX: usize = 256;
 /// The most jobs that one entry may create or change in bulk (arrays and whole queues), because no other entry can be
 /// applied meanwhile.
 pub const BULK_JOBS_MAX: usize = 16_384;
@@ -26,7 +26,7 @@ pub(super) fn apply_job_change(tx: &mut Transaction<'_>, job: Job, change: JobCh
 }
 
 /// Stores a changed job, emits its event and updates its allocation and its queue.
-pub(in crate::engine::state) fn store_job(tx: &mut Transaction<'_>, job: Job, event: EventKind) {
+pub(crate) fn store_job(tx: &mut Transaction<'_>, job: Job, event: EventKind) {
     let (old, new) = tx.state.jobs.store(tx.cx, job, event);
     archive_job_change(tx, old.as_deref(), &new);
     account_for_job(tx, old.as_deref(), Some(&new));
@@ -57,7 +57,7 @@ fn on_run_finished(tx: &mut Transaction<'_>, ended: &Job) {
 }
 
 /// Applies a change to each job, skipping those that reject it.
-pub(in crate::engine::state) fn change_each_job(
+pub(crate) fn change_each_job(
     tx: &mut Transaction<'_>,
     jobs: Vec<JobId>,
     change: impl Fn(&mut Transaction<'_>, &mut Job) -> Result<JobChange, Refusal>,
@@ -88,7 +88,7 @@ pub(super) fn charge_job_changes(tx: &mut Transaction<'_>, more: usize) -> Resul
 }
 
 /// Marks every active attempt on a node as lost.
-pub(in crate::engine::state) fn mark_jobs_lost(tx: &mut Transaction<'_>, node: NodeId, message: &str) {
+pub(crate) fn mark_jobs_lost(tx: &mut Transaction<'_>, node: NodeId, message: &str) {
     let active: Vec<Arc<Job>> = tx.state.jobs.on_node(node).filter(|job| job.is_active()).cloned().collect();
     for job in active {
         let mut job = Job::clone(&job);
@@ -97,7 +97,7 @@ pub(in crate::engine::state) fn mark_jobs_lost(tx: &mut Transaction<'_>, node: N
     }
 }
 
-pub(in crate::engine::state) fn fire_job_timers(tx: &mut Transaction<'_>) {
+pub(crate) fn fire_job_timers(tx: &mut Transaction<'_>) {
     let now = tx.cx.now;
     let jobs = &tx.state.jobs;
     let is_due = |(ms, _): &(u64, JobId)| *ms <= now.millis();
@@ -122,7 +122,7 @@ pub(in crate::engine::state) fn fire_job_timers(tx: &mut Transaction<'_>) {
     }
 }
 
-pub(in crate::engine::state) fn notify_dependents(tx: &mut Transaction<'_>) {
+pub(crate) fn notify_dependents(tx: &mut Transaction<'_>) {
     let mut left = JOB_BATCH_MAX;
     // A notified job may finish as a result, and have dependents of its own.
     while let Some(id) = tx.state.jobs.notifying.get_min().copied().filter(|_| left > 0) {

@@ -55,9 +55,9 @@ use super::{
     ArrayCounts, DependencyCondition, Event, EventKind, History, JobId, JobRequest, JobSpec, MatchedRule, NodeId,
     Subject,
 };
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -293,7 +293,7 @@ impl Job {
         self.state == JobState::Dead || (self.state == JobState::TimedOut && exhausted)
     }
 
-    /// Its most recent events, oldest first; at most [`crate::engine::state::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`crate::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Job(self.id);
         self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })

@@ -4,8 +4,8 @@
 //! shared-memory packet switches", 1998, with alpha = 1): no user may hold more than remains free. One user gets at
 //! most half, two get a third each, and a newcomer always finds some capacity.
 
-use crate::engine::state::{EvictedJob, Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
-use crate::text::Refusal;
+use crate::{EvictedJob, Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
+use blixard_text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub const INPUTS_BYTES_MAX: u64 = 256 << 20;
 
 /// The quota used by one user's jobs, or by all jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::state) struct JobQuotaUsage {
+pub(crate) struct JobQuotaUsage {
     jobs: u64,
     /// See [`JobSpec::quota_bytes`].
     #[serde(rename = "said_bytes")]
@@ -33,7 +33,7 @@ pub(in crate::engine::state) struct JobQuotaUsage {
 /// The input of finished jobs, retained in case they are retried. It counts against no user's quota and is evicted when
 /// the space is needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::state) struct RetainedInputs {
+pub(crate) struct RetainedInputs {
     jobs: OrdSet<JobId>,
     bytes: u64,
 }
@@ -85,7 +85,7 @@ impl Jobs {
     }
 
     /// Interns owner names after decoding, which gives each job its own copy.
-    pub(in crate::engine::state) fn intern_owner_names(&mut self) {
+    pub(crate) fn intern_owner_names(&mut self) {
         let ids: Vec<JobId> = self.all.keys().copied().collect();
         for id in ids {
             if let Some(job) = self.all.get_mut(&id)

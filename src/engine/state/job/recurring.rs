@@ -3,15 +3,15 @@
 use super::admission::{check_job_environment, new_job_id};
 use super::lifecycle::store_job;
 use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::ERROR_BYTES_MAX;
-use crate::engine::state::{
+use crate::event::truncate_message;
+use crate::transaction::Transaction;
+use crate::vm::ERROR_BYTES_MAX;
+use crate::{
     AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Operation, Reply, RunProgress, State,
     frozen_messages,
 };
-use crate::text::{Code, Refusal};
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::{Code, Refusal};
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
@@ -77,7 +77,7 @@ pub(super) fn create_recurring_job(tx: &mut Transaction<'_>, mut job: Job, reque
     store_job(tx, job, EventKind::Created);
 }
 
-pub(in crate::engine::state) fn create_due_runs(
+pub(crate) fn create_due_runs(
     tx: &mut Transaction<'_>,
     id: JobId,
     version: u64,

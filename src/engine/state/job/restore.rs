@@ -1,13 +1,13 @@
 //! What a restore from a backup does to jobs.
 
 use super::table::JobCounts;
-use crate::engine::state::{Job, JobId, Jobs, Queues};
-use crate::util::clock::HybridTime;
+use crate::{Job, JobId, Jobs, Queues};
+use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 impl Jobs {
     /// Cancels the unfinished jobs, because their outcome is unknown. Recurring jobs continue.
-    pub(in crate::engine::state) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime) {
         let Jobs { all, last_id, inputs, dead, mut evicted, .. } = std::mem::take(self);
         evicted.change_all(|job| job.reset_after_restore(seq, now));
         *self = Jobs { all: all.clone(), last_id, inputs, dead, evicted, ..Jobs::default() };

@@ -2,12 +2,12 @@
 
 use super::JobChange;
 use super::lifecycle::store_job;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{DependencyCondition, EventKind, InputMode, Job, JobId, JobState, JobStopReason};
-use crate::text::Refusal;
+use crate::transaction::Transaction;
+use crate::{DependencyCondition, EventKind, InputMode, Job, JobId, JobState, JobStopReason};
+use blixard_text::Refusal;
 
 /// Retries a job. It waits for its unfinished dependencies and ignores the finished ones.
-pub(in crate::engine::state) fn retry_job(tx: &mut Transaction<'_>, job: &mut Job) -> Result<JobChange, Refusal> {
+pub(crate) fn retry_job(tx: &mut Transaction<'_>, job: &mut Job) -> Result<JobChange, Refusal> {
     job.array_parent().map_or(Ok(()), |array| tx.state.jobs.check_dependents_notified(array))?;
     let was = job.state;
     let change = retry_without_parent(tx, job)?;

@@ -6,10 +6,10 @@
 //! time at which it may fire.
 
 use super::cron::{Cron, HORIZON_YEARS};
-use crate::engine::state::keyword_enum::words;
-use crate::text::attrs::{quote, shown};
-use crate::text::{Refusal, duration, time};
-use crate::util::mutants::{Mutant, injected};
+use crate::keyword_enum::words;
+use blixard_text::attrs::{quote, shown};
+use blixard_text::{Refusal, duration, time};
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

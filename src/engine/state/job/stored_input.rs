@@ -11,8 +11,8 @@
 //! The input does not change before the commit, so a write takes effect whole or not at all.
 
 use super::quota::{allowance, exceeds_quota};
-use crate::engine::state::{InputPart, Job, JobId, Jobs, Node, NodeId, NodeScheduleState, State};
-use crate::text::{Refusal, size};
+use crate::{InputPart, Job, JobId, Jobs, Node, NodeId, NodeScheduleState, State};
+use blixard_text::{Refusal, size};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -168,7 +168,7 @@ impl Jobs {
     }
 
     /// Refuses to remove a node that has the only copy of a part.
-    pub(in crate::engine::state) fn check_no_last_input_copy(&self, node: &Node) -> Result<(), Refusal> {
+    pub(crate) fn check_no_last_input_copy(&self, node: &Node) -> Result<(), Refusal> {
         match self.stored_inputs().find(|(_, stored)| stored.parts().any(|held| held.nodes == [node.id])) {
             None => Ok(()),
             Some((job, _)) => Err(Refusal::busy(format!(
@@ -180,7 +180,7 @@ impl Jobs {
     }
 
     /// Gives up the copies of a node that leaves the cluster.
-    pub(in crate::engine::state) fn lose_input_copies_on(&mut self, node: NodeId) {
+    pub(crate) fn lose_input_copies_on(&mut self, node: NodeId) {
         let ids: Vec<JobId> = self.stored_inputs.keys().copied().collect();
         for id in ids {
             if let Some(stored) = self.stored_inputs.get_mut(&id) {
@@ -190,7 +190,7 @@ impl Jobs {
     }
 
     /// Takes over the stored inputs of a backup, whose blobs are restored to the new cluster's only node.
-    pub(in crate::engine::state) fn restore_stored_inputs(&mut self, backup: &Jobs, nodes: &[NodeId]) {
+    pub(crate) fn restore_stored_inputs(&mut self, backup: &Jobs, nodes: &[NodeId]) {
         let restored = |stored: &StoredInput| StoredInput {
             parts: stored.parts().map(|held| HeldPart { part: held.part.clone(), nodes: nodes.to_vec() }).collect(),
             staged: None,

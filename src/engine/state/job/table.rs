@@ -3,13 +3,13 @@
 use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
-use crate::engine::state::context::Context;
-use crate::engine::state::index::{Counts, differences, update_index};
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::user::usage::{Usage, UsageByOwner};
-use crate::engine::state::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use crate::context::Context;
+use crate::index::{Counts, differences, update_index};
+use crate::stored::stored_as;
+use crate::user::usage::{Usage, UsageByOwner};
+use crate::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -174,7 +174,7 @@ impl Jobs {
         self.counts.dead_by_queue.get(queue)
     }
 
-    pub(in crate::engine::state) fn usage_by(&self, owner: &str) -> Usage {
+    pub(crate) fn usage_by(&self, owner: &str) -> Usage {
         self.counts.by_owner.get(owner)
     }
 
@@ -207,22 +207,18 @@ impl Jobs {
     }
 
     /// True if the job exists and has not finished.
-    pub(in crate::engine::state) fn is_unfinished(&self, id: JobId) -> bool {
+    pub(crate) fn is_unfinished(&self, id: JobId) -> bool {
         self.get(id).is_some_and(|job| !job.state.is_final())
     }
 
     /// The IDs of a queue's dead-letter jobs that are greater than `after`, in order.
-    pub(in crate::engine::state) fn dead_letters_after(
-        &self,
-        queue: &str,
-        after: JobId,
-    ) -> impl Iterator<Item = JobId> {
+    pub(crate) fn dead_letters_after(&self, queue: &str, after: JobId) -> impl Iterator<Item = JobId> {
         let key = |id| (Arc::from(queue), JobId(id));
         self.dead.range(key(after.0.saturating_add(1))..=key(u64::MAX)).map(|(_, id)| *id)
     }
 
     /// The cluster time at which a timer or a dependent next needs an entry.
-    pub(in crate::engine::state) fn next_due_ms(&self, now: HybridTime) -> Option<u64> {
+    pub(crate) fn next_due_ms(&self, now: HybridTime) -> Option<u64> {
         // One entry notifies a limited number of dependents; the rest need another entry at once.
         let notifying = (!self.notifying.is_empty()).then(|| now.millis());
         self.first_timer().map(|(ms, _)| ms).into_iter().chain(notifying).min()
@@ -278,7 +274,7 @@ impl Jobs {
     }
 
     /// Stores a recalled job, or a job in a preview, without a new version or an event.
-    pub(in crate::engine::state) fn replace(&mut self, job: Job) {
+    pub(crate) fn replace(&mut self, job: Job) {
         let new = Arc::new(job);
         let old = self.all.insert(new.id, new.clone());
         self.index(old.as_deref(), Some(&new));

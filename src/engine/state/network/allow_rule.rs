@@ -1,7 +1,7 @@
 //! `allow=PORT[/udp][@NETWORK]`: an incoming port that stays open while a VM's other ports are closed.
 
 use super::port_forward::Protocol;
-use crate::text::{Refusal, attrs::shown};
+use blixard_text::{Refusal, attrs::shown};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,15 +1,15 @@
 //! Applies the commands of address pools.
 
 use super::attachment::{check_change, follow_nodes, is_overlay_by_default};
-use crate::engine::state::context::Context;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, Reply, Subject};
-use crate::ipam::{Ipam, PoolSettings};
-use crate::text::{Refusal, name};
+use crate::context::Context;
+use crate::transaction::Transaction;
+use crate::{EventKind, Reply, Subject};
+use blixard_ipam::{Ipam, PoolSettings};
+use blixard_text::{Refusal, name};
 use ipnetwork::IpNetwork;
 use std::net::IpAddr;
 
-pub(in crate::engine::state) fn create_pool(
+pub(crate) fn create_pool(
     tx: &mut Transaction<'_>,
     name: &str,
     network: IpNetwork,
@@ -30,11 +30,7 @@ pub(in crate::engine::state) fn create_pool(
     Ok(Reply::Created(id))
 }
 
-pub(in crate::engine::state) fn set_pool(
-    tx: &mut Transaction<'_>,
-    name: &str,
-    changes: &PoolSettings,
-) -> Result<Reply, Refusal> {
+pub(crate) fn set_pool(tx: &mut Transaction<'_>, name: &str, changes: &PoolSettings) -> Result<Reply, Refusal> {
     let before = tx.state.ipam.clone();
     if !tx.state.ipam.change_settings(name, changes, tx.cx.now, tx.cx.seq)? {
         return Ok(Reply::Unchanged);
@@ -47,7 +43,7 @@ pub(in crate::engine::state) fn set_pool(
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn delete_pool(ipam: &mut Ipam, cx: &mut Context, name: &str) -> Result<Reply, Refusal> {
+pub(crate) fn delete_pool(ipam: &mut Ipam, cx: &mut Context, name: &str) -> Result<Reply, Refusal> {
     name::check(name)?;
     ipam.delete_pool(name, cx.now)?;
     cx.event(Subject::Pool(name.into()), EventKind::Removed);

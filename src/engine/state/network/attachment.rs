@@ -1,24 +1,16 @@
 //! Keeps pools consistent with the nodes and VMs: node addresses on overlays, and the limits of a host's bridge.
 
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{NodeId, ObjectKind, State, Vm, VmId, VmSpec};
-use crate::ipam::{Attachment, ETHERNET_MTU, Pool, Underlay};
-use crate::text::Refusal;
-use std::net::IpAddr;
+use crate::transaction::Transaction;
+use crate::{ObjectKind, State, Vm, VmId, VmSpec};
+use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, Underlay};
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// A pool with fewer addresses is host-local by default: its nodes would take too many of them.
 const OVERLAY_ADDRESSES_MIN: u128 = 32;
 
-impl Pool {
-    /// The node's own address on this pool's overlay.
-    pub fn node_address(&self, node: NodeId) -> Option<IpAddr> {
-        self.address_of_node(node.0)
-    }
-}
-
 impl State {
-    pub(in crate::engine::state) fn underlay(&self) -> Underlay {
+    pub(crate) fn underlay(&self) -> Underlay {
         Underlay {
             nodes: self.nodes.iter().map(|node| node.id.0).collect(),
             has_ipv6: self.nodes.iter().any(|node| node.address.contains(':')),
@@ -31,7 +23,7 @@ impl State {
 }
 
 /// Updates the pools after a change of a pool's attachment, of the set of nodes, or of a node's address.
-pub(in crate::engine::state) fn follow_nodes(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+pub(crate) fn follow_nodes(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     let underlay = tx.state.underlay();
     if tx.state.ipam.follow(&underlay, tx.cx.now, tx.cx.seq)? {
         tx.cx.touch(ObjectKind::Pool);
@@ -74,7 +66,7 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
 }
 
 /// Refuses published ports on a host's bridge: the guest's replies would go to the LAN's router and bypass the host.
-pub(in crate::engine::state) fn check_publishable(state: &State, spec: &VmSpec) -> Result<(), Refusal> {
+pub(crate) fn check_publishable(state: &State, spec: &VmSpec) -> Result<(), Refusal> {
     match (spec.publish.first(), state.ipam.pool(spec.pool()).map(Pool::attachment)) {
         (Some(forward), Some(Attachment::Bridge(bridge))) => Err(Refusal::invalid(format!(
             "invalid publish={forward}: the pool '{}' is on the bridge {bridge}; connect to the guest's own address",

@@ -9,8 +9,8 @@ pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};
 pub use port_forward::{PORT_FORWARDS_MAX, PortForward, Protocol};
 
 use super::{AccessTarget, Operation, State};
-use crate::ipam::{Pool, PoolServices};
-use crate::text::Refusal;
+use blixard_ipam::{Pool, PoolServices};
+use blixard_text::Refusal;
 
 /// The lowest port that Linux lets an ordinary user bind.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;

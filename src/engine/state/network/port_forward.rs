@@ -1,7 +1,7 @@
 //! `publish=[ADDRESS:]HOSTPORT:GUESTPORT[/udp]`: a host port that is forwarded to a guest.
 
-use crate::engine::state::keyword_enum::words;
-use crate::text::{Refusal, attrs::shown};
+use crate::keyword_enum::words;
+use blixard_text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;

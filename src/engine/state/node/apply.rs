@@ -1,34 +1,34 @@
 //! Applies the verbs and reports of nodes, and removes nodes.
 
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
-use crate::engine::state::job::lifecycle::mark_jobs_lost;
-use crate::engine::state::network::attachment::follow_nodes;
-use crate::engine::state::rules::raise_rules;
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::secret::keys::lose_keys_on;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::constraints::check_labels;
-use crate::engine::state::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
-use crate::engine::state::vm::migration::apply::{fail_migrations_of, prepare_drain};
-use crate::engine::state::{
+use crate::job::lifecycle::mark_jobs_lost;
+use crate::network::attachment::follow_nodes;
+use crate::rules::raise_rules;
+use crate::scheduler::capacity::capacity_freed;
+use crate::secret::keys::lose_keys_on;
+use crate::transaction::Transaction;
+use crate::vm::constraints::check_labels;
+use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
+use crate::vm::migration::apply::{fail_migrations_of, prepare_drain};
+use crate::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Operation,
     OvercommitRatios, Reply, Vm,
 };
-use crate::text::{Refusal, name};
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::{Refusal, name};
+use blixard_util::mutants::{Mutant, injected};
 
-/// The fields of [`crate::engine::state::Command::NodeUp`].
-pub(in crate::engine::state) struct NodeUpArgs<'c> {
-    pub(in crate::engine::state) host_boot: &'c str,
-    pub(in crate::engine::state) hypervisor: &'c str,
-    pub(in crate::engine::state) memory_bytes: u64,
-    pub(in crate::engine::state) cpus: u32,
-    pub(in crate::engine::state) vcpus_max: Option<u32>,
-    pub(in crate::engine::state) arch: &'c str,
-    pub(in crate::engine::state) disk_bytes: u64,
+/// The fields of [`crate::Command::NodeUp`].
+pub(crate) struct NodeUpArgs<'c> {
+    pub(crate) host_boot: &'c str,
+    pub(crate) hypervisor: &'c str,
+    pub(crate) memory_bytes: u64,
+    pub(crate) cpus: u32,
+    pub(crate) vcpus_max: Option<u32>,
+    pub(crate) arch: &'c str,
+    pub(crate) disk_bytes: u64,
 }
 
-pub(in crate::engine::state) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
+pub(crate) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
     if report.host_boot.is_empty() || report.host_boot.len() > HOST_BOOT_BYTES_MAX {
         return Err(Refusal::invalid(format!("invalid boot_id: it must be 1 to {HOST_BOOT_BYTES_MAX} bytes long")));
     }
@@ -54,7 +54,7 @@ pub(in crate::engine::state) fn node_up(tx: &mut Transaction<'_>, report: &NodeU
     Ok(reply)
 }
 
-pub(in crate::engine::state) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
+pub(crate) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
     // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
     let reply = change_node(tx, tx.cx.node, EventKind::Down, |node| (node.up, node.up_run) = (false, 0))?;
     fail_migrations_of(tx, tx.cx.node, "was shut down");
@@ -62,7 +62,7 @@ pub(in crate::engine::state) fn node_down(tx: &mut Transaction<'_>) -> Result<Re
     Ok(reply)
 }
 
-pub(in crate::engine::state) fn node_verb(
+pub(crate) fn node_verb(
     tx: &mut Transaction<'_>,
     id: NodeId,
     verb: NodeVerb,
@@ -149,7 +149,7 @@ fn set_schedule_state(
     change_node(tx, node.id, event, |node| (node.schedule, node.moving) = (schedule, moving))
 }
 
-pub(in crate::engine::state) fn set_node(
+pub(crate) fn set_node(
     tx: &mut Transaction<'_>,
     id: NodeId,
     changes: &NodeChanges,
@@ -174,7 +174,7 @@ pub(in crate::engine::state) fn set_node(
     change_node(tx, id, EventKind::Set, |node| (node.labels, node.ratios) = (labels, ratios))
 }
 
-pub(in crate::engine::state) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply, Refusal> {
+pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply, Refusal> {
     check_majority_without(tx, node)?;
     let placed: Vec<String> = tx.state.vms.on_node(node.id).map(|vm| vm.id.to_string()).take(9).collect();
     if !placed.is_empty() {
@@ -243,7 +243,7 @@ fn check_majority_without(tx: &Transaction<'_>, node: &Node) -> Result<(), Refus
 }
 
 /// Changes a node, which may then be able to take waiting VMs and jobs.
-pub(in crate::engine::state) fn change_node(
+pub(crate) fn change_node(
     tx: &mut Transaction<'_>,
     id: NodeId,
     event: EventKind,

@@ -1,11 +1,11 @@
 //! The replicated health of a node: the problems that it last reported. A node without problems reports nothing.
 
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::rules::{RULES_HISTORY, RULES_MONITORING};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, HealthState, Node, Reply, State};
-use crate::text::Refusal;
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::keyword_enum::words;
+use crate::rules::{RULES_HISTORY, RULES_MONITORING};
+use crate::transaction::Transaction;
+use crate::{EventKind, HealthState, Node, Reply, State};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -48,10 +48,7 @@ fn worst(problems: &[NodeProblem]) -> HealthState {
 }
 
 /// Replaces the problems of the submitting node.
-pub(in crate::engine::state) fn report_node_health(
-    tx: &mut Transaction<'_>,
-    problems: &[NodeProblem],
-) -> Result<Reply, Refusal> {
+pub(crate) fn report_node_health(tx: &mut Transaction<'_>, problems: &[NodeProblem]) -> Result<Reply, Refusal> {
     if !problems.is_sorted_by(|a, b| a.part < b.part)
         || problems.iter().any(|problem| problem.state < HealthState::Degraded)
     {

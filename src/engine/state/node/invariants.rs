@@ -1,11 +1,11 @@
 //! Invariants of nodes.
 
-use crate::engine::state::check::check_all;
-use crate::engine::state::index::changed;
-use crate::engine::state::{Nodes, State};
+use crate::check::check_all;
+use crate::index::changed;
+use crate::{Nodes, State};
 use std::collections::BTreeSet;
 
-pub(in crate::engine::state) fn check_nodes(state: &State, before: &State) -> Result<(), String> {
+pub(crate) fn check_nodes(state: &State, before: &State) -> Result<(), String> {
     for (key, node) in changed(&state.nodes.all, &before.nodes.all) {
         check_all(
             &[(node.history.is_well_formed(state.seq) && node.changed_seq <= state.seq, "its history is well-formed")],
@@ -31,7 +31,7 @@ pub(in crate::engine::state) fn check_nodes(state: &State, before: &State) -> Re
     Ok(())
 }
 
-pub(in crate::engine::state) fn check_node_indexes(nodes: &Nodes) -> Result<(), String> {
+pub(crate) fn check_node_indexes(nodes: &Nodes) -> Result<(), String> {
     let names: BTreeSet<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let draining = nodes.iter().filter(|node| node.schedule.is_draining()).map(|node| node.id);
     let invariants = [

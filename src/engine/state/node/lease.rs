@@ -1,13 +1,13 @@
 //! Liveness leases of nodes, and what their expiry means for VMs and jobs.
 
 use super::apply::change_node;
-use crate::engine::state::job::lifecycle::mark_jobs_lost;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::lifecycle::{change_vms_on, forget_health_on};
-use crate::engine::state::vm::migration::apply::fail_migrations_of;
-use crate::engine::state::{EventKind, NodeId, Reply};
-use crate::text::{Refusal, duration};
-use crate::util::mutants::{Mutant, injected};
+use crate::job::lifecycle::mark_jobs_lost;
+use crate::transaction::Transaction;
+use crate::vm::lifecycle::{change_vms_on, forget_health_on};
+use crate::vm::migration::apply::fail_migrations_of;
+use crate::{EventKind, NodeId, Reply};
+use blixard_text::{Refusal, duration};
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
 /// A node's liveness lease.
@@ -27,7 +27,7 @@ pub struct Lease {
 impl Lease {
     /// The length of a lease that never expires. See [`State::may_hold_unbounded_lease`].
     ///
-    /// [`State::may_hold_unbounded_lease`]: crate::engine::state::State::may_hold_unbounded_lease
+    /// [`State::may_hold_unbounded_lease`]: crate::State::may_hold_unbounded_lease
     pub const UNBOUNDED_MS: u64 = u64::MAX;
 
     pub fn is_unbounded(&self) -> bool {
@@ -50,11 +50,7 @@ pub struct ConsistencyChecksum {
     pub digest: u64,
 }
 
-pub(in crate::engine::state) fn renew_lease(
-    tx: &mut Transaction<'_>,
-    counter: u64,
-    length_ms: u64,
-) -> Result<Reply, Refusal> {
+pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64) -> Result<Reply, Refusal> {
     let node = tx.state.nodes.existing(tx.cx.node)?;
     if counter != node.lease.counter + 1 {
         return Err(Refusal::stale(format!(
@@ -84,11 +80,7 @@ pub(in crate::engine::state) fn renew_lease(
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn expire_lease(
-    tx: &mut Transaction<'_>,
-    id: NodeId,
-    counter: u64,
-) -> Result<Reply, Refusal> {
+pub(crate) fn expire_lease(tx: &mut Transaction<'_>, id: NodeId, counter: u64) -> Result<Reply, Refusal> {
     let node = tx.state.nodes.existing(id)?;
     let renewed = node.lease.counter != counter && !injected(Mutant::LeaseCounter);
     if renewed || node.lease.expired || counter == 0 {

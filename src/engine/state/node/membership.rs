@@ -4,15 +4,13 @@
 //! reused: a node that lost its store gets a new one, because the new store does not know how the old identity voted.
 
 use super::apply::change_node;
-use crate::engine::state::context::Context;
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::rules::raise_rules;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{
-    AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Operation, Reply, Subject, Users,
-};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, name};
+use crate::context::Context;
+use crate::keyword_enum::words;
+use crate::rules::raise_rules;
+use crate::transaction::Transaction;
+use crate::{AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Operation, Reply, Subject, Users};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 
 /// The most invitations open at once; more hosts than an operator starts in an hour.
@@ -82,13 +80,13 @@ pub enum NodeVerb {
     Forget,
 }
 
-/// The fields of [`crate::engine::state::Command::NodeJoin`].
-pub(in crate::engine::state) struct NodeJoinArgs<'c> {
-    pub(in crate::engine::state) secret_sha256: &'c [u8; 32],
-    pub(in crate::engine::state) name: &'c str,
-    pub(in crate::engine::state) address: &'c str,
-    pub(in crate::engine::state) entry_format: u8,
-    pub(in crate::engine::state) release: &'c str,
+/// The fields of [`crate::Command::NodeJoin`].
+pub(crate) struct NodeJoinArgs<'c> {
+    pub(crate) secret_sha256: &'c [u8; 32],
+    pub(crate) name: &'c str,
+    pub(crate) address: &'c str,
+    pub(crate) entry_format: u8,
+    pub(crate) release: &'c str,
 }
 
 impl Nodes {
@@ -98,7 +96,7 @@ impl Nodes {
             || self.all.values().any(|node| node.joined_with == Some(*secret_sha256))
     }
 
-    pub(in crate::engine::state) fn invite(
+    pub(crate) fn invite(
         &mut self,
         cx: &mut Context,
         issuer: &str,
@@ -123,12 +121,7 @@ impl Nodes {
         Ok(Reply::Created(id))
     }
 
-    pub(in crate::engine::state) fn join(
-        &mut self,
-        cx: &mut Context,
-        users: &Users,
-        join: &NodeJoinArgs<'_>,
-    ) -> Result<Reply, Refusal> {
+    pub(crate) fn join(&mut self, cx: &mut Context, users: &Users, join: &NodeJoinArgs<'_>) -> Result<Reply, Refusal> {
         name::check(join.name)?;
         check_address(join.address)?;
         check_format(join.name, join.entry_format, self.entry_format())?;
@@ -200,11 +193,7 @@ impl Nodes {
     }
 }
 
-pub(in crate::engine::state) fn replace_raft_id(
-    tx: &mut Transaction<'_>,
-    id: NodeId,
-    previous: RaftId,
-) -> Result<Reply, Refusal> {
+pub(crate) fn replace_raft_id(tx: &mut Transaction<'_>, id: NodeId, previous: RaftId) -> Result<Reply, Refusal> {
     let raft = RaftId(tx.state.nodes.last_raft + 1);
     let node = tx.state.nodes.existing(id)?;
     if node.raft != previous {
@@ -215,7 +204,7 @@ pub(in crate::engine::state) fn replace_raft_id(
     Ok(Reply::Created(raft.0))
 }
 
-pub(in crate::engine::state) fn announce_node(
+pub(crate) fn announce_node(
     tx: &mut Transaction<'_>,
     address: &str,
     entry_format: u8,

@@ -14,8 +14,8 @@ use super::rules::RULES_POSITIONAL;
 use super::{
     AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, Platform, RaftId, State, Subject, VmId,
 };
-use crate::util::added;
-use crate::util::clock::HybridTime;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ pub struct Node {
     pub name: String,
     /// Whether its daemon is up, as last reported.
     pub up: bool,
-    /// The run of the daemon ([`crate::engine::state::EntryId::boot`]) that last reported `NodeUp`.
+    /// The run of the daemon ([`crate::EntryId::boot`]) that last reported `NodeUp`.
     #[serde(rename = "up_start")]
     pub up_run: u64,
     /// The host's boot_id, from its last `NodeUp`; empty before the first.
@@ -232,7 +232,7 @@ impl Node {
         Some(self.disk_bytes).filter(|bytes| *bytes > 0).map(|bytes| scale_percent(bytes, self.ratios.disk_percent))
     }
 
-    /// Its most recent events, oldest first; at most [`crate::engine::state::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`crate::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Node(self.id, self.name.as_str().into());
         self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })

@@ -1,9 +1,9 @@
 //! The virtual hardware and the shared storage that a node offers to VMs.
 
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{Nodes, ObjectKind, Reply};
-use crate::text::Refusal;
+use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
+use crate::{Nodes, ObjectKind, Reply};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -47,16 +47,13 @@ fn check_names<'n>(mut names: impl ExactSizeIterator<Item = &'n str>) -> Result<
 
 impl Nodes {
     /// The shared storage for new disks: that of the oldest node that has one.
-    pub(in crate::engine::state) fn shared_storage(&self) -> Option<Arc<str>> {
+    pub(crate) fn shared_storage(&self) -> Option<Arc<str>> {
         self.iter().find_map(|node| node.platform.shared_storage.clone())
     }
 }
 
 /// Replaces the platform of the submitting node. It accompanies `NodeUp`, so it has no event of its own.
-pub(in crate::engine::state) fn report_platform(
-    tx: &mut Transaction<'_>,
-    platform: &Platform,
-) -> Result<Reply, Refusal> {
+pub(crate) fn report_platform(tx: &mut Transaction<'_>, platform: &Platform) -> Result<Reply, Refusal> {
     check_names(platform.machine_types.iter().map(String::as_str))?;
     check_names(platform.cpu_models.iter().map(String::as_str))?;
     check_names([platform.accelerator.as_str(), platform.shared_storage.as_deref().unwrap_or_default()].into_iter())?;

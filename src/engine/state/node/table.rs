@@ -1,16 +1,14 @@
 //! The nodes of the cluster, and the position and timestamp of each one's last entry.
 
 use super::votes::VoterRecord;
-use crate::engine::state::context::Context;
-use crate::engine::state::index::update_index;
-use crate::engine::state::restore::FirstNode;
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::{
-    ENTRY_FORMAT, Entry, EventKind, Invite, Node, NodeId, NodeRole, NodeScheduleState, RaftId, Subject, VmId,
-};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use crate::context::Context;
+use crate::index::update_index;
+use crate::restore::FirstNode;
+use crate::stored::stored_as;
+use crate::{ENTRY_FORMAT, Entry, EventKind, Invite, Node, NodeId, NodeRole, NodeScheduleState, RaftId, Subject, VmId};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
 
 /// The Raft identity of the node that bootstraps a store.
@@ -109,21 +107,21 @@ impl Nodes {
     ///
     /// Desired roles are ignored. A future voter may never come up, and leaving out a departing voter could let a
     /// minority decide alone.
-    pub(in crate::engine::state) fn median_timestamp(&self) -> HybridTime {
+    pub(crate) fn median_timestamp(&self) -> HybridTime {
         let voters = self.all.values().filter(|node| self.is_known_voter(node));
         let mut timestamps: Vec<_> = voters.filter_map(|node| self.newest_timestamp(node.id)).collect();
         timestamps.sort_unstable();
         timestamps.get(timestamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
-    pub(in crate::engine::state) fn existing(&self, id: NodeId) -> Result<Node, Refusal> {
+    pub(crate) fn existing(&self, id: NodeId) -> Result<Node, Refusal> {
         let missing_error =
             || Refusal::not_found(format!("node {id} was not found: it has been removed or never existed"));
         self.all.get(&id).cloned().ok_or_else(missing_error)
     }
 
     /// True if disks are to be copied off this node: it is being emptied, and is live so that it can serve them.
-    pub(in crate::engine::state) fn is_evacuating_disks(&self, id: NodeId) -> bool {
+    pub(crate) fn is_evacuating_disks(&self, id: NodeId) -> bool {
         let is_emptying = |node: &Node| {
             matches!(
                 node.schedule,
@@ -134,18 +132,18 @@ impl Nodes {
     }
 
     /// The nodes that are being drained, in id order.
-    pub(in crate::engine::state) fn draining(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
         self.draining.iter().copied()
     }
 
-    pub(in crate::engine::state) fn is_draining(&self, id: NodeId) -> bool {
+    pub(crate) fn is_draining(&self, id: NodeId) -> bool {
         self.draining.contains(&id)
     }
 }
 
 impl Nodes {
     /// Records an entry as its node's latest, unless it is a duplicate or its timestamp is older than the previous one.
-    pub(in crate::engine::state) fn record_submission(&mut self, entry: &Entry) -> Result<(), Refusal> {
+    pub(crate) fn record_submission(&mut self, entry: &Entry) -> Result<(), Refusal> {
         let position = (entry.id.boot, entry.id.n);
         let before = |last: (u64, u64)| match last {
             (boot, _) if injected(Mutant::OldBoot) && boot != entry.id.boot => false,
@@ -190,20 +188,20 @@ impl Nodes {
         Ok(())
     }
 
-    pub(in crate::engine::state) fn set_moving_vm(&mut self, id: NodeId, moving: Option<VmId>) {
+    pub(crate) fn set_moving_vm(&mut self, id: NodeId, moving: Option<VmId>) {
         if let Some(node) = self.all.get_mut(&id) {
             node.moving = moving;
         }
     }
 
     /// Adds a new node. Its creation time is its first timestamp.
-    pub(in crate::engine::state) fn insert(&mut self, node: Node) {
+    pub(crate) fn insert(&mut self, node: Node) {
         (self.last_id, self.last_raft) = (self.last_id.max(node.id.0), self.last_raft.max(node.raft.0));
         self.timestamps.insert(node.id, node.changed);
         self.all.insert(node.id, node);
     }
 
-    pub(in crate::engine::state) fn remove(&mut self, cx: &mut Context, node: &Node) {
+    pub(crate) fn remove(&mut self, cx: &mut Context, node: &Node) {
         self.all.remove(&node.id);
         self.draining.remove(&node.id);
         self.timestamps.remove(&node.id);
@@ -212,7 +210,7 @@ impl Nodes {
     }
 
     /// Replaces all nodes with the first one of a restored cluster. IDs continue from their old values.
-    pub(in crate::engine::state) fn restore(&mut self, first: &FirstNode<'_>, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, first: &FirstNode<'_>, seq: u64, now: HybridTime) {
         let id = NodeId(self.last_id + 1);
         let mut node = Node {
             raft: FIRST_RAFT,

@@ -10,19 +10,19 @@
 //! change. The recorded set therefore always includes every node that may vote.
 
 use super::membership::NODES_MAX;
-use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{Command, Node, NodeRole, NodeScheduleState, Nodes, ObjectKind, RaftId, Reply, State};
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
+use crate::rules::RULES_STORED_INPUT;
+use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
+use crate::{Command, Node, NodeRole, NodeScheduleState, Nodes, ObjectKind, RaftId, Reply, State};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The Raft voters, as last recorded by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::state) struct VoterRecord {
+pub(crate) struct VoterRecord {
     /// Empty if never recorded: the cluster had a single node, or a node too old to read the command.
     voters: OrdSet<RaftId>,
     /// The node that is being promoted.
@@ -169,7 +169,7 @@ impl Nodes {
 
 /// Records the voter set. `previous_seq` is the last such entry that the leader knows of; if a newer one exists,
 /// this command is stale and is ignored.
-pub(in crate::engine::state) fn record_voters(
+pub(crate) fn record_voters(
     tx: &mut Transaction<'_>,
     previous_seq: u64,
     voters: &[RaftId],

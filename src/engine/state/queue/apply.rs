@@ -1,16 +1,12 @@
 //! Applies the verbs of queues, and describes a queue's status.
 
 use super::bulk::{QueueBulkOp, start_bulk_op};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, QueueVerb, Reply, RouteQuery, State, Subject};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use crate::transaction::Transaction;
+use crate::{EventKind, QueueVerb, Reply, RouteQuery, State, Subject};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 
-pub(in crate::engine::state) fn queue_verb(
-    tx: &mut Transaction<'_>,
-    queue_name: &str,
-    verb: &QueueVerb,
-) -> Result<Reply, Refusal> {
+pub(crate) fn queue_verb(tx: &mut Transaction<'_>, queue_name: &str, verb: &QueueVerb) -> Result<Reply, Refusal> {
     let is_new = tx.state.queues.id_of(queue_name).is_none();
     let number = tx.state.queues.ensure(tx.cx, queue_name)?;
     let now_ms = tx.cx.now.millis();

@@ -1,12 +1,12 @@
 //! Bulk `purge` and `retry` of a queue. If it has more jobs than one entry may change, later entries process the rest
 //! in batches.
 
-use crate::engine::state::job::lifecycle::{BULK_JOBS_MAX, change_each_job};
-use crate::engine::state::job::retry::retry_job;
-use crate::engine::state::scheduler::capacity::job_capacity_freed;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{JobId, Reply, State};
-use crate::text::Refusal;
+use crate::job::lifecycle::{BULK_JOBS_MAX, change_each_job};
+use crate::job::retry::retry_job;
+use crate::scheduler::capacity::job_capacity_freed;
+use crate::transaction::Transaction;
+use crate::{JobId, Reply, State};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ const BULK_BATCH_JOBS: usize = 2_048;
 
 /// An operation on all jobs of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::engine::state) enum QueueBulkOp {
+pub(crate) enum QueueBulkOp {
     /// Cancel the waiting jobs.
     Purge,
     /// Retry the dead-letter jobs.
@@ -24,7 +24,7 @@ pub(in crate::engine::state) enum QueueBulkOp {
 
 /// The progress of a bulk retry: (last job ID processed, entry that requested it). Jobs changed after that entry are
 /// skipped.
-pub(in crate::engine::state) type BulkCursor = (JobId, u64);
+pub(crate) type BulkCursor = (JobId, u64);
 
 /// Starts a bulk operation on the queue's current jobs, and processes as many as one entry may change.
 pub(super) fn start_bulk_op(tx: &mut Transaction<'_>, queue: &str, op: QueueBulkOp) -> Result<Reply, Refusal> {
@@ -37,7 +37,7 @@ pub(super) fn start_bulk_op(tx: &mut Transaction<'_>, queue: &str, op: QueueBulk
 
 /// Continues the bulk operations of earlier entries. A batch that exceeds this entry's limit is left for the next
 /// one.
-pub(in crate::engine::state) fn continue_bulk_ops(tx: &mut Transaction<'_>) {
+pub(crate) fn continue_bulk_ops(tx: &mut Transaction<'_>) {
     let in_progress: Vec<_> = tx.state.queues.bulk_ops.iter().map(|(key, cursor)| (key.clone(), *cursor)).collect();
     for ((queue, op), cursor) in in_progress {
         let _later = run_bulk_batch(tx, &queue, op, cursor, BULK_BATCH_JOBS);

@@ -1,10 +1,10 @@
 //! Invariants of the queues, and their agreement with the jobs.
 
-use crate::engine::state::check::check_all;
-use crate::engine::state::{JobId, JobState, State};
+use crate::check::check_all;
+use crate::{JobId, JobState, State};
 use imbl::OrdMap;
 
-pub(in crate::engine::state) fn check_queues(state: &State) -> Result<(), String> {
+pub(crate) fn check_queues(state: &State) -> Result<(), String> {
     let (jobs, queues, ready) = (&state.jobs, &state.queues, state.queues.ready());
     let mut per_queue: OrdMap<Option<u64>, u64> = OrdMap::new();
     let of_evicted = jobs.evicted_after(JobId(0)).map(|(_, job)| queues.id_of(&job.queue));

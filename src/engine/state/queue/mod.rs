@@ -28,8 +28,8 @@ pub(super) mod table;
 mod wait_time;
 
 use super::vm::constraints::PRIORITY_MAX;
-use crate::util::added;
-use crate::util::mutants::{Mutant, injected};
+use blixard_util::added;
+use blixard_util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use settings::QueueSettings;

@@ -1,6 +1,6 @@
 //! A queue's parked jobs: waiting jobs that its scans leave out. They count as waiting and keep their position.
 //!
-//! [`scheduler::parking`](crate::engine::state::scheduler::parking) decides which jobs are parked.
+//! [`scheduler::parking`](crate::scheduler::parking) decides which jobs are parked.
 
 use super::{Candidate, Queue, QueuePosition};
 use serde::{Deserialize, Serialize};

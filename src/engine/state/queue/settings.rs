@@ -1,9 +1,9 @@
 //! Queue settings, and their syntax in `jobs/queues/NAME/ctl`.
 
-use crate::engine::state::Isolation;
-use crate::engine::state::vm::constraints::PRIORITY_MAX;
-use crate::text::attrs::{Attr, check_no_duplicates, shown};
-use crate::text::{Refusal, unknown};
+use crate::Isolation;
+use crate::vm::constraints::PRIORITY_MAX;
+use blixard_text::attrs::{Attr, check_no_duplicates, shown};
+use blixard_text::{Refusal, unknown};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -91,15 +91,15 @@ impl Default for QueueSettings {
 /// Changes to [`QueueSettings`] made by `set`. An outer None keeps a value; an inner None removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChanges {
-    #[serde(with = "crate::engine::state::nested_option")]
+    #[serde(with = "crate::nested_option")]
     pub running_max: Option<Option<u64>>,
-    #[serde(with = "crate::engine::state::nested_option")]
+    #[serde(with = "crate::nested_option")]
     pub per_user_max: Option<Option<u64>>,
-    #[serde(with = "crate::engine::state::nested_option")]
+    #[serde(with = "crate::nested_option")]
     pub per_second: Option<Option<u64>>,
     pub weight: Option<u64>,
     pub waiting_max: Option<u64>,
-    #[serde(with = "crate::engine::state::nested_option")]
+    #[serde(with = "crate::nested_option")]
     pub allowed: Option<Option<IsolationSet>>,
 }
 

@@ -3,13 +3,13 @@
 use super::bulk::{BulkCursor, QueueBulkOp};
 use super::dispatch::{QUEUES_MAX, ReadyQueues};
 use super::settings::QueueSettings;
-use crate::engine::state::context::Context;
-use crate::engine::state::route::DEFAULT_QUEUE;
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::{EventKind, Job, JobSpec, JobState, ObjectKind, Reply, Subject, frozen_messages};
-use crate::text::{Refusal, name};
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use crate::context::Context;
+use crate::route::DEFAULT_QUEUE;
+use crate::stored::stored_as;
+use crate::{EventKind, Job, JobSpec, JobState, ObjectKind, Reply, Subject, frozen_messages};
+use blixard_text::{Refusal, name};
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -72,12 +72,12 @@ impl Queues {
     }
 
     /// Checks that the job's queue allows its isolation level.
-    pub(in crate::engine::state) fn check_isolation(&self, spec: &JobSpec) -> Result<(), Refusal> {
+    pub(crate) fn check_isolation(&self, spec: &JobSpec) -> Result<(), Refusal> {
         self.ready.settings(&spec.queue).check_isolation(&spec.queue, spec.isolation)
     }
 
     /// Returns a queue's ID, creating the queue if necessary.
-    pub(in crate::engine::state) fn ensure(&mut self, cx: &mut Context, queue_name: &str) -> Result<u64, Refusal> {
+    pub(crate) fn ensure(&mut self, cx: &mut Context, queue_name: &str) -> Result<u64, Refusal> {
         if let Some(number) = self.id_of(queue_name) {
             return Ok(number);
         }
@@ -133,7 +133,7 @@ impl Queues {
 
     /// Follows a job that was created, changed or removed. Starting a job needs no update, because the queue has
     /// already popped it.
-    pub(in crate::engine::state) fn index_job(&mut self, old: Option<&Job>, new: Option<&Job>, now_ms: u64) {
+    pub(crate) fn index_job(&mut self, old: Option<&Job>, new: Option<&Job>, now_ms: u64) {
         match (old, new) {
             (None, Some(new)) => self.adjust_job_count(&new.spec.queue, |count| count.saturating_add(1)),
             (Some(old), None) => self.uncount_job(&old.spec.queue),
@@ -160,7 +160,7 @@ impl Queues {
     }
 
     /// Follows the removal of one of the queue's jobs.
-    pub(in crate::engine::state) fn uncount_job(&mut self, queue_name: &str) {
+    pub(crate) fn uncount_job(&mut self, queue_name: &str) {
         self.adjust_job_count(queue_name, |count| count.saturating_sub(1));
     }
 
@@ -174,19 +174,19 @@ impl Queues {
     }
 
     /// The ready jobs, and the counts of active ones.
-    pub(in crate::engine::state) fn ready(&self) -> &ReadyQueues {
+    pub(crate) fn ready(&self) -> &ReadyQueues {
         &self.ready
     }
 
-    pub(in crate::engine::state) fn ready_mut(&mut self) -> &mut ReadyQueues {
+    pub(crate) fn ready_mut(&mut self) -> &mut ReadyQueues {
         &mut self.ready
     }
 
-    pub(in crate::engine::state) fn has_bulk_ops(&self) -> bool {
+    pub(crate) fn has_bulk_ops(&self) -> bool {
         !self.bulk_ops.is_empty()
     }
 
-    pub(in crate::engine::state) fn cancel_bulk_ops(&mut self) {
+    pub(crate) fn cancel_bulk_ops(&mut self) {
         self.bulk_ops.clear();
     }
 }

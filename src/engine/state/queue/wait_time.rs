@@ -1,7 +1,7 @@
 //! How long the first job of a queue has waited. It needs no index of its own, and no scan of the waiting jobs.
 
 use super::{Queue, QueuePosition, fully_aged_at_ms};
-use crate::engine::state::{JobId, State};
+use crate::{JobId, State};
 
 impl Queue {
     /// The waiting job that is first in order, whether or not it can start. Takes time linear in the number of users.

@@ -10,9 +10,9 @@ mod apply;
 pub mod rule;
 mod syntax;
 
-use crate::text::attrs::{TEXT_BYTES_MAX, quote};
-use crate::text::kv::KeyValues;
-use crate::text::{Code, Refusal, duration, size};
+use blixard_text::attrs::{TEXT_BYTES_MAX, quote};
+use blixard_text::kv::KeyValues;
+use blixard_text::{Code, Refusal, duration, size};
 use rule::{Isolation, RoutingRule, RuleLimits};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -4,9 +4,9 @@
 //! memory. `memory=` with an empty value matches exactly those jobs.
 
 use super::{DEFAULT_QUEUE, MatchedRule, Route, RouteQuery, RoutingDecision};
-use crate::engine::state::keyword_enum::words;
-use crate::text::attrs::quote;
-use crate::text::{duration, size};
+use crate::keyword_enum::words;
+use blixard_text::attrs::quote;
+use blixard_text::{duration, size};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

@@ -8,9 +8,9 @@ use super::RULE_BYTES_MAX;
 use super::rule::{
     Comparison, Isolation, NumericAttribute, RoutingRule, RuleActions, RuleCondition, TextAttribute, list,
 };
-use crate::engine::state::vm::constraints::parse_labels;
-use crate::text::attrs::{Attr, check_no_duplicates, parse_words, shown};
-use crate::text::{Refusal, duration, name, size, unknown};
+use crate::vm::constraints::parse_labels;
+use blixard_text::attrs::{Attr, check_no_duplicates, parse_words, shown};
+use blixard_text::{Refusal, duration, name, size, unknown};
 use std::str::FromStr;
 
 /// Separates conditions from actions.

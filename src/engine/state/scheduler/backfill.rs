@@ -1,8 +1,8 @@
 //! The record of a capacity reservation, and when a node's jobs will have released their resources.
 
 use super::filter_reason::ReservationHolder;
-use crate::engine::state::queue::dispatch::SchedulingClass;
-use crate::engine::state::{Allocation, Job, JobSpec, Node, NodeId, Scheduler, State};
+use crate::queue::dispatch::SchedulingClass;
+use crate::{Allocation, Job, JobSpec, Node, NodeId, Scheduler, State};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ const RESERVATION_HORIZON_MS: u64 = 3_600_000;
 const JOB_CLEANUP_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::state) struct CapacityReservation {
+pub(crate) struct CapacityReservation {
     #[serde(rename = "who")]
     pub(super) holder: ReservationHolder,
     /// Any job of this queue and scheduling class may use the reservation; the queue decides their order.

@@ -1,8 +1,8 @@
 //! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
 
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{Job, Node, NodeId, Scheduler, Vm};
-use crate::util::mutants::{Mutant, injected};
+use crate::transaction::Transaction;
+use crate::{Job, Node, NodeId, Scheduler, Vm};
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
 /// Resources allocated on a node. Memory and CPUs are allocated to guests that may have a process or will be restarted
@@ -17,7 +17,7 @@ pub struct Allocation {
 }
 
 impl Allocation {
-    pub(in crate::engine::state) fn plus(self, more: Allocation) -> Allocation {
+    pub(crate) fn plus(self, more: Allocation) -> Allocation {
         Allocation {
             memory_bytes: self.memory_bytes.saturating_add(more.memory_bytes),
             cpus: self.cpus.saturating_add(more.cpus),
@@ -25,7 +25,7 @@ impl Allocation {
         }
     }
 
-    pub(in crate::engine::state) fn minus(self, less: Allocation) -> Allocation {
+    pub(crate) fn minus(self, less: Allocation) -> Allocation {
         Allocation {
             memory_bytes: self.memory_bytes.saturating_sub(less.memory_bytes),
             cpus: self.cpus.saturating_sub(less.cpus),
@@ -66,7 +66,7 @@ impl Scheduler {
         };
     }
 
-    pub(in crate::engine::state) fn forget_node(&mut self, node: NodeId) {
+    pub(crate) fn forget_node(&mut self, node: NodeId) {
         self.allocated.remove(&node);
     }
 }
@@ -81,13 +81,13 @@ pub(super) fn free_capacity_given(node: &Node, others: Allocation) -> (u64, u64,
 }
 
 /// Records that capacity may have become available, so that waiting VMs and jobs are reconsidered.
-pub(in crate::engine::state) fn capacity_freed(tx: &mut Transaction<'_>) {
+pub(crate) fn capacity_freed(tx: &mut Transaction<'_>) {
     tx.state.scheduler.waiting_scan.capacity_freed = true;
     job_capacity_freed(tx);
 }
 
 /// Notifies the ready queues that capacity may have become available.
-pub(in crate::engine::state) fn job_capacity_freed(tx: &mut Transaction<'_>) {
+pub(crate) fn job_capacity_freed(tx: &mut Transaction<'_>) {
     let now_ms = tx.cx.now.millis();
     tx.state.queues.ready_mut().capacity_freed(now_ms);
 }
@@ -118,7 +118,7 @@ fn update_vm_allocation(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<
 }
 
 /// Accounts for a VM that was created, changed or removed.
-pub(in crate::engine::state) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
+pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
     if new.is_some_and(Vm::accepts_jobs) && !old.is_some_and(Vm::accepts_jobs) {
         job_capacity_freed(tx);
     }
@@ -141,7 +141,7 @@ pub(in crate::engine::state) fn account_for_vm(tx: &mut Transaction<'_>, old: Op
 }
 
 /// Accounts for a job that was created, changed or removed.
-pub(in crate::engine::state) fn account_for_job(tx: &mut Transaction<'_>, old: Option<&Job>, new: Option<&Job>) {
+pub(crate) fn account_for_job(tx: &mut Transaction<'_>, old: Option<&Job>, new: Option<&Job>) {
     let holds = |job: Option<&Job>| job.and_then(Job::allocation);
     let (before, now) = (holds(old), holds(new));
     if before != now {

@@ -1,7 +1,7 @@
 //! The filters that compare a VM's virtual hardware and storage with a node's platform.
 
 use super::filter_reason::FilterReason;
-use crate::engine::state::{Node, Platform, Vm};
+use crate::{Node, Platform, Vm};
 
 /// Why the VM cannot boot on the node.
 pub(super) fn boot_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {

@@ -1,9 +1,9 @@
 //! Scheduler filter reasons: why a node cannot take a VM or job. They are formatted only on demand, because most are
 //! just counted.
 
-use crate::engine::state::node::Unschedulable;
-use crate::engine::state::{Isolation, JobId, VmId};
-use crate::text::size;
+use crate::node::Unschedulable;
+use crate::{Isolation, JobId, VmId};
+use blixard_text::size;
 use serde::{Deserialize, Serialize};
 
 /// The most concurrent jobs in one VM. Each needs its own channel to the guest.

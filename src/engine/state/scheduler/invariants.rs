@@ -2,11 +2,11 @@
 
 use super::parking::has_suitable_node;
 use super::reservation::is_holder_waiting;
-use crate::engine::state::check::check_all;
-use crate::engine::state::{Allocation, JobId, JobState, NodeId, State};
+use crate::check::check_all;
+use crate::{Allocation, JobId, JobState, NodeId, State};
 use imbl::OrdMap;
 
-pub(in crate::engine::state) fn check_scheduler(state: &State) -> Result<(), String> {
+pub(crate) fn check_scheduler(state: &State) -> Result<(), String> {
     let of_jobs = || state.jobs.iter().filter_map(|job| job.allocation());
     let all = state.vms.iter().flat_map(|vm| vm.allocations()).chain(of_jobs());
     let mut allocated: OrdMap<NodeId, Allocation> = OrdMap::new();

@@ -4,12 +4,12 @@
 use super::job_placement::{JobPlacement, is_over_quota, place_job};
 use super::parking::{PARKING_BATCH_JOBS, park, recheck_parked, should_park};
 use super::reservation::{consume_reservation, is_starved, reserve_for_jobs, revalidate_reservation};
-use crate::engine::state::job::eviction::evict_jobs;
-use crate::engine::state::job::lifecycle::{JOB_BATCH_MAX, fire_job_timers, notify_dependents, store_job};
-use crate::engine::state::queue::bulk::continue_bulk_ops;
-use crate::engine::state::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{Job, JobId, State, Subject};
+use crate::job::eviction::evict_jobs;
+use crate::job::lifecycle::{JOB_BATCH_MAX, fire_job_timers, notify_dependents, store_job};
+use crate::queue::bulk::continue_bulk_ops;
+use crate::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
+use crate::transaction::Transaction;
+use crate::{Job, JobId, State, Subject};
 use std::sync::Arc;
 
 /// How often one entry resumes an incomplete scan of the ready queues. Each scan examines a bounded number of jobs.
@@ -18,7 +18,7 @@ const RESCANS_MAX: u64 = 3;
 const RESCAN_DELAY_MS: u64 = 50;
 
 /// Processes the consequences of the entry's commands and of elapsed time.
-pub(in crate::engine::state) fn settle_jobs(tx: &mut Transaction<'_>) {
+pub(crate) fn settle_jobs(tx: &mut Transaction<'_>) {
     fire_job_timers(tx);
     notify_dependents(tx);
     continue_bulk_ops(tx);

@@ -4,8 +4,8 @@
 use super::backfill::{release_timeline, total_allocation};
 use super::capacity::free_capacity_given;
 use super::filter_reason::{FilterReason, ReservationHolder};
-use crate::engine::state::queue::dispatch::{QueueKey, SchedulingClass};
-use crate::engine::state::{
+use crate::queue::dispatch::{QueueKey, SchedulingClass};
+use crate::{
     AccessTarget, ActualState, Allocation, Isolation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Operation, State,
     Vm, VmId,
 };
@@ -19,7 +19,7 @@ fn node_memory_bytes(spec: &JobSpec) -> u64 {
 
 impl JobSpec {
     /// The resources that the job allocates on its node. A job inside an existing VM uses the VM's and allocates none.
-    pub(in crate::engine::state) fn resources(&self) -> Allocation {
+    pub(crate) fn resources(&self) -> Allocation {
         match self.vm {
             Some(_) => Allocation::default(),
             None => Allocation { memory_bytes: node_memory_bytes(self), cpus: self.cpus.into(), disk_bytes: 0 },
@@ -55,12 +55,12 @@ pub(super) enum JobPlacement {
 
 impl Job {
     /// Where the job is queued while it is ready.
-    pub(in crate::engine::state) fn queue_key(&self) -> QueueKey<'_> {
+    pub(crate) fn queue_key(&self) -> QueueKey<'_> {
         QueueKey { queue: &self.spec.queue, user: &self.owner, class: self.spec.scheduling_class() }
     }
 
     /// The node and resources allocated to an active job.
-    pub(in crate::engine::state) fn allocation(&self) -> Option<(NodeId, Allocation)> {
+    pub(crate) fn allocation(&self) -> Option<(NodeId, Allocation)> {
         self.node.filter(|_| self.is_active()).map(|node| (node, self.spec.resources()))
     }
 }

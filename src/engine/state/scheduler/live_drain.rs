@@ -1,10 +1,10 @@
 //! The first stage of a drain: live migration of every VM that allows it.
 
 use super::vm_placement::place_migration;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::lifecycle::store_vm;
-use crate::engine::state::vm::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
-use crate::engine::state::{Node, NodeId, State, Vm};
+use crate::transaction::Transaction;
+use crate::vm::lifecycle::store_vm;
+use crate::vm::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
+use crate::{Node, NodeId, State, Vm};
 
 /// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
 const MIGRATIONS_MAX: usize = 4;

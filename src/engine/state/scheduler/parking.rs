@@ -5,9 +5,9 @@
 //! matter, the parked jobs are rechecked in batches while the other jobs continue to start.
 
 use super::job_placement::{suits, unplaceable_reason};
-use crate::engine::state::rules::RULES_STORED_INPUT;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{Event, EventKind, Job, JobId, State, Subject};
+use crate::rules::RULES_STORED_INPUT;
+use crate::transaction::Transaction;
+use crate::{Event, EventKind, Job, JobId, State, Subject};
 
 /// The most parked jobs that one entry rechecks, and the most that its scans park beyond their usual budget.
 pub(super) const PARKING_BATCH_JOBS: usize = 2_048;
@@ -26,7 +26,7 @@ pub(super) fn park(tx: &mut Transaction<'_>, job: &Job) {
 }
 
 /// Parks a ready job if no node suits it.
-pub(in crate::engine::state) fn park_if_unsuited(tx: &mut Transaction<'_>, job: &Job) {
+pub(crate) fn park_if_unsuited(tx: &mut Transaction<'_>, job: &Job) {
     if should_park(tx.state, job) {
         park(tx, job);
     }

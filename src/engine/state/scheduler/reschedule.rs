@@ -11,13 +11,13 @@ use super::capacity::capacity_freed;
 use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
 use super::vm_placement::{VmPlacement, place};
-use crate::engine::state::node::apply::{change_node, remove_node};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::WaitKey;
-use crate::engine::state::vm::lifecycle::{start_vm_on, store_vm};
-use crate::engine::state::{ActualState, EventKind, Node, NodeId, NodeScheduleState, Reply, State, Vm, VmId};
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
+use crate::node::apply::{change_node, remove_node};
+use crate::transaction::Transaction;
+use crate::vm::WaitKey;
+use crate::vm::lifecycle::{start_vm_on, store_vm};
+use crate::{ActualState, EventKind, Node, NodeId, NodeScheduleState, Reply, State, Vm, VmId};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const DRAIN_BLOCKERS_MAX: usize = 8;
 
 /// The progress of the scan over waiting VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::state) struct WaitingScan {
+pub(crate) struct WaitingScan {
     /// The scan resumes after this key; None if it has finished.
     after: Option<WaitKey>,
     /// Capacity has been freed since the scan started, so another scan is needed.
@@ -65,7 +65,7 @@ impl Vm {
 }
 
 /// Processes the consequences of the entry's commands for VMs.
-pub(in crate::engine::state) fn settle_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+pub(crate) fn settle_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     if tx.state.nodes.draining().next().is_none() && !tx.state.vms.has_waiting() && !injected(Mutant::DrainGoesOn) {
         tx.state.scheduler.waiting_scan = WaitingScan::default();
         return Ok(());

@@ -7,13 +7,13 @@
 use super::capacity::free_capacity_given;
 use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
-use crate::engine::state::node::{NO_HYPERVISOR, Unschedulable};
-use crate::engine::state::rules::RULES_DISK_IMAGES;
-use crate::engine::state::vm::affinity::AffinityGroup;
-use crate::engine::state::vm::spec::UNIT_BYTES;
-use crate::engine::state::{ActualState, Allocation, Node, NodeId, PlacementPolicy, State, Vm};
-use crate::text::{Refusal, size};
-use crate::util::mutants::{Mutant, injected};
+use crate::node::{NO_HYPERVISOR, Unschedulable};
+use crate::rules::RULES_DISK_IMAGES;
+use crate::vm::affinity::AffinityGroup;
+use crate::vm::spec::UNIT_BYTES;
+use crate::{ActualState, Allocation, Node, NodeId, PlacementPolicy, State, Vm};
+use blixard_text::{Refusal, size};
+use blixard_util::mutants::{Mutant, injected};
 use std::cmp::Reverse;
 use std::fmt::Write;
 
@@ -22,21 +22,17 @@ const NODES_NAMED_MAX: usize = 5;
 
 /// A placement decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::engine::state) struct VmPlacement {
-    pub(in crate::engine::state) node: NodeId,
+pub(crate) struct VmPlacement {
+    pub(crate) node: NodeId,
     /// A human-readable clause that explains the choice.
-    pub(in crate::engine::state) reason: String,
+    pub(crate) reason: String,
 }
 
 /// Chooses the node for a VM's next generation, other than `excluded`.
 ///
 /// # Errors
 /// ENOSPC, with the reason for each node.
-pub(in crate::engine::state) fn place(
-    state: &State,
-    vm: &Vm,
-    excluded: Option<NodeId>,
-) -> Result<VmPlacement, Refusal> {
+pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<VmPlacement, Refusal> {
     let (pinned, candidates) = candidates(state, vm);
     let candidates = candidates.filter(|node| Some(node.id) != excluded);
     let Ranking { best, eligible, considered } = rank(state, vm, candidates, pinned.is_some(), vm_filter_reason)?;
@@ -60,11 +56,7 @@ pub(in crate::engine::state) fn place(
 ///
 /// # Errors
 /// ENOSPC, with the reason for each node.
-pub(in crate::engine::state) fn place_migration<'s>(
-    state: &'s State,
-    vm: &Vm,
-    wanted: Option<&Node>,
-) -> Result<&'s Node, Refusal> {
+pub(crate) fn place_migration<'s>(state: &'s State, vm: &Vm, wanted: Option<&Node>) -> Result<&'s Node, Refusal> {
     let is_candidate = |node: &&Node| vm.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
     Ok(rank(state, &vm.as_running(), state.nodes.iter().filter(is_candidate), false, migration_filter_reason)?.best)
 }
@@ -112,7 +104,7 @@ fn rank<'s>(
 ///
 /// # Errors
 /// ENOSPC if the node is down or lost, or cannot fit the VM's current spec.
-pub(in crate::engine::state) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
+pub(crate) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
     let gone = || Refusal::fault(format!("vm {} is active but has no node", vm.id));
     let node = vm.node.and_then(|id| state.nodes.get(id)).ok_or_else(gone)?;
     let unschedulable = node
@@ -232,7 +224,7 @@ fn is_with_group(state: &State, node: &Node, vm: &Vm, group: &AffinityGroup) -> 
 ///
 /// # Errors
 /// EINVAL if it would shrink; ENOSPC if the node lacks the space.
-pub(in crate::engine::state) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> Result<(), Refusal> {
+pub(crate) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> Result<(), Refusal> {
     let (current, requested) = (vm.spec.disk_bytes.unwrap_or_default(), wanted.unwrap_or_default());
     if requested < current {
         let (current, requested) = (size::print(current), size::print(requested));
@@ -317,9 +309,9 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::stored::StoredState;
-    use crate::engine::state::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
-    use crate::util::clock::HybridTime;
+    use crate::stored::StoredState;
+    use crate::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
+    use blixard_util::clock::HybridTime;
     use imbl::OrdMap;
     use std::sync::Arc;
 

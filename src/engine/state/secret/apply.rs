@@ -3,9 +3,9 @@
 use super::{
     CHUNK_OVERHEAD_BYTES, CHUNKS_MAX, SealedValue, Secret, SecretVerb, VALUE_BYTES_MAX, WrappedKey, value_too_long,
 };
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{AccessTarget, EventKind, ObjectKind, Operation, Reply, SecretId, Subject};
-use crate::text::{Refusal, name, size};
+use crate::transaction::Transaction;
+use crate::{AccessTarget, EventKind, ObjectKind, Operation, Reply, SecretId, Subject};
+use blixard_text::{Refusal, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -15,11 +15,7 @@ const OWNER_SECRETS_MAX: usize = 1_024;
 const STORED_BYTES_MAX: usize = 128 << 20;
 const OWNER_BYTES_MAX: usize = 16 << 20;
 
-pub(in crate::engine::state) fn secret_verb(
-    tx: &mut Transaction<'_>,
-    name: &str,
-    verb: &SecretVerb,
-) -> Result<Reply, Refusal> {
+pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVerb) -> Result<Reply, Refusal> {
     match verb {
         SecretVerb::Create => create(tx, name),
         SecretVerb::Begin { id, upload, data_key } => {
@@ -56,7 +52,7 @@ pub(in crate::engine::state) fn secret_verb(
 }
 
 /// Deletes the secrets of a deleted user, which a new user of that name would otherwise inherit.
-pub(in crate::engine::state) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) {
+pub(crate) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) {
     let owned: Vec<Arc<Secret>> = tx.state.secrets.iter().filter(|secret| secret.owner == owner).cloned().collect();
     for secret in owned {
         remove(tx, &secret);

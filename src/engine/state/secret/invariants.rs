@@ -2,10 +2,10 @@
 
 use super::SealedValue;
 use super::table::Secrets;
-use crate::engine::state::check::check_all;
+use crate::check::check_all;
 use bytes::Bytes;
 
-pub(in crate::engine::state) fn check_secrets(secrets: &Secrets) -> Result<(), String> {
+pub(crate) fn check_secrets(secrets: &Secrets) -> Result<(), String> {
     let values = || secrets.all.values().flat_map(|secret| secret.value.iter().chain(&secret.staged));
     let has_right_length = |value: &SealedValue| value.bytes == value.chunks.iter().map(Bytes::len).sum::<usize>();
     let is_indexed = secrets.all.iter().all(|(id, secret)| secrets.names.get(&secret.name) == Some(id));

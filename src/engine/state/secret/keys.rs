@@ -1,8 +1,8 @@
 //! The record of the cluster keys: their ids, and the nodes that hold each. The keys themselves never enter the log.
 
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{EventKind, Node, NodeId, ObjectKind, Reply, State, Subject};
-use crate::text::Refusal;
+use crate::transaction::Transaction;
+use crate::{EventKind, Node, NodeId, ObjectKind, Reply, State, Subject};
+use blixard_text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -107,7 +107,7 @@ impl State {
     }
 
     /// Refuses to remove the only node that has the key of some secret or OpenTofu state.
-    pub(in crate::engine::state) fn check_no_last_key(&self, node: &Node) -> Result<(), Refusal> {
+    pub(crate) fn check_no_last_key(&self, node: &Node) -> Result<(), Refusal> {
         let is_only_holder = |id: &str| self.key_holders(id).map(|holder| holder.id).eq([node.id]);
         let values = self.secrets.iter().flat_map(|secret| secret.value.iter().chain(&secret.staged));
         let data_keys = self.workspaces.versions().map(|(_, version)| &version.data_key);
@@ -125,7 +125,7 @@ impl State {
 }
 
 /// Records that a node is permanently gone, together with its keys.
-pub(in crate::engine::state) fn lose_keys_on(tx: &mut Transaction<'_>, node: NodeId) {
+pub(crate) fn lose_keys_on(tx: &mut Transaction<'_>, node: NodeId) {
     let keys = &mut tx.state.secrets.keys;
     if keys.holders.values().any(|nodes| nodes.contains(&node)) {
         keys.holders = keys.holders.iter().map(|(id, nodes)| (id.clone(), nodes.without(&node))).collect();
@@ -133,7 +133,7 @@ pub(in crate::engine::state) fn lose_keys_on(tx: &mut Transaction<'_>, node: Nod
     }
 }
 
-pub(in crate::engine::state) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply, Refusal> {
+pub(crate) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply, Refusal> {
     let (node, mut keys) = (tx.cx.node, tx.state.secrets.keys.clone());
     match verb {
         KeyVerb::Rotate => {

@@ -10,8 +10,8 @@ pub(super) mod keys;
 pub(super) mod table;
 
 use super::SecretId;
-use crate::text::{Code, Refusal};
-use crate::util::clock::HybridTime;
+use blixard_text::{Code, Refusal};
+use blixard_util::clock::HybridTime;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;

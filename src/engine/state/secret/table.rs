@@ -2,9 +2,9 @@
 
 use super::Secret;
 use super::keys::ClusterKeys;
-use crate::engine::state::{AccessTarget, Operation, SecretId, State};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use crate::{AccessTarget, Operation, SecretId, State};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -48,7 +48,7 @@ impl Secrets {
     }
 
     /// Drops what belongs to the nodes of the old cluster: their keys, and the values that they were writing.
-    pub(in crate::engine::state) fn restore(&mut self) {
+    pub(crate) fn restore(&mut self) {
         self.keys.forget_holders();
         let staged = self.all.values().filter(|secret| secret.staged.is_some());
         let cleared: Vec<Secret> = staged.map(|secret| Secret { staged: None, ..Secret::clone(secret) }).collect();

@@ -5,13 +5,13 @@ use super::{
     AcceptedChange, Lock, LockHolder, StateWrite, TofuEvent, TofuVerb, Upload, Version, Versions, Workspace,
     WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteEffect, WriteIntent,
 };
-use crate::engine::state::archive::ArchiveRecord;
-use crate::engine::state::rules::RULES_SNAPSHOTS;
-use crate::engine::state::secret::WrappedKey;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{AccessTarget, EventKind, ObjectKind, Operation, Reply, Role, Subject, WorkspaceId};
-use crate::text::attrs::shown;
-use crate::text::{Refusal, name};
+use crate::archive::ArchiveRecord;
+use crate::rules::RULES_SNAPSHOTS;
+use crate::secret::WrappedKey;
+use crate::transaction::Transaction;
+use crate::{AccessTarget, EventKind, ObjectKind, Operation, Reply, Role, Subject, WorkspaceId};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, name};
 use bytes::Bytes;
 use imbl::OrdMap;
 use std::sync::Arc;
@@ -19,11 +19,7 @@ use std::sync::Arc;
 /// Bounds the work of one entry. The others follow in the next entries.
 const EXPIRED_PER_ENTRY_MAX: usize = 16;
 
-pub(in crate::engine::state) fn tofu_verb(
-    tx: &mut Transaction<'_>,
-    name: &str,
-    verb: &TofuVerb,
-) -> Result<Reply, Refusal> {
+pub(crate) fn tofu_verb(tx: &mut Transaction<'_>, name: &str, verb: &TofuVerb) -> Result<Reply, Refusal> {
     let (user, now) = (tx.user(), tx.cx.now);
     match verb {
         TofuVerb::Create(changes) => create(tx, name, changes),
@@ -63,7 +59,7 @@ pub(in crate::engine::state) fn tofu_verb(
 }
 
 /// Drops the uploads and versions whose time has come.
-pub(in crate::engine::state) fn expire_workspaces(tx: &mut Transaction<'_>) {
+pub(crate) fn expire_workspaces(tx: &mut Transaction<'_>) {
     for _ in 0..EXPIRED_PER_ENTRY_MAX {
         let Some(mut workspace) = tx.state.workspaces.first_due(tx.cx.now).map(|due| Workspace::clone(due)) else {
             return;
@@ -75,7 +71,7 @@ pub(in crate::engine::state) fn expire_workspaces(tx: &mut Transaction<'_>) {
 
 /// Removes a deleted user from all workspaces, which a new user of that name would otherwise inherit. A state describes
 /// resources that still exist, so the user's own workspaces pass to the deleting admin, or else to another one.
-pub(in crate::engine::state) fn disown_workspaces(tx: &mut Transaction<'_>, user: &str) {
+pub(crate) fn disown_workspaces(tx: &mut Transaction<'_>, user: &str) {
     let (users, workspaces) = (&tx.state.users, tx.state.workspaces.clone());
     let heir = users.named(tx.user()).or_else(|| users.iter().find(|other| other.role == Role::Admin));
     let Some(heir) = heir.map(|heir| Arc::<str>::from(heir.name.as_str())) else { return };

@@ -1,7 +1,7 @@
 //! The events of workspaces. All users can read them, so they never describe a state's content.
 
 use super::AcceptedChange;
-use crate::text::attrs::quote;
+use blixard_text::attrs::quote;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub enum TofuEvent {
 
 impl TofuEvent {
     /// Its name in hook patterns.
-    pub(in crate::engine::state) fn word(&self) -> &'static str {
+    pub(crate) fn word(&self) -> &'static str {
         match self {
             TofuEvent::Locked { .. } => "locked",
             TofuEvent::Unlocked { .. } => "unlocked",

@@ -2,11 +2,11 @@
 
 use super::Workspace;
 use super::table::Workspaces;
-use crate::engine::state::State;
-use crate::engine::state::check::check_all;
+use crate::State;
+use crate::check::check_all;
 use std::collections::BTreeSet;
 
-pub(in crate::engine::state) fn check_workspaces(state: &State) -> Result<(), String> {
+pub(crate) fn check_workspaces(state: &State) -> Result<(), String> {
     let workspaces = &state.workspaces;
     let mut rebuilt = Workspaces::default();
     (rebuilt.last_id, rebuilt.last_blob) = (workspaces.last_id, workspaces.last_blob);

@@ -1,8 +1,8 @@
 //! The limits of workspaces, and the usage that counts against them.
 
 use super::Workspace;
-use crate::text::attrs::shown;
-use crate::text::{Code, Refusal, size};
+use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal, size};
 use serde::{Deserialize, Serialize};
 
 /// The largest state, before compression.

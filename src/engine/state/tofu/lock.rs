@@ -12,11 +12,11 @@
 
 use super::TofuEvent;
 use super::limits::{LOCK_INFO_BYTES_MAX, check_identifier};
-use crate::text::attrs::{quote, shown};
-use crate::text::time::rfc3339;
-use crate::text::{Code, Refusal, size};
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::attrs::{quote, shown};
+use blixard_text::time::rfc3339;
+use blixard_text::{Code, Refusal, size};
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;

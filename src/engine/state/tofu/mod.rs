@@ -38,7 +38,7 @@ pub use version::{StateSummary, Version, Versions};
 pub use write::WriteEffect;
 
 use super::WorkspaceId;
-use crate::util::clock::HybridTime;
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The attributes of a workspace.
 
-use crate::text::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word, YesNo};
-use crate::text::attr_table::{Attribute, Given, Storage, Table, bind, row, spec_and_changes};
-use crate::text::{Refusal, duration};
+use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word, YesNo};
+use crate::attr_table::{Attribute, Given, Storage, Table, bind, row, spec_and_changes};
+use blixard_text::{Refusal, duration};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -165,7 +165,7 @@ impl Syntax<u64> for LockLease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::Attr;
+    use blixard_text::Attr;
 
     fn changed(spec: &WorkspaceSpec, line: &str) -> Result<WorkspaceSpec, Refusal> {
         let words = line.split(' ').filter_map(|word| word.split_once('='));

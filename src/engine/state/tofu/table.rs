@@ -2,10 +2,10 @@
 
 use super::limits::Usage;
 use super::{Upload, Version, Workspace};
-use crate::engine::state::{AccessTarget, Operation, Role, State, WorkspaceId};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
-use crate::util::clock::HybridTime;
+use crate::{AccessTarget, Operation, Role, State, WorkspaceId};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -111,7 +111,7 @@ impl Workspaces {
 
     /// Ends the locks and uploads, whose clients belong to the old cluster. The uploads expire in the first entry,
     /// because only an entry can drop their parts from the archive.
-    pub(in crate::engine::state) fn restore(&mut self, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, seq: u64, now: HybridTime) {
         for old in self.all.clone().values() {
             let expired = old.uploads.iter().map(|(number, upload)| (*number, Upload { expires_ms: 0, ..*upload }));
             let mut workspace =

@@ -1,9 +1,9 @@
 //! The commands of workspaces, and their text in the audit trail.
 
 use super::{StateSummary, WorkspaceChanges};
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::secret::WrappedKey;
-use crate::text::attrs::quote;
+use crate::keyword_enum::words;
+use crate::secret::WrappedKey;
+use blixard_text::attrs::quote;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -86,7 +86,7 @@ pub enum WriteIntent {
 
 impl TofuVerb {
     /// Whether users may submit it on a full disk.
-    pub(in crate::engine::state) fn frees_resources(&self) -> bool {
+    pub(crate) fn frees_resources(&self) -> bool {
         matches!(self, TofuVerb::Remove | TofuVerb::Unlock { .. } | TofuVerb::ForceUnlock | TofuVerb::Abort { .. })
             || matches!(self, TofuVerb::Set(changes) if changes.is_retention_only())
     }

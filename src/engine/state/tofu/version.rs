@@ -1,8 +1,8 @@
 //! The versions of a workspace's state.
 
 use super::WorkspaceSpec;
-use crate::engine::state::secret::WrappedKey;
-use crate::util::clock::HybridTime;
+use crate::secret::WrappedKey;
+use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::limits::{STATE_BYTES_MAX, check_identifier, state_too_long};
 use super::{AcceptedChange, StateSummary, Workspace, WriteIntent};
-use crate::text::Refusal;
+use blixard_text::Refusal;
 
 /// The effect of a write that is not refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! Access restrictions of users: confinement to a set of VMs, and revoked certificates.
 
-use crate::engine::state::{HookId, ImageId, JobId, SecretId, Users, VmId, WorkspaceId};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
-use crate::util::clock::HybridTime;
+use crate::{HookId, ImageId, JobId, SecretId, Users, VmId, WorkspaceId};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The most VMs that a user can be confined to. Each `ls` checks all of them, and confinement is the wrong tool for

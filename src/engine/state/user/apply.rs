@@ -2,15 +2,15 @@
 
 use super::USERS_MAX;
 use super::access::{ACCESS_RECORDS_MAX, CONFINED_VMS_MAX, REVOKED_MAX, SERIAL_DIGITS_MAX};
-use crate::engine::state::context::Context;
-use crate::engine::state::{
+use crate::context::Context;
+use crate::{
     ANONYMOUS_USER, EventKind, QuotaChanges, Reply, Role, Subject, User, UserAccess, UserId, Users, VmId, Vms,
 };
-use crate::text::attrs::shown;
-use crate::text::{Refusal, name};
+use blixard_text::attrs::shown;
+use blixard_text::{Refusal, name};
 
 impl Users {
-    pub(in crate::engine::state) fn create(
+    pub(crate) fn create(
         &mut self,
         cx: &mut Context,
         user_name: &str,
@@ -26,7 +26,7 @@ impl Users {
         self.set(cx, user_name, role, uid)
     }
 
-    pub(in crate::engine::state) fn set(
+    pub(crate) fn set(
         &mut self,
         cx: &mut Context,
         user_name: &str,
@@ -80,7 +80,7 @@ impl Users {
     }
 
     /// Creates or updates a user together with the user's confinement.
-    pub(in crate::engine::state) fn set_confined(
+    pub(crate) fn set_confined(
         &mut self,
         cx: &mut Context,
         vms: &Vms,
@@ -118,7 +118,7 @@ impl Users {
         }
     }
 
-    pub(in crate::engine::state) fn change(
+    pub(crate) fn change(
         &mut self,
         cx: &mut Context,
         vms: &Vms,
@@ -136,13 +136,7 @@ impl Users {
     }
 
     /// Applies the quota part of a command whose other attributes have given `reply`.
-    pub(in crate::engine::state) fn set_quota(
-        &mut self,
-        cx: &mut Context,
-        name: &str,
-        changes: &QuotaChanges,
-        reply: Reply,
-    ) -> Reply {
+    pub(crate) fn set_quota(&mut self, cx: &mut Context, name: &str, changes: &QuotaChanges, reply: Reply) -> Reply {
         let Some(user) = self.all.get_mut(name) else { return reply };
         let quota = user.quota.with_changes(changes);
         let is_same = quota == user.quota;
@@ -154,7 +148,7 @@ impl Users {
         Reply::Done
     }
 
-    pub(in crate::engine::state) fn delete(&mut self, cx: &mut Context, name: &str) -> Result<Reply, Refusal> {
+    pub(crate) fn delete(&mut self, cx: &mut Context, name: &str) -> Result<Reply, Refusal> {
         let user = self.existing(name)?;
         self.check_not_last_admin(&user)?;
         let issued_from = cx.now;
@@ -168,12 +162,7 @@ impl Users {
         Ok(Reply::Done)
     }
 
-    pub(in crate::engine::state) fn revoke_certificate(
-        &mut self,
-        cx: &mut Context,
-        name: &str,
-        serial: &str,
-    ) -> Result<Reply, Refusal> {
+    pub(crate) fn revoke_certificate(&mut self, cx: &mut Context, name: &str, serial: &str) -> Result<Reply, Refusal> {
         self.existing(name)?;
         let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
         if serial.is_empty() || serial.len() > SERIAL_DIGITS_MAX || !serial.bytes().all(is_digit) {

@@ -2,11 +2,11 @@
 
 use super::access::{ACCESS_RECORDS_MAX, CONFINED_VMS_MAX, REVOKED_MAX};
 use super::token::TOKENS_MAX;
-use crate::engine::state::check::check_all;
-use crate::engine::state::{ANONYMOUS_USER, Role, State, UserId, Users};
+use crate::check::check_all;
+use crate::{ANONYMOUS_USER, Role, State, UserId, Users};
 use imbl::OrdMap;
 
-pub(in crate::engine::state) fn check_users(state: &State) -> Result<(), String> {
+pub(crate) fn check_users(state: &State) -> Result<(), String> {
     let users = &state.users;
     for (key, user) in &users.all {
         let is_allocated = *key == user.name && (1..=users.last_id).contains(&user.id.0);
@@ -19,7 +19,7 @@ pub(in crate::engine::state) fn check_users(state: &State) -> Result<(), String>
     check_access(state)
 }
 
-pub(in crate::engine::state) fn check_user_indexes(users: &Users) -> Result<(), String> {
+pub(crate) fn check_user_indexes(users: &Users) -> Result<(), String> {
     let ids: OrdMap<UserId, String> = users.iter().map(|user| (user.id, user.name.clone())).collect();
     let uids: OrdMap<u32, String> = users.iter().filter_map(|user| Some((user.uid?, user.name.clone()))).collect();
     let with_uid = users.iter().filter(|user| user.uid.is_some()).count();

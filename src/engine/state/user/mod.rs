@@ -10,8 +10,8 @@ pub(super) mod usage;
 
 use super::keyword_enum::words;
 use super::{AccessTarget, State, UserId, Users};
-use crate::util::added;
-use crate::util::clock::HybridTime;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The user name of unknown clients, who may change nothing.

@@ -3,8 +3,8 @@
 //! A check looks only at the resources that a request adds to. A user who is over a limit can therefore still lower
 //! that usage and use the other resources. Only requests are checked, never the cluster's own restarts and moves.
 
-use crate::engine::state::{JobSpec, QuotaResource, State, Usage, Users, frozen_messages};
-use crate::text::Refusal;
+use crate::{JobSpec, QuotaResource, State, Usage, Users, frozen_messages};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -54,14 +54,14 @@ impl fmt::Display for QuotaChanges {
 
 impl Users {
     /// The user's quota, if it has any limit.
-    pub(in crate::engine::state) fn quota(&self, user: &str) -> Option<&Quota> {
+    pub(crate) fn quota(&self, user: &str) -> Option<&Quota> {
         self.named(user).map(|user| &user.quota).filter(|quota| !quota.0.is_empty())
     }
 }
 
 impl State {
     /// Fails with EDQUOT unless the owner's quota has room for `added`.
-    pub(in crate::engine::state) fn check_user_quota(&self, owner: &str, added: Usage) -> Result<(), Refusal> {
+    pub(crate) fn check_user_quota(&self, owner: &str, added: Usage) -> Result<(), Refusal> {
         let Some(quota) = self.users.quota(owner) else { return Ok(()) };
         let used = self.usage_of(owner);
         quota.exceeded(used, added).map_or(Ok(()), |exceeded| Err(over_quota(owner, exceeded, used, added)))
@@ -69,12 +69,7 @@ impl State {
 
     /// Fails with EDQUOT unless the owner may queue `count` more jobs with this spec. They wait for free CPUs and
     /// memory, so only a job that exceeds such a limit by itself is refused for it.
-    pub(in crate::engine::state) fn check_may_queue(
-        &self,
-        owner: &str,
-        spec: &JobSpec,
-        count: u64,
-    ) -> Result<(), Refusal> {
+    pub(crate) fn check_may_queue(&self, owner: &str, spec: &JobSpec, count: u64) -> Result<(), Refusal> {
         let Some(quota) = self.users.quota(owner) else { return Ok(()) };
         let (used, added) = (self.usage_of(owner), Usage { queued_jobs: count, ..spec.running_usage() });
         let exceeded = quota.exceeded(Usage { cpus: 0, memory_bytes: 0, ..used }, added);
@@ -82,7 +77,7 @@ impl State {
     }
 
     /// True if a job with this spec must wait until its owner uses fewer CPUs or less memory.
-    pub(in crate::engine::state) fn must_wait_for_quota(&self, owner: &str, spec: &JobSpec) -> bool {
+    pub(crate) fn must_wait_for_quota(&self, owner: &str, spec: &JobSpec) -> bool {
         let is_exceeded = |quota: &Quota| quota.exceeded(self.usage_of(owner), spec.running_usage()).is_some();
         self.users.quota(owner).is_some_and(is_exceeded)
     }

@@ -1,9 +1,9 @@
 //! The users of the cluster and their indexes.
 
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::{User, UserAccess, UserId};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use crate::stored::stored_as;
+use crate::{User, UserAccess, UserId};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use imbl::OrdMap;
 use std::ops::Bound;
 

@@ -1,10 +1,10 @@
 //! Tokens, with which users authenticate over HTTP. The state has only their hashes.
 
-use crate::engine::state::context::Context;
-use crate::engine::state::{Reply, User, UserId, Users};
-use crate::text::attrs::{quote, shown};
-use crate::text::time::rfc3339;
-use crate::text::{Refusal, duration, hex};
+use crate::context::Context;
+use crate::{Reply, User, UserId, Users};
+use blixard_text::attrs::{quote, shown};
+use blixard_text::time::rfc3339;
+use blixard_text::{Refusal, duration, hex};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -84,12 +84,7 @@ impl Users {
         }
     }
 
-    pub(in crate::engine::state) fn token_verb(
-        &mut self,
-        cx: &mut Context,
-        name: &str,
-        verb: &TokenVerb,
-    ) -> Result<Reply, Refusal> {
+    pub(crate) fn token_verb(&mut self, cx: &mut Context, name: &str, verb: &TokenVerb) -> Result<Reply, Refusal> {
         let (mut user, now_ms) = (self.existing(name)?, cx.now.millis());
         match verb {
             TokenVerb::Issue { sha256, comment, valid_ms } => {
@@ -105,7 +100,7 @@ impl Users {
     }
 
     /// Drops all tokens. A backup may have some that were revoked after it was made.
-    pub(in crate::engine::state) fn restore(&mut self) {
+    pub(crate) fn restore(&mut self) {
         let holders: Vec<User> = self.iter().filter(|user| !user.tokens.is_empty()).cloned().collect();
         for user in holders {
             self.all.insert(user.name.clone(), User { tokens: Vec::new(), ..user });

@@ -1,8 +1,8 @@
 //! What VMs, jobs and images count against their owner's quota, and the counters that sum it per owner.
 
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::{ActualState, Image, Job, JobSpec, JobState, State, Vm};
-use crate::text::size;
+use crate::keyword_enum::words;
+use crate::{ActualState, Image, Job, JobSpec, JobState, State, Vm};
+use blixard_text::size;
 use imbl::OrdMap;
 use std::sync::Arc;
 
@@ -69,25 +69,25 @@ impl Usage {
     }
 
     /// The amounts by which it exceeds `other`.
-    pub(in crate::engine::state) fn minus(self, other: Usage) -> Usage {
+    pub(crate) fn minus(self, other: Usage) -> Usage {
         self.combine(other, u64::saturating_sub)
     }
 }
 
 /// An object's owner and usage.
-pub(in crate::engine::state) type Charge<'a> = (&'a str, Usage);
+pub(crate) type Charge<'a> = (&'a str, Usage);
 
 /// The total usage of each owner of one kind of object. An owner without usage has no entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::engine::state) struct UsageByOwner(OrdMap<Arc<str>, Usage>);
+pub(crate) struct UsageByOwner(OrdMap<Arc<str>, Usage>);
 
 impl UsageByOwner {
-    pub(in crate::engine::state) fn get(&self, owner: &str) -> Usage {
+    pub(crate) fn get(&self, owner: &str) -> Usage {
         self.0.get(owner).copied().unwrap_or_default()
     }
 
     /// Follows an object whose charge changes from `old` to `new`.
-    pub(in crate::engine::state) fn update(&mut self, old: Option<Charge<'_>>, new: Option<Charge<'_>>) {
+    pub(crate) fn update(&mut self, old: Option<Charge<'_>>, new: Option<Charge<'_>>) {
         match (old, new) {
             (Some((owner, old)), Some((new_owner, new))) if owner == new_owner => self.adjust(owner, old, new),
             _ => {
@@ -125,7 +125,7 @@ impl State {
 
 impl Vm {
     /// CPUs and memory count while it runs or will start automatically, so that such a start needs no further quota.
-    pub(in crate::engine::state) fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> Usage {
         match self.actual {
             // The deletion may wait for a node that is down.
             ActualState::Deleting => Usage::default(),
@@ -136,7 +136,7 @@ impl Vm {
     }
 
     /// After `set`, the larger of the current and the next size counts, because it can restart at any time.
-    pub(in crate::engine::state) fn running_usage(&self) -> Usage {
+    pub(crate) fn running_usage(&self) -> Usage {
         Usage {
             vms: 1,
             cpus: self.spec.cpus.max(self.allocated_cpus).into(),
@@ -146,21 +146,21 @@ impl Vm {
         }
     }
 
-    pub(in crate::engine::state) fn charge(&self) -> Charge<'_> {
+    pub(crate) fn charge(&self) -> Charge<'_> {
         (&self.owner, self.usage())
     }
 }
 
 impl JobSpec {
     /// The usage of one attempt.
-    pub(in crate::engine::state) fn running_usage(&self) -> Usage {
+    pub(crate) fn running_usage(&self) -> Usage {
         let held = self.resources();
         Usage { cpus: held.cpus, memory_bytes: held.memory_bytes, ..Usage::default() }
     }
 }
 
 impl Job {
-    pub(in crate::engine::state) fn charge(&self) -> Charge<'_> {
+    pub(crate) fn charge(&self) -> Charge<'_> {
         let usage = match self.state {
             JobState::Assigned | JobState::Running => self.spec.running_usage(),
             // An array counts as its members.
@@ -173,7 +173,7 @@ impl Job {
 
 impl Image {
     /// None for a kernel image, which has no owner. An import in progress reserves the size that it has announced.
-    pub(in crate::engine::state) fn charge(&self) -> Option<Charge<'_>> {
+    pub(crate) fn charge(&self) -> Option<Charge<'_>> {
         let import = self.import.as_ref()?;
         let announced = import.request.size_bytes.filter(|_| import.is_active()).unwrap_or_default();
         let usage = Usage { images: 1, disk_bytes: self.size_bytes.max(announced), ..Usage::default() };

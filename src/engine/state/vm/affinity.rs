@@ -1,13 +1,13 @@
 //! Affinity and anti-affinity groups, and where a VM counts as their member.
 
-use crate::engine::state::{NodeId, Vm};
+use crate::{NodeId, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// An affinity or anti-affinity group, identified by owner and name. Groups are per owner, or one user could keep
 /// another's VMs from starting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::engine::state) enum AffinityGroup {
+pub(crate) enum AffinityGroup {
     /// `affinity=`.
     Together(Arc<str>, String),
     /// `anti-affinity=`.
@@ -15,11 +15,11 @@ pub(in crate::engine::state) enum AffinityGroup {
 }
 
 impl AffinityGroup {
-    pub(in crate::engine::state) fn together(vm: &Vm) -> Option<AffinityGroup> {
+    pub(crate) fn together(vm: &Vm) -> Option<AffinityGroup> {
         Some(AffinityGroup::Together(vm.owner.clone(), vm.spec.constraints.affinity.clone()?))
     }
 
-    pub(in crate::engine::state) fn apart(vm: &Vm) -> Option<AffinityGroup> {
+    pub(crate) fn apart(vm: &Vm) -> Option<AffinityGroup> {
         Some(AffinityGroup::Apart(vm.owner.clone(), vm.spec.constraints.anti_affinity.clone()?))
     }
 
@@ -38,7 +38,7 @@ impl Vm {
     }
 
     /// Each of its groups, with each node on which it counts as a member.
-    pub(in crate::engine::state) fn memberships(&self) -> impl Iterator<Item = (AffinityGroup, NodeId)> {
+    pub(crate) fn memberships(&self) -> impl Iterator<Item = (AffinityGroup, NodeId)> {
         self.group_nodes().flat_map(|node| AffinityGroup::of(self).map(move |group| (group, node)))
     }
 }

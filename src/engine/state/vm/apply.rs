@@ -6,25 +6,21 @@ use super::disk::check_failover;
 use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use super::migration::apply as migration;
 use super::snapshot;
-use crate::engine::state::network::attachment::check_publishable;
-use crate::engine::state::network::{check_low_ports, check_service_ports};
-use crate::engine::state::scheduler::capacity::capacity_freed;
-use crate::engine::state::scheduler::vm_placement::{check_disk_resize, place};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{
+use crate::network::attachment::check_publishable;
+use crate::network::{check_low_ports, check_service_ports};
+use crate::scheduler::capacity::capacity_freed;
+use crate::scheduler::vm_placement::{check_disk_resize, place};
+use crate::transaction::Transaction;
+use crate::{
     AccessTarget, ActualState, Conditions, DesiredState, EventKind, Node, ObjectKind, Operation, Reply, SpecChanges,
     Vm, VmId, VmReport, VmSpec, VmVerb,
 };
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(in crate::engine::state) fn create_vm(
-    tx: &mut Transaction<'_>,
-    vm_name: Option<&str>,
-    spec: &VmSpec,
-) -> Result<Reply, Refusal> {
+pub(crate) fn create_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
     let vm = admit_vm(tx, vm_name, spec)?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
@@ -62,7 +58,7 @@ pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &V
     Ok(vm)
 }
 
-pub(in crate::engine::state) fn vm_verb(
+pub(crate) fn vm_verb(
     tx: &mut Transaction<'_>,
     id: VmId,
     verb: &VmVerb,
@@ -193,7 +189,7 @@ fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal
     Ok(VmTransition::Changed(EventKind::Stopped))
 }
 
-pub(in crate::engine::state) fn vm_report(
+pub(crate) fn vm_report(
     tx: &mut Transaction<'_>,
     id: VmId,
     generation: u64,

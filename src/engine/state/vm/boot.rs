@@ -2,8 +2,8 @@
 
 use super::VmTransition;
 use super::spec::UNIT_BYTES;
-use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
-use crate::text::{Refusal, size};
+use crate::{DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
+use blixard_text::{Refusal, size};
 use std::sync::Arc;
 
 /// The size of the empty disk of a VM that boots from an ISO and has no `disk=`: enough to install a server.

@@ -1,10 +1,10 @@
 //! A VM's cloud-init user data, and the result that its guest reported.
 
 use super::{ActualState, ERROR_BYTES_MAX, Vm, VmTransition};
-use crate::engine::state::EventKind;
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::keyword_enum::words;
-use crate::text::{Refusal, userdata};
+use crate::EventKind;
+use crate::event::truncate_message;
+use crate::keyword_enum::words;
+use blixard_text::{Refusal, userdata};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ impl Vm {
     }
 
     /// Replaces the user data; an empty text removes it. The seed is rebuilt at the next start.
-    pub(in crate::engine::state) fn set_userdata(&mut self, text: &str) -> Result<VmTransition, Refusal> {
+    pub(crate) fn set_userdata(&mut self, text: &str) -> Result<VmTransition, Refusal> {
         if self.actual == ActualState::Deleting {
             return self.being_deleted();
         }

@@ -1,10 +1,10 @@
 //! Placement constraints and policy: which nodes may run a VM, and how one of them is chosen.
 
-use crate::engine::state::keyword_enum::words;
-use crate::text::Refusal;
-use crate::text::attr_table::spec_and_changes;
-use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::text::attrs::{all_bytes, shown};
+use crate::attr_table::spec_and_changes;
+use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::keyword_enum::words;
+use blixard_text::Refusal;
+use blixard_text::attrs::{all_bytes, shown};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;

@@ -6,9 +6,9 @@
 //! even while it is stopped.
 
 use super::{ActualState, ERROR_BYTES_MAX, Vm};
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::{Constraints, EventKind, HaPolicy, NodeId, State, VmSpec};
-use crate::text::Refusal;
+use crate::event::truncate_message;
+use crate::{Constraints, EventKind, HaPolicy, NodeId, State, VmSpec};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ pub(super) fn check_failover(spec: &VmSpec, shared_storage: Option<&Arc<str>>) -
 impl State {
     /// The node that the VM's disk ties it to. A disk that is not in use can leave a node that is being emptied, and a
     /// shared one any node.
-    pub(in crate::engine::state) fn node_pinned_by_disk(&self, vm: &Vm) -> Option<NodeId> {
+    pub(crate) fn node_pinned_by_disk(&self, vm: &Vm) -> Option<NodeId> {
         let may_leave =
             |at| if vm.has_local_disk() { self.nodes.is_evacuating_disks(at) } else { !vm.is_disk_being_written() };
         vm.disk_node().filter(|at| !may_leave(*at) || self.disk_use(vm).is_some())
@@ -59,12 +59,12 @@ impl Vm {
     }
 
     /// True if it is not running and will not start automatically.
-    pub(in crate::engine::state) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.actual == ActualState::Stopped || self.actual == ActualState::Failed && self.retry_at_ms.is_none()
     }
 
     /// Assigns it to a node in the entry `seq`, and starts a disk move if its disk is elsewhere.
-    pub(in crate::engine::state) fn assign_node(&mut self, node: NodeId, seq: u64) {
+    pub(crate) fn assign_node(&mut self, node: NodeId, seq: u64) {
         let from = self.disk_node().filter(|from| *from != node && self.has_local_disk());
         // A move to the same node that is in progress continues.
         if from.is_none() || self.node != Some(node) {
@@ -74,14 +74,14 @@ impl Vm {
     }
 
     /// A stand-in for placing a stopped VM: it needs no memory or CPUs and ignores affinity.
-    pub(in crate::engine::state) fn as_disk_only(&self) -> Vm {
+    pub(crate) fn as_disk_only(&self) -> Vm {
         let constraints = Constraints { affinity: None, anti_affinity: None, ..self.spec.constraints.clone() };
         let spec = VmSpec { memory_bytes: 0, cpus: 0, constraints, ..VmSpec::clone(&self.spec) };
         Vm { spec: Arc::new(spec), ..self.clone() }
     }
 
     /// Moves a stopped VM and its disk off a draining node.
-    pub(in crate::engine::state) fn move_stopped_to(&mut self, node: NodeId, node_name: &str, seq: u64) -> EventKind {
+    pub(crate) fn move_stopped_to(&mut self, node: NodeId, node_name: &str, seq: u64) -> EventKind {
         self.assign_node(node, seq);
         self.placement_reason = Some("its disk was moved there from a draining node".into());
         EventKind::Moving(node_name.into())

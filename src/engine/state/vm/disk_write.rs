@@ -4,10 +4,10 @@
 //! against starts, moves and other writes. Those that come later wait until the node has reported the outcome.
 
 use super::{ERROR_BYTES_MAX, VmTransition};
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::{ActualState, EventKind, NodeId, Vm};
-use crate::text::Refusal;
+use crate::event::truncate_message;
+use crate::keyword_enum::words;
+use crate::{ActualState, EventKind, NodeId, Vm};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -76,11 +76,7 @@ impl Vm {
     }
 
     /// Applies a node's report. It is about the disk, so it holds for any generation.
-    pub(in crate::engine::state) fn disk_write_reported(
-        &mut self,
-        node: NodeId,
-        write: &DiskWrite,
-    ) -> Result<VmTransition, Refusal> {
+    pub(crate) fn disk_write_reported(&mut self, node: NodeId, write: &DiskWrite) -> Result<VmTransition, Refusal> {
         if self.disk_node() != Some(node) {
             return Err(Refusal::stale(format!("the disk of vm {} is not on node {node} any more", self.id)));
         }
@@ -95,7 +91,7 @@ impl Vm {
     }
 
     /// Ends a write whose node can no longer report on it.
-    pub(in crate::engine::state) fn abandon_disk_write(&mut self) {
+    pub(crate) fn abandon_disk_write(&mut self) {
         if self.is_disk_being_written() {
             self.disk_write =
                 Some(DiskWrite::failed("interrupted: its node did not report an outcome; write it again"));

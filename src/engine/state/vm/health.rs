@@ -1,9 +1,9 @@
 //! The replicated health of a VM. Its node runs the checks, and reports only changes of state.
 
 use super::{STABLE_UPTIME_MS, VmTransition};
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::{ActualState, DesiredState, EventKind, HealthCheck, HealthState, OnUnhealthy, Vm, VmSpec};
-use crate::util::clock::HybridTime;
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::{ActualState, DesiredState, EventKind, HealthCheck, HealthState, OnUnhealthy, Vm, VmSpec};
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! The health checks that a user can set on a VM, and their limits.
 
-use crate::engine::state::keyword_enum::words;
-use crate::text::Refusal;
-use crate::text::attrs::shown;
+use crate::keyword_enum::words;
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;

@@ -5,10 +5,10 @@ use super::affinity::AffinityGroup;
 use super::disk::check_failover;
 use super::snapshot::snapshot_invariants;
 use super::table::VmCounts;
-use crate::engine::state::check::{Invariant, check_all};
-use crate::engine::state::index::changed;
-use crate::engine::state::{ActualState, DesiredState, Node, NodeId, State, Vm, VmId, Vms};
-use crate::text::name;
+use crate::check::{Invariant, check_all};
+use crate::index::changed;
+use crate::{ActualState, DesiredState, Node, NodeId, State, Vm, VmId, Vms};
+use blixard_text::name;
 use imbl::OrdMap;
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ const VALID_VM_STATES: &[(DesiredState, ActualState)] = &[
 ];
 
 /// Checks the VMs that changed since `before`, which is assumed to be valid.
-pub(in crate::engine::state) fn check_vms(state: &State, before: &State) -> Result<(), String> {
+pub(crate) fn check_vms(state: &State, before: &State) -> Result<(), String> {
     changed(&state.vms.all, &before.vms.all).try_for_each(|(id, vm)| {
         check_all(&[(*id == vm.id, "its key is its id")], || format!("vm {id}"))?;
         check_all(&snapshot_invariants(vm), || format!("vm {vm:?}"))?;
@@ -110,7 +110,7 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
     ]
 }
 
-pub(in crate::engine::state) fn check_address_leases(state: &State) -> Result<(), String> {
+pub(crate) fn check_address_leases(state: &State) -> Result<(), String> {
     let mut leased = 0;
     for (address, lease) in state.ipam.pools().flat_map(|p| p.leases()) {
         let holder = state.vms.get(VmId(lease.holder));
@@ -122,7 +122,7 @@ pub(in crate::engine::state) fn check_address_leases(state: &State) -> Result<()
     check_all(&[(leased == state.vms.iter().len(), "each VM has one lease")], || "leases".to_owned())
 }
 
-pub(in crate::engine::state) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
+pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
     let named = || vms.iter().filter_map(|vm| Some((vm.name.clone()?, vm.id)));
     let names: OrdMap<Arc<str>, VmId> = named().collect();
     let mut groups: OrdMap<AffinityGroup, OrdMap<NodeId, u64>> = OrdMap::new();

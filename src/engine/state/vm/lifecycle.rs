@@ -1,17 +1,17 @@
 //! Carries out VM transitions: places and starts VMs, stores and removes them, and informs the scheduler.
 
 use super::VmTransition;
-use crate::engine::state::archive::emit::archive_vm_change;
-use crate::engine::state::scheduler::capacity::{account_for_vm, capacity_freed};
-use crate::engine::state::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{ActualState, EventKind, HealthState, Node, NodeId, ObjectKind, Reply, Vm};
-use crate::text::Refusal;
+use crate::archive::emit::archive_vm_change;
+use crate::scheduler::capacity::{account_for_vm, capacity_freed};
+use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
+use crate::transaction::Transaction;
+use crate::{ActualState, EventKind, HealthState, Node, NodeId, ObjectKind, Reply, Vm};
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// How to handle a VM that should start but does not fit on any node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine::state) enum OnNoCapacity {
+pub(crate) enum OnNoCapacity {
     /// Reject the request.
     Refuse,
     /// Queue the VM, whose desired state is already running.
@@ -35,7 +35,7 @@ pub(super) fn apply_vm_change(
 }
 
 /// Stores a changed VM, emits its event and updates its allocations.
-pub(in crate::engine::state) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event: EventKind) {
+pub(crate) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event: EventKind) {
     let (old, new) = tx.state.vms.store(tx.cx, vm, event);
     archive_vm_change(tx, old.as_ref(), Some(&new));
     account_for_vm(tx, old.as_deref(), Some(&new));
@@ -82,18 +82,13 @@ fn restart_vm_in_place(tx: &mut Transaction<'_>, vm: Vm) -> Result<(), Refusal> 
     Ok(())
 }
 
-pub(in crate::engine::state) fn start_vm_on(
-    tx: &mut Transaction<'_>,
-    mut vm: Vm,
-    placed: &VmPlacement,
-    is_restart: bool,
-) {
+pub(crate) fn start_vm_on(tx: &mut Transaction<'_>, mut vm: Vm, placed: &VmPlacement, is_restart: bool) {
     let event = vm.start_generation(placed.node, &placed.reason, is_restart, tx.cx.seq);
     store_vm(tx, vm, event);
 }
 
 /// Applies a change to every VM on a node, after the node's own state has changed.
-pub(in crate::engine::state) fn change_vms_on(
+pub(crate) fn change_vms_on(
     tx: &mut Transaction<'_>,
     id: NodeId,
     transition: impl Fn(&mut Vm) -> VmTransition,
@@ -120,7 +115,7 @@ pub(in crate::engine::state) fn change_vms_on(
 }
 
 /// Voids the health of the VMs of a node that no longer checks them.
-pub(in crate::engine::state) fn forget_health_on(tx: &mut Transaction<'_>, id: NodeId) {
+pub(crate) fn forget_health_on(tx: &mut Transaction<'_>, id: NodeId) {
     let is_known = |vm: &&Arc<Vm>| vm.health().is_some_and(|health| health != HealthState::Unknown);
     let checked: Vec<Arc<Vm>> = tx.state.vms.on_node(id).filter(is_known).cloned().collect();
     for vm in checked {
@@ -131,7 +126,7 @@ pub(in crate::engine::state) fn forget_health_on(tx: &mut Transaction<'_>, id: N
 }
 
 /// Marks the disks that were being copied from a forgotten node as lost.
-pub(in crate::engine::state) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+pub(crate) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
     let lost: Vec<Arc<Vm>> = tx.state.vms.outgoing_disks(node.id).cloned().collect();
     for vm in lost {
         let mut vm = Vm::clone(&vm);
@@ -143,7 +138,7 @@ pub(in crate::engine::state) fn lose_disks_of(tx: &mut Transaction<'_>, node: &N
 
 /// Cancels all moves to this node. This scans every VM, because a move whose drain was cancelled continues but is
 /// in no index. Node removal is rare.
-pub(in crate::engine::state) fn cancel_moves_to(tx: &mut Transaction<'_>, id: NodeId) {
+pub(crate) fn cancel_moves_to(tx: &mut Transaction<'_>, id: NodeId) {
     let reserved = |vm: &&Arc<Vm>| vm.reserved == Some(id);
     let moving: Vec<Arc<Vm>> = tx.state.vms.iter().filter(reserved).cloned().collect();
     for vm in moving {

@@ -59,10 +59,10 @@ use super::{
     Allocation, DiskImage, Event, EventKind, HaPolicy, History, Migration, NodeId, Subject, VirtualHardware, VmId,
     VmSpec,
 };
-use crate::text::Refusal;
-use crate::util::added;
-use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::Refusal;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use snapshot::{DiskJob, Snapshot};
 use std::net::IpAddr;
@@ -328,7 +328,7 @@ impl Vm {
         )
     }
 
-    /// Its most recent events, oldest first; at most [`crate::engine::state::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`crate::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Vm(self.id);
         self.history.iter().map(move |(seq, at, action)| Event { seq, at, subject: subject.clone(), kind: action })

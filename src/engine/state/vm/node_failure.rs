@@ -1,14 +1,14 @@
 //! VM transitions on node failure: the host rebooted, or the node is lost, has returned, or is permanently gone.
 
 use super::{ERROR_BYTES_MAX, VmTransition};
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::{ActualState, DesiredState, DiskId, EventKind, Node, RestartPolicy, Vm, frozen_messages};
-use crate::util::mutants::{Mutant, injected};
+use crate::event::truncate_message;
+use crate::{ActualState, DesiredState, DiskId, EventKind, Node, RestartPolicy, Vm, frozen_messages};
+use blixard_util::mutants::{Mutant, injected};
 
 impl Vm {
     /// The host rebooted. Any QEMU process is gone, and a VM that ran out of retries is started again, because the
     /// fault may have been the host's.
-    pub(in crate::engine::state) fn host_gone(&mut self) -> VmTransition {
+    pub(crate) fn host_gone(&mut self) -> VmTransition {
         let retries_exhausted = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
         if retries_exhausted && self.spec.restart != RestartPolicy::Never {
             (self.failures, self.error) = (0, None);
@@ -19,7 +19,7 @@ impl Vm {
 
     /// The node is lost. A VM that is known to be down (it was fenced, or was reported as failed) is rescheduled or
     /// ended. Any other active VM gets an error stating that its state is unknown.
-    pub(in crate::engine::state) fn node_lost(&mut self, node_name: &str) -> VmTransition {
+    pub(crate) fn node_lost(&mut self, node_name: &str) -> VmTransition {
         let awaits_retry = self.actual == ActualState::Failed && self.retry_at_ms.is_some();
         // The VM cannot have started on the lost node, because its disk is still on another one.
         if self.cancel_disk_move() {
@@ -47,7 +47,7 @@ impl Vm {
     }
 
     /// The node is reachable again.
-    pub(in crate::engine::state) fn node_back(&mut self, node_name: &str) -> VmTransition {
+    pub(crate) fn node_back(&mut self, node_name: &str) -> VmTransition {
         match self.error.take_if(|error| **error == *frozen_messages::node_lost(node_name)) {
             Some(_) => VmTransition::Changed(EventKind::trouble("")),
             None => VmTransition::Unchanged,
@@ -55,12 +55,7 @@ impl Vm {
     }
 
     /// An operator has declared the node and all its data permanently gone. One of `heirs` takes over a shared disk.
-    pub(in crate::engine::state) fn node_forgotten(
-        &mut self,
-        node_name: &str,
-        heirs: &[Node],
-        seq: u64,
-    ) -> VmTransition {
+    pub(crate) fn node_forgotten(&mut self, node_name: &str, heirs: &[Node], seq: u64) -> VmTransition {
         let source_node = self.disk_move.map(|disk| disk.from);
         let was_lost = self.has_local_disk() && source_node.is_none();
         self.node_back(node_name);
@@ -88,7 +83,7 @@ impl Vm {
 
     /// Entry `seq` removed the node with the only valid copy of the disk. The VM cannot be running, as it needs that
     /// disk.
-    pub(in crate::engine::state) fn disk_lost(&mut self, node_name: &str, seq: u64) -> VmTransition {
+    pub(crate) fn disk_lost(&mut self, node_name: &str, seq: u64) -> VmTransition {
         (self.disk, self.disk_move, self.disk_copy_error) = (DiskId { since: seq, copy: 0 }, None, None);
         self.abandon_disk_write();
         self.forget_snapshots();

@@ -3,10 +3,10 @@
 use super::{
     EARLY_POWER_OFF_MS, ERROR_BYTES_MAX, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, VmTransition,
 };
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmReport};
-use crate::text::Refusal;
-use crate::util::clock::HybridTime;
+use crate::event::truncate_message;
+use crate::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmReport};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
 
 impl Vm {
     /// Applies an agent's report about the current generation.

@@ -2,16 +2,16 @@
 
 use super::ERROR_BYTES_MAX;
 use super::table::VmCounts;
-use crate::engine::state::event::truncate_message;
-use crate::engine::state::{ActualState, DesiredState, EventKind, Nodes, Vm, Vms};
-use crate::ipam::Ipam;
-use crate::util::clock::HybridTime;
+use crate::event::truncate_message;
+use crate::{ActualState, DesiredState, EventKind, Nodes, Vm, Vms};
+use blixard_ipam::Ipam;
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
 
 impl Vms {
     /// Detaches the VMs from `old_nodes`, the nodes of the cluster that was backed up.
-    pub(in crate::engine::state) fn restore(&mut self, old_nodes: &Nodes, ipam: &mut Ipam, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, old_nodes: &Nodes, ipam: &mut Ipam, seq: u64, now: HybridTime) {
         (self.placed, self.disks_leaving, self.waiting) = (OrdSet::new(), OrdSet::new(), OrdSet::new());
         self.groups = OrdMap::new();
         let all = self.all.clone();

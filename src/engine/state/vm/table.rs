@@ -2,15 +2,13 @@
 
 use super::WaitKey;
 use super::affinity::AffinityGroup;
-use crate::engine::state::context::Context;
-use crate::engine::state::index::{Counts, differences, update_index};
-use crate::engine::state::stored::stored_as;
-use crate::engine::state::user::usage::{Usage, UsageByOwner};
-use crate::engine::state::{
-    ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Subject, Vm, VmId,
-};
-use crate::text::{Refusal, name};
-use crate::util::clock::HybridTime;
+use crate::context::Context;
+use crate::index::{Counts, differences, update_index};
+use crate::stored::stored_as;
+use crate::user::usage::{Usage, UsageByOwner};
+use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Subject, Vm, VmId};
+use blixard_text::{Refusal, name};
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -151,7 +149,7 @@ impl Vms {
         self.counts.by_health.get(&health)
     }
 
-    pub(in crate::engine::state) fn usage_by(&self, owner: &str) -> Usage {
+    pub(crate) fn usage_by(&self, owner: &str) -> Usage {
         self.counts.by_owner.get(owner)
     }
 
@@ -193,7 +191,7 @@ impl Vms {
         }
     }
 
-    pub(in crate::engine::state) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
+    pub(crate) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
         match self.all.get(&id) {
             Some(vm) => Ok(Vm::clone(vm)),
             None if self.ever_existed(id) => {
@@ -210,19 +208,19 @@ impl Vms {
     }
 
     /// The VMs whose disks are being copied from this node.
-    pub(in crate::engine::state) fn outgoing_disks(&self, id: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+    pub(crate) fn outgoing_disks(&self, id: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
         let leaving = self.disks_leaving.range((id, VmId(0))..=(id, VmId(u64::MAX)));
         leaving.filter_map(|(_, vm)| self.all.get(vm))
     }
 
     /// A VM whose disk cannot be copied from this node. Until that is resolved, no running VM with a disk is stopped,
     /// because its copy would probably fail too.
-    pub(in crate::engine::state) fn stalled_disk_copy(&self, id: NodeId) -> Option<VmId> {
+    pub(crate) fn stalled_disk_copy(&self, id: NodeId) -> Option<VmId> {
         self.outgoing_disks(id).find(|vm| vm.disk_copy_error.is_some()).map(|vm| vm.id)
     }
 
     /// The number of the group's members on a node, excluding `vm`.
-    pub(in crate::engine::state) fn other_members_on(&self, group: &AffinityGroup, node: NodeId, vm: &Vm) -> u64 {
+    pub(crate) fn other_members_on(&self, group: &AffinityGroup, node: NodeId, vm: &Vm) -> u64 {
         let all = self.groups.get(group).and_then(|nodes| nodes.get(&node)).copied().unwrap_or_default();
         // Subtract the stored version of the VM, which is the one that was counted.
         let own = self.all.get(&vm.id).filter(|stored| AffinityGroup::of(stored).any(|of| of == *group));
@@ -230,16 +228,16 @@ impl Vms {
     }
 
     /// The nodes that have members of the group.
-    pub(in crate::engine::state) fn nodes_of_group(&self, group: &AffinityGroup) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn nodes_of_group(&self, group: &AffinityGroup) -> impl Iterator<Item = NodeId> {
         self.groups.get(group).into_iter().flat_map(OrdMap::keys).copied()
     }
 
     /// The waiting VMs from `start` on, in scheduling order.
-    pub(in crate::engine::state) fn waiting_from(&self, start: Bound<WaitKey>) -> impl Iterator<Item = WaitKey> {
+    pub(crate) fn waiting_from(&self, start: Bound<WaitKey>) -> impl Iterator<Item = WaitKey> {
         self.waiting.range((start, Bound::Unbounded)).copied()
     }
 
-    pub(in crate::engine::state) fn has_waiting(&self) -> bool {
+    pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -271,7 +269,7 @@ impl Vms {
     }
 
     /// Replaces a VM without a new version or an event.
-    pub(in crate::engine::state) fn replace(&mut self, cx: &mut Context, vm: Vm) {
+    pub(crate) fn replace(&mut self, cx: &mut Context, vm: Vm) {
         let new = Arc::new(vm);
         let old = self.all.insert(new.id, new.clone());
         self.index(cx, new.id, old.as_deref(), Some(&new));

@@ -1,8 +1,8 @@
 //! The transitions that users request with the verbs of a VM.
 
 use super::VmTransition;
-use crate::engine::state::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmSpec};
-use crate::text::Refusal;
+use crate::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmSpec};
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 impl Vm {
@@ -154,6 +154,6 @@ impl Vm {
     }
 }
 
-pub(in crate::engine::state) fn busy(message: String) -> Result<VmTransition, Refusal> {
+pub(crate) fn busy(message: String) -> Result<VmTransition, Refusal> {
     Err(Refusal::busy(message))
 }

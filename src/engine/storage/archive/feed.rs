@@ -2,11 +2,11 @@
 
 use super::status::ArchiveCondition;
 use super::store::{Position, Records};
-use crate::engine::failure::EngineFailure;
-use crate::engine::log::Log;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{ArchiveRecord, Job, State};
-use crate::engine::storage::replica::{AppliedRecord, Replica};
+use crate::failure::EngineFailure;
+use crate::storage::replica::{AppliedRecord, Replica};
+use blixard_engine_log::Log;
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{ArchiveRecord, Job, State};
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Copies of the archive, which travel to peers and into backups.
 
-use crate::text::Refusal;
 use async_trait::async_trait;
+use blixard_text::Refusal;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::fs::File;

@@ -7,14 +7,14 @@ use super::query::{Query, Rows};
 use super::status::{ArchiveCondition, ArchiveStatus};
 use super::store::{ArchiveStore, OldestRows, StoreError};
 use super::writer::{Export, ExportRequest, OnLoss, Writer};
-use crate::engine::failure::EngineFailure;
-use crate::engine::log::Log;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::{Job, JobId, State};
-use crate::engine::storage::replica::Replica;
-use crate::text::Refusal;
-use crate::util::mutants::{Mutant, injected};
-use crate::util::task::{Task, TaskKind};
+use crate::failure::EngineFailure;
+use crate::storage::replica::Replica;
+use blixard_engine_log::Log;
+use blixard_engine_state::rules::RULES_HISTORY;
+use blixard_engine_state::{Job, JobId, State};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
+use blixard_util::task::{Task, TaskKind};
 use bytes::Bytes;
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
@@ -126,7 +126,7 @@ impl Archive {
         self.shared.feed.send_if_modified(|feed| {
             let is_new = feed.reported_damage.is_none();
             if is_new {
-                tracing::error!(location = %self.shared.store.location(), %reason, "the history database is damaged");
+                blixard_util::error!(location = %self.shared.store.location(), %reason, "the history database is damaged");
                 feed.reported_damage = Some(reason);
             }
             is_new

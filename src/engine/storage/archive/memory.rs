@@ -2,8 +2,8 @@
 
 use super::file::ArchiveFile;
 use super::store::{ArchiveStore, Position, Records, StoreError};
-use crate::engine::state::{ArchiveRecord, Job, JobId};
 use async_trait::async_trait;
+use blixard_engine_state::{ArchiveRecord, Job, JobId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -20,7 +20,7 @@ pub struct MemoryStore {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Contents {
     position: Position,
-    jobs: BTreeMap<JobId, Arc<Job>>,
+    jobs: BTreeMap<JobId, ByteBuf>,
     blobs: BTreeMap<u64, BTreeMap<u32, ByteBuf>>,
 }
 
@@ -47,7 +47,7 @@ impl MemoryStore {
 impl Contents {
     fn write(&mut self, record: &ArchiveRecord) {
         match record {
-            ArchiveRecord::PutJob(job) => drop(self.jobs.insert(job.id, job.clone())),
+            ArchiveRecord::PutJob(job) => drop(self.jobs.insert(job.id, ByteBuf::from(job.encode()))),
             ArchiveRecord::DropJob(id) => drop(self.jobs.remove(id)),
             ArchiveRecord::PutPart { blob, index, bytes } => {
                 self.blobs.entry(*blob).or_default().insert(*index, ByteBuf::from(bytes.to_vec()));
@@ -58,8 +58,7 @@ impl Contents {
     }
 
     fn decode(copy: &ArchiveFile) -> Result<Contents, StoreError> {
-        let mut deserializer = rmp_serde::Deserializer::new(copy.reader()?).with_human_readable();
-        Contents::deserialize(&mut deserializer).map_err(|error| StoreError::Damaged(error.to_string()))
+        rmp_serde::from_read(copy.reader()?).map_err(|error| StoreError::Damaged(error.to_string()))
     }
 }
 
@@ -81,10 +80,7 @@ impl ArchiveStore for MemoryStore {
     }
 
     async fn export(&self, seq: u64) -> Result<ArchiveFile, StoreError> {
-        let mut data = Vec::new();
-        // A job's added fields need a format that calls itself human-readable.
-        let mut serializer = rmp_serde::Serializer::new(&mut data).with_struct_map().with_human_readable();
-        self.lock().serialize(&mut serializer).map_err(|error| StoreError::Damaged(error.to_string()))?;
+        let data = rmp_serde::to_vec(&*self.lock()).map_err(|error| StoreError::Damaged(error.to_string()))?;
         Ok(ArchiveFile::in_memory(seq, data.into()))
     }
 
@@ -106,7 +102,8 @@ impl ArchiveStore for MemoryStore {
 
     async fn jobs(&self, ids: Vec<JobId>) -> Result<Vec<Job>, StoreError> {
         let contents = self.lock();
-        Ok(ids.iter().filter_map(|id| contents.jobs.get(id)).map(|job| Job::clone(job)).collect())
+        let found = ids.iter().filter_map(|id| contents.jobs.get(id));
+        found.map(|job| Job::decode(job).map_err(|error| StoreError::Damaged(error.to_string()))).collect()
     }
 
     async fn part(&self, blob: u64, index: u32) -> Result<Option<Bytes>, StoreError> {

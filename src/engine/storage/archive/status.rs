@@ -1,6 +1,6 @@
 //! The archive's status, as `nodes/NAME/status`, the node's health and `/metrics` show it.
 
-use crate::text::Refusal;
+use blixard_text::Refusal;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchiveStatus {

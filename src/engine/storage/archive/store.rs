@@ -2,10 +2,10 @@
 
 use super::file::ArchiveFile;
 use super::query::{Query, Rows};
-use crate::engine::log::ChainHash;
-use crate::engine::state::{ArchiveRecord, Job, JobId};
-use crate::text::Refusal;
 use async_trait::async_trait;
+use blixard_engine_log::ChainHash;
+use blixard_engine_state::{ArchiveRecord, Job, JobId};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};

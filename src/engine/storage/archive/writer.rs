@@ -6,10 +6,10 @@
 use super::feed::{Batch, Feed, Phase, StoreState};
 use super::file::{ArchiveFile, ArchiveSource};
 use super::store::{ArchiveStore, PendingCopy, StoreError};
-use crate::engine::failure::EngineFailure;
-use crate::engine::state::State;
-use crate::text::Refusal;
-use crate::util::backoff::Backoff;
+use crate::failure::EngineFailure;
+use blixard_engine_state::State;
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
 use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use std::sync::Arc;
 use std::time::Duration;
@@ -194,7 +194,7 @@ impl Writer {
             StoreError::Unavailable(_) | StoreError::Refused(_) => StoreState::Stalled(error.to_string()),
         };
         if self.feed.borrow().store != state {
-            tracing::error!(%location, ?state, "cannot use the history database");
+            blixard_util::error!(%location, ?state, "cannot use the history database");
         }
         self.feed.send_modify(|feed| feed.store = state);
         Ok(())
@@ -228,7 +228,9 @@ impl Writer {
             (self.source_for(&feed), feed.is_complete() && !feed.is_usable())
         };
         if is_rebuildable {
-            tracing::warn!("setting the history database aside, and rebuilding it from the log, which is complete");
+            blixard_util::warn!(
+                "setting the history database aside, and rebuilding it from the log, which is complete"
+            );
             return Ok(self
                 .store
                 .replace(None, true)
@@ -249,7 +251,7 @@ impl Writer {
         };
         let fault = fault.unwrap_or_else(|| "the history database is behind the leader's snapshot".to_owned());
         if is_lost && is_accepted {
-            tracing::warn!(%fault, %error, "accepting the loss, and continuing with what is left");
+            blixard_util::warn!(%fault, %error, "accepting the loss, and continuing with what is left");
             return Ok(self.accept_loss().await);
         }
         if is_lost && is_sole {
@@ -259,7 +261,7 @@ impl Writer {
                 self.store.location()
             )));
         }
-        tracing::warn!(%fault, %error, "cannot fetch a copy of the history database; retrying");
+        blixard_util::warn!(%fault, %error, "cannot fetch a copy of the history database; retrying");
         self.feed.send_modify(|feed| (feed.failed_repairs, feed.repair_error) = (feed.failed_repairs + 1, Some(error)));
         Ok(Ok(()))
     }
@@ -305,7 +307,7 @@ impl Writer {
     async fn install(&self, copy: ArchiveFile) -> Result<(), StoreError> {
         let (bytes, keep_old) = (copy.bytes, self.feed.borrow().is_damaged());
         let position = self.store.replace(Some(copy), keep_old).await?;
-        tracing::info!(seq = position.seq, bytes, "installed a copy of the history database");
+        blixard_util::info!(seq = position.seq, bytes, "installed a copy of the history database");
         self.feed.send_modify(|feed| {
             feed.set_stored(position);
             feed.copies_installed += 1;
@@ -320,7 +322,7 @@ impl Writer {
             feed.is_writable() && feed.pending_bytes > 0
         };
         if has_pending && let Err(error) = self.write().await {
-            tracing::warn!(%error, "cannot write the history database; the next start replays the log");
+            blixard_util::warn!(%error, "cannot write the history database; the next start replays the log");
         }
         self.store.close().await;
         Ok(())

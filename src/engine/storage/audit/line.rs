@@ -1,9 +1,9 @@
 //! The format of an audit line.
 
-use crate::engine::state::{Command, Principal, Reply};
-use crate::engine::storage::replica::AppliedRecord;
-use crate::text::attrs::{escape_from, quote};
-use crate::text::time::rfc3339;
+use crate::storage::replica::AppliedRecord;
+use blixard_engine_state::{Command, Principal, Reply};
+use blixard_text::attrs::{escape_from, quote};
+use blixard_text::time::rfc3339;
 use std::fmt::{self, Write};
 
 /// A transaction's commands are written out until they reach this size. The rest are only counted.

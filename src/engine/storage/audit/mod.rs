@@ -14,9 +14,9 @@ mod line;
 mod redact;
 
 use super::replica::AppliedRecord;
-use crate::engine::state::{Command, HookVerb};
-use crate::util::blocking;
-use crate::util::task::TaskKind;
+use blixard_engine_state::{Command, HookVerb};
+use blixard_util::blocking;
+use blixard_util::task::TaskKind;
 use files::SegmentWriter;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;

@@ -56,8 +56,8 @@ fn words<'a>(text: &'a str, quote: &str) -> Option<Vec<&'a str>> {
 mod tests {
     use super::super::line::damage_note;
     use super::*;
-    use crate::engine::state::{Command, JobSpec};
-    use crate::text::attrs::quote;
+    use blixard_engine_state::{Command, JobSpec};
+    use blixard_text::attrs::quote;
     use proptest::prelude::*;
 
     fn line(command: &str, value: &str) -> String {

@@ -1,13 +1,13 @@
 //! Reading evicted jobs: from this node's archive, or on a worker from a member's, through its `jobs/evicted`.
 
-use crate::engine::Engine;
-use crate::engine::state::{Job, JobId};
-use crate::fs::core::server::Server;
-use crate::fs::core::verbs::Attributes;
-use crate::fs::forward::members::ask_any_member;
-use crate::text::{Refusal, attrs};
+use crate::core::server::Server;
+use crate::core::verbs::Attributes;
+use crate::forward::members::ask_any_member;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use blixard_engine::Engine;
+use blixard_engine_state::{Job, JobId};
+use blixard_text::{Refusal, attrs};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) async fn jobs(server: &Server, ids: &[JobId]) -> Result<Vec<Job>, Ref
 }
 
 /// A member's response to the request of [`jobs`].
-pub(in crate::fs) async fn respond(engine: &Engine, request: &[u8]) -> Result<String, Refusal> {
+pub(crate) async fn respond(engine: &Engine, request: &[u8]) -> Result<String, Refusal> {
     let (seq, ids) = parse_request(request)?;
     // A job that this node has not created yet would pass for removed.
     catch_up(engine, seq).await?;

@@ -3,7 +3,7 @@
 //! The files that need a whole job do not know about eviction. They are given a *view*: a private copy of the state in
 //! which the jobs that they show are resident again. `fetch` reads those jobs, and `recall` passes them to verbs.
 
-pub(in crate::fs) mod fetch;
+pub(crate) mod fetch;
 pub(super) mod recall;
 
 use super::handles::OpenContext;
@@ -11,9 +11,9 @@ use super::listing::PAGE_OBJECTS;
 use super::qid::{QidParts, kind};
 use super::server::Server;
 use super::table::{OpenFn, RequestContext};
-use super::tree::{Completion, Handle, OpenMode, QidPath};
-use crate::engine::state::{JobId, State};
-use crate::text::Refusal;
+use blixard_engine_state::{JobId, State};
+use blixard_fs_tree::{Completion, Handle, OpenMode, QidPath};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::OnceCell;

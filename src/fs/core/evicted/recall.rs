@@ -1,19 +1,16 @@
 //! `retry` of an evicted job: `apply` cannot read the archive, so the entry carries the job.
 
 use super::fetch::{self, BATCH_JOBS_MAX};
-use crate::engine::state::{Command, JobId, JobVerb, Principal, Reply};
-use crate::fs::core::handles::{self, OpenContext, name_refused_line};
-use crate::fs::core::server::Server;
-use crate::text::{Code, Refusal};
+use crate::core::handles::{self, OpenContext, name_refused_line};
+use crate::core::server::Server;
+use blixard_engine_state::{Command, JobId, JobVerb, Principal, Reply};
+use blixard_text::{Code, Refusal};
 
 /// A further attempt is needed only if the job is evicted, or runs again, between the read and the commit.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Like [`handles::submit`], for the verbs of a ctl file.
-pub(in crate::fs::core) async fn submit(
-    open: &OpenContext,
-    lines: Vec<(usize, Command)>,
-) -> Result<Vec<Reply>, Refusal> {
+pub(in crate::core) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let retried = lines.iter().find_map(|(_, command)| match command {
         Command::Job { job, verb: JobVerb::Retry, .. } => Some(*job),
         _ => None,

@@ -4,14 +4,14 @@
 pub(super) mod snapshot;
 mod write;
 
-use crate::engine::ChunkReader;
-use crate::engine::state::{DiskId, Vm, VmId};
-use crate::fs::access::privacy::is_node;
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, StreamRequest, gone};
-use crate::fs::forward;
-use crate::text::{Code, Refusal};
+use crate::access::privacy::is_node;
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine::ChunkReader;
+use blixard_engine_state::{DiskId, Vm, VmId};
+use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest, gone};
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

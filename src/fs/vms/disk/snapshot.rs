@@ -1,14 +1,14 @@
 //! `vms/ID/snapshots/NAME/disk`: the disk as of a snapshot, as a self-contained qcow2 file.
 
 use super::{read_export, size_bound};
-use crate::engine::ChunkReader;
-use crate::engine::state::{SnapshotId, VmId};
-use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, StreamRequest};
-use crate::fs::forward;
-use crate::fs::vms::render;
-use crate::text::Refusal;
+use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::table::RequestContext;
+use crate::forward;
+use crate::vms::render;
+use blixard_engine::ChunkReader;
+use blixard_engine_state::{SnapshotId, VmId};
+use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -23,7 +23,7 @@ struct SnapshotReadHandle {
     reader: Arc<Mutex<Option<ChunkReader>>>,
 }
 
-pub(in crate::fs::vms) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+pub(in crate::vms) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let (vm, snapshot) = render::snapshot(request)?;
     Ok(Arc::new(SnapshotReadHandle {
         open: OpenContext::of(request),

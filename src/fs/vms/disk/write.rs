@@ -1,14 +1,14 @@
 //! Writing `vms/ID/disk`: the data replaces the disk when the file is closed.
 
-use crate::engine::host::disks::qcow2::{HEADER_BYTES, Header, check_upload_header};
-use crate::engine::local::vm_disks::DiskUpload;
-use crate::engine::state::{Command, Conditions, DiskWriteStatus, VmId, VmVerb};
-use crate::fs::core::handles::{OpenContext, not_open_for, submit};
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
-use crate::fs::forward;
-use crate::text::Refusal;
-use crate::util::task::TaskKind;
+use crate::core::handles::{OpenContext, not_open_for, submit};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_engine_host::disks::qcow2::{HEADER_BYTES, Header, check_upload_header};
+use blixard_engine_state::{Command, Conditions, DiskWriteStatus, VmId, VmVerb};
+use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_text::Refusal;
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;

@@ -1,12 +1,12 @@
 //! The verbs of `vms/ID/exec/N/ctl`.
 
 use super::session::{HostExecSession, guest_failure};
-use crate::guest::session::WindowSize;
-use crate::text::Refusal;
-use crate::text::attrs::{self, shown};
+use blixard_guest::session::WindowSize;
+use blixard_text::Refusal;
+use blixard_text::attrs::{self, shown};
 
 /// The text that a read of `ctl` returns.
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # Write one of these verbs.
 signal NAME          # signal its process group: HUP, INT, QUIT, KILL, USR1, USR2, TERM, CONT, STOP or a number
 resize COLUMNSxROWS  # change the size of the terminal

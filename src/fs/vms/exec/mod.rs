@@ -10,13 +10,13 @@ mod registry;
 mod request;
 mod session;
 
-pub(in crate::fs) use ctl::USAGE as CTL_USAGE;
-pub(in crate::fs) use registry::ExecSessions;
-pub(in crate::fs) use request::USAGE as NEW_USAGE;
+pub(crate) use ctl::USAGE as CTL_USAGE;
+pub(crate) use registry::ExecSessions;
+pub(crate) use request::USAGE as NEW_USAGE;
 
-use crate::engine::state::{AccessTarget, ActualState, Operation, VmId};
-use crate::fs::access::privacy::Readers;
-use crate::fs::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
+use crate::access::privacy::Readers;
+use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
+use blixard_engine_state::{AccessTarget, ActualState, Operation, VmId};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 16,

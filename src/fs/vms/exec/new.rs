@@ -3,14 +3,14 @@
 use super::registry::{ExecSessions, too_many};
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
-use crate::engine::state::{ActualState, State, VmId};
-use crate::fs::core::handles::OpenContext;
-use crate::fs::core::reply_buffer::ReplyBuffer;
-use crate::fs::core::table::RequestContext;
-use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
-use crate::fs::forward;
-use crate::ninep::client::ClientError;
-use crate::text::{Code, Refusal};
+use crate::core::handles::OpenContext;
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_state::{ActualState, State, VmId};
+use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_ninep::client::ClientError;
+use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -93,7 +93,7 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     let number = slot.number();
     // Arguments may contain secrets.
     let program = request.spec.argv.first();
-    tracing::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
+    blixard_util::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
     let session =
         HostExecSession::spawn(open.caller.user.clone(), request, command, lease, |session| slot.publish(session));
     Ok((format!("{number}\n"), Started::Local { _session: session }))

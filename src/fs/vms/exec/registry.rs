@@ -1,10 +1,10 @@
 //! The exec sessions of one node, by VM and number.
 
 use super::session::HostExecSession;
-use crate::engine::state::VmId;
-use crate::fs::core::qid::MEMBER_MAX;
-use crate::fs::core::server::Extension;
-use crate::text::Refusal;
+use crate::core::qid::MEMBER_MAX;
+use crate::core::server::Extension;
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -115,7 +115,7 @@ impl Drop for Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::Code;
+    use blixard_text::Code;
 
     #[test]
     fn the_limit_is_per_vm_and_numbers_wrap_around_those_in_use() {

@@ -1,8 +1,8 @@
 //! The line that `vms/ID/exec/new` accepts.
 
-use crate::guest::session::SessionSpec;
-use crate::text::attrs::{self, shown};
-use crate::text::{Attr, Code, Refusal, duration, nearest};
+use blixard_guest::session::SessionSpec;
+use blixard_text::attrs::{self, shown};
+use blixard_text::{Attr, Code, Refusal, duration, nearest};
 use std::time::Duration;
 
 const LINGER_DEFAULT: Duration = Duration::from_secs(60);
@@ -12,7 +12,7 @@ const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "tty", "in", "linger"]
 const REPEATABLE: &[&str] = &["arg", "env"];
 
 /// The text that a read of `new` returns before the first write.
-pub(in crate::fs) const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 # Write one line to run a command as root in the guest, then read the session's number from the same open file.
 cmd=LINE          # a line for /bin/sh; or:
 arg=WORD          # the program, then each argument (repeatable)
@@ -64,7 +64,7 @@ impl ExecRequest {
 /// Unlike other lines in the tree, this one may contain control characters: it is never stored or shown.
 fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
     if data.len() > attrs::TEXT_BYTES_MAX {
-        let message = format!("the command exceeds the limit of {} KiB", crate::guest::session::SPEC_BYTES_MAX >> 10);
+        let message = format!("the command exceeds the limit of {} KiB", blixard_guest::session::SPEC_BYTES_MAX >> 10);
         return Err(Refusal::new(Code::TooLong, message));
     }
     attrs::check_not_split(data)?;

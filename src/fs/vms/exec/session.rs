@@ -1,11 +1,11 @@
 //! The host's side of one exec session, and the task that ends it.
 
 use super::request::{ExecRequest, InputMode};
-use crate::guest::client::{GuestCommandHandle, SessionLease};
-use crate::guest::exec_protocol::GuestExitReason;
-use crate::ninep::client::ClientError;
-use crate::text::{Code, Refusal};
-use crate::util::task::TaskKind;
+use blixard_guest::client::{GuestCommandHandle, SessionLease};
+use blixard_guest::exec_protocol::GuestExitReason;
+use blixard_ninep::client::ClientError;
+use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use futures::FutureExt;
 use std::future::pending;

@@ -2,15 +2,15 @@
 //! afterwards.
 
 use super::leftover;
-use crate::engine::adapters::process::limits::{RECONNECTS_MAX, REPLY_TIMEOUT};
-use crate::engine::adapters::process::plan;
-use crate::engine::adapters::process::plan::{EXIT, FAULT, FILES_NEW, SHIM, ShimIdentity, ShimPlan};
-use crate::engine::adapters::process::shim::client::{ShimClient, run_dir_error};
-use crate::engine::adapters::process::shim::protocol::{FEED_BYTES_MAX, ShimReply, ShimRequest};
-use crate::engine::adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec};
-use crate::engine::host::process::{Process, boot_id};
-use crate::engine::host::{CgroupTree, HostProcesses, Processes};
+use crate::process::limits::{RECONNECTS_MAX, REPLY_TIMEOUT};
+use crate::process::plan;
+use crate::process::plan::{EXIT, FAULT, FILES_NEW, SHIM, ShimIdentity, ShimPlan};
+use crate::process::shim::client::{ShimClient, run_dir_error};
+use crate::process::shim::protocol::{FEED_BYTES_MAX, ShimReply, ShimRequest};
+use crate::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec};
 use async_trait::async_trait;
+use blixard_engine_host::process::{Process, boot_id};
+use blixard_engine_host::{CgroupTree, HostProcesses, Processes};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -218,7 +218,7 @@ impl ProcessAttempt {
                 let exit = self.record_lost().await?;
                 // Removing the attempt retries this and reports any failure.
                 if let Err(error) = leftover::remove_cgroup(&self.groups, &self.plan).await {
-                    tracing::warn!(job = self.plan.order.job, %error, "cannot remove the cgroup of an ended job");
+                    blixard_util::warn!(job = self.plan.order.job, %error, "cannot remove the cgroup of an ended job");
                 }
                 exit
             }

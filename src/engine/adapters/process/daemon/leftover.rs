@@ -1,10 +1,10 @@
 //! Cleanup after a job: its cgroup, its directories and, if its shim was killed, its processes.
 
-use crate::engine::adapters::process::limits::KILL_TIMEOUT;
-use crate::engine::adapters::process::plan::ShimPlan;
-use crate::engine::host::process::{Process, start_ticks};
-use crate::engine::host::{CgroupTree, HostError};
-use crate::util::blocking;
+use crate::process::limits::KILL_TIMEOUT;
+use crate::process::plan::ShimPlan;
+use blixard_engine_host::process::{Process, start_ticks};
+use blixard_engine_host::{CgroupTree, HostError};
+use blixard_util::blocking;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

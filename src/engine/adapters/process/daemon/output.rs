@@ -1,12 +1,12 @@
 //! Reads a job's output from the file that its shim writes. At the end of the file, the reader asks the shim to reply
 //! when there is more. A refused connection means that the shim is gone and the output is complete.
 
-use crate::engine::adapters::process::limits::CHUNK_BYTES;
-use crate::engine::adapters::process::shim::client::{ShimClient, run_dir_error};
-use crate::engine::adapters::process::shim::protocol::{ShimReply, ShimRequest};
-use crate::engine::adapters::{AdapterError, JobOutput, OutputStream};
-use crate::util::blocking;
+use crate::process::limits::CHUNK_BYTES;
+use crate::process::shim::client::{ShimClient, run_dir_error};
+use crate::process::shim::protocol::{ShimReply, ShimRequest};
+use crate::{AdapterError, JobOutput, OutputStream};
 use async_trait::async_trait;
+use blixard_util::blocking;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;

@@ -1,7 +1,7 @@
 //! The shim's handle to a job's cgroup. The directories are held open, because their paths are unreachable once the
 //! shim changes its root.
 
-use crate::engine::host::cgroups::remove_with_retry;
+use blixard_engine_host::cgroups::remove_with_retry;
 use rustix::fs::{AtFlags, Mode, OFlags, openat, unlinkat};
 use rustix::io::Errno;
 use std::fs::File;

@@ -12,7 +12,7 @@ use super::network;
 use super::rootfs;
 use super::rootfs::{RootVersion, current_version};
 use super::seccomp::SyscallFilter;
-use crate::engine::adapters::process::plan;
+use crate::process::plan;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::process::{Pid, chroot, fchdir};
 use std::collections::HashMap;

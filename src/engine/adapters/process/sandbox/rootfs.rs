@@ -4,8 +4,8 @@
 //! mounted on top. A job in a VM needs more files and builds its own. No unmounting is needed: the kernel removes the
 //! mounts with the namespace.
 
-use crate::engine::adapters::process::limits;
-use crate::engine::adapters::process::plan::VmProcessSpec;
+use crate::process::limits;
+use crate::process::plan::VmProcessSpec;
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount, unmount,

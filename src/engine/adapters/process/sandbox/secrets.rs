@@ -1,8 +1,8 @@
 //! Gives a job its secrets: from the daemon to the shim in a memfd, and from there into a private, read-only tmpfs.
 
 use super::rootfs::{mount_tmpfs, remount_read_only, with_context};
-use crate::engine::adapters::process::plan::ShimPlan;
-use crate::engine::adapters::secrets::{AttemptSecret, GUEST_SECRETS_FILE, SECRETS_DIR, tmpfs_bytes, write_secrets};
+use crate::process::plan::ShimPlan;
+use crate::secrets::{AttemptSecret, GUEST_SECRETS_FILE, SECRETS_DIR, tmpfs_bytes, write_secrets};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::{DirBuilder, File};
 use std::io::{self, Seek, Write};
@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, fchown};
 const RUN_DIR: &str = "/run";
 
 /// An anonymous file in memory with the encoded secrets; None if there are none.
-pub(in crate::engine::adapters::process) fn to_memfd(secrets: &[AttemptSecret]) -> io::Result<Option<File>> {
+pub(in crate::process) fn to_memfd(secrets: &[AttemptSecret]) -> io::Result<Option<File>> {
     if secrets.is_empty() {
         return Ok(None);
     }
@@ -22,7 +22,7 @@ pub(in crate::engine::adapters::process) fn to_memfd(secrets: &[AttemptSecret]) 
 }
 
 /// Creates the files for the job or, if it runs in a VM, for the runner. Call it inside the sandbox.
-pub(in crate::engine::adapters::process) fn mount(plan: &ShimPlan, secrets: &[AttemptSecret]) -> io::Result<()> {
+pub(in crate::process) fn mount(plan: &ShimPlan, secrets: &[AttemptSecret]) -> io::Result<()> {
     if secrets.is_empty() {
         return Ok(());
     }

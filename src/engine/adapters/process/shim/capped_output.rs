@@ -1,7 +1,7 @@
 //! Size-capped job output. Output beyond the limit is discarded, and a final line reports how much.
 
 use super::files::check_free_space;
-use crate::engine::adapters::OutputStream;
+use crate::OutputStream;
 use rustix::fs::{Mode, OFlags, openat};
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,9 +1,9 @@
 //! The shim client: the daemon's end of a connection to a shim.
 
 use super::protocol::{LINE_BYTES_MAX, ShimReply, ShimRequest};
-use crate::engine::adapters::AdapterError;
-use crate::engine::adapters::process::plan;
-use crate::engine::adapters::process::plan::SOCKET;
+use crate::AdapterError;
+use crate::process::plan;
+use crate::process::plan::SOCKET;
 use std::io::{
     self,
     ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof},

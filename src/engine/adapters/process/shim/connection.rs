@@ -2,7 +2,7 @@
 //! one chunk of input. A client waits for each reply before sending the next request.
 
 use super::protocol::{FEED_BYTES_MAX, LINE_BYTES_MAX, ShimReply, ShimRequest};
-use crate::engine::adapters::OutputStream;
+use crate::OutputStream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use std::io::Write;

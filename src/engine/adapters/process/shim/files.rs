@@ -3,7 +3,7 @@
 //! The files are untrusted. Symbolic links are not followed, only regular files, directories and links are copied, only
 //! permission bits are kept, and the depth is limited. Sparse files stay sparse.
 
-use crate::engine::adapters::process::limits;
+use crate::process::limits;
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, RawMode, Stat, chownat, fchmod, fstat, fstatvfs, ftruncate, linkat, mkdirat,
     openat, readlinkat, seek, statat, symlinkat,

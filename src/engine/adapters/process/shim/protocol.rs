@@ -3,7 +3,7 @@
 //! A newer daemon must work with the shims of an older one, so existing messages never change meaning. A shim replies
 //! `what` to a request that it does not know.
 
-use crate::engine::adapters::OutputStream;
+use crate::OutputStream;
 use std::fmt;
 
 /// The longest line, including its newline.

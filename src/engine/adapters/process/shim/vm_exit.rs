@@ -4,7 +4,7 @@
 //! A guest that escapes its VM can write the file too, so it is untrusted: it is read with a size limit and without
 //! following links, and it affects only this job's result.
 
-use crate::engine::adapters::AttemptOutcome;
+use crate::AttemptOutcome;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;

@@ -9,13 +9,13 @@
 //! zygote is killed the socket closes, so a client's connection is refused and it knows that there is no shim.
 
 use super::init::ChildReaper;
-use crate::engine::adapters::process::limits::START_TIMEOUT;
-use crate::engine::adapters::process::plan;
-use crate::engine::adapters::process::plan::FAULT;
-use crate::engine::adapters::process::sandbox::exec::restrict_privileges;
-use crate::engine::adapters::process::sandbox::fork::{Forked, SingleThreaded, exit_with};
-use crate::engine::adapters::process::sandbox::prebuilt::{NamespaceCache, Prebuilt};
-use crate::engine::adapters::process::sandbox::rootfs::with_context;
+use crate::process::limits::START_TIMEOUT;
+use crate::process::plan;
+use crate::process::plan::FAULT;
+use crate::process::sandbox::exec::restrict_privileges;
+use crate::process::sandbox::fork::{Forked, SingleThreaded, exit_with};
+use crate::process::sandbox::prebuilt::{NamespaceCache, Prebuilt};
+use crate::process::sandbox::rootfs::with_context;
 use rustix::cmsg_space;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;

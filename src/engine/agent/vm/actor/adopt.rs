@@ -2,13 +2,13 @@
 //! it.
 
 use super::{VmActor, with_timeout};
-use crate::engine::agent::condition::Condition;
-use crate::engine::agent::vm::record::{VmRecord, is_corrupt};
-use crate::engine::agent::vm::teardown::{SearchScope, release};
-use crate::engine::host::fence_deadline::was_fenced;
-use crate::engine::hypervisor::{HypervisorError, VmExit};
-use crate::engine::state::{ActualState, Vm};
-use crate::util::mutants::{Mutant, injected};
+use crate::condition::Condition;
+use crate::vm::record::{VmRecord, is_corrupt};
+use crate::vm::teardown::{SearchScope, release};
+use blixard_engine_host::fence_deadline::was_fenced;
+use blixard_engine_hypervisor::{HypervisorError, VmExit};
+use blixard_engine_state::{ActualState, Vm};
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +53,7 @@ impl VmActor {
                 None => return Ok(()),
             },
             Err(error) => {
-                tracing::warn!(vm = %self.id, %error, "the record is corrupt; killing the vm's processes");
+                blixard_util::warn!(vm = %self.id, %error, "the record is corrupt; killing the vm's processes");
                 (None, SearchScope::Everywhere)
             }
         };
@@ -71,7 +71,7 @@ impl VmActor {
     async fn adopt(&mut self, record: &VmRecord, stop: &CancellationToken) -> Result<Option<SearchScope>, String> {
         let VmRecord { machine, process, .. } = record;
         if machine.fence.as_ref().is_some_and(|fence| !self.shared.lease.governs(fence)) {
-            tracing::warn!(vm = %self.id, "the vm's fence watches a deadline that is not this node's; killing it");
+            blixard_util::warn!(vm = %self.id, "the vm's fence watches a deadline that is not this node's; killing it");
             return Ok(Some(SearchScope::Everywhere));
         }
         loop {
@@ -81,7 +81,7 @@ impl VmActor {
             };
             let reason = match with_timeout(adopted).await {
                 Ok(instance) => {
-                    tracing::info!(vm = %self.id, generation = machine.generation, "adopted");
+                    blixard_util::info!(vm = %self.id, generation = machine.generation, "adopted");
                     self.take_ownership(machine, instance).await;
                     if machine.is_incoming {
                         self.confirm_disk()?;
@@ -93,7 +93,7 @@ impl VmActor {
                 Err(error) => error.to_string(),
             };
             if !self.should_keep_running(machine.generation) {
-                tracing::warn!(vm = %self.id, reason, "cannot adopt the vm's process; killing it");
+                blixard_util::warn!(vm = %self.id, reason, "cannot adopt the vm's process; killing it");
                 return Ok(Some(SearchScope::Everywhere));
             }
             self.set_condition(Condition::AdoptionFailed { reason }).await?;

@@ -2,16 +2,14 @@
 
 use super::VmActor;
 use super::owned::OwnedVm;
-use crate::engine::agent::HOST_RETRY_DELAY;
-use crate::engine::agent::vm::disk::is_superseded;
-use crate::engine::agent::vm::record::VmRecord;
-use crate::engine::agent::vm::teardown::{
-    SearchScope, kill_processes, release, release_resources, remove, remove_record,
-};
-use crate::engine::hypervisor::{VmExit, VmProcessId};
-use crate::engine::state::{Vm, VmReport};
-use crate::text::duration;
-use crate::util::mutants::{Mutant, injected};
+use crate::HOST_RETRY_DELAY;
+use crate::vm::disk::is_superseded;
+use crate::vm::record::VmRecord;
+use crate::vm::teardown::{SearchScope, kill_processes, release, release_resources, remove, remove_record};
+use blixard_engine_hypervisor::{VmExit, VmProcessId};
+use blixard_engine_state::{Vm, VmReport};
+use blixard_text::duration;
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +93,7 @@ impl VmActor {
         if keep_disk {
             release(&self.shared, self.id.0).await;
         } else if let Err(reason) = remove(&self.shared, self.id.0).await {
-            tracing::warn!(vm = %self.id, reason, "cleanup of a deleted or moved vm failed");
+            blixard_util::warn!(vm = %self.id, reason, "cleanup of a deleted or moved vm failed");
         }
         Ok(())
     }
@@ -137,14 +135,14 @@ impl VmActor {
             None => Ok(()),
         });
         if let Err(error) = saved {
-            tracing::warn!(vm = %self.id, %error, "cannot save the exit status; only reporting it");
+            blixard_util::warn!(vm = %self.id, %error, "cannot save the exit status; only reporting it");
         }
     }
 
     /// Logs the exit of a VM that no longer belongs to this node.
     fn log_if_elsewhere(&self) {
         if self.is_elsewhere() {
-            tracing::info!(vm = %self.id,
+            blixard_util::info!(vm = %self.id,
                 "the process has exited here; the vm has since moved to another node or been deleted");
         }
     }

@@ -1,12 +1,12 @@
 //! Follows cloud-init in the guest of a disk image, and reports its progress and result.
 
 use super::{VM_RETRY_DELAY, VmActor};
-use crate::engine::agent::AgentShared;
-use crate::engine::hypervisor::{HypervisorError, Instance};
-use crate::engine::state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
-use crate::guest::cloud_init::{CloudInitProgress, CloudInitWatch};
-use crate::util::backoff::Backoff;
-use crate::util::task::TaskKind;
+use crate::AgentShared;
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
+use blixard_guest::cloud_init::{CloudInitProgress, CloudInitWatch};
+use blixard_util::backoff::Backoff;
+use blixard_util::task::TaskKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl CloudInitFollower {
     async fn run(self) -> Result<(), String> {
         let mut backoff = RECONNECT_BACKOFF;
         while let Err(error) = self.follow().await {
-            tracing::debug!(vm = %self.vm, error, "lost the guest agent while waiting for cloud-init; retrying");
+            blixard_util::debug!(vm = %self.vm, error, "lost the guest agent while waiting for cloud-init; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         }
         Ok(())
@@ -75,7 +75,7 @@ impl CloudInitFollower {
         let report = VmReport::CloudInit(CloudInit::new(status, &errors));
         let command = Command::VmReport { vm: self.vm, generation: self.generation, report };
         if let Err(refusal) = self.shared.report(command).await {
-            tracing::debug!(vm = %self.vm, %refusal, "the cloud-init report arrived after its run had ended");
+            blixard_util::debug!(vm = %self.vm, %refusal, "the cloud-init report arrived after its run had ended");
         }
     }
 }

@@ -1,11 +1,11 @@
 //! An actor's steps for a VM's disk: fetching it from another node, and growing it while the VM runs.
 
 use super::{VmActor, with_timeout};
-use crate::engine::agent::condition::Condition;
-use crate::engine::agent::vm::disk;
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::state::{ActualState, DiskMove, Vm, VmReport};
-use crate::util::backoff::Backoff;
+use crate::condition::Condition;
+use crate::vm::disk;
+use blixard_engine_hypervisor::HypervisorError;
+use blixard_engine_state::{ActualState, DiskMove, Vm, VmReport};
+use blixard_util::backoff::Backoff;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -57,7 +57,7 @@ impl VmActor {
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
         let mut backoff = FETCH_BACKOFF;
         while let Err(reason) = disk::fetch(&self.shared, vm, disk_move).await {
-            tracing::info!(vm = %self.id, from = %disk_move.from, reason, "disk fetch failed; retrying");
+            blixard_util::info!(vm = %self.id, from = %disk_move.from, reason, "disk fetch failed; retrying");
             let delay = backoff.next_delay();
             if delay >= Duration::from_secs(1) {
                 let reason = format!(

@@ -1,9 +1,9 @@
 //! An actor's step for taking, removing or reverting to a snapshot.
 
 use super::{VmActor, or_pending};
-use crate::engine::agent::vm::decide::VmStep;
-use crate::engine::agent::vm::disk::layers::run_job;
-use crate::engine::state::{DiskJob, Vm, VmReport};
+use crate::vm::decide::VmStep;
+use crate::vm::disk::layers::run_job;
+use blixard_engine_state::{DiskJob, Vm, VmReport};
 use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ impl VmActor {
                 let generation = shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
                 return self.report(generation, VmReport::DiskJob { job, outcome }).await;
             }
-            Err(reason) => tracing::warn!(vm = %self.id, %job, reason, "the disk job was interrupted; retrying"),
+            Err(reason) => blixard_util::warn!(vm = %self.id, %job, reason, "the disk job was interrupted; retrying"),
         }
         tokio::select! {
             exit = or_pending(instance.as_ref().map(|instance| instance.exited())) => self.set_exited(exit),

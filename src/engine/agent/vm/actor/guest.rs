@@ -1,9 +1,9 @@
 //! The actor's interaction with the guest agent: readiness, resets and setting the clock.
 
 use super::{VmActor, sleep_until, with_timeout};
-use crate::engine::agent::vm::decide::grace_ms;
-use crate::engine::hypervisor::{HypervisorError, Instance};
-use crate::engine::state::{Vm, VmReport};
+use crate::vm::decide::grace_ms;
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::{Vm, VmReport};
 use std::time::Duration;
 
 const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ impl VmActor {
             () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => Ok(()),
         };
         if let Err(error) = resent {
-            tracing::debug!(vm = %self.id, %error, "cannot resend the power-off request; the grace period continues");
+            blixard_util::debug!(vm = %self.id, %error, "cannot resend the power-off request; the grace period continues");
         }
         Ok(())
     }
@@ -55,7 +55,7 @@ impl VmActor {
         };
         let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
         if let Err(error) = result.unwrap_or_else(|_| Err("the guest did not respond".to_owned())) {
-            tracing::debug!(vm = %self.id, error, "cannot set the guest's clock");
+            blixard_util::debug!(vm = %self.id, error, "cannot set the guest's clock");
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use super::owned::OwnedVm;
 use super::{VmActor, with_timeout};
-use crate::engine::agent::network;
-use crate::engine::agent::vm::start::{plan, start};
-use crate::engine::agent::vm::teardown::{SearchScope, remove_record};
-use crate::engine::hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState};
-use crate::engine::state::rules::RULES_MIGRATION;
-use crate::engine::state::{ActualState, DesiredState, State, Vm, VmReport};
+use crate::network;
+use crate::vm::start::{plan, start};
+use crate::vm::teardown::{SearchScope, remove_record};
+use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState};
+use blixard_engine_state::rules::RULES_MIGRATION;
+use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +42,7 @@ impl VmActor {
             Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
             Err(HypervisorError::NoLease) => {
                 // The start is retried once the lease is held, if the VM is still placed here.
-                tracing::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
+                blixard_util::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
                 self.clean_up_failed_start(stop).await.map(drop)
             }
             Err(error) => {
@@ -53,7 +53,7 @@ impl VmActor {
                     }
                     other => other.to_string(),
                 };
-                tracing::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
+                blixard_util::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
                 // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
                 // at its next start.
                 if !vm.has_local_disk() && !self.clean_up_failed_start(stop).await? {

@@ -4,13 +4,13 @@
 //! guest whose place is still open.
 
 use super::{VmActor, with_timeout};
-use crate::engine::agent::vm::migration::incoming::{self, Arrival};
-use crate::engine::agent::vm::migration::outgoing;
-use crate::engine::agent::vm::teardown::{SearchScope, release};
-use crate::engine::hypervisor::{HypervisorError, Instance};
-use crate::engine::state::{Migration, MigrationReport, Vm, VmReport};
-use crate::util::failpoint;
-use crate::util::mutants::{Mutant, injected};
+use crate::vm::migration::incoming::{self, Arrival};
+use crate::vm::migration::outgoing;
+use crate::vm::teardown::{SearchScope, release};
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::{Migration, MigrationReport, Vm, VmReport};
+use blixard_util::failpoint;
+use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -100,7 +100,7 @@ impl VmActor {
         if self.should_keep_running(arrival.machine.generation)
             && let Err(error) = with_timeout(instance.resume()).await
         {
-            tracing::warn!(vm = %self.id, %error, "cannot resume the migrated guest; retrying");
+            blixard_util::warn!(vm = %self.id, %error, "cannot resume the migrated guest; retrying");
         }
         self.take_ownership(&arrival.machine, instance).await;
         self.confirm_disk()

@@ -18,10 +18,10 @@ mod power;
 mod report;
 
 use super::decide::{ObservedVm, StopPhase, VmStep, decide, grace_ms, replaces_lost_tap, stop_step};
-use crate::engine::agent::{AgentShared, network};
-use crate::engine::hypervisor::{HypervisorError, VmExit};
-use crate::engine::state::{ActualState, Vm, VmId, VmReport};
-use crate::util::mutants::{Mutant, injected};
+use crate::{AgentShared, network};
+use blixard_engine_hypervisor::{HypervisorError, VmExit};
+use blixard_engine_state::{ActualState, Vm, VmId, VmReport};
+use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use owned::{OwnedVm, TapState};
@@ -223,7 +223,7 @@ impl VmActor {
                 Ok(())
             }
             () = self.tap_lost() => {
-                tracing::warn!(vm = %self.id, "another program deleted the vm's tap; the guest has no network");
+                blixard_util::warn!(vm = %self.id, "another program deleted the vm's tap; the guest has no network");
                 self.owned.iter_mut().for_each(|owned| owned.tap = TapState::Lost);
                 Ok(())
             }

@@ -1,10 +1,10 @@
 //! The state that an actor keeps about the VM process that it owns.
 
 use super::or_pending;
-use crate::engine::agent::vm::decide::StopPhase;
-use crate::engine::hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
-use crate::engine::state::VirtualHardware;
-use crate::util::task::LinkedTask;
+use crate::vm::decide::StopPhase;
+use blixard_engine_hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
+use blixard_engine_state::VirtualHardware;
+use blixard_util::task::LinkedTask;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -1,11 +1,11 @@
 //! An actor's steps for a running VM: power off, kill, pause and resume.
 
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, sleep_until, with_timeout};
-use crate::engine::agent::condition::Condition;
-use crate::engine::agent::vm::decide::{StopPhase, grace_ms};
-use crate::engine::agent::vm::teardown::{SearchScope, kill_processes};
-use crate::engine::hypervisor::{HypervisorError, VcpuState};
-use crate::engine::state::{ActualState, DesiredState, Vm};
+use crate::condition::Condition;
+use crate::vm::decide::{StopPhase, grace_ms};
+use crate::vm::teardown::{SearchScope, kill_processes};
+use blixard_engine_hypervisor::{HypervisorError, VcpuState};
+use blixard_engine_state::{ActualState, DesiredState, Vm};
 use futures::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ impl VmActor {
             while let Err(error) = with_timeout(instance.power_down()).await
                 && error != HypervisorError::Gone
             {
-                tracing::warn!(vm = %id, %error, "power-off request failed; retrying until the grace period expires");
+                blixard_util::warn!(vm = %id, %error, "power-off request failed; retrying until the grace period expires");
                 tokio::time::sleep(VM_RETRY_DELAY).await;
             }
         };
@@ -52,7 +52,7 @@ impl VmActor {
         let instance = owned.instance.clone();
         let result = with_timeout(instance.kill()).await;
         if already_killed || !matches!(result, Ok(()) | Err(HypervisorError::Gone)) {
-            tracing::error!(vm = %self.id, ?result,
+            blixard_util::error!(vm = %self.id, ?result,
                 "the hypervisor cannot kill the vm; killing its processes directly");
             let record = instance.record();
             if let Err(message) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {

@@ -2,12 +2,12 @@
 
 use super::VmActor;
 use super::cleanup::kill_message;
-use crate::engine::agent::condition::{Condition, is_condition};
-use crate::engine::agent::report::SHOW_EXIT_DELAY;
-use crate::engine::agent::vm::decide::exit_report;
-use crate::engine::hypervisor::VmExit;
-use crate::engine::state::{Command, Vm, VmReport};
-use crate::text::{Code, Refusal};
+use crate::condition::{Condition, is_condition};
+use crate::report::SHOW_EXIT_DELAY;
+use crate::vm::decide::exit_report;
+use blixard_engine_hypervisor::VmExit;
+use blixard_engine_state::{Command, Vm, VmReport};
+use blixard_text::{Code, Refusal};
 use std::convert::Infallible;
 use std::sync::Arc;
 

@@ -4,15 +4,15 @@
 //! reported, so a copy that is interrupted at any point starts over.
 
 use super::{DISK, check_present, claim, layers};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
-use crate::engine::agent::vm::directory::DiskDir;
-use crate::engine::agent::vm::resources::Resource;
-use crate::engine::host::disks::chain::sync;
-use crate::engine::host::disks::set_owner;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{SnapshotId, Vm, VmId};
-use crate::util::atomic_file;
+use crate::AgentShared;
+use crate::vm::boot::{MACHINE_TYPE, UEFI_VARS};
+use crate::vm::directory::DiskDir;
+use crate::vm::resources::Resource;
+use blixard_engine_host::disks::chain::sync;
+use blixard_engine_host::disks::set_owner;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::{SnapshotId, Vm, VmId};
+use blixard_util::atomic_file;
 use std::io;
 use std::path::Path;
 

@@ -1,14 +1,14 @@
 //! Exporting a VM's disk, or a snapshot of it, as a self-contained qcow2 file.
 
 use super::{DISK, admit_reader, current, layers, open, stream_file, unreadable};
-use crate::engine::ChunkReader;
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::boot::image_path;
-use crate::engine::agent::vm::directory::{DiskDir, claim_vm_dir};
-use crate::engine::host::disks::chunked::ChunkedDisk;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::state::{SnapshotId, VmId};
-use crate::text::{Code, Refusal};
+use crate::AgentShared;
+use crate::vm::boot::image_path;
+use crate::vm::directory::{DiskDir, claim_vm_dir};
+use blixard_engine::ChunkReader;
+use blixard_engine_host::disks::chunked::ChunkedDisk;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::{SnapshotId, VmId};
+use blixard_text::{Code, Refusal};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -117,7 +117,7 @@ impl FlattenedCopy {
 impl Drop for FlattenedCopy {
     fn drop(&mut self) {
         if let Err(error) = remove_if_exists(&self.0) {
-            tracing::warn!(file = %self.0.display(), %error, "an exported copy cannot be removed");
+            blixard_util::warn!(file = %self.0.display(), %error, "an exported copy cannot be removed");
         }
     }
 }

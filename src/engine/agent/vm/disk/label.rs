@@ -1,8 +1,8 @@
 //! The label of a local disk, which identifies its VM and its copy. A shared disk needs none: it has one copy, and
 //! the name of its directory identifies the VM.
 
-use crate::engine::state::{DiskId, Vm};
-use crate::util::atomic_file;
+use blixard_engine_state::{DiskId, Vm};
+use blixard_util::atomic_file;
 use std::path::Path;
 use std::{fmt, io};
 

@@ -1,12 +1,12 @@
 //! The disk's part of a start: creates or checks its files, and enters them in the `LaunchSpec`.
 
 use super::{DISK, claim, layers, missing_disk_message};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::boot::{self, BootSource};
-use crate::engine::agent::vm::directory::DiskDir;
-use crate::engine::agent::vm::resources::Resource;
-use crate::engine::hypervisor::{HypervisorError, LaunchSpec};
-use crate::engine::state::Vm;
+use crate::AgentShared;
+use crate::vm::boot::{self, BootSource};
+use crate::vm::directory::DiskDir;
+use crate::vm::resources::Resource;
+use blixard_engine_hypervisor::{HypervisorError, LaunchSpec};
+use blixard_engine_state::Vm;
 use std::fmt;
 use std::path::PathBuf;
 

@@ -20,15 +20,15 @@ pub(crate) use write_back::WriteLocks;
 use super::directory::{DiskDir, unused_aside_path};
 use super::record::VmRecords;
 use super::resources::Resource;
-use crate::engine::ChunkReader;
-use crate::engine::agent::{Agent, AgentShared};
-use crate::engine::host::HostError;
-use crate::engine::host::disks::chunked::ChunkedDisk;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::local::vm_disks::{DiskUpload, VmDisks};
-use crate::engine::state::{DiskMove, NodeId, SnapshotId, Vm, VmId};
-use crate::text::Refusal;
+use crate::{Agent, AgentShared};
 use async_trait::async_trait;
+use blixard_engine::ChunkReader;
+use blixard_engine::local::vm_disks::{DiskUpload, VmDisks};
+use blixard_engine_host::HostError;
+use blixard_engine_host::disks::chunked::ChunkedDisk;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::{DiskMove, NodeId, SnapshotId, Vm, VmId};
+use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -54,7 +54,7 @@ pub(super) fn creation_marker(shared: &AgentShared, vm: u64) -> PathBuf {
 }
 
 /// Moves a VM's directory aside, and returns its new path.
-pub(in crate::engine::agent) fn set_aside(records: &VmRecords, vm: u64) -> io::Result<PathBuf> {
+pub(crate) fn set_aside(records: &VmRecords, vm: u64) -> io::Result<PathBuf> {
     let dir = records.vm_dir(vm);
     let aside = unused_aside_path(&dir)?;
     std::fs::rename(&dir, &aside)?;
@@ -76,7 +76,7 @@ fn set_disk_aside(dir: &DiskDir) -> io::Result<()> {
     for name in names.iter().filter(|name| dir.path.join(name).exists()) {
         std::fs::rename(dir.path.join(name), aside.join(name))?;
     }
-    tracing::warn!(aside = %aside.display(), "the vm's directory held a foreign disk; moved it aside");
+    blixard_util::warn!(aside = %aside.display(), "the vm's directory held a foreign disk; moved it aside");
     Ok(())
 }
 

@@ -6,9 +6,9 @@
 //! | `vms/NAME/` | the files of one VM's disk |
 //! | `disks/NAME` | the marker of that disk's creation |
 
-use crate::engine::state::{NodeId, State};
-use crate::text::hex;
-use crate::util::blocking;
+use blixard_engine_state::{NodeId, State};
+use blixard_text::hex;
+use blixard_util::blocking;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -52,7 +52,7 @@ impl SharedStorage {
             read => read,
         });
         let id = read.await.or_else(|error| {
-            tracing::warn!(dir = %dir.display(), %error, "the shared storage is not available");
+            blixard_util::warn!(dir = %dir.display(), %error, "the shared storage is not available");
             known.ok_or(error)
         })?;
         Ok(SharedStorage { root: dir.to_owned(), id, slots })

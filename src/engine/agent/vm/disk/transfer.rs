@@ -3,11 +3,11 @@
 //! The overlay is sent unchanged, because the other node has the image too. It is preceded by the [`COMPANION_FILES`],
 //! each as a big-endian 32-bit length and that many bytes. Length 0 means that the file does not exist.
 
-use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
-use crate::engine::host::HostError;
-use crate::engine::host::disks::DiskChunks;
-use crate::engine::host::files::{ignore_missing, remove_if_exists};
-use crate::util::atomic_file;
+use crate::vm::boot::{MACHINE_TYPE, UEFI_VARS};
+use blixard_engine_host::HostError;
+use blixard_engine_host::disks::DiskChunks;
+use blixard_engine_host::files::{ignore_missing, remove_if_exists};
+use blixard_util::atomic_file;
 use bytes::{Buf, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::fs::File;

@@ -1,12 +1,12 @@
 //! Reads and replaces a VM's UEFI variable store, for backups.
 
 use super::{admit_reader, open, unreadable};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::boot::UEFI_VARS;
-use crate::engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
-use crate::engine::state::VmId;
-use crate::text::Refusal;
-use crate::util::{atomic_file, blocking};
+use crate::AgentShared;
+use crate::vm::boot::UEFI_VARS;
+use blixard_engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
+use blixard_engine_state::VmId;
+use blixard_text::Refusal;
+use blixard_util::{atomic_file, blocking};
 use std::fs::File;
 use std::io::{self, Read};
 

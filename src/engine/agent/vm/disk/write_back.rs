@@ -4,20 +4,20 @@
 //! failure is reported. After a crash, its presence therefore shows the outcome.
 
 use super::{DISK, claim, current, layers, open};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::directory::DiskDir;
-use crate::engine::agent::vm::resources::Resource;
-use crate::engine::host::HostError;
-use crate::engine::host::disks::format::qcow2_check;
-use crate::engine::host::disks::qcow2::{Header, check_upload_header};
-use crate::engine::host::disks::{set_owner, write_sparse};
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::local::upload::{self, UploadReceiver};
-use crate::engine::local::vm_disks::DiskUpload;
-use crate::engine::state::{Command, DiskWrite, DiskWriteStatus, Principal, VmId, VmReport};
-use crate::text::{Code, Refusal, size};
-use crate::util::blocking;
-use crate::util::supervisor::RestartPolicy;
+use crate::AgentShared;
+use crate::vm::directory::DiskDir;
+use crate::vm::resources::Resource;
+use blixard_engine::local::upload::{self, UploadReceiver};
+use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_engine_host::HostError;
+use blixard_engine_host::disks::format::qcow2_check;
+use blixard_engine_host::disks::qcow2::{Header, check_upload_header};
+use blixard_engine_host::disks::{set_owner, write_sparse};
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::{Command, DiskWrite, DiskWriteStatus, Principal, VmId, VmReport};
+use blixard_text::{Code, Refusal, size};
+use blixard_util::blocking;
+use blixard_util::supervisor::RestartPolicy;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::collections::HashMap;
@@ -164,7 +164,7 @@ async fn receive_and_commit(
     blocking::run(move || std::fs::rename(upload, disk)).await.map_err(io_error)?.map_err(io_error)?;
     dir.remove_unused_links().await;
     if let Err(error) = File::open(&dir.path).and_then(|dir| dir.sync_all()).and_then(|()| dir.mark_created()) {
-        tracing::warn!(vm = %id, %error, "the disk was replaced, but its directory could not be synced");
+        blixard_util::warn!(vm = %id, %error, "the disk was replaced, but its directory could not be synced");
     }
     Ok(())
 }
@@ -203,13 +203,13 @@ async fn finish(shared: &AgentShared, vm: VmId, dir: &DiskDir, outcome: DiskWrit
 
 async fn report_outcome(shared: &AgentShared, vm: VmId, outcome: DiskWrite) {
     if let Err(refusal) = shared.report(report(vm, outcome)).await {
-        tracing::warn!(%vm, %refusal, "the outcome of a write to its disk was not recorded");
+        blixard_util::warn!(%vm, %refusal, "the outcome of a write to its disk was not recorded");
     }
 }
 
 pub(super) fn remove_upload(shared: &AgentShared, dir: &DiskDir) {
     if let Err(error) = remove_if_exists(&upload_path(shared, dir)) {
-        tracing::warn!(dir = %dir.path.display(), %error, "an upload of a disk cannot be removed");
+        blixard_util::warn!(dir = %dir.path.display(), %error, "an upload of a disk cannot be removed");
     }
 }
 

@@ -1,14 +1,14 @@
 //! The target's side of a migration.
 
 use super::wire::{ChannelKind, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::disk;
-use crate::engine::agent::vm::seed::Seed;
-use crate::engine::agent::vm::start::{plan, start};
-use crate::engine::host::HostError;
-use crate::engine::hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
-use crate::engine::state::{Migration, Vm};
-use crate::util::failpoint;
+use crate::AgentShared;
+use crate::vm::disk;
+use crate::vm::seed::Seed;
+use crate::vm::start::{plan, start};
+use blixard_engine_host::HostError;
+use blixard_engine_hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
+use blixard_engine_state::{Migration, Vm};
+use blixard_util::failpoint;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::pin::pin;

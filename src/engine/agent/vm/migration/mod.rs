@@ -20,9 +20,9 @@ mod wire;
 
 pub(crate) use registry::Migrations;
 
-use crate::engine::agent::Agent;
-use crate::engine::hypervisor::Channel;
-use crate::engine::state::NodeId;
+use crate::Agent;
+use blixard_engine_hypervisor::Channel;
+use blixard_engine_state::NodeId;
 
 impl Agent {
     /// Passes a connection from the target of a migration to the VM's actor.

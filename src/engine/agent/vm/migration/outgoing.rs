@@ -2,14 +2,14 @@
 
 use super::registry::Inbox;
 use super::wire::{ChannelKind, Offer, SendOutcome, write_frame, write_message};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::disk;
-use crate::engine::agent::vm::seed::Seed;
-use crate::engine::hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
-use crate::engine::state::{
+use crate::AgentShared;
+use crate::vm::disk;
+use crate::vm::seed::Seed;
+use blixard_engine_hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
+use blixard_engine_state::{
     Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
 };
-use crate::util::failpoint;
+use blixard_util::failpoint;
 use futures::TryStreamExt;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -152,7 +152,7 @@ async fn report_progress(
         let report = VmReport::Migration { id, report: MigrationReport::Progress(*changes.borrow_and_update()) };
         let command = Command::VmReport { vm: vm.id, generation: vm.generation, report };
         if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
-            tracing::debug!(vm = %vm.id, %refusal, "cannot report the migration's progress");
+            blixard_util::debug!(vm = %vm.id, %refusal, "cannot report the migration's progress");
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
     }

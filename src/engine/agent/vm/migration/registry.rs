@@ -1,8 +1,8 @@
 //! The migrations that this node's actors are working on, and the delivery of incoming connections to them.
 
 use super::wire::{ChannelKind, FRAME_TIMEOUT, Header};
-use crate::engine::hypervisor::Channel;
-use crate::engine::state::{Migration, NodeId, VmId};
+use blixard_engine_hypervisor::Channel;
+use blixard_engine_state::{Migration, NodeId, VmId};
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, watch};
 

@@ -1,8 +1,8 @@
 //! The messages between the daemons. A frame is a big-endian 32-bit length and that many bytes; a message is a frame of
 //! JSON. Nodes of different releases exchange them, so fields are only added.
 
-use crate::engine::hypervisor::{Channel, CpuSpec};
-use crate::engine::state::VmId;
+use blixard_engine_hypervisor::{Channel, CpuSpec};
+use blixard_engine_state::VmId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;

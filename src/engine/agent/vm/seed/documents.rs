@@ -1,7 +1,7 @@
 //! The text files of a NoCloud seed. Those that cloud-init parses as YAML are written as JSON, which quotes every
 //! value.
 
-use crate::engine::hypervisor::Nic;
+use blixard_engine_hypervisor::Nic;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 

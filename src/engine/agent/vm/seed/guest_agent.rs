@@ -1,7 +1,7 @@
 //! The host's copy of `blixard-guest`, which every seed carries into its guest.
 
-use crate::text::size;
-use crate::util::blocking;
+use blixard_text::size;
+use blixard_util::blocking;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -14,16 +14,16 @@ const BYTES_MAX: u64 = 32 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent's executable.
-pub(crate) struct Executable {
-    pub(crate) path: PathBuf,
+pub struct Executable {
+    pub path: PathBuf,
     /// Its file name in the seed.
     pub(super) name: &'static str,
-    pub(crate) bytes: Vec<u8>,
+    pub bytes: Vec<u8>,
 }
 
 /// The agent's file on this node.
 #[derive(Debug)]
-pub(crate) struct GuestAgent {
+pub struct GuestAgent {
     candidates: Arc<[PathBuf]>,
     /// The file that the last read found, or why it failed.
     last_read: Mutex<Option<Result<PathBuf, String>>>,
@@ -66,7 +66,7 @@ impl GuestAgent {
 }
 
 /// Reads the first of the files that exists. If that one is unusable, the others are not tried.
-pub(crate) fn find_guest_agent(candidates: &[PathBuf]) -> Result<Executable, String> {
+pub fn find_guest_agent(candidates: &[PathBuf]) -> Result<Executable, String> {
     for path in candidates {
         match File::open(path).and_then(read) {
             Ok((name, bytes)) => return Ok(Executable { path: path.clone(), name, bytes }),

@@ -5,13 +5,13 @@
 mod documents;
 mod guest_agent;
 
-pub(crate) use guest_agent::{GuestAgent, find_guest_agent};
+pub use guest_agent::{GuestAgent, find_guest_agent};
 
 use super::record::VmRecords;
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::hypervisor::LaunchSpec;
-use crate::engine::state::Vm;
-use crate::util::blocking;
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_hypervisor::LaunchSpec;
+use blixard_engine_state::Vm;
+use blixard_util::blocking;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
 use rustix::fs::{Mode, OFlags};
 use std::io::{self, Cursor, Read, Write};
@@ -97,7 +97,7 @@ impl SeedInputs {
 pub(crate) fn remove(records: &VmRecords, vm: u64) {
     for path in records.run_dirs(vm).iter().map(|run_dir| run_dir.join(FILE_NAME)) {
         if let Err(error) = remove_if_exists(&path) {
-            tracing::warn!(path = %path.display(), %error, "cannot remove the cloud-init seed");
+            blixard_util::warn!(path = %path.display(), %error, "cannot remove the cloud-init seed");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The files are untrusted. These checks only read, in bounded memory and in time proportional to the file's size.
 //! The errors are messages for the user.
 
-pub(crate) mod qcow2_check;
+pub mod qcow2_check;
 
 use super::qcow2;
 use std::fs::File;
@@ -18,7 +18,7 @@ const HEAD_BYTES: u64 = 36_864;
 
 /// A format that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DetectedFormat {
+pub enum DetectedFormat {
     /// qcow2, self-contained.
     Qcow2,
     /// A raw disk.
@@ -43,7 +43,7 @@ const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
 ];
 
 /// Detects the format of a file and checks that the file is complete and self-contained, as far as its headers show.
-pub(crate) fn inspect(path: &Path) -> Result<DetectedFormat, String> {
+pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     let file = File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
     let head = read_at(&file, 0, len.min(HEAD_BYTES))?;

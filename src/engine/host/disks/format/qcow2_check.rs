@@ -1,7 +1,7 @@
 //! Checks that a qcow2 file is self-contained and complete. QEMU reads zeros beyond the end of a truncated one.
 
 use super::{SECTOR_BYTES, check_length, read_at, unreadable};
-use crate::engine::host::disks::qcow2::Header;
+use crate::disks::qcow2::Header;
 use std::fs::File;
 
 /// The header of version 3. No usable file of version 2 is shorter.
@@ -28,7 +28,7 @@ struct Layout<'f> {
 ///
 /// # Errors
 /// The file is not qcow2, names another file, is encrypted, corrupt or truncated.
-pub(crate) fn check(file: &File) -> Result<u64, String> {
+pub fn check(file: &File) -> Result<u64, String> {
     let len = file.metadata().map_err(unreadable)?.len();
     check_length(HEADER_BYTES, len, "qcow2")?;
     let header = Header::parse(&read_at(file, 0, HEADER_BYTES)?).filter(|header| (2..=3).contains(&header.version));

@@ -1,6 +1,6 @@
 //! dnsmasq's arguments and files (dnsmasq(8)). Pure.
 
-use crate::engine::host::net::{Guest, HostNames, Names, Pool};
+use crate::net::{Guest, HostNames, Names, Pool};
 use ipnetwork::{IpNetwork, Ipv6Network};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -10,8 +10,8 @@ pub use config::DOMAIN;
 use super::links;
 use super::names::Names;
 use super::topology::{Guest, HostNames, Pool, Topology};
-use crate::engine::host::HostError;
-use crate::engine::host::files::ignore_missing;
+use crate::HostError;
+use crate::files::ignore_missing;
 use process::Dnsmasq;
 use std::collections::BTreeMap;
 use std::io;
@@ -88,7 +88,7 @@ impl Servers {
             })
         });
         let id = futures::future::select_all(exits).await.0;
-        tracing::warn!(pool = id, "dnsmasq exited; restarting it");
+        blixard_util::warn!(pool = id, "dnsmasq exited; restarting it");
         self.running.remove(&id);
     }
 
@@ -148,7 +148,7 @@ impl Servers {
             std::fs::create_dir_all(&directory)?;
             std::os::unix::fs::chown(&directory, None, Some(process::UID))?;
             std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o750))?;
-            crate::util::disk_reserve::write(&temporary, text)?;
+            blixard_util::disk_reserve::write(&temporary, text)?;
             std::fs::set_permissions(&temporary, PermissionsExt::from_mode(0o644))?;
             std::fs::rename(&temporary, path)
         };
@@ -158,7 +158,7 @@ impl Servers {
     fn remove_files(&mut self) {
         self.names_version = None;
         if let Err(error) = ignore_missing(std::fs::remove_dir_all(self.names.run_dir())) {
-            tracing::warn!(directory = %self.names.run_dir().display(), %error, "cannot remove dnsmasq's files");
+            blixard_util::warn!(directory = %self.names.run_dir().display(), %error, "cannot remove dnsmasq's files");
         }
     }
 }

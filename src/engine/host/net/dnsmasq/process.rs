@@ -1,8 +1,8 @@
 //! One dnsmasq process: unprivileged, and terminated by the kernel when the daemon dies.
 
-use crate::engine::host::parent_thread::{self, ParentThread};
-use crate::engine::host::{GUEST_UID_BASE, HostError};
-use crate::util::task::{LinkedTask, TaskKind};
+use crate::parent_thread::{self, ParentThread};
+use crate::{GUEST_UID_BASE, HostError};
+use blixard_util::task::{LinkedTask, TaskKind};
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -71,7 +71,7 @@ impl Dnsmasq {
         // The child has an id only until it is reaped, so the id cannot have been reused.
         let pid = self.child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         if let Some(Err(error)) = pid.map(|pid| kill_process(pid, signal)) {
-            tracing::warn!(%error, "cannot signal dnsmasq");
+            blixard_util::warn!(%error, "cannot signal dnsmasq");
         }
     }
 }
@@ -111,6 +111,6 @@ async fn await_start(log: &mut Log) -> Result<(), HostError> {
 
 async fn next_line(log: &mut Log) -> Option<String> {
     let line = String::from_utf8_lossy(&log.next_segment().await.ok()??).into_owned();
-    tracing::debug!(line, "dnsmasq");
+    blixard_util::debug!(line, "dnsmasq");
     Some(line)
 }

@@ -2,10 +2,10 @@
 
 use super::tunnel::{Changes, Entry, Tunnel};
 use super::{SOURCE_PORTS, VXLAN_PORT};
-use crate::engine::host::HostError;
-use crate::engine::host::net::links::{self, failed, family, request};
-use crate::engine::host::net::names::Names;
-use crate::engine::host::net::{Network, bridges};
+use crate::HostError;
+use crate::net::links::{self, failed, family, request};
+use crate::net::names::Names;
+use crate::net::{Network, bridges};
 use futures::{StreamExt, TryStreamExt};
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_core::{

@@ -16,7 +16,7 @@ use super::names::Names;
 use super::tap_watch::TapWatch;
 use super::topology::{Endpoints, Topology};
 use super::{blocking, links};
-use crate::engine::host::HostError;
+use crate::HostError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tunnel::Tunnel;

@@ -1,17 +1,13 @@
 //! Renders the chains that close the tunnels' port to strangers and keep the gateway out of the tunnels. Pure.
 
 use super::{SOURCE_PORTS, VXLAN_PORT};
-use crate::engine::host::net::names::{DEVICE_PREFIX, GATEWAY_MAC, Names, node_mac};
-use crate::engine::host::net::nft_syntax::{any_of, base_chain, chain, family, set};
-use crate::engine::host::net::topology::Topology;
+use crate::net::names::{DEVICE_PREFIX, GATEWAY_MAC, Names, node_mac};
+use crate::net::nft_syntax::{any_of, base_chain, chain, family, set};
+use crate::net::topology::Topology;
 use std::net::IpAddr;
 
 /// The sets and chains for the `inet` table. `senders` are the other nodes' addresses.
-pub(in crate::engine::host::net) fn port_chains(
-    names: &Names,
-    topology: &Topology,
-    senders: &[IpAddr],
-) -> Option<String> {
+pub(in crate::net) fn port_chains(names: &Names, topology: &Topology, senders: &[IpAddr]) -> Option<String> {
     if !topology.guards_tunnel_port() {
         return None;
     }
@@ -37,7 +33,7 @@ pub(in crate::engine::host::net) fn port_chains(
 }
 
 /// The chains for the `bridge` table. All but `stale_macs` see a frame before it enters a tunnel.
-pub(in crate::engine::host::net) fn frame_chains(names: &Names, topology: &Topology) -> Option<String> {
+pub(in crate::net) fn frame_chains(names: &Names, topology: &Topology) -> Option<String> {
     let (mut chains, mut jumps) = (String::new(), Vec::new());
     for (id, pool) in topology.tunnelled_pools() {
         let routers = names.router_link_locals(id).map(IpAddr::from).into_iter().chain(pool.gateway);

@@ -1,8 +1,8 @@
 //! The desired state of one tunnel: its settings, and its forwarding and neighbour entries. Pure.
 
 use super::underlay::Underlay;
-use crate::engine::host::net::names::node_mac;
-use crate::engine::host::net::topology::{Endpoint, Endpoints, Topology};
+use crate::net::names::node_mac;
+use crate::net::topology::{Endpoint, Endpoints, Topology};
 use imbl::ordmap::DiffItem;
 use ipnetwork::IpNetwork;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! The QMP operations that both sides of a migration use.
 
 use super::writeback::FLUSH_TIMEOUT;
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::hypervisor::qemu::qmp::{Monitor, QmpEvent};
+use crate::HypervisorError;
+use crate::qemu::qmp::{Monitor, QmpEvent};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::sync::broadcast;

@@ -1,9 +1,9 @@
 //! The block job that copies the disk's active layer to the target, and then repeats each guest write there.
 
 use super::control::{Control, DISK_FD, EXPORT, number};
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::hypervisor::qemu::drives::DISK_NODE;
-use crate::engine::hypervisor::qemu::qmp::{entries, text};
+use crate::HypervisorError;
+use crate::qemu::drives::DISK_NODE;
+use crate::qemu::qmp::{entries, text};
 use serde_json::{Value, json};
 use std::os::fd::OwnedFd;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! Only a channel's failure is an error here. When QEMU closes a socket, its monitor reports the outcome.
 
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::hypervisor::migration::channel_error;
+use crate::HypervisorError;
+use crate::migration::channel_error;
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,7 +1,7 @@
 //! The target's messages to the source: JSON lines on the memory channel, whose return direction QEMU does not use.
 
-use crate::engine::hypervisor::HypervisorError;
-use crate::engine::hypervisor::migration::channel_error;
+use crate::HypervisorError;
+use crate::migration::channel_error;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 

@@ -4,11 +4,11 @@ use super::control::{Control, DISK_FD, EXPORT, MEMORY_FD};
 use super::reply::Reply;
 use super::watchdog::Watchdog;
 use super::{relay, writeback};
-use crate::engine::hypervisor::migration::STALL_TIMEOUT;
-use crate::engine::hypervisor::qemu::drives::DISK_NODE;
-use crate::engine::hypervisor::qemu::qmp::{Monitor, text};
-use crate::engine::hypervisor::qemu::{files, sockets, stderr};
-use crate::engine::hypervisor::{Channel, HypervisorError, MigrationChannels};
+use crate::migration::STALL_TIMEOUT;
+use crate::qemu::drives::DISK_NODE;
+use crate::qemu::qmp::{Monitor, text};
+use crate::qemu::{files, sockets, stderr};
+use crate::{Channel, HypervisorError, MigrationChannels};
 use serde_json::json;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -133,6 +133,6 @@ async fn relay_disk(ends: Option<(UnixStream, &mut Channel)>, watchdog: &Watchdo
 pub(crate) async fn announce(monitor: &Monitor) {
     let schedule = json!({"initial": 50, "step": 100, "max": 550, "rounds": 6});
     if let Err(error) = monitor.execute_with("announce-self", schedule).await {
-        tracing::warn!(%error, "cannot announce a migrated guest; switches will find it when it sends a packet");
+        blixard_util::warn!(%error, "cannot announce a migrated guest; switches will find it when it sends a packet");
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! QEMU flushes both copies while the guest is stopped, so dirty pages on either host add to the downtime.
 
-use crate::engine::hypervisor::HypervisorError;
-use crate::util::blocking;
+use crate::HypervisorError;
+use blixard_util::blocking;
 use rustix::fs::{Mode, OFlags};
 use std::convert::Infallible;
 use std::fs::File;

@@ -2,10 +2,10 @@
 //! indexes, and a snapshot has the same bytes.
 
 use super::stub::EvictedJob;
-use crate::engine::state::encoding::append;
-use crate::engine::state::index::{differences, update_index};
-use crate::engine::state::{JobId, JobState, NodeId, VmId};
-use crate::util::clock::HybridTime;
+use crate::encoding::append;
+use crate::index::{differences, update_index};
+use crate::{JobId, JobState, NodeId, VmId};
+use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ type Chunks = OrdMap<u64, Arc<Chunk>>;
 /// All evicted jobs. Only the chunks are stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Chunks", into = "Chunks")]
-pub(in crate::engine::state) struct EvictedJobs {
+pub(crate) struct EvictedJobs {
     chunks: Chunks,
     /// The first (expiry, job) of each chunk.
     expiries: OrdSet<(u64, JobId)>,
@@ -123,16 +123,16 @@ impl Chunk {
 }
 
 impl EvictedJobs {
-    pub(in crate::engine::state) fn get(&self, id: JobId) -> Option<EvictedJob> {
+    pub(crate) fn get(&self, id: JobId) -> Option<EvictedJob> {
         self.find(id).and_then(|(chunk, row)| chunk.unpack(&row))
     }
 
-    pub(in crate::engine::state) fn owner(&self, id: JobId) -> Option<&str> {
+    pub(crate) fn owner(&self, id: JobId) -> Option<&str> {
         self.find(id).and_then(|(chunk, row)| chunk.names.get(row.owner)).map(|name| &**name)
     }
 
     /// The jobs with an ID greater than `after`, in ID order.
-    pub(in crate::engine::state) fn after(&self, after: JobId) -> impl Iterator<Item = EvictedJob> {
+    pub(crate) fn after(&self, after: JobId) -> impl Iterator<Item = EvictedJob> {
         let chunks = self.chunks.range(after.0 / CHUNK_IDS..);
         chunks.flat_map(|(_, chunk)| chunk.jobs()).skip_while(move |job| job.id <= after)
     }
@@ -146,16 +146,16 @@ impl EvictedJobs {
         })
     }
 
-    pub(in crate::engine::state) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_state.iter().sum()
     }
 
-    pub(in crate::engine::state) fn count_in(&self, state: JobState) -> usize {
+    pub(crate) fn count_in(&self, state: JobState) -> usize {
         self.by_state.get(state as usize).copied().unwrap_or(0)
     }
 
     /// The (cluster time, job) of the earliest expiry.
-    pub(in crate::engine::state) fn next_expiry(&self) -> Option<(u64, JobId)> {
+    pub(crate) fn next_expiry(&self) -> Option<(u64, JobId)> {
         self.expiries.get_min().copied()
     }
 
@@ -175,14 +175,14 @@ impl EvictedJobs {
         }
     }
 
-    pub(in crate::engine::state) fn change_all(&mut self, change: impl Fn(&mut EvictedJob)) {
+    pub(crate) fn change_all(&mut self, change: impl Fn(&mut EvictedJob)) {
         for key in self.chunks.clone().keys() {
             self.change(*key, |jobs| jobs.iter_mut().for_each(&change));
         }
     }
 
     /// True if the indexes agree with the chunks.
-    pub(in crate::engine::state) fn is_consistent(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         *self == EvictedJobs::from(self.chunks.clone())
             && self.after(JobId(0)).map(|job| job.id).is_sorted_by(|a, b| a < b)
     }

@@ -1,8 +1,8 @@
 //! Queries that cover resident and evicted jobs alike, for the tree and the agent.
 
 use super::EvictedJob;
-use crate::engine::state::{Job, JobId, JobState, Jobs, NodeId, State};
-use crate::util::clock::HybridTime;
+use crate::{Job, JobId, JobState, Jobs, NodeId, State};
+use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 /// The fields of a [`Job`] that are known without the archive.

@@ -6,17 +6,17 @@
 
 mod chunks;
 mod lookup;
-pub(in crate::engine::state) mod recall;
+pub(crate) mod recall;
 mod stub;
 
-pub(in crate::engine::state) use chunks::EvictedJobs;
+pub(crate) use chunks::EvictedJobs;
 pub use lookup::JobSummary;
 pub use stub::EvictedJob;
 
 use super::quota::JobQuotaUsage;
-use crate::engine::state::rules::RULES_HISTORY;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{ArchiveRecord, EventKind, Job, JobId, JobInput, Jobs, State, Subject};
+use crate::rules::RULES_HISTORY;
+use crate::transaction::Transaction;
+use crate::{ArchiveRecord, EventKind, Job, JobId, JobInput, Jobs, State, Subject};
 
 /// The most jobs that one entry evicts, besides as many as it has changed in bulk.
 const EVICTION_BATCH_JOBS: usize = 1_024;
@@ -65,14 +65,14 @@ impl Jobs {
 
 impl State {
     /// The job to evict next, if there are too many in memory.
-    pub(in crate::engine::state) fn next_to_evict(&self) -> Option<JobId> {
+    pub(crate) fn next_to_evict(&self) -> Option<JobId> {
         let has_excess = self.rules() >= RULES_HISTORY && self.jobs.evictable.len() > self.settings().resident_jobs();
         has_excess.then(|| self.jobs.evictable.get_min()).flatten().map(|(_, id)| *id)
     }
 }
 
 /// Evicts a batch of jobs, oldest first.
-pub(in crate::engine::state) fn evict_jobs(tx: &mut Transaction<'_>) {
+pub(crate) fn evict_jobs(tx: &mut Transaction<'_>) {
     for _ in 0..EVICTION_BATCH_JOBS.saturating_add(tx.jobs_changed) {
         let Some(job) = tx.state.next_to_evict().and_then(|id| tx.state.jobs.get(id)).cloned() else { return };
         // The entry's events are still to be spooled and archived, which needs their jobs.

@@ -4,11 +4,9 @@
 //! If a job is evicted or changes in between, the entry is refused with EAGAIN and the submitter starts over.
 
 use super::stub::EvictedJob;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::{
-    ArchiveRecord, Command, History, Job, JobExit, JobId, JobInput, JobSpec, JobStopReason, Jobs, Reply,
-};
-use crate::text::Refusal;
+use crate::transaction::Transaction;
+use crate::{ArchiveRecord, Command, History, Job, JobExit, JobId, JobInput, JobSpec, JobStopReason, Jobs, Reply};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::sync::Arc;
@@ -42,7 +40,7 @@ pub(super) fn fits_in_array(member: &Job) -> bool {
 }
 
 /// The refusal of a `retry` for which the job was not recalled, or not in its current version.
-pub(in crate::engine::state::job) fn not_recalled(id: JobId) -> Refusal {
+pub(in crate::job) fn not_recalled(id: JobId) -> Refusal {
     Refusal::again(format!("job {id} is busy: it has just been moved to the history database; try again"))
 }
 
@@ -70,18 +68,14 @@ impl Jobs {
     }
 }
 
-pub(in crate::engine::state) fn recall_job(tx: &mut Transaction<'_>, archived: &Job) -> Result<Reply, Refusal> {
+pub(crate) fn recall_job(tx: &mut Transaction<'_>, archived: &Job) -> Result<Reply, Refusal> {
     let Some(stub) = tx.state.jobs.evicted(archived.id) else { return Ok(Reply::Unchanged) };
     let job = stub.resolve(archived.clone()).ok_or_else(|| not_recalled(stub.id))?;
     make_resident(tx, &stub, job);
     Ok(Reply::Done)
 }
 
-pub(in crate::engine::state) fn recall_members(
-    tx: &mut Transaction<'_>,
-    array: JobId,
-    members: &[ByteBuf],
-) -> Result<Reply, Refusal> {
+pub(crate) fn recall_members(tx: &mut Transaction<'_>, array: JobId, members: &[ByteBuf]) -> Result<Reply, Refusal> {
     let Some(parent) = tx.state.jobs.get(array).cloned() else { return Ok(Reply::Unchanged) };
     let spec = Arc::new(JobSpec { count: None, ..JobSpec::clone(&parent.spec) });
     let invalid = || Refusal::invalid(format!("invalid member of array {array}"));

@@ -1,7 +1,7 @@
 //! What the state keeps of an evicted job.
 
-use crate::engine::state::{Job, JobId, JobState, NodeId, VmId};
-use crate::util::clock::HybridTime;
+use crate::{Job, JobId, JobState, NodeId, VmId};
+use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 /// The stub of an ended job whose other fields are in the archive. A field has the meaning that it has in [`Job`].
@@ -21,11 +21,11 @@ pub struct EvictedJob {
     /// Without an exit the last attempt may have been lost, and its node has yet to stop it.
     pub has_exit: bool,
     /// The size of the array whose parent it is, or 0.
-    pub(in crate::engine::state::job) member_count: u32,
+    pub(in crate::job) member_count: u32,
     /// What its spec counts against its owner's quota.
-    pub(in crate::engine::state::job) spec_bytes: u64,
+    pub(in crate::job) spec_bytes: u64,
     /// Set if it has an input without bytes: whether that is closed.
-    pub(in crate::engine::state::job) empty_input: Option<bool>,
+    pub(in crate::job) empty_input: Option<bool>,
 }
 
 impl EvictedJob {
@@ -65,7 +65,7 @@ impl EvictedJob {
     }
 
     /// Follows what a restore does to an ended job.
-    pub(in crate::engine::state::job) fn reset_after_restore(&mut self, seq: u64, now: HybridTime) {
+    pub(in crate::job) fn reset_after_restore(&mut self, seq: u64, now: HybridTime) {
         if self.node.take().is_some() {
             (self.version, self.changed, self.changed_seq) = (self.version + 1, now, seq);
         }

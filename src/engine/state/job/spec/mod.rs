@@ -9,13 +9,13 @@ mod tests;
 pub use secrets::JobSecret;
 
 use super::schedule::JobSchedule;
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::route::{DEFAULT_QUEUE, Route, RouteQuery};
-use crate::engine::state::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
-use crate::text::Refusal;
-use crate::text::attr_table::{Table, spec_struct};
-use crate::util::added;
+use crate::attr_table::{Table, spec_struct};
+use crate::keyword_enum::words;
+use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
+use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
 use arcstr::ArcStr;
+use blixard_text::Refusal;
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fmt;
@@ -104,7 +104,7 @@ impl JobSpec {
     }
 
     /// The command as shown to users: the shell's line, or the arguments separated by spaces.
-    pub(crate) fn command_text(&self) -> String {
+    pub fn command_text(&self) -> String {
         syntax::shell_line(&self.argv).map_or_else(|| self.argv.join(" "), str::to_owned)
     }
 
@@ -138,7 +138,7 @@ impl JobSpec {
     }
 
     /// The `spec` object of a job's `json`.
-    pub(crate) fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mut object = JobSpec::ATTRIBUTES.json(self);
         // Only routes set these two, so they are not attributes.
         object.insert("adapter".to_owned(), json!(self.adapter));

@@ -1,8 +1,8 @@
 //! The job attribute `secret=`.
 
 use super::syntax::check_variable;
-use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::text::{Refusal, name};
+use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

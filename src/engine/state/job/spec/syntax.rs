@@ -1,9 +1,9 @@
 //! The kinds of value that only job attributes have.
 
-use crate::engine::state::JobId;
-use crate::text::Refusal;
-use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::text::attrs::shown;
+use crate::JobId;
+use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
 use serde_json::{Value, json};
 use std::fmt;
 use thin_vec::ThinVec;

@@ -3,14 +3,14 @@
 use super::secrets::SecretList;
 use super::syntax::{Argv, Dependencies, Environment, ShellLine};
 use super::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
-use crate::engine::state::Isolation;
-use crate::engine::state::job::BACKOFF_MAX_MS;
-use crate::engine::state::job::arrays::ARRAY_SIZE_RANGE;
-use crate::engine::state::rules::RULES_SHARING;
-use crate::engine::state::vm::constraints::{Labels, PRIORITY_MAX};
-use crate::text::attr_table::syntax::{Duration, Keyword, Name, Number, Printer, Size, YesNo};
-use crate::text::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row};
-use crate::text::time::rfc3339;
+use crate::Isolation;
+use crate::attr_table::syntax::{Duration, Keyword, Name, Number, Printer, Size, YesNo};
+use crate::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row};
+use crate::job::BACKOFF_MAX_MS;
+use crate::job::arrays::ARRAY_SIZE_RANGE;
+use crate::rules::RULES_SHARING;
+use crate::vm::constraints::{Labels, PRIORITY_MAX};
+use blixard_text::time::rfc3339;
 use serde_json::json;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -19,9 +19,9 @@ const DAY_MS: u64 = 86_400_000;
 
 impl JobSpec {
     /// The bounds of `memory=`.
-    pub(crate) const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 40;
+    pub const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 40;
     /// The bounds of `disk=`.
-    pub(crate) const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 30;
+    pub const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 30;
 }
 
 /// A field of the spec that routes leave alone.

@@ -1,8 +1,8 @@
 //! Tests that derive from the table of job attributes.
 
 use super::*;
-use crate::engine::state::job::schedule::{MissedPolicy, OverlapPolicy};
-use crate::text::attrs::parse_line;
+use crate::job::schedule::{MissedPolicy, OverlapPolicy};
+use blixard_text::attrs::parse_line;
 
 const TABLE: Table<JobSpec, JobRequest> = JobSpec::ATTRIBUTES;
 

@@ -1,23 +1,23 @@
 //! Starts, decides and cancels live migrations.
 
-use crate::engine::state::scheduler::vm_placement::place_migration;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::VmTransition;
-use crate::engine::state::vm::lifecycle::store_vm;
-use crate::engine::state::{
+use crate::scheduler::vm_placement::place_migration;
+use crate::transaction::Transaction;
+use crate::vm::VmTransition;
+use crate::vm::lifecycle::store_vm;
+use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, Reply, State, Vm,
 };
-use crate::text::{Refusal, name, size};
-use crate::util::mutants::{Mutant, injected};
+use blixard_text::{Refusal, name, size};
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
 /// The lowest `bandwidth=`, in bytes per second.
 const BANDWIDTH_MIN: u64 = 1 << 20;
 /// The failed migrations after which a drain stops the VM to move it.
-pub(in crate::engine::state) const DRAIN_FAILURES_MAX: usize = 3;
+pub(crate) const DRAIN_FAILURES_MAX: usize = 3;
 
 /// The verb `migrate`. Without `node`, the scheduler chooses the target.
-pub(in crate::engine::state::vm) fn migrate(
+pub(in crate::vm) fn migrate(
     tx: &Transaction<'_>,
     vm: &mut Vm,
     node: Option<&str>,
@@ -61,7 +61,7 @@ fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
 }
 
 /// Checks the conditions for a migration that do not depend on any node.
-pub(in crate::engine::state) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
+pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     vm.check_not_migrating()?;
     let reason = if vm.desired == DesiredState::Paused {
         "it is paused; resume it first".to_owned()
@@ -80,7 +80,7 @@ pub(in crate::engine::state) fn check_migratable(state: &State, vm: &Vm) -> Resu
 }
 
 /// The verb `migrate-cancel`.
-pub(in crate::engine::state::vm) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(in crate::vm) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal> {
     if vm.migration.is_none() {
         return Ok(VmTransition::Unchanged);
     }
@@ -94,7 +94,7 @@ pub(in crate::engine::state::vm) fn cancel(state: &State, vm: &mut Vm) -> Result
 }
 
 /// Applies a report. One about a migration that is already decided has no effect.
-pub(in crate::engine::state::vm) fn reported(
+pub(in crate::vm) fn reported(
     tx: &mut Transaction<'_>,
     mut vm: Vm,
     id: u64,
@@ -134,7 +134,7 @@ pub(in crate::engine::state::vm) fn reported(
 }
 
 /// Fails the migrations to and from a node. `cause` follows its name, as in "was lost".
-pub(in crate::engine::state) fn fail_migrations_of(tx: &mut Transaction<'_>, id: NodeId, cause: &str) {
+pub(crate) fn fail_migrations_of(tx: &mut Transaction<'_>, id: NodeId, cause: &str) {
     let vms: Vec<Arc<Vm>> = tx.state.vms.migrating_from(id).chain(tx.state.vms.migrating_to(id)).cloned().collect();
     let reason = tx.state.nodes.get(id).map(|node| format!("node '{}' {cause}", node.name)).unwrap_or_default();
     for vm in vms {
@@ -143,7 +143,7 @@ pub(in crate::engine::state) fn fail_migrations_of(tx: &mut Transaction<'_>, id:
 }
 
 /// Prepares a drain: fails the migrations that would hold it up, and forgets the failures of an earlier one.
-pub(in crate::engine::state) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
+pub(crate) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
     let is_limited = |vm: &&Arc<Vm>| vm.migration.is_some_and(|migration| migration.bandwidth.is_some());
     let obstacles = tx.state.vms.migrating_from(id).filter(is_limited).chain(tx.state.vms.migrating_to(id));
     for vm in obstacles.cloned().collect::<Vec<_>>() {
@@ -165,12 +165,7 @@ fn is_being_drained(state: &State, vm: &Vm) -> bool {
 }
 
 impl Vm {
-    pub(in crate::engine::state) fn begin_migration(
-        &mut self,
-        to: &Node,
-        bandwidth: Option<u64>,
-        seq: u64,
-    ) -> EventKind {
+    pub(crate) fn begin_migration(&mut self, to: &Node, bandwidth: Option<u64>, seq: u64) -> EventKind {
         self.migration = Some(Migration { id: seq, target: to.id, bandwidth, progress: MigrationProgress::default() });
         self.migration_error = None;
         EventKind::Migrating(to.name.as_str().into())

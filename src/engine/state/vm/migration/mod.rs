@@ -9,13 +9,13 @@
 //! The first of these in the log decides. Once the copy is complete, neither node runs the guest until it has applied
 //! that decision.
 
-pub(in crate::engine::state) mod apply;
+pub(crate) mod apply;
 
 use super::ERROR_BYTES_MAX;
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::{EventKind, NodeId, Vm, VmSpec};
-use crate::text::Refusal;
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::keyword_enum::words;
+use crate::{EventKind, NodeId, Vm, VmSpec};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

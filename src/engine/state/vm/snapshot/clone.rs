@@ -1,18 +1,18 @@
 //! Clones: new VMs whose disks are copied from a snapshot, on the node that has it.
 
 use super::DiskJob;
-use crate::engine::state::scheduler::vm_placement::place;
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::apply::admit_vm;
-use crate::engine::state::vm::lifecycle::store_vm;
-use crate::engine::state::{
+use crate::scheduler::vm_placement::place;
+use crate::transaction::Transaction;
+use crate::vm::apply::admit_vm;
+use crate::vm::lifecycle::store_vm;
+use crate::{
     AccessTarget, ActualState, Constraints, EventKind, NodeId, Operation, Reply, SnapshotId, State, Vm, VmSpec,
 };
-use crate::text::Refusal;
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// Creates a stopped VM with a job that copies the snapshot. The caller checks the right to read the source.
-pub(in crate::engine::state::vm) fn clone_vm(
+pub(in crate::vm) fn clone_vm(
     tx: &mut Transaction<'_>,
     source: &Vm,
     snapshot: &str,
@@ -52,7 +52,7 @@ fn check_disk_fits(state: &State, vm: &Vm, node: NodeId) -> Result<(), Refusal> 
 
 impl Vm {
     /// The node and the id of a snapshot that a clone or an image can be made from now.
-    pub(in crate::engine::state) fn snapshot_to_copy(&self, name: &str) -> Result<(NodeId, SnapshotId), Refusal> {
+    pub(crate) fn snapshot_to_copy(&self, name: &str) -> Result<(NodeId, SnapshotId), Refusal> {
         let id = self.ready_snapshot(name)?.id;
         self.check_disk_at_rest()?;
         let node = self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))?;

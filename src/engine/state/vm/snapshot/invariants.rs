@@ -1,10 +1,10 @@
 //! Invariants of a VM's snapshots and its disk job.
 
 use super::{DiskJob, SNAPSHOTS_MAX, Snapshot, SnapshotPhase};
-use crate::engine::state::check::Invariant;
-use crate::engine::state::{ActualState, Vm};
+use crate::check::Invariant;
+use crate::{ActualState, Vm};
 
-pub(in crate::engine::state::vm) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
+pub(in crate::vm) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
     let (snapshots, job) = (&vm.snapshots, vm.disk_job);
     let is_unique = |one: &Snapshot| {
         snapshots.iter().filter(|other| other.name == one.name || other.number == one.number).count() == 1

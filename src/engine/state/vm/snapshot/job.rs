@@ -5,11 +5,11 @@
 
 use super::SnapshotPhase;
 use super::schedule::rotate;
-use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::vm::{ERROR_BYTES_MAX, VmTransition};
-use crate::engine::state::{ActualState, DesiredState, EventKind, SnapshotId, State, Vm, VmId};
-use crate::text::Refusal;
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::keyword_enum::words;
+use crate::vm::{ERROR_BYTES_MAX, VmTransition};
+use crate::{ActualState, DesiredState, EventKind, SnapshotId, State, Vm, VmId};
+use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -101,7 +101,7 @@ impl Vm {
     }
 
     /// Drops a job that would give its disk other contents.
-    pub(in crate::engine::state::vm) fn abandon_disk_replacement(&mut self) {
+    pub(in crate::vm) fn abandon_disk_replacement(&mut self) {
         if self.is_disk_being_replaced() {
             self.disk_job = None;
             self.start_next_removal();
@@ -109,7 +109,7 @@ impl Vm {
     }
 
     /// Fails with EBUSY during a disk job.
-    pub(in crate::engine::state) fn check_no_disk_job(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_no_disk_job(&self) -> Result<(), Refusal> {
         self.disk_job_text().map_or(Ok(()), |job| {
             Err(Refusal::busy(format!("{} is busy: it is {job}; wait for that", self.display_name())))
         })
@@ -178,12 +178,7 @@ impl Vm {
 }
 
 /// Applies the outcome of a job. A report about any other job than the current one has no effect.
-pub(in crate::engine::state::vm) fn job_reported(
-    state: &State,
-    vm: &mut Vm,
-    job: DiskJob,
-    outcome: &DiskJobOutcome,
-) -> VmTransition {
+pub(in crate::vm) fn job_reported(state: &State, vm: &mut Vm, job: DiskJob, outcome: &DiskJobOutcome) -> VmTransition {
     if vm.disk_job != Some(job) {
         return VmTransition::Unchanged;
     }

@@ -21,11 +21,11 @@ pub use schedule::SNAPSHOT_KEEP_DEFAULT;
 pub(super) use schedule::{check_schedule, snapshot_due};
 pub(super) use verbs::{check_not_read, remove, revert, take};
 
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::{SnapshotId, Vm};
-use crate::text::Refusal;
-use crate::text::attrs::shown;
-use crate::util::clock::HybridTime;
+use crate::keyword_enum::words;
+use crate::{SnapshotId, Vm};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

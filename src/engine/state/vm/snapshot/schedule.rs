@@ -5,10 +5,10 @@
 
 use super::verbs::take;
 use super::{SnapshotOrigin, SnapshotPhase};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::VmTransition;
-use crate::engine::state::{ActualState, SnapshotId, State, Vm, VmSpec};
-use crate::text::{Refusal, duration};
+use crate::transaction::Transaction;
+use crate::vm::VmTransition;
+use crate::{ActualState, SnapshotId, State, Vm, VmSpec};
+use blixard_text::{Refusal, duration};
 
 /// The default of `snapshot-keep=`.
 pub const SNAPSHOT_KEEP_DEFAULT: u8 = 7;
@@ -33,7 +33,7 @@ impl Vm {
 }
 
 /// Checks `snapshot-every=` in a spec that has its image's defaults.
-pub(in crate::engine::state::vm) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
+pub(in crate::vm) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
     let Some(every_ms) = spec.snapshot_interval_ms() else { return Ok(()) };
     let reason = if every_ms < EVERY_MS_MIN {
         format!("the minimum is {}, and 0 turns it off", duration::print(EVERY_MS_MIN))
@@ -47,7 +47,7 @@ pub(in crate::engine::state::vm) fn check_schedule(spec: &VmSpec) -> Result<(), 
 
 /// The timer for `due_ms` has expired. The cluster's time decides, so that one fast clock cannot rotate good snapshots
 /// away. A snapshot that cannot be taken is recorded as a failure and skipped.
-pub(in crate::engine::state::vm) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
+pub(in crate::vm) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
     if vm.next_snapshot_ms() != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
     }

@@ -1,13 +1,13 @@
 //! The verbs that take, revert to and remove snapshots.
 
 use super::{DiskJob, DiskJobEvent, SNAPSHOT_NUMBER_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
-use crate::engine::state::transaction::Transaction;
-use crate::engine::state::vm::VmTransition;
-use crate::engine::state::{ActualState, SnapshotId, State, Vm, VmId};
-use crate::text::{Refusal, name};
+use crate::transaction::Transaction;
+use crate::vm::VmTransition;
+use crate::{ActualState, SnapshotId, State, Vm, VmId};
+use blixard_text::{Refusal, name};
 
 /// Starts to take a snapshot. The caller checks the quota.
-pub(in crate::engine::state::vm) fn take(
+pub(in crate::vm) fn take(
     tx: &Transaction<'_>,
     vm: &mut Vm,
     name: Option<&str>,
@@ -48,7 +48,7 @@ pub(in crate::engine::state::vm) fn take(
 
 /// Starts to revert the disk. A process is killed, since its writes are discarded anyway. The desired state stays, so
 /// a VM that ran starts again.
-pub(in crate::engine::state::vm) fn revert(vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+pub(in crate::vm) fn revert(vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
     let id = vm.ready_snapshot(name)?.id;
     vm.check_may_start_disk_job()?;
     if vm.is_active() {
@@ -59,7 +59,7 @@ pub(in crate::engine::state::vm) fn revert(vm: &mut Vm, name: &str) -> Result<Vm
 }
 
 /// Queues the removal of a snapshot.
-pub(in crate::engine::state::vm) fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+pub(in crate::vm) fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
     let &Snapshot { id, phase, .. } = vm.snapshot_named(name)?;
     let is_in_job = [DiskJob::Take(id), DiskJob::Remove(id), DiskJob::Revert(id)].map(Some).contains(&vm.disk_job);
     // After the restore of a cluster backup, no node has the layers.
@@ -86,11 +86,7 @@ pub(in crate::engine::state::vm) fn remove(state: &State, vm: &mut Vm, name: &st
 }
 
 /// Fails with EBUSY while a copy is being made of this snapshot of the VM, or with None of any.
-pub(in crate::engine::state::vm) fn check_not_read(
-    state: &State,
-    vm: &Vm,
-    snapshot: Option<SnapshotId>,
-) -> Result<(), Refusal> {
+pub(in crate::vm) fn check_not_read(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Result<(), Refusal> {
     state.snapshot_reader(vm.id, snapshot).map_or(Ok(()), |reader| {
         Err(Refusal::busy(format!("{} is busy: {reader} is copying its snapshot; wait for that", vm.display_name())))
     })
@@ -98,7 +94,7 @@ pub(in crate::engine::state::vm) fn check_not_read(
 
 impl State {
     /// The path of an object that is being made from this snapshot of the VM, or with None from any.
-    pub(in crate::engine::state) fn snapshot_reader(&self, vm: VmId, snapshot: Option<SnapshotId>) -> Option<String> {
+    pub(crate) fn snapshot_reader(&self, vm: VmId, snapshot: Option<SnapshotId>) -> Option<String> {
         let is_wanted = |(from, id): (VmId, SnapshotId)| from == vm && snapshot.is_none_or(|wanted| wanted == id);
         let clone = self.vms.unfinished_clones_of(vm).find(|clone| clone.clone_source().is_some_and(is_wanted));
         clone.map(|clone| format!("vms/{}", clone.id)).or_else(|| {
@@ -112,7 +108,7 @@ impl State {
     }
 
     /// Why the VM's disk has to stay on its node for now, if it does.
-    pub(in crate::engine::state) fn disk_use(&self, vm: &Vm) -> Option<String> {
+    pub(crate) fn disk_use(&self, vm: &Vm) -> Option<String> {
         let job = vm.disk_job_text().map(|job| format!("it is {job}"));
         job.or_else(|| self.snapshot_reader(vm.id, None).map(|reader| format!("{reader} is copying its snapshot")))
     }

@@ -6,14 +6,12 @@ mod table;
 mod tests;
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
-use crate::engine::state::keyword_enum::words;
-use crate::engine::state::{
-    AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward,
-};
-use crate::text::attr_table::syntax::check_range;
-use crate::text::attr_table::{Table, spec_and_changes};
-use crate::text::{Refusal, duration};
-use crate::util::added;
+use crate::attr_table::syntax::check_range;
+use crate::attr_table::{Table, spec_and_changes};
+use crate::keyword_enum::words;
+use crate::{AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
+use blixard_text::{Refusal, duration};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -146,14 +144,14 @@ impl VmSpec {
     }
 
     /// The attributes of `next` that a VM running with this spec gets at its next start, if any.
-    pub(crate) fn pending_changes(&self, next: &VmSpec) -> Option<String> {
+    pub fn pending_changes(&self, next: &VmSpec) -> Option<String> {
         let mut text = String::new();
         VmSpec::ATTRIBUTES.print_pending(self, next, &mut text).ok()?;
         Some(text).filter(|text| !text.is_empty())
     }
 
     /// The `spec` object of a VM's `json`.
-    pub(crate) fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mut object = VmSpec::ATTRIBUTES.json(self);
         // Unlike the text, the JSON also names the default pool.
         object.insert("pool".to_owned(), self.pool().into());

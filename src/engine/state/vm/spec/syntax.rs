@@ -1,9 +1,9 @@
 //! The kinds of value that only VM attributes have.
 
-use crate::engine::state::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PortForward};
-use crate::engine::state::vm::health_check::{CHECKS_MAX, HealthCheck};
-use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::text::{Refusal, ssh_key};
+use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PortForward};
+use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
+use blixard_text::{Refusal, ssh_key};
 use serde_json::Value;
 use std::fmt;
 

@@ -5,13 +5,11 @@ use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
     RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
-use crate::engine::state::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS,
-};
-use crate::engine::state::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
-use crate::engine::state::{DEFAULT_POOL, Firmware, OnUnhealthy};
-use crate::text::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
-use crate::text::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
+use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+use crate::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS};
+use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
+use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
 /// A field that only `new` takes.
 macro_rules! fixed {

@@ -1,8 +1,8 @@
 //! Tests that derive from the table of VM attributes.
 
 use super::*;
-use crate::text::attr_table::testing::SSH_KEY;
-use crate::text::attrs::parse_line;
+use crate::attr_table::testing::SSH_KEY;
+use blixard_text::attrs::parse_line;
 use serde_json::json;
 
 const TABLE: Table<VmSpec, SpecChanges> = VmSpec::ATTRIBUTES;
@@ -113,7 +113,7 @@ fn pending_changes_list_only_the_virtual_hardware() {
 
 #[test]
 fn the_documented_default_memory_is_the_real_one() {
-    let print = crate::text::size::print;
+    let print = blixard_text::size::print;
     let (kernel, disk) = (print(VmSpec::default().memory_bytes), print(DISK_IMAGE_MEMORY_BYTES));
     let doc = TABLE.docs().into_iter().find(|doc| doc.name == "memory").unwrap();
     assert_eq!(doc.default, Some(format!("{kernel}, or {disk} with a disk image")));

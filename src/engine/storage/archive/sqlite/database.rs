@@ -1,7 +1,7 @@
 //! Blocking operations on a database file, on connections of their own: creating, checking and shrinking it.
 
 use super::{private, rows};
-use crate::engine::storage::archive::store::StoreError;
+use crate::storage::archive::store::StoreError;
 use rusqlite::{Connection, OpenFlags};
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;

@@ -68,7 +68,7 @@ impl Directory {
     /// Removes hiqlite's marker of an unclean stop. A crash or a full disk can leave it empty, and hiqlite then demands
     /// a rebuild. With full durability and no restore in place it means nothing, and opening checks the database.
     pub(super) fn remove_dirty_marker(&self) -> io::Result<()> {
-        crate::engine::host::files::remove_if_exists(&self.current().join(DIRTY_MARKER))
+        blixard_engine_host::files::remove_if_exists(&self.current().join(DIRTY_MARKER))
     }
 }
 

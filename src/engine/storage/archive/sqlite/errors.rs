@@ -1,6 +1,6 @@
 //! Classifies the errors of SQLite and hiqlite. A fault of the host, such as a full disk, is never taken for damage.
 
-use crate::engine::storage::archive::store::StoreError;
+use crate::storage::archive::store::StoreError;
 use hiqlite::external_state_machine::{ExternalApplyError, ExternalError};
 use rusqlite::ErrorCode;
 

@@ -18,11 +18,11 @@ pub use rows::SCHEMA;
 use super::file::{ArchiveFile, size_and_hash};
 use super::query::{Query, Rows};
 use super::store::{ArchiveStore, OldestRows, PendingCopy, Position, Records, StoreError};
-use crate::engine::log::{DISK_RESUME_BYTES, check_disk_space};
-use crate::engine::state::{Job, JobId};
-use crate::text::Refusal;
-use crate::util::blocking;
 use async_trait::async_trait;
+use blixard_engine_log::{DISK_RESUME_BYTES, check_disk_space};
+use blixard_engine_state::{Job, JobId};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use bytes::Bytes;
 use database::{SCHEMA_VERSION, Space};
 use directory::{Directory, Staged, database_in};
@@ -186,7 +186,7 @@ async fn shut_down(hiqlite: Option<Hiqlite>) {
     if let Some(hiqlite) = hiqlite
         && let Err(error) = hiqlite.shutdown().await
     {
-        tracing::warn!(%error, "the history database was not closed cleanly");
+        blixard_util::warn!(%error, "the history database was not closed cleanly");
     }
 }
 
@@ -263,7 +263,7 @@ impl ArchiveStore for SqliteStore {
     async fn write(&self, records: Vec<Records>, position: Position) -> Result<(), StoreError> {
         commit(&*self.opened().await?, Operation::Write(records), position).await?;
         if let Err(error) = self.shrink_if_wasteful().await {
-            tracing::warn!(%error, "cannot shrink the history database");
+            blixard_util::warn!(%error, "cannot shrink the history database");
         }
         Ok(())
     }

@@ -2,8 +2,8 @@
 //!
 //! SQLite does not detect a changed byte inside a value, so each row has a checksum of its key and its data.
 
-use crate::engine::state::{ArchiveRecord, Job, JobId};
-use crate::engine::storage::archive::store::StoreError;
+use crate::storage::archive::store::StoreError;
+use blixard_engine_state::{ArchiveRecord, Job, JobId};
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -1,9 +1,9 @@
 //! The rows of the public tables: how records become rows, and how the oldest rows are found and deleted.
 
-use crate::engine::state::archive::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunRow};
-use crate::engine::state::hook::pattern::EventType;
-use crate::engine::state::{ArchiveRecord, EventKind, ExitKind, Job, Subject};
-use crate::engine::storage::archive::store::OldestRows;
+use crate::storage::archive::store::OldestRows;
+use blixard_engine_state::archive::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunRow};
+use blixard_engine_state::hook::pattern::EventType;
+use blixard_engine_state::{ArchiveRecord, EventKind, ExitKind, Job, Subject};
 use jiff::Timestamp;
 use rusqlite::{Connection, Params, Transaction, params};
 

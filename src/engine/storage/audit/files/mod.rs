@@ -3,8 +3,8 @@
 
 use super::checksums::{self, LINE_BYTES_MAX, Stretches};
 use super::line;
-use crate::util::task::TaskKind;
-use crate::util::{atomic_file, disk_reserve};
+use blixard_util::task::TaskKind;
+use blixard_util::{atomic_file, disk_reserve};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -128,7 +128,7 @@ impl SegmentWriter {
                 OpenOptions::new().write(true).open(&last.path)?.set_len(split)?;
             }
         }
-        tracing::warn!(dir = %self.dir.display(), "moved the audit lines after entry {upto} to files named *.lost");
+        blixard_util::warn!(dir = %self.dir.display(), "moved the audit lines after entry {upto} to files named *.lost");
         *self = SegmentWriter::open(&self.dir, self.file_bytes_max)?;
         self.newest = upto;
         Ok(())
@@ -161,7 +161,7 @@ struct Compressor(Option<JoinHandle<Result<(), String>>>);
 
 impl Compressor {
     fn start(task: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Compressor {
-        let warn = |error: std::io::Error| tracing::warn!(%error, "cannot compress an audit file yet");
+        let warn = |error: std::io::Error| blixard_util::warn!(%error, "cannot compress an audit file yet");
         let task = move || {
             // This affects only the calling thread (setpriority(2)). A failure is harmless.
             let _best_effort = rustix::process::setpriority_process(None, COMPRESSION_NICE);
@@ -232,7 +232,7 @@ fn truncate_torn_line(path: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let (length, complete) = (file.metadata()?.len(), complete_bytes(&file)?);
     if length > complete {
-        tracing::warn!(path = %path.display(), bytes = length - complete,
+        blixard_util::warn!(path = %path.display(), bytes = length - complete,
             "truncating an incomplete line at the end of the audit trail");
         file.set_len(complete)?;
     }
@@ -244,7 +244,7 @@ fn scan(file: &Segment) -> std::io::Result<(u64, Vec<u64>)> {
     let (mut newest, mut damaged_after) = (file.first.saturating_sub(1), Vec::new());
     for stretch in Stretches::new(contents(file)?, file.first) {
         if stretch.damage.is_some() {
-            tracing::warn!(path = %file.path.display(), after = stretch.after, "the audit trail is damaged");
+            blixard_util::warn!(path = %file.path.display(), after = stretch.after, "the audit trail is damaged");
             damaged_after.push(stretch.after);
         }
         newest = stretch.line.map_or(newest, |(_, seq)| seq);

@@ -6,11 +6,11 @@
 //! | `layer-ID.qcow2`, `layer-ID.efivars` | the frozen layer and the UEFI variables of a snapshot |
 //! | `disk.after-ID` | the next active layer, while a snapshot is being taken. The guest may already write to it |
 
-use crate::engine::agent::vm::disk::DISK;
-use crate::engine::host::disks::Backing;
-use crate::engine::host::disks::chain::Chain;
-use crate::engine::host::disks::qcow2::{self, Header};
-use crate::engine::host::files::ignore_missing;
+use crate::vm::disk::DISK;
+use blixard_engine_host::disks::Backing;
+use blixard_engine_host::disks::chain::Chain;
+use blixard_engine_host::disks::qcow2::{self, Header};
+use blixard_engine_host::files::ignore_missing;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;

@@ -2,16 +2,16 @@
 
 use super::steps::{self, StepError};
 use super::{chain, files, image};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::directory::DiskDir;
-use crate::engine::agent::vm::disk::check_present;
-use crate::engine::agent::vm::disk::clone::copy_snapshot;
-use crate::engine::host::disks::stored_bytes;
-use crate::engine::hypervisor::Instance;
-use crate::engine::state::{DiskJob, DiskJobOutcome, Vm};
+use crate::AgentShared;
+use crate::vm::directory::DiskDir;
+use crate::vm::disk::check_present;
+use crate::vm::disk::clone::copy_snapshot;
+use blixard_engine_host::disks::stored_bytes;
+use blixard_engine_hypervisor::Instance;
+use blixard_engine_state::{DiskJob, DiskJobOutcome, Vm};
 
 /// Does the job, in `instance` if the VM has a process. After an error the job must run again.
-pub(in crate::engine::agent) async fn run_job(
+pub(crate) async fn run_job(
     shared: &AgentShared,
     vm: &Vm,
     job: DiskJob,

@@ -10,16 +10,16 @@ mod steps;
 mod transfer;
 
 pub(crate) use files::{LayerFiles, bases, is_layer, layer_name};
-pub(in crate::engine::agent) use job::run_job;
+pub(crate) use job::run_job;
 pub(crate) use pin::{LayerLocks, pin};
-pub(in crate::engine::agent) use transfer::{receive, send};
+pub(crate) use transfer::{receive, send};
 
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::boot::{BootSource, image_path};
-use crate::engine::agent::vm::directory::DiskDir;
-use crate::engine::host::disks::Backing;
-use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::state::{SnapshotId, SnapshotPhase, Vm};
+use crate::AgentShared;
+use crate::vm::boot::{BootSource, image_path};
+use crate::vm::directory::DiskDir;
+use blixard_engine_host::disks::Backing;
+use blixard_engine_host::disks::chain::{Chain, sync};
+use blixard_engine_state::{SnapshotId, SnapshotPhase, Vm};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,7 @@ fn image(shared: &AgentShared, vm: &Vm) -> Option<(PathBuf, Backing)> {
 }
 
 /// The snapshots that must have a layer.
-pub(in crate::engine::agent) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = u64> {
+pub(crate) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = u64> {
     vm.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id.0)
 }
 

@@ -1,7 +1,7 @@
 //! Mutual exclusion between the readers of a VM's frozen layers and the merge that rewrites one.
 
-use crate::engine::agent::AgentShared;
-use crate::engine::state::VmId;
+use crate::AgentShared;
+use blixard_engine_state::VmId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
@@ -11,7 +11,7 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 pub(crate) struct LayerLocks(Mutex<HashMap<VmId, Weak<RwLock<()>>>>);
 
 impl LayerLocks {
-    pub(in crate::engine::agent) fn of(&self, vm: VmId) -> Arc<RwLock<()>> {
+    pub(crate) fn of(&self, vm: VmId) -> Arc<RwLock<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(&vm).and_then(Weak::upgrade).unwrap_or_default();

@@ -4,9 +4,9 @@
 //! file. Numbers are big-endian. A disk without snapshots adds nothing to the stream.
 
 use super::LayerFiles;
-use crate::engine::agent::vm::disk::transfer::{encode_companion, receive_companion, take};
-use crate::engine::host::HostError;
-use crate::engine::host::disks::{DiskChunks, set_owner, write_sparse};
+use crate::vm::disk::transfer::{encode_companion, receive_companion, take};
+use blixard_engine_host::HostError;
+use blixard_engine_host::disks::{DiskChunks, set_owner, write_sparse};
 use bytes::{Buf, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::fs::File;
@@ -18,7 +18,7 @@ const MARKER: &[u8] = b"LAYR";
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The frozen layers, encoded. The caller ensures that no job changes them.
-pub(in crate::engine::agent) fn send(files: &LayerFiles) -> io::Result<Box<dyn Read + Send>> {
+pub(crate) fn send(files: &LayerFiles) -> io::Result<Box<dyn Read + Send>> {
     let mut encoded: Box<dyn Read + Send> = Box::new(io::empty());
     for id in files.ids()? {
         let layer = File::open(files.layer(id))?;
@@ -32,7 +32,7 @@ pub(in crate::engine::agent) fn send(files: &LayerFiles) -> io::Result<Box<dyn R
 
 /// Replaces the frozen layers with those at the start of the stream, and returns the rest of the stream. They are
 /// complete only once the active layer has arrived too.
-pub(in crate::engine::agent) async fn receive(
+pub(crate) async fn receive(
     files: &LayerFiles,
     mut chunks: DiskChunks,
     owner: Option<(u32, u32)>,

@@ -5,8 +5,8 @@
 
 mod statement;
 
-use crate::engine::storage::archive::{Query, Rows, StoreError};
-use crate::text::{Code, Refusal};
+use crate::storage::archive::{Query, Rows, StoreError};
+use blixard_text::{Code, Refusal};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
@@ -31,7 +31,7 @@ pub(super) async fn run(program: &Path, database: &Path, query: Query) -> Reply 
     let refusal = match timeout(Query::TIMEOUT, call(program, &request)).await {
         Ok(Ok(reply)) => return reply,
         Ok(Err(error)) => {
-            tracing::warn!(%error, program = %program.display(), "the process of a query failed");
+            blixard_util::warn!(%error, program = %program.display(), "the process of a query failed");
             Refusal::fault(format!("the query's process failed: {error}"))
         }
         Err(_elapsed) => {

@@ -3,13 +3,13 @@
 //! Each can be interrupted at any point and run again, with or without a running VM.
 
 use super::files::{LayerFiles, layer_backing};
-use crate::engine::agent::vm::boot::UEFI_VARS;
-use crate::engine::agent::vm::disk::transfer::read_companion;
-use crate::engine::host::disks::chain::{Chain, sync};
-use crate::engine::host::disks::{Disks, QemuImg, stored_bytes, usable_bytes};
-use crate::engine::host::files::remove_if_exists;
-use crate::engine::hypervisor::{HypervisorError, Instance, LayerMerge, VcpuState};
-use crate::util::{atomic_file, blocking};
+use crate::vm::boot::UEFI_VARS;
+use crate::vm::disk::transfer::read_companion;
+use blixard_engine_host::disks::chain::{Chain, sync};
+use blixard_engine_host::disks::{Disks, QemuImg, stored_bytes, usable_bytes};
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_hypervisor::{HypervisorError, Instance, LayerMerge, VcpuState};
+use blixard_util::{atomic_file, blocking};
 use futures::FutureExt;
 use std::fs::File;
 use std::io;
@@ -111,7 +111,7 @@ async fn switch(instance: &dyn Instance, id: u64, successor: &Path) -> Result<bo
     let switched = instance.add_disk_layer(id, successor).await;
     let thawed = guest.thaw().await;
     let was_frozen = frozen.and(thawed).unwrap_or_else(|error| {
-        tracing::info!(snapshot = id, %error, "the guest's file systems were not frozen for the snapshot");
+        blixard_util::info!(snapshot = id, %error, "the guest's file systems were not frozen for the snapshot");
         false
     });
     switched.map(|()| was_frozen)

@@ -2,8 +2,8 @@
 
 use super::super::{receive, send};
 use super::*;
-use crate::engine::host::command::run;
-use crate::engine::host::disks::Backing;
+use blixard_engine_host::command::run;
+use blixard_engine_host::disks::Backing;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::io::Read;

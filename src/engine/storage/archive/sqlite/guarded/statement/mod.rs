@@ -5,9 +5,9 @@
 //! table's is an error. The authorizer alone could not do this. It cannot tell a view from a CTE of the same name, and
 //! is not asked about the columns of `JOIN ... USING`.
 
-use crate::engine::storage::archive::{Query, Rows, StoreError, Value};
-use crate::text::sql::{quote, quote_identifier};
-use crate::text::{Code, Refusal, hex};
+use crate::storage::archive::{Query, Rows, StoreError, Value};
+use blixard_text::sql::{quote, quote_identifier};
+use blixard_text::{Code, Refusal, hex};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;

@@ -1,7 +1,7 @@
 //! Tests of the guards, on a database with events of two users and a private table.
 
 use super::*;
-use crate::engine::storage::archive::SCHEMA;
+use crate::storage::archive::SCHEMA;
 use tempfile::TempDir;
 
 struct Database {

@@ -1,0 +1,263 @@
+//! The node agent: reconciles this host with the desired state, and reports the actual state to the log.
+//!
+//! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
+//!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
+//!   The actors of one VM on two nodes carry out its live migration.
+//! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
+//! - Jobs: runs the attempts that are placed on this node.
+//! - Inputs: stores, copies and removes job input that is too large for the state.
+//! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
+//! - Hooks: posts events to webhooks, while this node is the leader.
+//! - Retention: deletes the oldest rows of the history, while this node is the leader.
+//! - Images: imports, fetches and registers the images of this host.
+//! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
+//! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
+//! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
+//! - Health: runs the checks of this host's VMs, and judges the host.
+//! - Monitoring: VM and host stats, their last hour, and the offset of the wall clock from the leader's.
+//! - Leaks: compares the host with the state, on request.
+//! - Teardown: powering off guests before the host shuts down, and decommissioning a removed node.
+//!
+//! The [`Supervisor`] restarts tasks that fail.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod condition;
+mod copy_detection;
+mod decommission;
+mod error;
+mod health;
+mod hooks;
+mod host_shutdown;
+mod images;
+mod inputs;
+mod instances;
+mod jobs;
+mod leaks;
+pub mod lease;
+mod local;
+mod metrics;
+mod network;
+mod options;
+mod platform;
+mod report;
+mod retention;
+mod secrets;
+mod snapshot_timer;
+mod stats;
+mod usage;
+mod vm;
+
+use blixard_util::supervisor::Supervisor;
+pub use copy_detection::check_origin;
+pub use decommission::decommission;
+pub use error::AgentError;
+pub use health::HealthOptions;
+pub use hooks::{check_hook_url, message_id, send_hooks};
+pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
+pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
+pub use inputs::{InputRead, InputStore, read_input};
+pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
+pub use retention::prune_history;
+pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
+pub use vm::disk::OpenRemoteDisk;
+pub use vm::resources::{Leftovers, Resource};
+pub use vm::seed::find_guest_agent;
+
+use blixard_engine::Engine;
+use blixard_engine_host::{HostError, HostParts};
+use blixard_engine_hypervisor::{Capabilities, Hypervisor};
+use blixard_engine_state::node::NO_HYPERVISOR;
+use blixard_engine_state::rules::RULES_MIGRATION;
+use blixard_engine_state::{Command, Principal, State, VmId};
+use blixard_text::{Refusal, hex};
+use blixard_util::supervisor::WeakSupervisor;
+use images::{KernelImages, scan_images};
+use instances::Instances;
+use jobs::JobRunner;
+use lease::clock_offset::ClockOffset;
+use lease::renew::LeaseHolder;
+use sha2::{Digest, Sha256};
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use vm::disk::SharedStorage;
+use vm::reconciler::ActorSlot;
+use vm::record::VmRecords;
+use vm::seed::GuestAgent;
+
+/// The delay before a failed host operation is retried. The host gives no notification when a busy resource is freed.
+const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// A short tag that distinguishes this data directory's network devices from those of other daemons on the same host.
+pub fn device_tag(data_dir: &Path) -> String {
+    use std::os::unix::ffi::OsStrExt;
+    let hash = hex(Sha256::digest(data_dir.as_os_str().as_bytes()));
+    hash.chars().take(5).collect()
+}
+
+/// The directory of markers that record which VMs' disks have been created.
+fn disk_markers_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("disks")
+}
+
+fn host_cpus() -> u32 {
+    std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
+}
+
+/// The size of the file system that holds the guests' disks, less the log's reserve. Never 0, which means unknown.
+fn disk_bytes(data_dir: &Path) -> Result<u64, std::io::Error> {
+    let stat = rustix::fs::statvfs(data_dir)?;
+    Ok(stat.f_blocks.saturating_mul(stat.f_frsize).saturating_sub(blixard_engine_log::DISK_RESERVE_BYTES).max(1))
+}
+
+/// State shared by all parts of the agent.
+struct AgentShared {
+    engine: Engine,
+    hypervisor: Arc<dyn Hypervisor>,
+    host: HostParts,
+    capabilities: Capabilities,
+    images: KernelImages,
+    image_faults: Mutex<Vec<String>>,
+    guest_agent: GuestAgent,
+    records: VmRecords,
+    leftovers: Leftovers,
+    lease: Arc<LeaseHolder>,
+    clock_offset: watch::Receiver<Option<ClockOffset>>,
+    supervisor: WeakSupervisor,
+    options: AgentOptions,
+    jobs: JobRunner,
+    network: network::GuestNetwork,
+    /// The VMs that have, or had, an actor.
+    actors: Mutex<HashMap<VmId, ActorSlot>>,
+    actors_created: AtomicU64,
+    /// Limits the number of concurrent disk readers.
+    disk_read_slots: Arc<Semaphore>,
+    disk_writes: vm::disk::WriteLocks,
+    layer_locks: vm::disk::layers::LayerLocks,
+    instances: Instances,
+    usage: usage::UsageHistory,
+    migrations: vm::migration::Migrations,
+    shared_storage: Option<SharedStorage>,
+}
+
+/// The pools that may have a bridge of their own.
+fn pool_ids(state: &State) -> Vec<u64> {
+    state.ipam.pools().filter(|pool| pool.settings().bridge().is_none()).map(|pool| pool.id()).collect()
+}
+
+impl AgentShared {
+    async fn report(&self, command: Command) -> Result<(), Refusal> {
+        report::report(&self.engine, &[command]).await
+    }
+
+    fn image_faults(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
+        self.image_faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A handle to this host's agent. Clones share the same state.
+#[derive(Clone)]
+pub struct Agent(Arc<AgentShared>);
+
+impl Agent {
+    /// Probes the host, registers its images, reports the node up, adopts running VMs and removes orphaned resources.
+    pub async fn start(
+        engine: Engine,
+        hypervisor: Arc<dyn Hypervisor>,
+        host: HostParts,
+        supervisor: Supervisor,
+        options: AgentOptions,
+    ) -> Result<Agent, AgentError> {
+        let io = |path: &Path| {
+            let path = path.to_owned();
+            move |error| AgentError::Io(path, error)
+        };
+        // Leases come first: VMs that are already running may depend on them.
+        let lease = lease::start(&engine, &host, &supervisor, &options)?;
+        let clock_offset = lease::start_clock_offset(&engine, &lease, &supervisor)?;
+        let records = VmRecords::open(&options.data_dir).map_err(io(&options.data_dir.join("vms")))?;
+        let leftovers = Leftovers::open(&options.data_dir).map_err(io(&options.data_dir.join("leftovers")))?;
+        let host_boot = host.processes.boot_id()?;
+        let capabilities = hypervisor.probe(host.guest_ids(0)).await;
+        let images = KernelImages::new(&options.images_dir);
+        let shared_storage = match &options.shared_dir {
+            Some(dir) => Some(SharedStorage::open(dir, &engine.state(), options.node).await.map_err(io(dir))?),
+            None => None,
+        };
+        let up = Command::NodeUp {
+            host_boot,
+            hypervisor: if capabilities.can_run_guests() { hypervisor.name() } else { NO_HYPERVISOR }.to_owned(),
+            memory_bytes: options.memory_bytes.unwrap_or(capabilities.memory_bytes),
+            cpus: host_cpus(),
+            vcpus_max: options.cpus,
+            arch: std::env::consts::ARCH.to_owned(),
+            disk_bytes: disk_bytes(records.root()).map_err(io(records.root()))?,
+        };
+        // Register images before `NodeUp` restarts this node's VMs, which need them.
+        let image_faults = scan_images(&engine, &images, &options).await;
+        let is_upgraded = engine.state().rules() >= RULES_MIGRATION;
+        let platform = is_upgraded.then(|| platform::command(&capabilities, shared_storage.as_ref()));
+        engine
+            .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
+            .await
+            .map_err(AgentError::Refused)?;
+        let jobs = JobRunner::start(&engine, &options, &images, &supervisor, host.guest_ids(0)).await?;
+        let agent = Agent(Arc::new(AgentShared {
+            network: network::GuestNetwork::new(&host, &options),
+            engine,
+            hypervisor,
+            host,
+            capabilities,
+            images,
+            image_faults: Mutex::new(image_faults),
+            guest_agent: GuestAgent::new(&options.guest_agent),
+            records,
+            leftovers,
+            lease,
+            clock_offset,
+            supervisor: supervisor.downgrade(),
+            options,
+            jobs,
+            actors: Mutex::default(),
+            actors_created: AtomicU64::new(0),
+            disk_read_slots: Arc::new(Semaphore::new(vm::disk::DISK_READERS_MAX)),
+            disk_writes: vm::disk::WriteLocks::default(),
+            layer_locks: vm::disk::layers::LayerLocks::default(),
+            instances: Instances::default(),
+            usage: usage::UsageHistory::default(),
+            migrations: vm::migration::Migrations::default(),
+            shared_storage,
+        }));
+        agent.0.guest_agent.check().await;
+        network::start(&agent.0).map_err(AgentError::Task)?;
+        vm::reconciler::clean_up_orphans(&agent.0).await?;
+        vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.root()))?;
+        vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
+        if !is_upgraded {
+            platform::report_after_upgrade(&agent.0, &supervisor).map_err(AgentError::Task)?;
+        }
+        Ok(agent)
+    }
+
+    /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep
+    /// running; the supervisor stops the tasks.
+    pub async fn report_down(&self) -> Result<(), Refusal> {
+        self.0.report(Command::NodeDown).await
+    }
+
+    /// Stops DHCP and DNS. Removes the bridges and firewall rules unless a VM is still running.
+    pub async fn shut_down_network(&self) -> Result<(), HostError> {
+        let pools = pool_ids(&self.0.engine.state());
+        let services = network::shut_down(&self.0).await;
+        self.0.host.net.prune_bridges(&pools).await.and(services)
+    }
+
+    /// Resources that could not be released, each with the reason.
+    pub fn leftovers(&self) -> Vec<(Resource, String)> {
+        self.0.leftovers.list()
+    }
+}

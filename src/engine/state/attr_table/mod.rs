@@ -1,0 +1,183 @@
+//! Attribute tables: one row for each `name=value` that a kind of object accepts.
+//!
+//! A row ([`Attribute`]) binds a name to a struct field and to the [`Syntax`] of its value, which parses, prints and
+//! checks it. Everything that handles all attributes is a loop over the [`Table`]: the accepted names, parsing, bounds
+//! checks, the text and JSON forms, the usage text and the reference page. Defaults are declared with the fields; see
+//! `spec_struct!`.
+//!
+//! A table describes two structs. `S` is the spec, which has every attribute. `C` has only the attributes that a user
+//! gave: the changes of a VM's `set`, or the part of a job request that routes may override.
+
+mod declare;
+mod docs;
+mod field;
+mod optional;
+mod row;
+pub mod syntax;
+#[cfg(test)]
+pub(crate) mod testing;
+
+pub(crate) use declare::{spec_and_changes, spec_struct};
+pub use docs::AttributeDoc;
+pub(crate) use field::{Binding, Field, Resolved, bind};
+pub(crate) use optional::{Given, Optional, OrEmpty};
+pub(crate) use row::{Attribute, Storage, row};
+
+use blixard_text::{Attr, Refusal};
+use serde_json::{Map, Value};
+use std::cell::LazyCell;
+use std::fmt;
+use syntax::{Printer, Word};
+
+/// The attributes of one kind of object, in the order in which they are printed.
+pub struct Table<S: 'static, C: 'static>(pub(crate) &'static [Attribute<S, C>]);
+
+impl<S: Default, C: Default> Table<S, C> {
+    /// Parses the words of a line into a spec. Unknown names are skipped: the caller rejects them first.
+    pub fn parse(&self, spec: &mut S, attrs: &[Attr]) -> Result<(), Refusal> {
+        self.words(attrs).try_for_each(|(row, word)| match row.storage {
+            Storage::Fixed(field) | Storage::Settable { spec: field, .. } => field.parse(spec, word),
+            Storage::Routable { .. } | Storage::External { .. } => Ok(()),
+        })
+    }
+
+    /// Like [`Table::parse`], for the attributes that have a field in `C`.
+    pub fn parse_given(&self, given: &mut C, attrs: &[Attr]) -> Result<(), Refusal> {
+        self.words(attrs).try_for_each(|(row, word)| row.given_field().map_or(Ok(()), |field| field.parse(given, word)))
+    }
+
+    fn words<'a>(&self, attrs: &'a [Attr]) -> impl Iterator<Item = (&'static Attribute<S, C>, Word<'a>)> {
+        let rows = self.0;
+        attrs.iter().filter_map(move |attr| {
+            let row = rows.iter().find(|row| row.name == attr.key)?;
+            Some((row, Word { name: row.name, text: attr.value.as_deref()? }))
+        })
+    }
+
+    /// Checks that each attribute is within its bounds (EINVAL).
+    pub(crate) fn check(&self, spec: &S) -> Result<(), Refusal> {
+        self.spec_fields().try_for_each(|(row, field)| field.check(spec, row.name))
+    }
+
+    /// Applies the changes of a `set`.
+    pub(crate) fn apply(&self, spec: &mut S, changes: &C) {
+        for row in self.0 {
+            if let Storage::Settable { apply, .. } = row.storage {
+                apply(spec, changes);
+            }
+        }
+    }
+
+    /// The rules that a spec needs: those of the newest attribute that differs from its default, or else `oldest`.
+    pub(crate) fn since(&self, spec: &S, oldest: u8) -> u8 {
+        self.newest_rules(spec, Attribute::spec_field).unwrap_or(oldest)
+    }
+
+    /// Like [`Table::since`], for the attributes that have a field in `C`.
+    pub(crate) fn given_since(&self, given: &C, oldest: u8) -> u8 {
+        self.newest_rules(given, Attribute::given_field).unwrap_or(oldest)
+    }
+
+    fn newest_rules<T: Default + 'static>(
+        &self,
+        value: &T,
+        field: impl Fn(&Attribute<S, C>) -> Option<&'static dyn Field<T>>,
+    ) -> Option<u8> {
+        // A default allocates, and is not needed for the attributes of the first release.
+        let default = LazyCell::new(T::default);
+        let needed = |row: &Attribute<S, C>| {
+            row.since.filter(|_| field(row).is_some_and(|field| field.differs(value, &default)))
+        };
+        self.0.iter().filter_map(needed).max()
+    }
+
+    /// Prints a spec in the syntax of `new`.
+    pub(crate) fn print(&self, spec: &S, out: &mut dyn fmt::Write) -> fmt::Result {
+        let mut line = Printer::new(out);
+        self.spec_fields().try_for_each(|(row, field)| field.print(spec, line.named(row.name)))
+    }
+
+    /// Prints the changes of a `set`, each after a space.
+    pub(crate) fn print_changes(&self, changes: &C, out: &mut dyn fmt::Write) -> fmt::Result {
+        let mut line = Printer::continuing(out);
+        let mut fields = self.0.iter().filter_map(|row| Some((row, row.given_field()?)));
+        fields.try_for_each(|(row, field)| field.print(changes, line.named(row.name)))
+    }
+
+    /// Prints a request in the syntax of `new`: routable attributes from `given`, and the others from `spec`.
+    pub(crate) fn print_request(&self, spec: &S, given: &C, out: &mut dyn fmt::Write) -> fmt::Result {
+        let mut line = Printer::new(out);
+        self.spec_fields().try_for_each(|(row, field)| match row.storage {
+            Storage::Routable { request, .. } => request.print(given, line.named(row.name)),
+            _ => field.print(spec, line.named(row.name)),
+        })
+    }
+
+    /// Prints the attributes that differ in `next` and wait for the next start. A removed one has no value.
+    pub(crate) fn print_pending(&self, current: &S, next: &S, out: &mut dyn fmt::Write) -> fmt::Result {
+        let mut line = Printer::new(out);
+        let mut pending = self.spec_fields().filter(|(row, field)| row.needs_restart && field.differs(current, next));
+        pending.try_for_each(|(row, field)| {
+            field.print(next, line.named(row.name))?;
+            if line.has_value() { Ok(()) } else { line.value("") }
+        })
+    }
+
+    /// A spec as a JSON object.
+    pub(crate) fn json(&self, spec: &S) -> Map<String, Value> {
+        let mut object = Map::new();
+        // Not `collect`, which would sort the pairs in a temporary vector.
+        object.extend(self.spec_fields().filter_map(|(row, field)| Some((row.json_key?.to_owned(), field.json(spec)))));
+        object
+    }
+
+    fn spec_fields(&self) -> impl Iterator<Item = (&'static Attribute<S, C>, &'static dyn Field<S>)> {
+        self.0.iter().filter_map(|row| Some((row, row.spec_field()?)))
+    }
+}
+
+impl<S, C> Table<S, C> {
+    /// The names that `new` accepts.
+    pub const fn names(&self) -> Names {
+        self.select_names(false)
+    }
+
+    /// The names that `set` accepts.
+    pub const fn settable_names(&self) -> Names {
+        self.select_names(true)
+    }
+
+    const fn select_names(&self, only_settable: bool) -> Names {
+        let (mut names, mut rows) = (Names { slots: [""; NAMES_MAX], count: 0 }, self.0);
+        while let [row, rest @ ..] = rows {
+            if row.is_settable() || !only_settable {
+                names = names.with(row.name);
+            }
+            rows = rest;
+        }
+        names
+    }
+}
+
+/// The capacity of [`Names`]. Exceeding it is a compile-time error.
+const NAMES_MAX: usize = 64;
+
+/// A list of attribute names that is built at compile time, because verb tables are constants.
+pub struct Names {
+    slots: [&'static str; NAMES_MAX],
+    count: usize,
+}
+
+impl Names {
+    pub const fn with(mut self, name: &'static str) -> Names {
+        if let (_, [free, ..]) = self.slots.split_at_mut(self.count) {
+            *free = name;
+        }
+        self.count += 1;
+        self
+    }
+
+    pub const fn as_slice(&self) -> &[&'static str] {
+        self.slots.split_at(self.count).0
+    }
+}

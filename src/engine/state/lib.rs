@@ -1,0 +1,253 @@
+//! The replicated state machine. Every decision is made in [`State::apply`].
+//!
+//! It is pure: no clock, I/O, randomness, floats or iteration over hash maps. Timestamps and ids come in the entry, so
+//! each node computes the same [`State`] from the same log. A state is an immutable value that readers may keep as long
+//! as they like.
+//!
+//! # Sub-states
+//!
+//! Each kind of object has a sub-state whose fields are private to its directory.
+//!
+//! | Directory | Sub-state | Contents |
+//! |---|---|---|
+//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], disks, migrations, affinity groups |
+//! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
+//! | `queue` | [`Queues`] | which ready job starts next |
+//! | `route` | [`Routes`] | the routing rules for jobs |
+//! | `node` | [`Nodes`] | [`Node`], membership, leases, the voters that Raft should have |
+//! | `image` | [`Images`] | kernel images, imports, and the copies on nodes |
+//! | `user` | [`Users`] | roles, confinement, revoked certificates, quotas |
+//! | `secret` | [`Secrets`] | encrypted values, and which nodes have the cluster keys |
+//! | `hook` | [`Hooks`] | webhooks, and the spools of their undelivered events |
+//! | `tofu` | [`Workspaces`] | OpenTofu states: their locks, and the metadata of their versions |
+//! | `network` | [`Ipam`] | the commands and services of address pools, published ports |
+//! | `scheduler` | [`Scheduler`] | allocations, placement of VMs and jobs, drains, reservations |
+//!
+//! The directories use the same file names: `mod.rs` defines the object, `table.rs` the sub-state with its queries and
+//! indexes, `apply.rs` the command handlers and `invariants.rs` the checks. `lifecycle.rs` carries out the transitions
+//! that other entities cause too.
+//!
+//! # The path of an entry
+//!
+//! 1. `apply` rejects duplicates and advances the cluster's time.
+//! 2. `dispatch` checks each [`Command`] against the `rules`, its `idempotency` key and the user's permissions, and
+//!    calls its handler.
+//! 3. A handler that touches one entity takes that sub-state and a `context`, which has the time and collects the
+//!    [`Event`]s. One that spans entities is a function over a `transaction`, which has the whole state.
+//! 4. The scheduler processes the consequences, in bounded batches.
+//!
+//! # Compatibility
+//!
+//! `stored` fixes the layout of the state and `encoding` its bytes. `rules` gates features during an upgrade, and
+//! `frozen_messages` has the texts that decisions depend on. `restore` turns a backup into the state of a new cluster.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod apply;
+pub mod archive;
+pub mod attr_table;
+mod bootstrap;
+mod check;
+pub mod command;
+mod context;
+mod dispatch;
+mod encoding;
+pub mod entry;
+pub mod event;
+mod frozen_messages;
+mod health;
+pub mod history;
+pub mod hook;
+mod idempotency;
+pub mod image;
+mod index;
+mod invariants;
+pub mod job;
+mod keyword_enum;
+pub mod mtime;
+mod nested_option;
+pub mod network;
+pub mod node;
+pub mod queue;
+pub mod restore;
+pub mod route;
+pub mod rules;
+mod scheduler;
+pub mod secret;
+mod settings;
+mod stored;
+pub mod tofu;
+mod transaction;
+pub mod uncommitted;
+pub mod user;
+pub mod vm;
+
+pub use archive::ArchiveRecord;
+pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
+pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
+pub use entry::{Entry, EntryId, Outcome, Principal, Reply};
+pub use event::{Event, EventKind, Subject};
+pub use health::HealthState;
+pub use history::{HISTORY_MAX, History};
+pub use hook::HookVerb;
+pub use hook::table::Hooks;
+pub use image::table::Images;
+pub use image::{DiskFormat, DiskImage, Firmware, Image};
+pub use index::Change;
+pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
+pub use job::arrays::ArrayCounts;
+pub use job::eviction::{EvictedJob, JobSummary};
+pub use job::input::{JobInput, TAIL_BYTES_MAX};
+pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
+pub use job::table::Jobs;
+pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
+pub use mtime::{DirectoryTimes, LastChange, ObjectKind};
+pub use network::{AllowRule, PortForward, Protocol};
+pub use node::health::{NodePart, NodeProblem};
+pub use node::lease::{ConsistencyChecksum, Lease};
+pub use node::membership::{Invite, NodeRole, NodeVerb, RaftId};
+pub use node::platform::{Platform, VirtualHardware};
+pub use node::table::Nodes;
+pub use node::votes::{RaftChange, RaftMembers, RaftStep};
+pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
+pub use queue::settings::{QueueChanges, QueueVerb};
+pub use queue::table::{QueueRecord, Queues};
+pub use route::rule::Isolation;
+pub use route::{MatchedRule, Route, RouteQuery, Routes, RoutingDecision};
+pub use scheduler::Scheduler;
+pub use scheduler::capacity::Allocation;
+pub use scheduler::filter_reason::JOBS_PER_VM_MAX;
+pub use secret::SecretVerb;
+pub use secret::keys::KeyVerb;
+pub use secret::table::Secrets;
+pub use settings::{ClusterSettings, SettingsChanges};
+pub use tofu::table::Workspaces;
+pub use tofu::{TofuVerb, Workspace};
+pub use user::access::{AccessTarget, UserAccess};
+pub use user::quota::{Quota, QuotaChanges};
+pub use user::table::Users;
+pub use user::token::{TOKENS_MAX, Token, TokenVerb};
+pub use user::usage::{QuotaResource, Usage};
+pub use user::{ANONYMOUS_USER, Operation, Role, User};
+pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
+pub use vm::health_check::{HealthCheck, OnUnhealthy};
+pub use vm::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
+pub use vm::snapshot::{DiskJob, DiskJobEvent, DiskJobOutcome, Snapshot, SnapshotOrigin, SnapshotPhase};
+pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
+pub use vm::table::Vms;
+pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
+
+use blixard_ipam::Ipam;
+use blixard_util::clock::HybridTime;
+use idempotency::IdempotencyKeys;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+macro_rules! id {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(pub u64);
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+    };
+}
+id!(
+    /// A VM's id. Assigned by the cluster from 1 upwards, and never reused.
+    VmId
+);
+id!(
+    /// A snapshot's id: the entry that requested it. Unique within its VM, and never reused.
+    SnapshotId
+);
+id!(
+    /// A job's id. Assigned by the cluster from 1 upwards, and never reused.
+    JobId
+);
+id!(
+    /// A node's id. Assigned by the cluster from 1 upwards, and never reused. Its Raft id is a separate [`RaftId`].
+    NodeId
+);
+id!(
+    /// An image's id.
+    ImageId
+);
+id!(
+    /// A user's id.
+    UserId
+);
+id!(
+    /// A secret's id. Never reused.
+    SecretId
+);
+id!(
+    /// A hook's id. Never reused.
+    HookId
+);
+id!(
+    /// A workspace's id. Never reused.
+    WorkspaceId
+);
+
+/// The pool that is created at bootstrap. VMs get their addresses from it unless they name another.
+pub const DEFAULT_POOL: &str = "default";
+/// The network of the default pool.
+pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
+
+/// The whole replicated state. Cloning is cheap. Outside this module the sub-states offer only queries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "stored::StoredState", into = "stored::StoredState")]
+pub struct State {
+    pub vms: Vms,
+    pub jobs: Jobs,
+    pub queues: Queues,
+    pub routes: Routes,
+    pub adapters: Adapters,
+    pub nodes: Nodes,
+    pub images: Images,
+    pub users: Users,
+    pub secrets: Secrets,
+    pub hooks: Hooks,
+    pub workspaces: Workspaces,
+    pub ipam: Ipam,
+    pub scheduler: Scheduler,
+    seq: u64,
+    cluster: Option<String>,
+    now: HybridTime,
+    /// None until the rules are first raised.
+    rules: Option<u8>,
+    settings: ClusterSettings,
+    idempotency_keys: IdempotencyKeys,
+    directories: OrdMap<ObjectKind, DirectoryTimes>,
+}
+
+impl State {
+    /// The state before the first entry.
+    pub fn new() -> State {
+        State::default()
+    }
+
+    /// The sequence number of the last applied entry.
+    pub fn seq(&self) -> u64 {
+        self.seq
+    }
+
+    /// The cluster's time: the median of the voters' newest timestamps. It never decreases.
+    pub fn now(&self) -> HybridTime {
+        self.now
+    }
+
+    /// The cluster's name. None before bootstrap.
+    pub fn cluster(&self) -> Option<&str> {
+        self.cluster.as_deref()
+    }
+
+    /// When the objects of a kind last changed.
+    pub fn directory(&self, kind: ObjectKind) -> DirectoryTimes {
+        self.directories.get(&kind).copied().unwrap_or_default()
+    }
+}

@@ -1,0 +1,147 @@
+//! The FUSE frontend: mounting, the request threads and unmounting.
+//!
+//! A request that can complete immediately is served on the thread that received it. One that must wait becomes a task
+//! and occupies no thread, and a signal interrupts it if it is a read.
+//!
+//! [`Mountable`] is the interface to the mounted tree, and [`LocalTree`] implements it for the tree of this process.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod blocked;
+mod chunked_text;
+mod document;
+mod files;
+mod local;
+mod mountable;
+mod mountpoint;
+mod open;
+mod operations;
+mod poll;
+mod program;
+mod reply;
+mod seekable;
+mod sizes;
+mod spawn;
+
+pub use local::LocalTree;
+pub use mountable::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
+
+use blixard_util::task::TaskKind;
+use blocked::BlockedRequests;
+use fuser::{Config, MountOption, Session, SessionACL};
+use operations::FuseFrontend;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle as Runtime;
+use tokio_util::sync::CancellationToken;
+
+static SESSION: TaskKind = TaskKind::new("fuse");
+
+/// The largest write that the kernel delivers unsplit: one page more than the tree accepts. Whatever the alignment of
+/// the caller's buffer, this many pages hold any acceptable write whole, and hold at least one byte too many of an
+/// oversized write, which is then rejected as a whole.
+pub const WRITE_BYTES_MAX: u32 = 64 * 1024 + PAGE_BYTES;
+/// The kernel splits writes at page boundaries.
+pub const PAGE_BYTES: u32 = 4096;
+/// Request threads. More than the cores, because one may be busy rendering a long list.
+const THREADS: usize = 4;
+/// How long unmounting waits for the threads. They keep running while any process has an open file or its working
+/// directory in the mount, and otherwise end with this process.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why mounting failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FuseError {
+    /// The mount point is unusable, or the host lacks FUSE.
+    #[error("{0}")]
+    Setup(String),
+    /// The kernel or fusermount3 refused.
+    #[error("cannot mount {path}: {error}; is the Debian package fuse3 installed?")]
+    Mount { path: PathBuf, error: io::Error },
+    /// A request thread could not be started.
+    #[error("cannot start a FUSE thread: {0}")]
+    Thread(io::Error),
+}
+
+/// Mount options.
+#[derive(Debug, Clone, Copy)]
+pub struct FuseOptions {
+    /// Allow access by all users of the host. Takes effect only when root mounts.
+    pub all_users: bool,
+    /// The largest write that the kernel delivers unsplit; at least 4096.
+    pub write_bytes_max: u32,
+}
+
+/// An active FUSE mount.
+pub struct FuseMount {
+    path: PathBuf,
+    blocked: Arc<BlockedRequests>,
+    session_ended: CancellationToken,
+}
+
+/// Checks that this host supports FUSE mounts. The error names the missing part and how to get it.
+pub fn check() -> Result<(), FuseError> {
+    mountpoint::check_device()?;
+    mountpoint::check_fusermount()
+}
+
+impl FuseMount {
+    /// Mounts the tree. Requests that must wait run on `runtime`.
+    pub fn mount(
+        mounted: Arc<dyn Mountable>,
+        runtime: Runtime,
+        path: &Path,
+        options: FuseOptions,
+    ) -> Result<FuseMount, FuseError> {
+        check()?;
+        mountpoint::prepare(path)?;
+        let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
+        let blocked = Arc::new(BlockedRequests::default());
+        let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), options.write_bytes_max.max(PAGE_BYTES));
+        let session = Session::new(frontend, &path, &session_config(options));
+        let session = session.map_err(|error| FuseError::Mount { path: path.clone(), error })?;
+        let session_ended = CancellationToken::new();
+        let on_exit = session_ended.clone().drop_guard();
+        let serve = move || {
+            if let Err(error) = session.run() {
+                SESSION.record_failure(&format!("cannot read FUSE requests from the kernel: {error}"));
+            }
+            drop(on_exit);
+        };
+        SESSION.thread(serve).map_err(FuseError::Thread)?;
+        Ok(FuseMount { path, blocked, session_ended })
+    }
+
+    /// Resolves when the file system is unmounted, by this process or another.
+    pub async fn unmounted(&self) {
+        self.session_ended.cancelled().await;
+    }
+
+    /// Unmounts, even if the mount is in use. Processes that still use it get ENOTCONN.
+    pub async fn unmount(&self) {
+        if let Err(error) = mountpoint::detach(&self.path) {
+            blixard_util::warn!(path = %self.path.display(), %error, "cannot unmount");
+        }
+        self.blocked.cancel_all();
+        // Threads that outlast the timeout end with the process.
+        let _ = tokio::time::timeout(UNMOUNT_TIMEOUT, self.unmounted()).await;
+    }
+}
+
+fn session_config(options: FuseOptions) -> Config {
+    let mut config = Config::default();
+    config.n_threads = Some(THREADS);
+    config.mount_options = vec![
+        MountOption::FSName("blixard".to_owned()),
+        // fuser drops `MountOption::Subtype` when root mounts.
+        MountOption::CUSTOM("subtype=blixard".to_owned()),
+        MountOption::NoSuid,
+        MountOption::NoDev,
+    ];
+    if options.all_users && rustix::process::geteuid().is_root() {
+        config.acl = SessionACL::All;
+    }
+    config
+}

@@ -1,0 +1,59 @@
+//! The file tree: it renders cluster state as text and parses writes into commands. All decisions are made in the
+//! engine.
+//!
+//! Each top-level directory is described by a static table of files and ctl verbs. [`Server`] derives walk, stat,
+//! readdir, open and remove from those tables, and implements the `Tree` trait that the FUSE, 9P and HTTP frontends
+//! serve. A file whose data is on another node is forwarded to that node over 9P.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod access;
+mod backup;
+mod core;
+mod forward;
+mod history;
+mod hooks;
+mod images;
+mod ipam;
+mod jobs;
+mod login;
+mod metrics;
+mod nodes;
+pub mod reference;
+mod root;
+mod schema;
+mod secrets;
+mod tofu;
+mod usage;
+mod users;
+mod vms;
+
+pub use core::server::Server;
+
+use blixard_engine::{Engine, LocalHost};
+use blixard_engine_state::NodeId;
+use core::log_index::LogIndexCache;
+use core::server::Extension;
+use jobs::explain::ExplainCache;
+use std::path::PathBuf;
+use std::sync::Arc;
+use vms::exec::ExecSessions;
+use vms::userdata::Drafts;
+
+impl Server {
+    /// Creates the tree that this node serves.
+    ///
+    /// `identity` is the path of the node's TLS identity, used to forward requests to other nodes.
+    pub fn new(engine: Engine, host: Arc<dyn LocalHost>, node: NodeId, identity: PathBuf) -> Server {
+        let extensions: Vec<Arc<dyn Extension>> = vec![
+            Arc::new(ExecSessions::new()),
+            Arc::new(Drafts::default()),
+            Arc::new(ExplainCache::default()),
+            Arc::new(LogIndexCache::default()),
+            Arc::new(history::QuerySlots::default()),
+            Arc::new(metrics::ScrapeSlots::default()),
+            Arc::new(tofu::LargeStates::default()),
+        ];
+        Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)
+    }
+}

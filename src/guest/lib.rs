@@ -1,0 +1,36 @@
+//! The guest agent protocol: 9P over a virtio-serial port. The guest serves a small file tree. The host is the client
+//! and treats every response as untrusted.
+//!
+//! ```text
+//!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970
+//!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
+//!                  thaw: fails with ESTALE if they have not stayed frozen until now
+//!   /exec/new      write a command, then read its number from the same open file
+//!   /exec/session  the same for an exec session, which lasts until this file is closed
+//!   /exec/N/ctl    signal NUMBER: signal all its processes; end: close stdin; resize COLUMNSxROWS
+//!   /exec/N/in     stdin, by offset; bytes that were already accepted are skipped
+//!   /exec/N/out    stdout, by offset; a read acknowledges all earlier bytes. The command blocks
+//!                  while its output is not read
+//!   /exec/N/err    the same for stderr
+//!   /exec/N/wait   blocks until the command exits, then returns its exit status as one line
+//! ```
+//!
+//! - [`handshake`]: the exchange that starts a connection on a connectionless channel
+//! - [`exec_protocol`]: the line formats of a command and its exit status
+//! - [`session`]: the line format of an exec session's command
+//! - [`client`]: the host's side
+//! - the crate in `agent/`: the guest's side, the program `blixard-guest`
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod client;
+pub mod cloud_init;
+pub mod exec_protocol;
+pub mod handshake;
+pub mod session;
+
+/// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
+/// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.
+pub const CHANNEL_NAME_PREFIX: &str = "org.blixard.agent.";
+/// The maximum 9P message size on a channel, in bytes.
+pub const MSIZE: u32 = 64 * 1024;

@@ -1,0 +1,91 @@
+//! Parsing and printing of the tree's text formats. Every module uses this one, and it depends on no other.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod attrs;
+pub mod chunk_request;
+pub mod columns;
+mod decimal;
+pub mod dial;
+pub mod duration;
+mod hex;
+pub mod kv;
+pub mod log_filter;
+pub mod name;
+pub mod percent;
+pub mod refusal;
+pub mod size;
+pub mod sql;
+pub mod ssh_key;
+pub mod time;
+pub mod typography;
+pub mod userdata;
+pub mod yes_no;
+
+pub use attrs::{Attr, AttrLine};
+pub use dial::Dial;
+pub use hex::hex;
+pub use refusal::{Code, Refusal};
+
+/// The word in `known` that is closest to `word`, if it is close enough to suggest.
+pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+    let length = word.chars().count();
+    let distance = |known: &str| {
+        // Allow a Damerau–Levenshtein distance of 1, or 2 for a long word. The distance is at least the difference in
+        // length, which avoids the expensive computation for very long input.
+        let known_length = known.chars().count();
+        let distance_max = if known_length < 8 { 1 } else { 2 };
+        let near = known_length.abs_diff(length) <= distance_max && (known_length > 3 || is_short_typo(word, known));
+        near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
+    };
+    known.iter().filter_map(|known| Some((distance(known)?, *known))).min_by_key(|(d, _)| *d).map(|(_, known)| known)
+}
+
+/// Whether `word` may be a typo of a very short word. With another first letter or a replaced letter, it is more likely
+/// a different word, as PST is from EST.
+fn is_short_typo(word: &str, known: &str) -> bool {
+    let (word, known) = (word.to_lowercase(), known.to_lowercase());
+    let has_same_letters = known.chars().all(|c| word.contains(c)) && word.chars().all(|c| known.contains(c));
+    word.chars().next() == known.chars().next() && (word.len() != known.len() || has_same_letters)
+}
+
+/// The refusal for an unknown word: `invalid KIND 'word': did you mean 'near'? expected one of: a, b, c`.
+pub fn unknown(kind: &str, word: &str, known: &[&str]) -> Refusal {
+    let hint = nearest(word, known).map(|n| format!("did you mean '{n}'? ")).unwrap_or_default();
+    Refusal::invalid(format!("invalid {kind} '{}': {hint}expected one of: {}", attrs::shown(word), known.join(", ")))
+}
+
+/// Replaces control characters in untrusted text with spaces. They could forge a new line or control the reader's
+/// terminal.
+pub fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
+    if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_different_word_gets_no_suggestion() {
+        assert_eq!(nearest("rename", &["resume", "restart"]), None);
+        assert_eq!(nearest("uncordon", &["cordon"]), None);
+        for zone in ["PST", "CST", "EDT"] {
+            assert_eq!(nearest(zone, &["CET", "EET", "EST", "MST"]), None, "{zone}");
+        }
+        assert_eq!(nearest("CEST", &["EST", "CET"]), Some("CET"));
+        assert_eq!(nearest("UCT", &["UTC"]), Some("UTC"));
+        assert_eq!(nearest("anti-afinty", &["anti-affinity"]), Some("anti-affinity"));
+    }
+
+    #[test]
+    fn the_nearest_word_is_suggested() {
+        assert_eq!(nearest("memroy", &["cpus", "memory", "image"]), Some("memory"));
+        assert_eq!(nearest("strat", &["start", "stop"]), Some("start"));
+        assert_eq!(nearest("xyzzy", &["start", "stop"]), None);
+        assert_eq!(nearest("stopp", &["start", "stop"]), Some("stop"), "the nearest, not the first");
+        assert_eq!(nearest("", &["start", "stop"]), None);
+        assert_eq!(nearest(&"s".repeat(1 << 20), &["start", "stop"]), None);
+        let message = unknown("verb", "strat", &["start", "stop"]).message;
+        assert_eq!(message, "invalid verb 'strat': did you mean 'start'? expected one of: start, stop");
+    }
+}
