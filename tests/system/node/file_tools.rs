@@ -65,7 +65,8 @@ fn vim_saves_long_routes_whole_or_not_at_all() {
     on_both_mounts(
         &simulated(),
         r#"
-edit() { vim -u NONE -i NONE -N -es -c "$1" -c w -c 'q!' jobs/routes < /dev/null; }
+# By default the swap file would be in /var/tmp, which concurrent tests share.
+edit() { vim -u NONE -i NONE -N -es --cmd 'set directory=.,~/' -c "$1" -c w -c 'q!' jobs/routes < /dev/null; }
 for queue in somewhere somewhere-2; do
     seq -f "user=u%04g -> queue=$queue" 300 > $T/rules
     blixard write jobs/routes < $T/rules
