@@ -4,6 +4,7 @@ use super::fixture::{Fixture, MIB, text, with_timeout};
 use crate::support::wait::wait_for_async;
 use blixard::engine::adapters::AttemptOutcome;
 use blixard::engine::host::job_uid;
+use nix::libc;
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -96,9 +97,10 @@ async fn host_files_and_processes_are_hidden() {
             [root, rest.split_whitespace().map(str::to_owned).collect()].concat()
         }
     );
-    // Only the job's own processes are visible, with init as pid 1.
+    // Only the job's own processes are visible, with init as pid 1. The job sends no signal if it sees the host's.
     let pids = fixture.stdout_of(
-        "ls /proc | grep -c '^[0-9]'; cat /proc/1/comm; ls /proc/1/cwd /proc/1/fd 2>&1; kill -9 1; kill -9 -1; true",
+        "ls /proc | grep -c '^[0-9]'; cat /proc/1/comm; ls /proc/1/cwd /proc/1/fd 2>&1; \
+         grep -qx blixard /proc/1/comm && { kill -9 1; kill -9 -1; }; true",
     );
     let seen = pids.await;
     let (count, rest) = seen.split_once('\n').unwrap();
@@ -107,25 +109,43 @@ async fn host_files_and_processes_are_hidden() {
     assert_eq!(seen.matches("Permission denied").count(), 2, "{seen}");
 }
 
+/// No probe may change the host, even if it runs there as root because the sandbox is broken.
 #[tokio::test]
 async fn job_can_write_only_to_its_own_directories() {
     let Some(fixture) = Fixture::new() else { return };
-    let own = format!("blixard-test-{}", std::process::id());
-    for path in ["/", "/usr", "/usr/bin", "/etc", "/dev", "/var", "/run", "/proc/sys/kernel"] {
-        let (exit, _, err) = fixture.run(&fixture.spec(&format!("echo x > {path}/x"))).await;
-        assert_eq!(exit.outcome, AttemptOutcome::Code(2), "{path}: {}", text(&err));
+    let read_only = "for path in / /usr /usr/bin /etc /dev /var /run /proc/sys/kernel/hostname; do
+        test -e $path && ! test -w $path || echo $path
+    done";
+    assert_eq!(fixture.stdout_of(read_only).await, "", "these are missing or writable");
+
+    // The job writes only after it has found the directory empty, which the host's is not.
+    let _host_files = ["/tmp", "/dev/shm", "/var/tmp"].map(|dir| tempfile::NamedTempFile::new_in(dir).unwrap());
+    let writable = "for dir in /tmp /dev/shm /var/tmp /work; do
+        cd $dir && test -z \"$(ls -A)\" && echo x > x && cat x && rm x || break
+    done";
+    assert_eq!(fixture.stdout_of(writable).await, "x\nx\nx\nx\n");
+
+    let syscall =
+        |number, arguments| format!("perl -e '@a = ({arguments}); syscall({number}, @a) == 0 or die \"$!\\n\"'");
+    let privileged = [
+        // With the privilege, these fail with ENODEV, fail with EINVAL, and set nothing.
+        syscall(libc::SYS_mount, "qw(none /tmp no-such-type), 0, 0"),
+        syscall(libc::SYS_sethostname, "0, -1"),
+        syscall(libc::SYS_settimeofday, "0, 0"),
+        // These affect only the caller and its own directory.
+        syscall(libc::SYS_chroot, "qw(/)"),
+        "unshare -Ur true".to_owned(),
+        "unshare -m true".to_owned(),
+        "dmesg".to_owned(),
+        "mknod null c 1 3".to_owned(),
+        "touch file; chown 0 file".to_owned(),
+    ];
+    for probe in privileged {
+        let (exit, _, err) = fixture.run(&fixture.spec(&probe)).await;
+        assert!(text(&err).contains("Operation not permitted"), "{probe}: {exit:?} {}", text(&err));
     }
-    assert_eq!(
-        fixture
-            .stdout_of(&format!("for d in /work /tmp /dev/shm /var/tmp; do echo x > $d/{own} && cat $d/{own}; done"))
-            .await,
-        "x\nx\nx\nx\n"
-    );
-    assert!(!std::path::Path::new(&format!("/tmp/{own}")).exists());
-    let refused = "mount -t tmpfs x /tmp || unshare -Ur true || unshare -m true || chroot / true || mknod n c 1 3 || [ $(nice \
-         -n -5 nice) != 0 ] || dmesg || hostname x || date -s 2000-01-01 || chown 0 /work || echo all";
-    let (_, out, err) = fixture.run(&fixture.spec(refused)).await;
-    assert!(text(&out).ends_with("all\n"), "{} {}", text(&out), text(&err));
+    // The job inherits the test's nice value, which need not be 0.
+    assert_eq!(fixture.stdout_of("echo $(($(nice -n -5 nice 2> /dev/null) - $(nice)))").await, "0\n");
 }
 
 #[tokio::test]
