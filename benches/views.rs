@@ -5,7 +5,7 @@
 mod peers;
 
 use blixard::engine::host::stats;
-use peers::{Node, free_port};
+use peers::{Node, reserve_port};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -96,7 +96,7 @@ fn report<View>(name: &str, node: &Node, baseline: f64, open: fn(&Node) -> (View
 }
 
 fn main() {
-    let node = Node::start_with("simulated", &["--http", &format!("127.0.0.1:{}", free_port())]);
+    let node = Node::start_with("simulated", &["--http", &format!("127.0.0.1:{}", reserve_port())]);
     node.start_vms(VMS);
     let baseline = idle_cpu(&node);
     println!("the node with {VMS} running VMs and no view: {baseline:.2} % of a core");

@@ -11,6 +11,8 @@
 mod backlog;
 mod daemon;
 mod lists;
+#[path = "../../tests/support/port.rs"]
+mod port;
 mod queue;
 mod starts;
 

@@ -104,7 +104,7 @@ impl QueueClient for BeanstalkClient {
 /// Returns `None` if beanstalkd is not installed.
 async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f64> {
     let dir = tempfile::tempdir().unwrap();
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = crate::port::reserve_port();
     let mut command = Command::new("beanstalkd");
     command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f0", "-b"]).arg(dir.path());
     let _server = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?);

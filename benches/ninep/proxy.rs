@@ -1,6 +1,6 @@
 //! The latency through `blixard proxy` beside that of a direct TLS connection, with Blixard's own client on both.
 
-use crate::peers::{Node, free_port};
+use crate::peers::{Node, reserve_port};
 use crate::{ROUNDS, Stats};
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
@@ -20,7 +20,7 @@ pub fn run(seconds: f64, only: &str) {
     if operations.is_empty() {
         return;
     }
-    let tls = format!("tls!127.0.0.1!{}", free_port());
+    let tls = format!("tls!127.0.0.1!{}", reserve_port());
     let node = Node::start_with("simulated", &["--listen", &tls]);
     node.new_vms("image=tiny memory=128M\n");
     let (identity, socket) = (node.data().join("ann.pem"), format!("unix!{}/proxy", node.data().display()));

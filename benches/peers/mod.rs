@@ -1,6 +1,10 @@
 //! The servers that the benchmarks measure: a node of the built binary, and diod.
 #![allow(dead_code, reason = "each bench uses some of it")]
 
+#[path = "../../tests/support/port.rs"]
+mod port;
+
+pub use port::reserve_port;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -9,10 +13,6 @@ use std::time::Duration;
 /// A write is at most 64 KiB.
 const VMS_PER_WRITE: usize = 1_000;
 const WRITERS: usize = 20;
-
-pub fn free_port() -> u16 {
-    std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
-}
 
 /// A node of the built binary. Dropping it stops the node and its VMs.
 pub struct Node {
@@ -32,7 +32,7 @@ impl Node {
         let dir = tempfile::Builder::new().prefix("b").tempdir().unwrap();
         let images = std::env::var("BLIXARD_IMAGES").expect("BLIXARD_IMAGES is not set; run this through ./bench");
         let (data, mount) = (dir.path().join("data"), dir.path().join("n"));
-        let port = free_port();
+        let port = reserve_port();
         let init = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["cluster", "init", "bench", "--data", data.to_str().unwrap()])
             .output()
@@ -139,7 +139,7 @@ impl Diod {
             std::fs::create_dir_all(path.parent()?).ok()?;
             std::fs::write(path, vec![b'x'; *size]).ok()?;
         }
-        let (port, export) = (free_port(), dir.path().to_str()?.to_owned());
+        let (port, export) = (reserve_port(), dir.path().to_str()?.to_owned());
         let listen = format!("127.0.0.1:{port}");
         let child = Command::new("diod")
             .args(["-f", "-n", "-N", "-l", &listen, "-e", &export, "-L", "/dev/null", "-U", "root"])

@@ -7,6 +7,7 @@ pub mod images;
 pub mod leftovers;
 pub mod namespace;
 pub mod ninepfuse;
+pub mod port;
 pub mod python;
 pub mod random;
 pub mod releases;

@@ -4,6 +4,7 @@
 use super::fixture::{Node, init_cluster};
 use super::transcripts::{Step, check_output, load_steps, to_script};
 use crate::support::images::{images, peer};
+use crate::support::port::reserve_port;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -141,13 +142,9 @@ impl ScriptVm {
     }
 }
 
-fn free_port() -> u16 {
-    std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
-}
-
 /// A node that also listens on loopback TCP, and its port.
 fn listening_node(hypervisor: &str, socket: &Path) -> (Node, u16) {
-    let (port, images) = (free_port(), images());
+    let (port, images) = (reserve_port(), images());
     let (unix, tcp) = (format!("unix!{}", socket.display()), format!("tcp!127.0.0.1!{port}"));
     let images = images.to_str().unwrap();
     (Node::with_args(&["--hypervisor", hypervisor, "--images", images, "--listen", &unix, "--listen", &tcp]), port)
@@ -155,7 +152,7 @@ fn listening_node(hypervisor: &str, socket: &Path) -> (Node, u16) {
 
 /// The node `alpha`, its TLS port, and the identity of its operator `ann`.
 fn node_with_tls() -> (Node, u16, String) {
-    let (port, images) = (free_port(), images());
+    let (port, images) = (reserve_port(), images());
     let node = Node::prepared(|dir| {
         init_cluster(&dir.join("data"), &["--node", "alpha"]);
         let (unix, tls) = (format!("unix!{}/data/sock", dir.display()), format!("tls!127.0.0.1!{port}"));

@@ -319,10 +319,6 @@ impl Drop for KillVmsOnDrop {
     }
 }
 
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 #[test]
 fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     let home = tempfile::Builder::new().prefix("plain").tempdir().unwrap();
@@ -347,7 +343,7 @@ fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     let output = Command::new("unshare")
         .args(["--mount", "--propagation", "private", "bash", "-c", &script])
         .env("ORDINARY", UNPRIVILEGED_SCRIPT)
-        .env("PORT", free_port().to_string())
+        .env("PORT", crate::support::port::reserve_port().to_string())
         .env("ME", read_requests(&["me"], 0))
         .env("NEW", read_requests(&["vms", "new"], 2))
         .stdin(Stdio::null())
