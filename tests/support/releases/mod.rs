@@ -33,12 +33,16 @@ impl Release {
 
     /// Unpacks `data` or `expected` into a directory, which is created.
     pub fn unpack(self, archive: &str, into: &Path) {
-        std::fs::create_dir_all(into).unwrap();
-        let mut tar = Command::new("tar");
-        tar.args(["--zstd", "--numeric-owner", "--warning=no-timestamp", "-xpf"]);
-        tar.arg(self.path(&format!("{archive}.tar.zst"))).arg("-C").arg(into);
-        assert!(tar.status().unwrap().success(), "{tar:?}");
+        unpack(&self.path(&format!("{archive}.tar.zst")), into);
     }
+}
+
+/// Unpacks a `.tar.zst` file into a directory, which is created.
+pub fn unpack(archive: &Path, into: &Path) {
+    std::fs::create_dir_all(into).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args(["--zstd", "--numeric-owner", "--warning=no-timestamp", "-xpf"]).arg(archive).arg("-C").arg(into);
+    assert!(tar.status().unwrap().success(), "{tar:?}");
 }
 
 pub fn directory() -> PathBuf {

@@ -1,5 +1,6 @@
 //! Compatibility with earlier releases: their stored data still opens, and their interface still exists.
 
+mod disks;
 mod expected;
 
 use super::fixture::{Node, images, simulated};
@@ -20,12 +21,13 @@ const BLIXARD: &str = env!("CARGO_BIN_EXE_blixard");
 const SNAPSHOT_FORMAT_BYTE: usize = 40;
 
 /// An unstarted node whose clock is set to the fixture's creation time, so that its jobs never expire.
-fn node_at_time_of(expected: &Expected) -> Node {
-    let mut node = Node::unstarted(&["--hypervisor", "qemu", "--images", images().to_str().unwrap()]);
+fn node_at(time: jiff::Timestamp, arguments: &[&str]) -> Node {
+    let mut node =
+        Node::unstarted(&[&["--hypervisor", "qemu", "--images", images().to_str().unwrap()], arguments].concat());
     let libraries = std::fs::read_dir("/usr/lib").unwrap().flatten();
     let mut candidates = libraries.map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"));
     let library = candidates.find(|file| file.exists()).expect("Debian's package faketime is needed");
-    let offset_s = expected.time().as_second() + 2 - jiff::Timestamp::now().as_second();
+    let offset_s = time.as_second() + 2 - jiff::Timestamp::now().as_second();
     node.environment = vec![
         ("LD_PRELOAD", library.to_str().unwrap().to_owned()),
         ("FAKETIME", format!("{offset_s:+}")),
@@ -37,7 +39,7 @@ fn node_at_time_of(expected: &Expected) -> Node {
 
 fn unpacked(release: Release) -> (Node, Expected) {
     let expected = Expected::of(release);
-    let node = node_at_time_of(&expected);
+    let node = node_at(expected.time(), &[]);
     release.unpack("data", &node.data());
     (node, expected)
 }
@@ -90,7 +92,7 @@ fn data_dir_of_every_release_opens_without_loss() {
 fn backup_of_every_release_restores_without_loss() {
     for release in Release::all() {
         let expected = Expected::of(release);
-        let mut node = node_at_time_of(&expected);
+        let mut node = node_at(expected.time(), &[]);
         let mut restore = Command::new(BLIXARD);
         restore.arg("restore").arg(release.path("backup")).arg("--data").arg(node.data()).args(["--node", "n1"]);
         let output = restore.envs(node.environment.clone()).output().unwrap();
