@@ -397,8 +397,14 @@ impl Node {
 
     /// Bootstraps the cluster `lab` here and starts the daemon.
     pub fn bootstrap(&mut self) {
+        self.bootstrap_with(Path::new(env!("CARGO_BIN_EXE_blixard")));
+    }
+
+    /// Like `bootstrap`, with the `cluster init` of another release.
+    pub fn bootstrap_with(&mut self, program: &Path) {
         let init = ["cluster", "init", "lab", "--node", NAMES[self.index], "--advertise", &self.address()];
-        self.blixard(&init);
+        let output = self.command_of(program, &init).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
         self.start(&[]);
     }
 }

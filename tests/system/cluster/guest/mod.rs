@@ -10,7 +10,7 @@ mod cloud_image;
 mod disks;
 mod exec;
 mod failover;
-mod migration;
+pub(super) mod migration;
 mod root_disks;
 mod shared_storage;
 mod vm_backup;

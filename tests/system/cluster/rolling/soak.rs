@@ -1,66 +1,115 @@
-//! A rolling upgrade from the real binary of the previous release, with running guests and jobs.
+//! Rolling upgrades from the real binaries of earlier releases, with running guests and jobs.
+//!
+//! `BLIXARD_PREVIOUS` names the binary of the commit in the test's name, so each test needs a run of its own.
 
 use super::{NEW_VM, check_users, write_users};
 use crate::cluster::consistency::check_states;
+use crate::cluster::guest::migration::workload::Workload;
 use crate::cluster::jobs::{JobCleanup, final_state, start_job};
-use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters};
+use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters, leader};
+use crate::cluster::processes::Leftovers;
 use crate::support::wait::wait_for;
 use blixard::engine::state::ENTRY_FORMAT;
+use blixard::engine::state::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio_util::sync::CancellationToken;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_blixard");
 
-/// Kills the guests that a failed test leaves behind.
-struct Guests(Vec<rustix::fd::OwnedFd>);
-
-impl Guests {
-    fn add(&mut self, pid: &str) {
-        let pid = rustix::process::Pid::from_raw(pid.parse().unwrap()).unwrap();
-        self.0.push(rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).unwrap());
-    }
+#[test]
+fn release_1a2e359_is_upgraded_node_by_node_and_no_guest_restarts() {
+    upgrade_from(RULES_POSITIONAL);
 }
 
-impl Drop for Guests {
-    fn drop(&mut self) {
-        for guest in &self.0 {
-            let _already_gone = rustix::process::pidfd_send_signal(guest, rustix::process::Signal::KILL);
-        }
+#[test]
+fn release_b30a01da_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
+    upgrade_from(RULES_MIGRATION);
+}
+
+fn upgrade_from(rules: u8) {
+    let previous = std::env::var_os("BLIXARD_PREVIOUS").map(PathBuf::from);
+    let previous = previous.expect("BLIXARD_PREVIOUS must name the previous release's binary: see setup/build-release");
+    let current = Path::new(CURRENT);
+    let lab = Lab::new(3);
+    let _cleanup = JobCleanup::new(&lab);
+    // Dropped after the nodes, which would restart the guests that it kills.
+    let _leftovers;
+    let mut nodes = old_cluster(&lab, &previous);
+    _leftovers = Leftovers::of(&nodes);
+    assert_eq!(nodes[0].value("version", "entry-format"), Some(rules.to_string()), "{previous:?} is another release");
+    for (node, attributes) in nodes.iter().zip(["", "disk=64M", "ha=restart"]) {
+        start_guest(node, attributes);
     }
+    let job = |node: &Node| format!("cmd='echo begun; cat' in=open node={}", NAMES[node.index]);
+    let jobs: Vec<String> = nodes.iter().map(|node| start_job(node, node, &job(node), "begun")).collect();
+    let identities = guest_identities(&nodes[0]);
+
+    // The first node is also rolled back once, which is allowed until the last one is upgraded.
+    let rounds = [(0, current), (0, &previous), (0, current), (1, current), (2, current)];
+    let mut acknowledged = Vec::new();
+    for (round, (index, program)) in rounds.into_iter().enumerate() {
+        if rules < RULES_DISK_IMAGES {
+            assert!(nodes.iter().all(|node| node.write("vms/new", NEW_VM).is_err()));
+        }
+        acknowledged.extend(replace(&mut nodes, index, program, round));
+        // Only alpha is new. The rollback that follows has to read everything that it stores here.
+        if round == 0 {
+            replicate(&mut nodes, 1, 0);
+            replicate(&mut nodes, 0, 1);
+            if rules >= RULES_MIGRATION {
+                migrate_and_return(&lab, &nodes[1], &nodes[0]);
+            }
+        }
+        await_convergence(&nodes);
+        assert_eq!(guest_identities(&nodes[index]), identities, "round {round}");
+    }
+    nodes[0].write("vms/new", NEW_VM).unwrap();
+    if rules < ENTRY_FORMAT {
+        assert_rollback_is_refused(&mut nodes[2], &previous);
+    }
+    check_states(&lab, &nodes);
+
+    for (node, job) in nodes.iter().zip(&jobs) {
+        assert_eq!(guest_identities(node), identities);
+        check_users(node, &acknowledged);
+        check_survivors(node, job);
+    }
+    nodes.iter().for_each(|node| kill_guest(node, NAMES[node.index]));
+    nodes.iter_mut().for_each(Node::stop);
 }
 
 /// Three voters, set up by the previous release alone.
 fn old_cluster(lab: &Lab, previous: &Path) -> Vec<Node> {
     let config = lab.dir().join("config.toml");
     // The lease outlasts a node's downtime, even on a loaded host.
-    std::fs::write(&config, "[lease]\nlength = \"120s\"\n").unwrap();
+    std::fs::write(&config, "[lease]\nlength = \"120s\"\n[limits]\nlog_keep = 1000\n").unwrap();
     let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(lab, index)).collect();
     for node in &mut nodes {
         (node.program, node.hypervisor) = (previous.to_owned(), "qemu");
         node.flags = vec!["--config".to_owned(), config.to_str().unwrap().to_owned()];
     }
     let (first, others) = nodes.split_first_mut().unwrap();
-    let mut init = Command::new(previous);
-    init.args(["cluster", "init", "lab", "--node", NAMES[0], "--advertise", &first.address(), "--data"]);
-    assert!(init.arg(first.data()).output().unwrap().status.success());
-    first.start(&[]);
+    first.bootstrap_with(previous);
     others.iter_mut().for_each(|node| node.join(first));
     await_voters(&nodes, 3);
     nodes
 }
 
 /// Starts a VM on `node`, named after it, and sets a shell variable that a reboot would lose.
-fn start_guest(node: &Node, attributes: &str, guests: &mut Guests) {
+fn start_guest(node: &Node, attributes: &str) {
     let name = NAMES[node.index];
     let id =
         node.new_object("vms/new", &format!("name={name} image=tiny memory=128M node={name} {attributes}")).unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.settled_state(&id), "running");
-    guests.add(&node.value(&format!("vms/{id}/status"), "pid").unwrap());
     wait_for("the guest", || node.read(&format!("vms/{id}/log")).contains("blixard: ready"));
     node.type_at_console(&format!("vms/{id}/console"), "kept=42; echo set-$kept\n", "set-42");
+}
+
+fn kill_guest(node: &Node, name: &str) {
+    node.write(&format!("vms/{name}/ctl"), "kill\n").unwrap();
+    assert_eq!(node.settled_state(name), "stopped");
 }
 
 /// The state, generation and pid of each VM.
@@ -94,57 +143,79 @@ fn replace(nodes: &mut [Node], index: usize, program: &Path, round: usize) -> Ve
     })
 }
 
-#[test]
-fn the_previous_release_is_upgraded_node_by_node_and_no_guest_restarts() {
-    let previous = std::env::var_os("BLIXARD_PREVIOUS").map(PathBuf::from);
-    let previous = previous.expect("BLIXARD_PREVIOUS must name the previous release's binary: see setup/build-release");
-    let current = Path::new(CURRENT);
-    let lab = Lab::new(3);
-    let (_cleanup, mut guests) = (JobCleanup::new(&lab), Guests(Vec::new()));
-    let mut nodes = old_cluster(&lab, &previous);
-    assert_eq!(nodes[0].value("version", "entry-format"), Some((ENTRY_FORMAT - 1).to_string()));
-    for (node, attributes) in nodes.iter().zip(["", "disk=64M", "ha=restart"]) {
-        start_guest(node, attributes, &mut guests);
+/// Makes node `from` the leader, with the vote of node `to`, and has it send `to` a snapshot and then entries.
+fn replicate(nodes: &mut [Node], from: usize, to: usize) {
+    let third = 3 - from - to;
+    nodes[to].stop();
+    compact_log(&nodes[from]);
+    // Of the two nodes that run next, only `from` has a log that can win an election. Its restart forces one.
+    nodes[from].stop();
+    nodes[third].stop();
+    nodes[from].spawn(&[]);
+    nodes[to].start(&[]);
+    nodes[from].await_ready();
+    for index in [from, to] {
+        wait_for("a write that both releases commit", || nodes[index].accepts_write(&format!("led-{from}-{index}")));
     }
-    let job = |node: &Node| format!("cmd='echo begun; cat' in=open node={}", NAMES[node.index]);
-    let jobs: Vec<String> = nodes.iter().map(|node| start_job(node, node, &job(node), "begun")).collect();
-    let identities = guest_identities(&nodes[0]);
+    nodes[to].read("sync");
+    assert_eq!(leader(nodes), from);
+    nodes[third].start(&[]);
+    await_convergence(nodes);
+}
 
-    // The first node is also rolled back once, which is allowed until the last one is upgraded.
-    let rounds = [(0, current), (0, &previous), (0, current), (1, current), (2, current)];
-    let mut acknowledged = Vec::new();
-    for (round, (index, program)) in rounds.into_iter().enumerate() {
-        assert!(nodes.iter().all(|node| node.write("vms/new", NEW_VM).is_err()));
-        acknowledged.extend(replace(&mut nodes, index, program, round));
-        await_convergence(&nodes);
-        assert_eq!(guest_identities(&nodes[index]), identities, "round {round}");
-    }
-    nodes[0].write("vms/new", NEW_VM).unwrap();
+/// Writes until the node's log has dropped an entry that follows all present ones.
+fn compact_log(node: &Node) {
+    let name = NAMES[node.index];
+    wait_for("a leader", || node.accepts_write(&format!("compacted-{name}")));
+    let vm = node.new_object("vms/new", "image=tiny").unwrap();
+    let request = format!("from={}\n", node.value("status", "seq").unwrap());
+    wait_for("log compaction", || {
+        for priority in [3, 7].repeat(100) {
+            node.write(&format!("vms/{vm}/ctl"), &format!("set priority={priority}\n")).unwrap();
+        }
+        node.write("ctl", "snapshot\n").unwrap();
+        node.request(&format!("nodes/{name}/work"), &request).starts_with("snapshot ")
+    });
+}
 
-    nodes[2].stop();
-    nodes[2].program = previous;
-    let refusal = nodes[2].start_error(&[]);
-    // The previous release's wording.
-    assert!(refusal.contains("is another version's"), "{refusal}");
-    nodes[2].program = current.to_owned();
-    nodes[2].start(&[]);
-    check_states(&lab, &nodes);
+/// Boots a guest on `old` and migrates it to `new` and back. It checks its memory and every acknowledged disk write,
+/// over a connection that a reboot would break.
+fn migrate_and_return(lab: &Lab, old: &Node, new: &Node) {
+    let ctl = |line: &str| assert!(old.write("vms/web/ctl", &format!("{line}\n")).is_ok(), "{}", old.read("err"));
+    old.new_object("vms/new", &format!("name=web image=tiny memory=128M disk=32M node={}", NAMES[old.index])).unwrap();
+    ctl("start");
+    let workload = Workload::start(lab, old);
+    ctl("set node=");
+    for target in [new, old] {
+        let name = NAMES[target.index];
+        ctl(&format!("migrate node={name}"));
+        assert_eq!(target.settled_state("web"), "running");
+        let status = |key| target.value("vms/web/status", key).unwrap_or_default();
+        assert_eq!(["node", "generation", "migration-error"].map(status), [name, "1", ""]);
+        workload.check();
+    }
+    kill_guest(old, "web");
+}
 
-    for (node, job) in nodes.iter().zip(&jobs) {
-        let name = NAMES[node.index];
-        assert_eq!(guest_identities(node), identities);
-        assert_eq!(node.value(&format!("nodes/{name}/status"), "raft-id"), Some((node.index + 1).to_string()));
-        check_users(node, &acknowledged);
-        node.type_at_console(&format!("vms/{name}/console"), "echo still-$kept\n", "still-42");
-        node.write(&format!("jobs/{job}/in"), "upgraded\n").unwrap();
-        node.write(&format!("jobs/{job}/ctl"), "go\n").unwrap();
-        assert_eq!(final_state(node, job), "succeeded");
-        assert_eq!(node.read(&format!("jobs/{job}/out")), "begun\nupgraded\n");
-        assert_eq!(node.value(&format!("jobs/{job}/status"), "attempt").unwrap(), "1");
-    }
-    for node in &nodes {
-        node.write(&format!("vms/{}/ctl", NAMES[node.index]), "kill\n").unwrap();
-        assert_eq!(node.settled_state(NAMES[node.index]), "stopped");
-    }
-    nodes.iter_mut().for_each(Node::stop);
+fn assert_rollback_is_refused(node: &mut Node, previous: &Path) {
+    node.read("sync");
+    node.stop();
+    node.program = previous.to_owned();
+    let refusal = node.start_error(&[]);
+    // The first release's wording, and that of later ones.
+    assert!(refusal.contains("is another version's") || refusal.contains("has format"), "{refusal}");
+    node.program = CURRENT.into();
+    node.start(&[]);
+}
+
+/// Checks that the node still has the Raft id, the guest and the job that it had before the upgrade.
+fn check_survivors(node: &Node, job: &str) {
+    let name = NAMES[node.index];
+    assert_eq!(node.value(&format!("nodes/{name}/status"), "raft-id"), Some((node.index + 1).to_string()));
+    node.type_at_console(&format!("vms/{name}/console"), "echo still-$kept\n", "still-42");
+    node.write(&format!("jobs/{job}/in"), "upgraded\n").unwrap();
+    node.write(&format!("jobs/{job}/ctl"), "go\n").unwrap();
+    assert_eq!(final_state(node, job), "succeeded");
+    assert_eq!(node.read(&format!("jobs/{job}/out")), "begun\nupgraded\n");
+    assert_eq!(node.value(&format!("jobs/{job}/status"), "attempt").unwrap(), "1");
 }

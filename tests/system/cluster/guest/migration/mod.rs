@@ -3,7 +3,7 @@
 mod failpoint;
 mod faults;
 mod fixture;
-mod workload;
+pub mod workload;
 
 use crate::cluster::lab::{Lab, NAMES};
 use fixture::{ALPHA, BETA, Fixture, GAMMA, Step};
