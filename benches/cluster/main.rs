@@ -5,8 +5,11 @@
 //! `./bench cluster` installs etcd and runs this. Directly:
 //!
 //! ```text
-//! cargo bench --bench cluster -- [--quick] [--seconds N] [--rounds N] [--only WORD] [--clients N] [--tls]
+//! cargo bench --bench cluster -- [--quick] [--seconds N] [--rounds N] [--only WORD] [--clients N,...] [--tls]
+//!                                [--beside PATH]...
 //! ```
+//!
+//! Each `--beside` adds a cluster of another `blixard` binary to the rounds of commits and reads.
 //!
 //! WORD is commits, reads, tofu, gaps or rest. Use the ratios, not the absolute numbers: the host is shared and noisy,
 //! and also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use plain
@@ -43,8 +46,8 @@ struct Options {
     kills: usize,
     idle: Duration,
     only: Option<String>,
-    /// Measure only this number of clients.
-    clients: Option<usize>,
+    /// Measure only these numbers of clients.
+    clients: Option<Vec<usize>>,
 }
 
 impl Options {
@@ -58,7 +61,7 @@ impl Options {
             kills: number("--ends", kills as f64) as usize,
             idle: Duration::from_secs_f64(number("--rest", rest)),
             only: argument("--only"),
-            clients: argument("--clients").map(|text| text.parse().unwrap()),
+            clients: argument("--clients").map(|list| list.split(',').map(|count| count.parse().unwrap()).collect()),
         }
     }
 
@@ -68,7 +71,26 @@ impl Options {
 }
 
 fn argument(name: &str) -> Option<String> {
-    std::env::args().skip_while(|argument| argument != name).nth(1)
+    arguments(name).next()
+}
+
+/// The values of a repeatable option.
+fn arguments(name: &str) -> impl Iterator<Item = String> {
+    std::env::args().zip(std::env::args().skip(1)).filter(move |(option, _)| option == name).map(|(_, value)| value)
+}
+
+/// A cluster of another Blixard binary. It uses the same ports, so it has hosts of its own.
+struct Beside {
+    program: String,
+    tree: BlixardCluster,
+    lab: Lab,
+}
+
+impl Beside {
+    fn start(program: String) -> Beside {
+        let lab = Lab::new(3);
+        Beside { tree: BlixardCluster::start(&lab, &program, &[]), program, lab }
+    }
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -102,24 +124,33 @@ fn print_header() {
     println!("{:<26} {:>4}  {columns}  {columns}   ratio", "blixard, then etcd", "at");
 }
 
-/// Prints one row, alternating between the contenders each round. One client is compared by median latency, several by
-/// throughput.
+/// Prints one row per Blixard binary, alternating between the contenders each round. One client is compared by median
+/// latency, several by throughput.
 fn compare(
     options: &Options,
     lab: &Lab,
     (tree, etcd): (&BlixardCluster, &Etcd),
+    beside: &[Beside],
     task: Task,
     through_leader: bool,
     clients: usize,
 ) {
     let other = |leader: usize| if through_leader { leader } else { (leader + 1) % 3 };
-    let (mut ours, mut theirs) = (Rounds(Vec::new()), Rounds(Vec::new()));
-    for _ in 0..options.rounds {
-        let at = other(tree.leader());
-        ours.0.push(measure(tree, &lab.namespace(at), at, task, clients, options.seconds));
+    let clusters = std::iter::once((tree, lab)).chain(beside.iter().map(|beside| (&beside.tree, &beside.lab)));
+    let clusters: Vec<_> = clusters.collect();
+    let mut results: Vec<_> = clusters.iter().map(|_| Rounds(Vec::new())).collect();
+    let mut theirs = Rounds(Vec::new());
+    for round in 0..options.rounds {
+        // The order rotates, because a cluster's background work may slow down the next one.
+        for index in (0..clusters.len()).map(|turn| (round + turn) % clusters.len()) {
+            let (tree, lab) = clusters[index];
+            let at = other(tree.leader());
+            results[index].0.push(measure(tree, &lab.namespace(at), at, task, clients, options.seconds));
+        }
         let at = other(etcd.leader());
         theirs.0.push(measure(etcd, &lab.namespace(at), at, task, clients, options.seconds));
     }
+    let ours = results.remove(0);
     let through = if through_leader { "leader" } else { "follower" };
     let (label, verdict) = match (task, clients) {
         (Task::Write, 1) => ("commits", format!("p50 {:.2}, at most 1.2", ratio(&ours, &theirs, |f| f.quantile(0.5)))),
@@ -127,9 +158,16 @@ fn compare(
         (Task::Read, _) => ("reads", format!("ops {:.2}, at least 1", ratio(&ours, &theirs, Stats::rate))),
     };
     println!("{label:<8} through {through:<9} {clients:>4}  {}  {}   {verdict}", ours.columns(), theirs.columns());
+    for (Beside { program, .. }, rounds) in beside.iter().zip(&results) {
+        let [to_etcd, to_ours] = [&theirs, &ours].map(|base| ratio(rounds, base, Stats::rate));
+        let verdict = format!("ops {to_etcd:.2} of etcd's, {to_ours:.2} of this build's: {program}");
+        println!("{:<26} {clients:>4}  {}   {verdict}", "  beside it", rounds.columns());
+    }
 }
 
 fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
+    let beside: Vec<Beside> = arguments("--beside").map(Beside::start).collect();
+    let is_selected = |clients: &&usize| options.clients.as_ref().is_none_or(|only| only.contains(clients));
     println!(
         "a Blixard write is an entry of about {} bytes; an etcd write is a value of {} bytes",
         tree::entry_bytes(),
@@ -139,8 +177,8 @@ fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
     for (task, name, clients) in [(Task::Write, "commits", &WRITERS[..]), (Task::Read, "reads", &READERS[..])] {
         if options.includes(name) {
             for through_leader in [true, false] {
-                let selected = clients.iter().filter(|clients| options.clients.is_none_or(|only| only == **clients));
-                selected.for_each(|clients| compare(options, lab, peers, task, through_leader, *clients));
+                let selected = clients.iter().filter(is_selected);
+                selected.for_each(|clients| compare(options, lab, peers, &beside, task, through_leader, *clients));
             }
         }
     }
@@ -243,7 +281,7 @@ fn idle_growth(options: &Options, tree: &BlixardCluster, etcd: &Etcd) {
 fn main() {
     let options = Options::from_arguments();
     let lab = Lab::new(3);
-    let mut tree = BlixardCluster::start(&lab);
+    let mut tree = BlixardCluster::start(&lab, env!("CARGO_BIN_EXE_blixard"), &["--http", tree::HTTP_ADDRESS]);
     let tls = std::env::args().any(|argument| argument == "--tls");
     let Some(mut etcd) = Etcd::start(&lab, tls) else {
         return println!("(etcd is not installed: ./bench installs it)");

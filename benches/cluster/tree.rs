@@ -32,15 +32,16 @@ pub struct BlixardCluster {
 }
 
 impl BlixardCluster {
-    /// Starts three voters and creates the VMs.
-    pub fn start(lab: &Lab) -> BlixardCluster {
+    /// Starts three voters of this binary, with extra flags, and creates the VMs.
+    pub fn start(lab: &Lab, program: &str, flags: &[&str]) -> BlixardCluster {
         let mut nodes: Vec<Node> = (0..3).map(|at| Node::new(lab, at)).collect();
         for node in &mut nodes {
             let socket = format!("unix!{}/sock", node.data().display());
             node.flags = ["--listen", &socket, "--listen", &format!("tcp!127.0.0.1!{PORT}")].map(str::to_owned).into();
-            node.flags.extend(["--http", HTTP_ADDRESS].map(str::to_owned));
+            node.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+            node.program = program.into();
         }
-        nodes[0].bootstrap();
+        nodes[0].bootstrap_with(program.as_ref());
         for at in 1..3 {
             let (before, rest) = nodes.split_at_mut(at);
             rest[0].join(&before[0]);
