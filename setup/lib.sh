@@ -126,15 +126,18 @@ need_rust() {
 
 # build dev|test|release: builds blixard and blixard-guest, and prints their directory.
 build() {
-    local profile=$1 directory=$TARGET/debug minutes=8
+    local profile=$1 directory minutes=10
     case $profile in
-        dev | test) ;;
+        # Apart from those of the tests, because a running node starts its helpers from its own file.
+        dev) directory=$TARGET/run/debug ;;
+        test) directory=$TARGET/debug ;;
         release) directory=$TARGET/release minutes=16 ;;
         *) die "invalid BLIXARD_PROFILE '$profile': expected dev, test or release" ;;
     esac
     [ -e "$directory/blixard" ] || log "the first build takes about $minutes minutes on two cores, and less on more"
     log "building blixard ($profile)"
-    cargo build --locked --profile "$profile" --bins >&2 || die "the build failed: see above"
+    CARGO_BUILD_BUILD_DIR=$TARGET cargo build --locked --profile "$profile" --bins --target-dir "${directory%/*}" >&2 ||
+        die "the build failed: see above"
     printf '%s\n' "$directory"
 }
 

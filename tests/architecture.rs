@@ -10,7 +10,8 @@ use syn::visit::Visit;
 /// Modules that may import less than their crate could, with what they may import besides themselves, `text` and
 /// `util`. The longest match applies.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("engine::adapters::process", &["engine::adapters", "engine::host"]),
+    ("engine::adapters", &["engine::host"]),
+    ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
     ("engine::commit", &["engine::failure", "engine::log", "engine::state", "engine::storage"]),
     (
         "engine::storage",
@@ -28,12 +29,15 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("croner", &["engine::state::job::cron"]),
     ("hiqlite", &["engine::storage::archive::sqlite"]),
+    ("nix", &["engine::adapters::process", "guest::agent"]),
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
     ("rcgen", &["cluster::ca"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
+    ("seccompiler", &["engine::adapters::process"]),
+    ("tar", &["cli", "engine::agent::jobs"]),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
 ];
@@ -152,7 +156,7 @@ fn crates_are_named_after_their_directories_and_built_by_default() {
         let directory = lib.path.parent().unwrap();
         let row = format!("blixard-{} = {{ path = {directory:?} }}", lib.module().replace("::", "-"));
         assert!(workspace.contains(&row), "Cargo.toml lacks {row}");
-        assert!(!lib.module().contains("::") || defaults.contains(&format!("{directory:?}")), "{directory:?}");
+        assert!(defaults.contains(&format!("{directory:?}")), "{directory:?}");
     }
 }
 

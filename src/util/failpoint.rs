@@ -4,8 +4,8 @@ use std::path::Path;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
-/// If a test listens on the socket `DATA/failpoints/NAME`, waits until it closes the connection. Release builds do
-/// nothing.
+/// If a test listens on the socket `DATA/failpoints/NAME`, waits until it closes the connection. Only test builds do
+/// so.
 pub async fn reach(data_dir: &Path, name: &str) {
     let socket = data_dir.join("failpoints").join(name);
     if cfg!(debug_assertions)

@@ -21,6 +21,8 @@ const STATES_MIN: u64 = 10;
 const MIGRATIONS_MIN: u64 = 5;
 /// The first seed of a search, and then one in this many, is run twice to check determinism.
 const REPEAT_EVERY: u64 = 20;
+/// At least one seed in this many must count.
+pub const RUNS_PER_COUNTED_MAX: u64 = 3;
 /// Each injected bug must be found within this many seeds.
 pub const MUTANT_SEEDS: u64 = 400;
 /// Seeds that once found a bug, which run first. One per line, with a description.
@@ -187,7 +189,7 @@ pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
         let done = lock();
         let enough = done.counted >= options.seeds || (options.fail_fast && !done.failed.is_empty());
         // Bound the number of runs in case too few seeds count.
-        let enough = enough || done.run >= 3 * options.seeds + 20;
+        let enough = enough || done.run >= RUNS_PER_COUNTED_MAX * options.seeds + 20;
         if enough || deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return None;
         }

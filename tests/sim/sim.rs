@@ -117,6 +117,9 @@ type BoxError = Box<dyn std::error::Error>;
 
 /// Returns true if there was no violation.
 fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
+    if !cfg!(debug_assertions) && (arguments.mutants || arguments.mutant.is_some()) {
+        return Err("this build cannot inject bugs: use ./sim, which builds with debug assertions".into());
+    }
     let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
     let chosen = arguments.raft.then_some(Scenario::Raft).or(arguments.tofu.then_some(Scenario::Tofu));
     let chosen = chosen.or(arguments.migration.then_some(Scenario::Migration));
@@ -158,7 +161,9 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     for (seed, violation) in &summary.failed {
         println!("failed: ./sim{flag} --seed {seed}: {violation}");
     }
-    if summary.failed.is_empty() && time_limit.is_none() && summary.counted < seeds {
+    let is_out_of_time = time_limit.is_some_and(|limit| started.elapsed() >= limit);
+    let expected = if is_out_of_time { summary.run / driver::RUNS_PER_COUNTED_MAX } else { seeds };
+    if summary.failed.is_empty() && summary.counted < expected {
         return Err(format!(
             "only {} of {} seeds qualify: the others have too little activity",
             summary.counted, summary.run
