@@ -126,12 +126,12 @@ need_rust() {
 
 # build dev|test|release: builds blixard and blixard-guest, and prints their directory.
 build() {
-    local profile=$1 directory minutes=10
+    local profile=$1 directory minutes=12
     case $profile in
         # Apart from those of the tests, because a running node starts its helpers from its own file.
         dev) directory=$TARGET/run/debug ;;
         test) directory=$TARGET/debug ;;
-        release) directory=$TARGET/release minutes=16 ;;
+        release) directory=$TARGET/release minutes=20 ;;
         *) die "invalid BLIXARD_PROFILE '$profile': expected dev, test or release" ;;
     esac
     [ -e "$directory/blixard" ] || log "the first build takes about $minutes minutes on two cores, and less on more"
