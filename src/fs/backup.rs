@@ -8,7 +8,7 @@ use super::forward;
 use blixard_engine::storage::backup::{DatabaseCopy, PartReader, database_bytes, inputs_bytes};
 use blixard_engine::{ChunkReader, Engine};
 use blixard_engine_state::rules::RULES_HISTORY;
-use blixard_engine_state::{AccessTarget, Operation, State};
+use blixard_engine_state::{AccessTarget, Permission, State};
 use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -127,7 +127,7 @@ impl Handle for BackupHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let (open, backup, request) = (self.open.clone(), self.backup.clone(), StreamRequest::decode(offset));
         // The user's role may have changed since the open.
-        if !open.server.state().may(&open.caller.user, AccessTarget::Cluster, Operation::Administer) {
+        if !open.server.state().may(&open.caller.user, AccessTarget::Cluster, Permission::Administer) {
             let message = format!("no permission to read 'backup': user '{}' is no longer an admin", open.caller.user);
             return Completion::Now(open.record_error(Err(Refusal::denied(message))));
         }

@@ -4,7 +4,7 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use blixard_engine_state::{Command, NodeId, ObjectKind, Operation, State};
+use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
 use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
@@ -28,7 +28,7 @@ static FILES: &[FileDef] = &[
     },
 ];
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {

@@ -4,7 +4,7 @@ use super::core::handles::OpenContext;
 use super::core::reply_buffer::ReplyBuffer;
 use super::core::table::RequestContext;
 use super::core::verbs::Attributes;
-use blixard_engine_state::{AccessTarget, Node, Operation, State};
+use blixard_engine_state::{AccessTarget, Node, Permission, State};
 use blixard_fs_tree::logins::{self, Grant};
 use blixard_fs_tree::{Caller, Completion, Handle, OpenMode};
 use blixard_text::attrs::{self, shown};
@@ -71,7 +71,7 @@ fn grant(state: &State, caller: &Caller, name: &str) -> Result<Grant, Refusal> {
     logins::check_may_issue(&caller.credential)?;
     let no_account = || Refusal::denied(format!("no permission: user '{}' has no account (see /me)", caller.user));
     let issuer = state.users.named(&caller.user).ok_or_else(no_account)?;
-    if name != caller.user && !state.may(&caller.user, AccessTarget::Cluster, Operation::Administer) {
+    if name != caller.user && !state.may(&caller.user, AccessTarget::Cluster, Permission::Administer) {
         return Err(Refusal::denied("no permission: only an admin may issue a login for another user (see /me)"));
     }
     let unknown = || Refusal::not_found(format!("user '{}' was not found; see 'blixard users list'", shown(name)));

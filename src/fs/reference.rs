@@ -6,7 +6,7 @@ use super::core::table::{Directory, FileContent, FileDef};
 use super::{jobs, nodes, root, vms};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::tofu::WorkspaceSpec;
-use blixard_engine_state::{JobSpec, Operation, State, VmSpec};
+use blixard_engine_state::{JobSpec, Permission, State, VmSpec};
 
 /// The usage texts of the files that parse their own writes, and so have none in their table rows.
 const OTHER_USAGE: &[(&str, &str)] = &[
@@ -71,7 +71,7 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
         help: file.help,
         readers: match file.content {
             FileContent::WriteOnly(_) => "nobody",
-            _ => holders(file.read_right().unwrap_or(Operation::Read), file, directory),
+            _ => holders(file.read_right().unwrap_or(Permission::Read), file, directory),
         },
         writers: file.write_right(directory.owner.is_some()).map(|right| holders(right, file, directory)),
         verbs: verbs
@@ -84,20 +84,20 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
 }
 
 /// The least privileged users who have a right in this directory; see [`State::may`].
-fn holders(right: Operation, file: &FileDef, directory: &Directory) -> &'static str {
+fn holders(right: Permission, file: &FileDef, directory: &Directory) -> &'static str {
     match (right, directory.owner) {
-        (Operation::Read, _) => match file.readers.least {
+        (Permission::Read, _) => match file.readers.least {
             Clearance::Anonymous => "anyone",
             Clearance::User => "viewer",
             Clearance::Owner => "owner",
             Clearance::Admin => "admin",
         },
-        (Operation::Create, _) => "operator",
+        (Permission::Create, _) => "operator",
         (
-            Operation::Control,
+            Permission::Control,
             Some(kind::VMS | kind::JOBS | kind::IMAGES | kind::SECRETS | kind::HOOKS | kind::TOFU),
         ) => "owner",
-        (Operation::Control | Operation::Administer, _) => "admin",
+        (Permission::Control | Permission::Administer, _) => "admin",
     }
 }
 

@@ -8,7 +8,7 @@ use super::core::{events, streams};
 use super::{backup, history, hooks, images, ipam, jobs, login, metrics, nodes, schema, secrets, tofu, users, vms};
 use blixard_engine_log::Role;
 use blixard_engine_state::{
-    ActualState, Command, ENTRY_FORMAT, HealthState, Operation, RaftId, STATE_FORMAT, SettingsChanges,
+    ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
 };
 use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 
@@ -55,14 +55,14 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "events",
-        content: FileContent::Stream(events::open_all, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::ADMINS),
         help: "live events, one per line; write from=SEQ to resume",
     },
     FileDef {
         number: 5,
         name: "log",
-        content: FileContent::Stream(events::open_log, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_log, Some(Permission::Read)),
         readers: Readers::USERS.whole_for(Readers::ADMINS),
         help: "the audit trail: every command, accepted or refused; write from=SEQ to seek",
     },
@@ -125,7 +125,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: public_file::LOGIN,
         name: "login",
-        content: FileContent::Stream(login::open, Some(Operation::Read)),
+        content: FileContent::Stream(login::open, Some(Permission::Read)),
         readers: Readers::USERS,
         help: "write `issue`, read a one-time URL that logs you in to the dashboard",
     },

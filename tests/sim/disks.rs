@@ -54,8 +54,11 @@ impl DiskKey {
 
     /// The copy that is authoritative according to the log.
     pub fn of(vm: &Vm) -> Option<DiskKey> {
-        let storage =
-            if vm.shared_storage.is_some() { Storage::Shared } else { Storage::Host(vm.disk_node()?.0 as usize - 1) };
+        let storage = if vm.volume.shared_storage.is_some() {
+            Storage::Shared
+        } else {
+            Storage::Host(vm.disk_node()?.0 as usize - 1)
+        };
         Some(DiskKey { storage, vm: vm.id.0 })
     }
 }
@@ -98,7 +101,7 @@ impl DiskModel {
 
     /// Whether the authoritative copy has the VM's last write.
     pub fn is_current(&self, vm: &Vm) -> bool {
-        let newest = self.newest.get(&(vm.id.0, vm.disk.since));
+        let newest = self.newest.get(&(vm.id.0, vm.volume.id.since));
         DiskKey::of(vm).zip(newest).is_none_or(|(key, newest)| self.read(key) == Some(*newest))
     }
 
@@ -113,7 +116,7 @@ impl DiskModel {
             // The start has been superseded, so it writes to a disk that is no longer authoritative.
             return;
         }
-        let newest = self.newest.insert((machine.vm, vm.disk.since), self.writes);
+        let newest = self.newest.insert((machine.vm, vm.volume.id.since), self.writes);
         if vm.generation == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
@@ -177,7 +180,7 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
             if world.vms().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
-                let wanted = world.reference().state.vms.get(vm).and_then(|vm| vm.disk_move);
+                let wanted = world.reference().state.vms.get(vm).and_then(|vm| vm.operations.disk_move());
                 if wanted.is_some_and(|disk| disk.from == node) {
                     world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
                 }

@@ -292,7 +292,7 @@ impl LightWorkers {
     fn launch(&mut self, world: &World, id: NodeId, vm: &Vm) {
         let up_at = world.now() + world.random().between(50, 3_000);
         let Some(worker) = self.all.get_mut(&id) else { return };
-        worker.guests.insert(vm.id, Guest { generation: vm.generation, fenced: vm.fenced, is_up: false });
+        worker.guests.insert(vm.id, Guest { generation: vm.generation, fenced: vm.run.fenced, is_up: false });
         worker.due.insert((up_at, vm.id));
         let other = self.processes.insert(vm.id, id);
         let others = other.map(|node| node.0).or_else(|| world.vms().host_of(vm.id.0).map(|host| host as u64 + 1));

@@ -21,7 +21,7 @@ pub struct PlacementOracle {
 fn uses_capacity(vm: &Vm) -> bool {
     match vm.actual {
         ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping => true,
-        ActualState::Failed => vm.retry_at_ms.is_some(),
+        ActualState::Failed => vm.retries.due_ms.is_some(),
         _ => false,
     }
 }
@@ -32,7 +32,7 @@ fn runs_at(vm: &Vm, node: NodeId) -> bool {
 }
 
 fn is_at(vm: &Vm, node: NodeId) -> bool {
-    vm.reserved == Some(node) || runs_at(vm, node)
+    vm.operations.reserved() == Some(node) || runs_at(vm, node)
 }
 
 fn is_open(node: &Node) -> bool {
@@ -84,7 +84,7 @@ impl PlacementOracle {
                 let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
                 sum = (sum.0 + memory, sum.1 + cpus);
             }
-            if vm.reserved == Some(node) {
+            if vm.operations.reserved() == Some(node) {
                 sum = (sum.0 + vm.spec.memory_bytes, sum.1 + u64::from(vm.spec.cpus));
             }
         }
@@ -99,14 +99,16 @@ impl PlacementOracle {
                 self.started_with.extend(old.map(|old| (old.id, (0, 0))));
                 continue;
             };
-            if [vm.node, vm.reserved, vm.migration_target()]
+            if [vm.node, vm.operations.reserved(), vm.migration_target()]
                 .into_iter()
                 .flatten()
                 .any(|id| after.nodes.get(id).is_none())
             {
                 violations.push(format!(
                     "vm {} refers to a removed node: it is on {:?} with a reservation on {:?}",
-                    vm.id, vm.node, vm.reserved
+                    vm.id,
+                    vm.node,
+                    vm.operations.reserved()
                 ));
             }
             if vm.generation > old.map_or(0, |old| old.generation) {
@@ -114,22 +116,24 @@ impl PlacementOracle {
                 self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
                 nodes.extend(vm.node);
                 // A user restart keeps the VM on its node, and so does any restart during a disk job.
-                let in_disk_job =
-                    old.is_some_and(|old| old.is_active() && old.disk_job.is_some() && old.node == vm.node);
+                let in_disk_job = old
+                    .is_some_and(|old| old.is_active() && old.operations.disk_job().is_some() && old.node == vm.node);
                 let stays = in_disk_job || is_restarted(entry, vm.id);
                 violations.extend(vm.node.filter(|_| !stays).and_then(|id| check_placement(after, vm, id)));
             }
             if let Some(old) = old {
                 self.migrations.record(before, old, vm);
             }
-            if let Some(begun) = vm.migration.filter(|new| old.is_none_or(|old| !old.is_in_migration(new.id))) {
+            if let Some(begun) =
+                vm.operations.migration().filter(|new| old.is_none_or(|old| !old.is_in_migration(new.id)))
+            {
                 nodes.insert(begun.target);
                 violations.extend(check_placement(after, vm, begun.target));
             }
             // The VM is stopped and its disk is moving to another node.
-            let previous_move = old.and_then(|old| old.disk_move);
-            if vm.disk_move.is_some()
-                && vm.disk_move != previous_move
+            let previous_move = old.and_then(|old| old.operations.disk_move());
+            if vm.operations.disk_move().is_some()
+                && vm.operations.disk_move() != previous_move
                 && old.is_some_and(|old| old.generation == vm.generation)
             {
                 self.moves += 1;
@@ -139,7 +143,9 @@ impl PlacementOracle {
                 (constraints.affinity, constraints.anti_affinity) = (None, None);
                 violations.extend(vm.node.and_then(|id| check_placement(after, &Arc::new(without_affinity), id)));
             }
-            if let Some(id) = vm.reserved.filter(|id| old.is_none_or(|old| old.reserved != Some(*id))) {
+            if let Some(id) =
+                vm.operations.reserved().filter(|id| old.is_none_or(|old| old.operations.reserved() != Some(*id)))
+            {
                 self.moves += 1;
                 nodes.insert(id);
                 violations.extend(check_placement(after, vm, id));
@@ -180,7 +186,7 @@ impl PlacementOracle {
 
     /// Finds a node that could take a waiting VM.
     pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
-        let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.has_local_disk());
+        let disk_at = vm.operations.disk_move().map(|disk| disk.from).or(vm.node).filter(|_| vm.has_local_disk());
         // A drained or leaving node hands its disks over.
         let releases_disks = |node: &Node| {
             let is_left = matches!(

@@ -32,7 +32,7 @@ pub fn check_records(old: &State, new: &State, events: &[Event], records: &[Arch
         let rows = attempts.iter().filter(|id| **id == new.id).count() as u64;
         assert_eq!(rows, attempts_ended(new) - attempts_ended(old), "attempts of job {}", new.id);
     }
-    let run_of = |vm: &Vm| vm.started.map(|_| (vm.id, vm.generation));
+    let run_of = |vm: &Vm| vm.run.started.map(|_| (vm.id, vm.generation));
     for (old, new) in new.vms.changed_since(&old.vms) {
         let (old, new) = (old.and_then(|vm| run_of(vm)), new.and_then(|vm| run_of(vm)));
         for (run, has_ended) in [(old, true), (new, false)].into_iter().filter(|_| old != new) {

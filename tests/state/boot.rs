@@ -150,9 +150,9 @@ fn a_write_during_a_drain_is_ended_by_the_old_node_or_by_the_move() {
             let report = Command::VmReport { vm: VmId(vm), generation: 0, report: write(DiskWriteStatus::Done) };
             submit_from(&mut cluster, 2, report).unwrap();
         }
-        let copy = cluster.expect_vm(vm).disk_move.unwrap().copy;
+        let copy = cluster.expect_vm(vm).operations.disk_move().unwrap().copy;
         node_report(&mut cluster, vm, VmReport::DiskHere { copy }).unwrap();
         let expected = if is_reported { DiskWriteStatus::Done } else { DiskWriteStatus::Failed };
-        assert_eq!(cluster.expect_vm(vm).disk_write.as_ref().unwrap().status, expected);
+        assert_eq!(cluster.expect_vm(vm).operations.disk_write().as_ref().unwrap().status, expected);
     }
 }

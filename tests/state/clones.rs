@@ -17,8 +17,8 @@ fn with_disk() -> VmSpec {
 }
 
 fn end_job(cluster: &mut Cluster, vm: u64, outcome: DiskJobOutcome) {
-    let job = cluster.expect_vm(vm).disk_job.unwrap();
-    node_report(cluster, vm, VmReport::DiskJob { job, outcome }).unwrap();
+    let job = cluster.expect_vm(vm).operations.disk_job().unwrap();
+    node_report(cluster, vm, VmReport::DiskJob { operation: None, job, outcome }).unwrap();
 }
 
 fn start_snapshot(cluster: &mut Cluster, vm: u64) {

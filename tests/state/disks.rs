@@ -24,7 +24,7 @@ fn moving_vm() -> (Cluster, u64) {
 }
 
 fn copy(cluster: &Cluster, vm: u64) -> u64 {
-    cluster.expect_vm(vm).disk_move.unwrap().copy
+    cluster.expect_vm(vm).operations.disk_move().unwrap().copy
 }
 
 fn schedule(cluster: &Cluster, node: u64) -> NodeScheduleState {
@@ -40,12 +40,12 @@ fn vm_starts_once_its_disk_has_arrived() {
     assert_eq!(node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap_err().code, Code::Invalid);
     let copied = copy(&cluster, vm);
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied + 1 }).unwrap();
-    assert!(cluster.expect_vm(vm).disk_move.is_some(), "the report was for another copy");
+    assert!(cluster.expect_vm(vm).operations.disk_move().is_some(), "the report was for another copy");
     let (code, _) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Remove));
     assert_eq!(code, Code::Busy, "the node still has the authoritative copy");
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).disk.copy),
+        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).volume.id.copy),
         (cluster.expect_vm(vm).node, copied)
     );
     node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap();
@@ -99,20 +99,23 @@ fn disk_move_is_cancelled_by_undrain() {
     );
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     cluster.verb(vm, VmVerb::Start).unwrap();
-    assert_eq!((node_of(&cluster, vm), cluster.expect_vm(vm).disk_move), (Some(2), None));
-    assert_eq!(cluster.expect_vm(vm).disk.copy, 0, "the original copy is used");
+    assert_eq!((node_of(&cluster, vm), cluster.expect_vm(vm).operations.disk_move()), (Some(2), None));
+    assert_eq!(cluster.expect_vm(vm).volume.id.copy, 0, "the original copy is used");
 }
 
 #[test]
 fn disk_is_lost_when_its_source_node_is_forgotten() {
     let (mut cluster, vm) = moving_vm();
-    let before = cluster.expect_vm(vm).disk;
+    let before = cluster.expect_vm(vm).volume.id;
     expire_lease(&mut cluster, 2);
     assert_eq!(cluster.expect_vm(vm).actual, ActualState::Starting, "its node may come back");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((cluster.expect_vm(vm).actual, cluster.expect_vm(vm).disk_move), (ActualState::Stopped, None));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).operations.disk_move()),
+        (ActualState::Stopped, None)
+    );
     assert!(cluster.expect_vm(vm).error.as_ref().unwrap().contains("its disk was on node 'beta'"));
-    assert_ne!(cluster.expect_vm(vm).disk, before, "the forgotten node's copy is superseded");
+    assert_ne!(cluster.expect_vm(vm).volume.id, before, "the forgotten node's copy is superseded");
     cluster.verb(vm, VmVerb::Start).unwrap();
 }
 

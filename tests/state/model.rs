@@ -200,7 +200,9 @@ impl Model {
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::Tofu { .. } => panic!("workspaces have their own tests"),
             Command::NodeHealth { .. } => panic!("health has its own tests"),
-            Command::NodePlatform(_) => panic!("migration has its own model"),
+            Command::NodePlatform(_) | Command::OperationNew(_) | Command::Operation { .. } => {
+                panic!("migration has its own model")
+            }
             Command::HistoryPrune { .. } => panic!("the history has its own tests"),
             Command::Secret { .. } | Command::ClusterKey { .. } => panic!("secrets have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
@@ -493,7 +495,7 @@ impl Model {
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
-            VmVerb::Migrate { .. } | VmVerb::MigrateCancel => panic!("migration has its own model"),
+            VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => panic!("migration has its own model"),
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
                 panic!("snapshots have their own tests")
             }
@@ -578,7 +580,12 @@ impl Model {
                 panic!("the model has no disk images")
             }
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
-            VmReport::Hardware(_) | VmReport::Migration { .. } => panic!("migration has its own model"),
+            VmReport::Hardware(_)
+            | VmReport::Irreversible { .. }
+            | VmReport::VolumeSearched { .. }
+            | VmReport::VolumeMissing { .. }
+            | VmReport::SnapshotsFound { .. }
+            | VmReport::Migration { .. } => panic!("migration has its own model"),
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",

@@ -20,12 +20,12 @@ fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
         generation: vm.generation,
         version: vm.version,
         ip: vm.ip.unwrap(),
-        allocated_bytes: vm.allocated_bytes,
+        allocated_bytes: vm.run.allocated_bytes,
         placed: vm.node.is_some(),
-        failures: vm.failures,
-        ready: vm.guest_ready,
-        started_ms: vm.started.map(|at| at.millis()),
-        stop_grace_ms: vm.stop_grace_ms,
+        failures: vm.retries.failures,
+        ready: vm.run.guest_ready,
+        started_ms: vm.run.started.map(|at| at.millis()),
+        stop_grace_ms: vm.run.stop_grace_ms,
     };
     cluster.state.vms.iter().map(|vm| (vm.id.0, model(vm))).collect()
 }

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, image, new_vm, node_up, spec, user, verb};
 use crate::jobs::job_spec;
 use blixard::engine::state::{
-    AccessTarget, Command, ENTRY_FORMAT, InputMode, Isolation, JobId, JobSpec, NodeRole, Operation, Principal, Reply,
+    AccessTarget, Command, ENTRY_FORMAT, InputMode, Isolation, JobId, JobSpec, NodeRole, Permission, Principal, Reply,
     Role, VmId, VmReport, VmVerb,
 };
 use blixard::text::Code;
@@ -30,24 +30,24 @@ fn confine(name: &str, role: Role, uid: u32, within: &[u64]) -> Command {
 #[test]
 fn each_role_has_exactly_its_permissions() {
     // VM 1 belongs to ann. The columns are `USERS`.
-    let table: [(Command, Operation, AccessTarget, [bool; 6]); 10] = [
-        (new_vm(None, spec()), Operation::Create, AccessTarget::Cluster, [true, true, true, false, false, false]),
+    let table: [(Command, Permission, AccessTarget, [bool; 6]); 10] = [
+        (new_vm(None, spec()), Permission::Create, AccessTarget::Cluster, [true, true, true, false, false, false]),
         (
             verb(1, VmVerb::Start),
-            Operation::Control,
+            Permission::Control,
             AccessTarget::Vm(VmId(1)),
             [true, true, false, false, false, false],
         ),
         (
             verb(1, VmVerb::Delete),
-            Operation::Control,
+            Permission::Control,
             AccessTarget::Vm(VmId(1)),
             [true, true, false, false, false, false],
         ),
-        (image("other"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
+        (image("other"), Permission::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
         (
             Command::ImageForget { name: "spare".into() },
-            Operation::Administer,
+            Permission::Administer,
             AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
@@ -59,32 +59,32 @@ fn each_role_has_exactly_its_permissions() {
                 reserved: vec![],
                 settings: Default::default(),
             },
-            Operation::Administer,
+            Permission::Administer,
             AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
         (
             Command::PoolDelete { name: "default".into() },
-            Operation::Administer,
+            Permission::Administer,
             AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
         (
             user_set("new", Role::Admin, None),
-            Operation::Administer,
+            Permission::Administer,
             AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
-        (delete("eve"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
-        (revoke("eve", "aa"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
+        (delete("eve"), Permission::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
+        (revoke("eve", "aa"), Permission::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
     ];
-    for (command, operation, about, allowed) in table {
+    for (command, permission, about, allowed) in table {
         for (name, allowed) in USERS.into_iter().zip(allowed) {
             let mut cluster = Cluster::new();
             cluster.submit_ok(Principal::Agent, image("spare"));
             cluster.submit_ok(user("ann"), new_vm(None, spec()));
-            assert_eq!(cluster.state.may(name, about, operation), allowed, "{name}: {operation:?}");
-            assert!(cluster.state.may(name, about, Operation::Read));
+            assert_eq!(cluster.state.may(name, about, permission), allowed, "{name}: {permission:?}");
+            assert!(cluster.state.may(name, about, Permission::Read));
             let outcome = cluster.submit(user(name), command.clone());
             let denied =
                 outcome.is_err_and(|refusal| refusal.code == Code::Denied && refusal.message.contains("permission"));
@@ -157,12 +157,12 @@ fn confined_user_cannot_act_outside_the_confinement() {
     for (about, allowed) in
         [(AccessTarget::Vm(VmId(1)), false), (AccessTarget::Vm(VmId(2)), true), (AccessTarget::Cluster, false)]
     {
-        for operation in [Operation::Read, Operation::Control] {
-            let of_cluster = about == AccessTarget::Cluster && operation == Operation::Control;
-            assert_eq!(cluster.state.may("ann", about, operation), allowed && !of_cluster, "{about:?} {operation:?}");
+        for permission in [Permission::Read, Permission::Control] {
+            let of_cluster = about == AccessTarget::Cluster && permission == Permission::Control;
+            assert_eq!(cluster.state.may("ann", about, permission), allowed && !of_cluster, "{about:?} {permission:?}");
         }
     }
-    assert!(!cluster.state.may("ann", AccessTarget::Cluster, Operation::Create));
+    assert!(!cluster.state.may("ann", AccessTarget::Cluster, Permission::Create));
     assert_eq!(cluster.submit_err(user("ann"), verb(1, VmVerb::Start)).0, Code::Denied);
     assert_eq!(cluster.submit_err(user("ann"), new_vm(None, spec())).0, Code::Denied);
     cluster.submit_ok(user("ann"), verb(2, VmVerb::Start));
@@ -173,7 +173,7 @@ fn confined_user_cannot_act_outside_the_confinement() {
     assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Admin, 9, &[1])).0, Code::Invalid);
     assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Viewer, 9, &[7])).0, Code::NotFound);
     cluster.submit_ok(user("root"), confine("ann", Role::Admin, 9, &[]));
-    assert!(cluster.state.may("ann", AccessTarget::Cluster, Operation::Administer));
+    assert!(cluster.state.may("ann", AccessTarget::Cluster, Permission::Administer));
 }
 
 #[test]

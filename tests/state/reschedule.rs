@@ -359,7 +359,7 @@ fn a_drain_moves_one_at_a_time_and_ends_with_the_node_empty() {
             vms.iter().copied().filter(|vm| cluster.expect_vm(*vm).actual == ActualState::Stopping).collect();
         assert_eq!(moving, [*vm], "{index}");
         assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
-        let target = cluster.expect_vm(*vm).reserved.unwrap();
+        let target = cluster.expect_vm(*vm).operations.reserved().unwrap();
         assert!(cluster.state.scheduler.allocated(target).memory_bytes >= QUARTER, "memory is reserved for it");
         node_report(&mut cluster, *vm, VmReport::Ended).unwrap();
         assert_eq!((cluster.expect_vm(*vm).actual, cluster.expect_vm(*vm).node), (ActualState::Starting, Some(target)));
@@ -392,7 +392,7 @@ fn drain_waits_for_capacity_and_lists_remaining_vms() {
     assert!(stays[0].1.contains("no capacity") && stays[1].1.contains("no capacity"), "{stays:?}");
     let delta = join(&mut cluster, "delta");
     assert_eq!(
-        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).reserved),
+        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).operations.reserved()),
         (ActualState::Stopping, Some(NodeId(delta)))
     );
     // After undrain, the move in progress completes and no other starts.
@@ -464,7 +464,7 @@ fn drain_finds_a_movable_vm_behind_hundreds_of_stuck_ones() {
     }
     let last = placed_at(&mut cluster, "beta", small);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert!(cluster.expect_vm(last).reserved.is_some());
+    assert!(cluster.expect_vm(last).operations.reserved().is_some());
 }
 
 #[test]
@@ -491,11 +491,14 @@ fn moving_vm_finds_a_new_target_if_its_target_is_forgotten() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Cordon));
     let vm = placed_at(&mut cluster, "gamma", quarter_spec());
     cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).reserved, Some(NodeId(delta)));
+    assert_eq!(cluster.expect_vm(vm).operations.reserved(), Some(NodeId(delta)));
     cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Cordon));
     expire_lease(&mut cluster, delta);
     cluster.submit_ok(user("root"), node_verb(delta, NodeVerb::Forget));
-    assert_eq!((cluster.expect_vm(vm).actual, cluster.expect_vm(vm).reserved), (ActualState::Stopping, None));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).operations.reserved()),
+        (ActualState::Stopping, None)
+    );
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(2));
@@ -578,9 +581,13 @@ fn agent_step(cluster: &mut Cluster, vm: u64) {
     };
     let is_live = |node| cluster.state.nodes.get(node).unwrap().is_live();
     let report = match is.actual {
-        _ if is.disk_move.is_some_and(|disk| !is_live(disk.from)) && is.actual != ActualState::Stopping => return,
-        ActualState::Starting | ActualState::Stopped | ActualState::Failed if is.disk_move.is_some() => {
-            VmReport::DiskHere { copy: is.disk_move.unwrap().copy }
+        _ if is.operations.disk_move().is_some_and(|disk| !is_live(disk.from))
+            && is.actual != ActualState::Stopping =>
+        {
+            return;
+        }
+        ActualState::Starting | ActualState::Stopped | ActualState::Failed if is.operations.disk_move().is_some() => {
+            VmReport::DiskHere { copy: is.operations.disk_move().unwrap().copy }
         }
         ActualState::Starting => VmReport::Started { pid: 7 },
         ActualState::Running if vm.is_multiple_of(5) => {
@@ -603,8 +610,9 @@ fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
     {
         let runs = |vm: &Vm| matches!(vm.actual, ActualState::Running | ActualState::Starting);
         let has_disk = |vm: &Vm| !vm.is_diskless() && node.is_live();
-        let is_idle =
-            |vm: &Vm| vm.actual == ActualState::Stopped || vm.actual == ActualState::Failed && vm.retry_at_ms.is_none();
+        let is_idle = |vm: &Vm| {
+            vm.actual == ActualState::Stopped || vm.actual == ActualState::Failed && vm.retries.due_ms.is_none()
+        };
         let movable = |vm: &&Arc<Vm>| vm.is_diskless() && runs(vm) || has_disk(vm) && (runs(vm) || is_idle(vm));
         for vm in state.vms.on_node(node.id).filter(movable) {
             let others = state.explain_vm(vm);

@@ -20,7 +20,7 @@ fn check_vm(old: &Vm, new: &Vm, seq: u64) {
     assert_eq!((&new.name, &new.spec, new.ip), (&old.name, &old.spec, old.ip));
     assert_eq!((new.generation, new.desired), (old.generation, old.desired));
     assert!(
-        !new.is_active() && new.actual != ActualState::Waiting && new.retry_at_ms.is_none(),
+        !new.is_active() && new.actual != ActualState::Waiting && new.retries.due_ms.is_none(),
         "no VM starts on its own"
     );
     let was_to_run = matches!(old.desired, DesiredState::Running | DesiredState::Paused);

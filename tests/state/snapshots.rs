@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, new_vm, node_verb, spec, user, verb};
 use crate::reschedule::{expire_lease, node_of, node_report, placed_at, three_nodes};
 use blixard::engine::state::restore::FirstNode;
-use blixard::engine::state::vm::snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOTS_MAX};
+use blixard::engine::state::volume::snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOTS_MAX};
 use blixard::engine::state::{
     ActualState, Command, DiskJobOutcome, DiskWrite, DiskWriteStatus, NodeId, NodeVerb, QuotaChanges, QuotaResource,
     Reply, SnapshotOrigin, SpecChanges, State, VmId, VmReport, VmSpec, VmVerb,
@@ -35,8 +35,8 @@ fn set(changes: SpecChanges) -> VmVerb {
 }
 
 fn end_job(cluster: &mut Cluster, vm: u64, outcome: DiskJobOutcome) {
-    let job = cluster.expect_vm(vm).disk_job.unwrap();
-    node_report(cluster, vm, VmReport::DiskJob { job, outcome }).unwrap();
+    let job = cluster.expect_vm(vm).operations.disk_job().unwrap();
+    node_report(cluster, vm, VmReport::DiskJob { operation: None, job, outcome }).unwrap();
 }
 
 fn finish(cluster: &mut Cluster, vm: u64) {
@@ -64,7 +64,7 @@ fn with_snapshots(names: &[&str]) -> Cluster {
 
 /// The snapshots as `NAME:PHASE`.
 fn chain(cluster: &Cluster, vm: u64) -> String {
-    let snapshots = cluster.expect_vm(vm).snapshots.iter();
+    let snapshots = cluster.expect_vm(vm).volume.snapshots.iter();
     snapshots.map(|snapshot| format!("{}:{}", snapshot.name, snapshot.phase)).collect::<Vec<_>>().join(" ")
 }
 
@@ -102,11 +102,18 @@ fn a_failed_job_is_visible_and_changes_no_snapshot() {
     let mut cluster = with_snapshots(&["a"]);
     for (request, error) in [(take("b"), "taking snapshot b"), (remove("a"), "removing snapshot a")] {
         cluster.verb(1, request).unwrap();
-        let job = cluster.expect_vm(1).disk_job.unwrap();
-        assert_eq!(cluster.expect_vm(1).disk_job_error, None);
+        let job = cluster.expect_vm(1).operations.disk_job().unwrap();
+        assert_eq!(cluster.expect_vm(1).operations.last.disk_job_error, None);
         fail(&mut cluster, 1);
-        assert_eq!(cluster.expect_vm(1).disk_job_error, Some(format!("{error} failed: no space").into()));
-        let late = VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false } };
+        assert_eq!(
+            cluster.expect_vm(1).operations.last.disk_job_error,
+            Some(format!("{error} failed: no space").into())
+        );
+        let late = VmReport::DiskJob {
+            operation: None,
+            job,
+            outcome: DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false },
+        };
         assert_eq!(cluster.report(1, late), Ok(Reply::Unchanged));
         assert_eq!(chain(&cluster, 1), "a:ready");
     }
@@ -117,7 +124,7 @@ fn a_revert_kills_the_vm_and_starts_it_afterwards_even_on_a_cordoned_node() {
     let mut cluster = with_snapshots(&["a", "b"]);
     cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
     cluster.verb(1, revert("a")).unwrap();
-    assert_eq!((cluster.expect_vm(1).actual, cluster.expect_vm(1).stop_grace_ms), (ActualState::Stopping, 0));
+    assert_eq!((cluster.expect_vm(1).actual, cluster.expect_vm(1).run.stop_grace_ms), (ActualState::Stopping, 0));
     assert_refused(&mut cluster, 1, remove("a"), Code::Busy, "reverting to snapshot a");
     cluster.report(1, VmReport::Ended).unwrap();
     assert_eq!(cluster.report(1, VmReport::Started { pid: 5 }).unwrap_err().code, Code::Invalid);
@@ -163,7 +170,7 @@ fn a_job_outlives_a_stop_but_not_a_delete() {
     cluster.verb(1, revert("a")).unwrap();
     assert_eq!(cluster.expect_vm(1).actual, ActualState::Stopped);
     cluster.verb(1, VmVerb::Delete).unwrap();
-    assert_eq!((chain(&cluster, 1).as_str(), cluster.expect_vm(1).disk_job), ("", None));
+    assert_eq!((chain(&cluster, 1).as_str(), cluster.expect_vm(1).operations.disk_job()), ("", None));
 }
 
 #[test]
@@ -193,7 +200,7 @@ fn a_drain_waits_for_the_job_and_moves_the_snapshots() {
     assert_refused(&mut cluster, vm, take("b"), Code::Busy, "moving");
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_refused(&mut cluster, vm, remove("a"), Code::Busy, "moving");
-    let copy = cluster.expect_vm(vm).disk_move.unwrap().copy;
+    let copy = cluster.expect_vm(vm).operations.disk_move().unwrap().copy;
     node_report(&mut cluster, vm, VmReport::DiskHere { copy }).unwrap();
     assert_ne!(node_of(&cluster, vm), Some(2));
     assert_eq!(chain(&cluster, vm), "a:ready");
@@ -210,10 +217,10 @@ fn snapshots_survive_a_lost_node_and_a_restore_but_not_a_forgotten_node() {
 
     let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
     let detached = restored.vms.get(VmId(vm)).unwrap();
-    assert_eq!((restored.check(), detached.snapshots.len(), detached.is_settled()), (Ok(()), 2, true));
+    assert_eq!((restored.check(), detached.volume.snapshots.len(), detached.is_settled()), (Ok(()), 2, true));
 
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((chain(&cluster, vm).as_str(), cluster.expect_vm(vm).disk_job), ("", None));
+    assert_eq!((chain(&cluster, vm).as_str(), cluster.expect_vm(vm).operations.disk_job()), ("", None));
 }
 
 #[test]
@@ -221,7 +228,7 @@ fn a_restored_cluster_does_not_repeat_a_revert() {
     let mut cluster = with_snapshots(&["a"]);
     cluster.verb(1, revert("a")).unwrap();
     let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
-    assert_eq!((restored.check(), restored.vms.get(VmId(1)).unwrap().disk_job), (Ok(()), None));
+    assert_eq!((restored.check(), restored.vms.get(VmId(1)).unwrap().operations.disk_job()), (Ok(()), None));
 }
 
 /// Reports the VM's deadline after this long.
@@ -248,8 +255,8 @@ fn a_schedule_rotates_only_its_own_snapshots_and_does_not_catch_up() {
     limit_disk(&mut cluster, MIB);
     fire_timer(&mut cluster, HOUR_MS);
     let vm = cluster.expect_vm(1);
-    assert!(vm.disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
-    assert_eq!((vm.snapshots.len(), vm.next_snapshot_ms()), (3, Some(cluster.now_ms + HOUR_MS)));
+    assert!(vm.operations.last.disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
+    assert_eq!((vm.volume.snapshots.len(), vm.next_snapshot_ms()), (3, Some(cluster.now_ms + HOUR_MS)));
     cluster.verb(1, set(SpecChanges { snapshot_every_ms: Some(0), ..SpecChanges::default() })).unwrap();
     assert_eq!(cluster.expect_vm(1).next_snapshot_ms(), None);
 }
@@ -289,10 +296,10 @@ proptest! {
                 7 => drop(node_report(&mut cluster, vm, VmReport::Started { pid: 5 })),
                 8 => drop(cluster.submit(user("root"), node_verb(node, NodeVerb::Drain))),
                 9 => drop(cluster.submit(user("root"), node_verb(node, NodeVerb::Undrain))),
-                10..=12 if current.disk_job.is_some() => finish(&mut cluster, vm),
-                13 if current.disk_job.is_some() => fail(&mut cluster, vm),
+                10..=12 if current.operations.disk_job().is_some() => finish(&mut cluster, vm),
+                13 if current.operations.disk_job().is_some() => fail(&mut cluster, vm),
                 _ => {
-                    let copy = current.disk_move.map_or(0, |disk| disk.copy);
+                    let copy = current.operations.disk_move().map_or(0, |disk| disk.copy);
                     node_report(&mut cluster, vm, VmReport::DiskHere { copy }).unwrap();
                 }
             }

@@ -16,7 +16,7 @@ pub fn row_of(vm: &Vm) -> String {
         DesiredState::Stopped => 'S',
         DesiredState::Deleted => 'D',
     };
-    let due = if vm.retry_at_ms.is_some() { "*" } else { "" };
+    let due = if vm.retries.due_ms.is_some() { "*" } else { "" };
     format!("{desired}/{}{due}", vm.actual)
 }
 
@@ -206,7 +206,7 @@ fn table_is_complete_and_closed() {
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
         // They need a second node; see migration/.
-        VmVerb::Migrate { .. } | VmVerb::MigrateCancel => {}
+        VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => {}
         // They need a disk; see snapshots.rs.
         VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {}
     };
@@ -221,7 +221,12 @@ fn table_is_complete_and_closed() {
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
-        VmReport::Hardware(_) | VmReport::Migration { .. } => {}
+        VmReport::Hardware(_)
+        | VmReport::Irreversible { .. }
+        | VmReport::VolumeSearched { .. }
+        | VmReport::VolumeMissing { .. }
+        | VmReport::SnapshotsFound { .. }
+        | VmReport::Migration { .. } => {}
     };
     reports(&VmReport::GuestReady);
     assert_eq!(columns(&sections["verbs"]).len(), 9 + 1, "nine verbs, and `settled`");

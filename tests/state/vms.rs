@@ -249,7 +249,7 @@ fn stop_grace_can_shrink_but_not_grow() {
         (VmVerb::Kill, Reply::Unchanged, 0),
     ] {
         assert_eq!(cluster.verb(vm, verb), Ok(reply));
-        assert_eq!(cluster.expect_vm(vm).stop_grace_ms, grace_ms);
+        assert_eq!(cluster.expect_vm(vm).run.stop_grace_ms, grace_ms);
     }
 }
 
@@ -265,19 +265,19 @@ fn a_crash_loop_backs_off_and_ends() {
         cluster.report(vm, VmReport::GuestReady).unwrap();
         assert_eq!(cluster.expect_vm(vm).error, None);
         cluster.report(vm, failed(true)).unwrap();
-        let Some(at_ms) = cluster.expect_vm(vm).retry_at_ms else { break };
+        let Some(at_ms) = cluster.expect_vm(vm).retries.due_ms else { break };
         delays.push((at_ms - cluster.now_ms) / 1_000);
         cluster.now_ms = at_ms;
         cluster.report(vm, VmReport::RetryDue).unwrap();
     }
     assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
-    assert_eq!((cluster.expect_vm(vm).failures, cluster.expect_vm(vm).generation), (10, 10));
+    assert_eq!((cluster.expect_vm(vm).retries.failures, cluster.expect_vm(vm).generation), (10, 10));
     assert!(cluster.expect_vm(vm).is_settled());
     let error = cluster.expect_vm(vm).error.clone().unwrap();
     assert!(error.starts_with("gave up after 10 failures in a row: "), "{error}");
     assert_eq!(cluster.state.scheduler.allocated(super::cluster::NODE).memory_bytes, 0);
     cluster.verb(vm, VmVerb::Start).unwrap();
-    assert_eq!((cluster.expect_vm(vm).failures, cluster.expect_vm(vm).error.clone()), (0, None));
+    assert_eq!((cluster.expect_vm(vm).retries.failures, cluster.expect_vm(vm).error.clone()), (0, None));
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn restart_always_never_gives_up() {
     let vm = cluster.running_vm(VmSpec { restart: RestartPolicy::Always, ..spec() });
     for _ in 0..20 {
         cluster.report(vm, failed(true)).unwrap();
-        cluster.now_ms = cluster.expect_vm(vm).retry_at_ms.unwrap();
+        cluster.now_ms = cluster.expect_vm(vm).retries.due_ms.unwrap();
         cluster.report(vm, VmReport::RetryDue).unwrap();
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
     }
@@ -299,7 +299,7 @@ fn long_run_resets_the_failure_count() {
     for (ran_ms, failures) in [(1_000, 1), (599_999, 2), (600_000, 1), (0, 2)] {
         cluster.now_ms += ran_ms;
         cluster.report(vm, failed(true)).unwrap();
-        assert_eq!(cluster.expect_vm(vm).failures, failures);
+        assert_eq!(cluster.expect_vm(vm).retries.failures, failures);
         cluster.report(vm, VmReport::RetryDue).unwrap();
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
     }

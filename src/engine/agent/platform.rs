@@ -16,6 +16,7 @@ pub(super) fn command(capabilities: &Capabilities, shared_storage: Option<&Share
         machine_types: capabilities.machine_types.clone(),
         cpu_models: capabilities.cpu_models.clone(),
         shared_storage: shared_storage.map(SharedStorage::id),
+        shared_bytes: None,
     })
 }
 

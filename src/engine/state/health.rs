@@ -1,6 +1,6 @@
 //! The health states that VMs and nodes share.
 
-use super::keyword_enum::words;
+use crate::support::keyword_enum::words;
 
 words!(
     /// The health of a VM or a node. The known states are ordered from best to worst.

@@ -10,7 +10,9 @@
 //!
 //! | Directory | Sub-state | Contents |
 //! |---|---|---|
-//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], disks, migrations, affinity groups |
+//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], affinity groups |
+//! | `volume` | [`DeletedVolumes`] | a VM's [`Volume`]: its location, its snapshots, the search for a missing one |
+//! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
 //! | `queue` | [`Queues`] | which ready job starts next |
 //! | `route` | [`Routes`] | the routing rules for jobs |
@@ -27,7 +29,7 @@
 //! indexes, `apply.rs` the command handlers and `invariants.rs` the checks. `lifecycle.rs` carries out the transitions
 //! that other entities cause too.
 //!
-//! # The path of an entry
+//! # The path of an entry (`machine`)
 //!
 //! 1. `apply` rejects duplicates and advances the cluster's time.
 //! 2. `dispatch` checks each [`Command`] against the `rules`, its `idempotency` key and the user's permissions, and
@@ -36,38 +38,26 @@
 //!    [`Event`]s. One that spans entities is a function over a `transaction`, which has the whole state.
 //! 4. The scheduler processes the consequences, in bounded batches.
 //!
-//! # Compatibility
+//! # Compatibility (`format`)
 //!
 //! `stored` fixes the layout of the state and `encoding` its bytes. `rules` gates features during an upgrade, and
 //! `frozen_messages` has the texts that decisions depend on. `restore` turns a backup into the state of a new cluster.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-mod apply;
 pub mod archive;
 pub mod attr_table;
-mod bootstrap;
-mod check;
 pub mod command;
-mod context;
-mod dispatch;
-mod encoding;
-pub mod entry;
 pub mod event;
-mod frozen_messages;
+mod format;
 mod health;
-pub mod history;
 pub mod hook;
-mod idempotency;
 pub mod image;
-mod index;
-mod invariants;
 pub mod job;
-mod keyword_enum;
-pub mod mtime;
-mod nested_option;
+mod machine;
 pub mod network;
 pub mod node;
+pub mod operation;
 pub mod queue;
 pub mod restore;
 pub mod route;
@@ -75,25 +65,23 @@ pub mod rules;
 mod scheduler;
 pub mod secret;
 mod settings;
-mod stored;
+mod support;
 pub mod tofu;
-mod transaction;
-pub mod uncommitted;
 pub mod user;
 pub mod vm;
+pub mod volume;
 
 pub use archive::ArchiveRecord;
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
-pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
-pub use entry::{Entry, EntryId, Outcome, Principal, Reply};
+pub use event::history::{HISTORY_MAX, History};
+pub use event::mtime::{DirectoryTimes, LastChange, ObjectKind};
 pub use event::{Event, EventKind, Subject};
+pub use format::encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use health::HealthState;
-pub use history::{HISTORY_MAX, History};
 pub use hook::HookVerb;
 pub use hook::table::Hooks;
 pub use image::table::Images;
 pub use image::{DiskFormat, DiskImage, Firmware, Image};
-pub use index::Change;
 pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
 pub use job::arrays::ArrayCounts;
 pub use job::eviction::{EvictedJob, JobSummary};
@@ -101,7 +89,8 @@ pub use job::input::{JobInput, TAIL_BYTES_MAX};
 pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
 pub use job::table::Jobs;
 pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
-pub use mtime::{DirectoryTimes, LastChange, ObjectKind};
+pub use machine::entry::{Entry, EntryId, Outcome, Principal, Reply};
+pub use machine::{entry, uncommitted};
 pub use network::{AllowRule, PortForward, Protocol};
 pub use node::health::{NodePart, NodeProblem};
 pub use node::lease::{ConsistencyChecksum, Lease};
@@ -110,6 +99,10 @@ pub use node::platform::{Platform, VirtualHardware};
 pub use node::table::Nodes;
 pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
+pub use operation::disk_job::{DiskJob, DiskJobEvent, DiskJobOutcome};
+pub use operation::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
+pub use operation::write::{DiskWrite, DiskWriteStatus};
+pub use operation::{Operation, OperationKind, OperationRequest, OperationVerb, Operations, Work};
 pub use queue::settings::{QueueChanges, QueueVerb};
 pub use queue::table::{QueueRecord, Queues};
 pub use route::rule::Isolation;
@@ -121,6 +114,7 @@ pub use secret::SecretVerb;
 pub use secret::keys::KeyVerb;
 pub use secret::table::Secrets;
 pub use settings::{ClusterSettings, SettingsChanges};
+pub use support::index::Change;
 pub use tofu::table::Workspaces;
 pub use tofu::{TofuVerb, Workspace};
 pub use user::access::{AccessTarget, UserAccess};
@@ -128,19 +122,20 @@ pub use user::quota::{Quota, QuotaChanges};
 pub use user::table::Users;
 pub use user::token::{TOKENS_MAX, Token, TokenVerb};
 pub use user::usage::{QuotaResource, Usage};
-pub use user::{ANONYMOUS_USER, Operation, Role, User};
+pub use user::{ANONYMOUS_USER, Permission, Role, User};
 pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::health_check::{HealthCheck, OnUnhealthy};
-pub use vm::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
-pub use vm::snapshot::{DiskJob, DiskJobEvent, DiskJobOutcome, Snapshot, SnapshotOrigin, SnapshotPhase};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;
-pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
+pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, Vm, VmIdentity};
+pub use volume::location::DiskMove;
+pub use volume::snapshot::{FoundSnapshot, Snapshot, SnapshotOrigin, SnapshotPhase};
+pub use volume::{Contents, DeletedVolumes, DiskId, FoundVolume, Volume};
 
 use blixard_ipam::Ipam;
 use blixard_util::clock::HybridTime;
-use idempotency::IdempotencyKeys;
 use imbl::OrdMap;
+use machine::idempotency::IdempotencyKeys;
 use serde::{Deserialize, Serialize};
 
 macro_rules! id {
@@ -163,6 +158,10 @@ id!(
 id!(
     /// A snapshot's id: the entry that requested it. Unique within its VM, and never reused.
     SnapshotId
+);
+id!(
+    /// An operation's id. Never reused.
+    OperationId
 );
 id!(
     /// A job's id. Assigned by the cluster from 1 upwards, and never reused.
@@ -200,9 +199,11 @@ pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
 
 /// The whole replicated state. Cloning is cheap. Outside this module the sub-states offer only queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "stored::StoredState", into = "stored::StoredState")]
+#[serde(from = "format::stored::StoredState", into = "format::stored::StoredState")]
 pub struct State {
     pub vms: Vms,
+    pub operations: Operations,
+    pub deleted_volumes: DeletedVolumes,
     pub jobs: Jobs,
     pub queues: Queues,
     pub routes: Routes,

@@ -5,6 +5,7 @@
 //! and generations seen in the old cluster never mean something else in the new one.
 
 use super::{DirectoryTimes, ENTRY_FORMAT, LastChange, ObjectKind, Scheduler, State};
+use crate::machine::transaction::Moment;
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 
@@ -36,7 +37,7 @@ impl State {
         let mut new = State { seq, now, rules: Some(ENTRY_FORMAT), scheduler: Scheduler::default(), ..self.clone() };
         new.nodes.restore(first, seq, now);
         new.images.restore(seq, now);
-        new.vms.restore(&self.nodes, &mut new.ipam, seq, now);
+        new.vms.restore(&self.nodes, &mut new.ipam, &mut new.operations, Moment { seq, now, has_volumes: true });
         let underlay = new.underlay();
         new.ipam.follow(&underlay, now, seq)?;
         new.jobs.restore(&mut new.queues, seq, now);
@@ -59,6 +60,7 @@ impl State {
             ObjectKind::Secret,
             ObjectKind::Hook,
             ObjectKind::Workspace,
+            ObjectKind::Operation,
         ] {
             new.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }

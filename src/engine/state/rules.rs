@@ -6,8 +6,9 @@
 //! to the decisions that were made when it was written.
 
 use super::archive::emit::switch_history;
-use super::transaction::Transaction;
 use super::{Command, Event, EventKind, State, Subject};
+use crate::machine::transaction::Transaction;
+use crate::vm::upgrade::adopt_volume_rules;
 use blixard_text::Refusal;
 
 /// The rules of the first release, and the last ones with positional encodings.
@@ -26,6 +27,8 @@ pub const RULES_HISTORY: u8 = 21;
 pub const RULES_SNAPSHOTS: u8 = 22;
 /// Live migration, CPU models and shared storage.
 pub const RULES_MIGRATION: u8 = 23;
+/// Volumes that can be missing, numbered operations, stored devices and protection from deletion.
+pub const RULES_VOLUMES: u8 = 24;
 
 /// True if one of the events is a raise of the rules.
 pub fn has_rules_raise(events: &[Event]) -> bool {
@@ -43,7 +46,11 @@ impl State {
 pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
     let supported = tx.state.nodes.iter().map(|node| node.entry_format).min();
     if let Some(rules) = supported.filter(|rules| *rules > tx.state.rules()) {
+        let had_volumes = tx.moment().has_volumes;
         tx.state.rules = Some(rules);
+        if tx.moment().has_volumes && !had_volumes {
+            adopt_volume_rules(tx);
+        }
         switch_history(tx);
         tx.cx.event(Subject::Cluster, EventKind::RulesRaised(rules));
     }

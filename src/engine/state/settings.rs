@@ -2,8 +2,8 @@
 
 use super::archive::emit::switch_history;
 use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
-use super::transaction::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
+use crate::machine::transaction::Transaction;
 use blixard_text::{Refusal, size};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};

@@ -11,7 +11,7 @@ use super::table::{BlobFile, FileContent, FileDef, RequestContext};
 use super::text_files::TextHandle;
 use crate::access::open_quota::QuotaGuard;
 use crate::forward;
-use blixard_engine_state::{AccessTarget, Operation};
+use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::error_replay::ErrorReplay;
 use blixard_fs_tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use blixard_text::{Code, Refusal};
@@ -84,7 +84,7 @@ fn open_unguarded(
 
 /// Charges an open to the user's quota. Admins are exempt.
 fn acquire_quota(request: &RequestContext<'_>) -> Result<Option<QuotaGuard>, Refusal> {
-    if request.state.may(&request.caller.user, AccessTarget::Cluster, Operation::Administer) {
+    if request.state.may(&request.caller.user, AccessTarget::Cluster, Permission::Administer) {
         return Ok(None);
     }
     let quota = request.server.open_quota().acquire(request.caller);

@@ -8,7 +8,7 @@ use super::table::{BlobFile, FileContent, FileDef};
 use crate::access::confinement::{access_target, check_visible};
 use crate::access::privacy::{Clearance, Reader, is_node};
 use blixard_engine_state::tofu::WorkspaceAccess;
-use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Operation, State, User, UserId};
+use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Permission, State, User, UserId};
 use blixard_fs_tree::logins;
 use blixard_fs_tree::{Caller, Credential, OpenMode, QidPath};
 use blixard_text::{Code, Refusal};
@@ -37,7 +37,7 @@ fn check_login<'s>(server: &Server, state: &'s State, sha256: &[u8; 32]) -> Resu
     let issuer = caller(server, &grant.credential, "", "").user;
     let is_same_issuer = state.users.named(&issuer).is_some_and(|user| user.id.0 == grant.issuer_id);
     let may_issue =
-        grant.issuer_id == grant.user_id || state.may(&issuer, AccessTarget::Cluster, Operation::Administer);
+        grant.issuer_id == grant.user_id || state.may(&issuer, AccessTarget::Cluster, Permission::Administer);
     state.users.get(UserId(grant.user_id)).filter(|_| is_same_issuer && may_issue).ok_or_else(logins::ended)
 }
 
@@ -235,7 +235,7 @@ fn has_read_right(state: &State, caller: &Caller, file: &FileDef, qid_path: QidP
 
 fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
     // Every reader may write these: nodes, although they have no role, and readers who seek or query.
-    if matches!(file.content, FileContent::AdminOnly(_, true) | FileContent::Stream(_, Some(Operation::Read))) {
+    if matches!(file.content, FileContent::AdminOnly(_, true) | FileContent::Stream(_, Some(Permission::Read))) {
         return may_read(state, caller, file, qid_path);
     }
     let right = file.write_right(QidParts::unpack(qid_path).is_in_object());
@@ -243,7 +243,7 @@ fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) 
 }
 
 /// Only a workspace can be shared with other users, so `shared` stands in for the right there.
-fn has_right(state: &State, caller: &Caller, qid_path: QidPath, right: Operation, shared: WorkspaceAccess) -> bool {
+fn has_right(state: &State, caller: &Caller, qid_path: QidPath, right: Permission, shared: WorkspaceAccess) -> bool {
     match access_target(qid_path) {
         AccessTarget::Workspace(id) => {
             state.workspaces.get(id).is_some_and(|workspace| state.may_use_workspace(&caller.user, workspace, shared))

@@ -5,7 +5,7 @@ use super::qid::QidParts;
 use super::server::Server;
 use super::verbs::Verb;
 use crate::access::privacy::{Reader, Readers};
-use blixard_engine_state::{Command, ObjectKind, Operation, State};
+use blixard_engine_state::{Command, ObjectKind, Permission, State};
 use blixard_fs_tree::{Caller, Handle, OpenMode};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
@@ -93,27 +93,27 @@ impl FileDef {
 
     /// The right needed to read the file even if the cluster is not private; `None` if it is enough to see it. Nodes
     /// may read all files.
-    pub(crate) fn read_right(&self) -> Option<Operation> {
+    pub(crate) fn read_right(&self) -> Option<Permission> {
         match self.content {
-            FileContent::AdminOnly(..) => Some(Operation::Administer),
-            FileContent::Restricted(_) | FileContent::Export(_) | FileContent::Blob(_) => Some(Operation::Control),
+            FileContent::AdminOnly(..) => Some(Permission::Administer),
+            FileContent::Restricted(_) | FileContent::Export(_) | FileContent::Blob(_) => Some(Permission::Control),
             _ => None,
         }
     }
 
     /// The right needed to write the file; `None` if it is read-only.
-    pub(crate) fn write_right(&self, in_object: bool) -> Option<Operation> {
+    pub(crate) fn write_right(&self, in_object: bool) -> Option<Permission> {
         match &self.content {
             FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
             FileContent::AdminOnly(_, false) | FileContent::Blob(BlobFile { truncate: None, .. }) => None,
             FileContent::Export(_) => None,
-            FileContent::Restricted(_) => Some(Operation::Control),
-            FileContent::AdminOnly(_, true) => Some(Operation::Administer),
-            FileContent::Ctl(_) if in_object => Some(Operation::Control),
-            FileContent::Ctl(_) => Some(Operation::Administer),
+            FileContent::Restricted(_) => Some(Permission::Control),
+            FileContent::AdminOnly(_, true) => Some(Permission::Administer),
+            FileContent::Ctl(_) if in_object => Some(Permission::Control),
+            FileContent::Ctl(_) => Some(Permission::Administer),
             FileContent::Replaceable(file) => Some(file.right),
             FileContent::New(file) => Some(file.right),
-            FileContent::Blob(_) | FileContent::WriteOnly(_) => Some(Operation::Control),
+            FileContent::Blob(_) | FileContent::WriteOnly(_) => Some(Permission::Control),
             FileContent::Stream(_, right) => *right,
         }
     }
@@ -138,7 +138,7 @@ pub(crate) enum FileContent {
     /// A clone file: write attributes, read the new ids.
     New(&'static CloneFile),
     /// A file that blocks, replies to writes or never ends, with the right needed to write it (`None` if read-only).
-    Stream(OpenFn, Option<Operation>),
+    Stream(OpenFn, Option<Permission>),
     /// A stream that users who may control the object can read and write. Nodes can read it.
     Restricted(OpenFn),
     /// Like `Restricted`, but read-only.
@@ -156,7 +156,7 @@ pub(crate) type OpenFn = fn(&RequestContext<'_>, OpenMode) -> Result<Arc<dyn Han
 /// The definition of a text file that is replaced as a whole.
 pub(crate) struct ReplaceableFile {
     /// The right needed to write it.
-    pub(crate) right: Operation,
+    pub(crate) right: Permission,
     pub(crate) text: fn(&State) -> String,
     /// Rewrites the text of a write to the form that the command stores, or refuses it.
     pub(crate) normalize: fn(&str) -> Result<String, Refusal>,
@@ -175,7 +175,7 @@ pub(crate) struct BlobFile {
 /// The definition of a kind's `new` file.
 pub(crate) struct CloneFile {
     /// The right needed to write it.
-    pub(crate) right: Operation,
+    pub(crate) right: Permission,
     /// Parses a line of attributes into a command. The open mode matters, because a client that reads the id back may
     /// go on to send input.
     pub(crate) command: fn(&RequestContext<'_>, &[blixard_text::Attr], OpenMode) -> Result<Command, Refusal>,

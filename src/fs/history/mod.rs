@@ -12,7 +12,7 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{FileContent, FileDef, KindTable};
 use blixard_engine::storage::archive;
-use blixard_engine_state::{ObjectKind, Operation};
+use blixard_engine_state::{ObjectKind, Permission};
 use render::Format;
 
 static FILES: &[FileDef] = &[
@@ -28,7 +28,7 @@ static FILES: &[FileDef] = &[
         name: Format::Columns.file_name(),
         content: FileContent::Stream(
             |request, mode| query::open(request, mode, Format::Columns),
-            Some(Operation::Read),
+            Some(Permission::Read),
         ),
         readers: Readers::USERS,
         help: "write a SELECT statement, then read its rows from the same open",
@@ -36,14 +36,14 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: Format::Csv.file_name(),
-        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Operation::Read)),
+        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Permission::Read)),
         readers: Readers::USERS,
         help: "like query, with the rows as CSV",
     },
     FileDef {
         number: 4,
         name: Format::Json.file_name(),
-        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Json), Some(Operation::Read)),
+        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Json), Some(Permission::Read)),
         readers: Readers::USERS,
         help: "like query, with the rows as a JSON array",
     },

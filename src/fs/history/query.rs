@@ -11,7 +11,7 @@ use crate::core::handles::{OpenContext, slice};
 use crate::core::table::RequestContext;
 use blixard_engine::storage::archive::{Archive, Query};
 use blixard_engine_state::rules::RULES_HISTORY;
-use blixard_engine_state::{AccessTarget, Operation};
+use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal, attrs};
 use blixard_util::blocking;
@@ -163,7 +163,7 @@ fn row_filter(open: &OpenContext) -> Result<Option<String>, Refusal> {
     if state.users.named(user).is_none() {
         return Err(Refusal::denied(format!("no permission to query the history: user '{user}' has no account")));
     }
-    let is_admin = state.may(user, AccessTarget::Cluster, Operation::Administer);
+    let is_admin = state.may(user, AccessTarget::Cluster, Permission::Administer);
     Ok((!is_admin).then(|| user.clone()))
 }
 

@@ -8,7 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Verb, VerbAction};
-use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Operation};
+use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Permission};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -35,13 +35,13 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "events",
-        content: FileContent::Stream(events::open_all_hooks, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all_hooks, Some(Permission::Read)),
         readers: Readers::ANYONE,
         help: "live events of all hooks; write from=SEQ to resume",
     },
 ];
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command: attrs::new, usage: attrs::usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {
@@ -75,7 +75,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 5,
         name: "events",
-        content: FileContent::Stream(events::open_hook, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_hook, Some(Permission::Read)),
         readers: Readers::ANYONE,
         help: "live events of the hook itself; write from=SEQ to resume",
     },

@@ -4,7 +4,7 @@
 use crate::core::table::RequestContext;
 use blixard_engine_agent::message_id;
 use blixard_engine_state::hook::{Content, Hook, HookChanges};
-use blixard_engine_state::{AccessTarget, HookId, Operation, RaftId};
+use blixard_engine_state::{AccessTarget, HookId, Permission, RaftId};
 use blixard_fs_tree::gone;
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
@@ -17,7 +17,7 @@ fn hook_of<'a>(request: &RequestContext<'a>) -> Result<&'a Hook, Refusal> {
 
 /// The text, if the caller may control the hook.
 fn private<'t>(request: &RequestContext<'_>, hook: &Hook, text: &'t str) -> Option<&'t str> {
-    request.state.may(&request.caller.user, AccessTarget::Hook(hook.id), Operation::Control).then_some(text)
+    request.state.may(&request.caller.user, AccessTarget::Hook(hook.id), Permission::Control).then_some(text)
 }
 
 fn error<'h>(request: &RequestContext<'_>, hook: &'h Hook) -> Option<&'h str> {

@@ -5,11 +5,11 @@ use crate::core::verbs::Attributes;
 use blixard_engine_agent::{catalogue, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::image::{ImageSource, ImportRequest};
-use blixard_engine_state::{Command, Firmware, Operation, State, VmId};
+use blixard_engine_state::{Command, Firmware, Permission, State, VmId};
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, size};
 
-pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command, usage };
+pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
 /// The attributes that the file accepts.
 pub(crate) fn attribute_docs() -> [AttributeDoc; 8] {

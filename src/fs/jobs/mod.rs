@@ -20,7 +20,7 @@ use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_adapters::OutputStream;
-use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Operation};
+use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Permission};
 use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -48,7 +48,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "events",
-        content: FileContent::Stream(events::open_all_jobs, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all_jobs, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::ADMINS),
         help: "live events of all jobs; write from=SEQ to resume",
     },
@@ -62,7 +62,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "ctl",
-        content: FileContent::Stream(routes::open, Some(Operation::Read)),
+        content: FileContent::Stream(routes::open, Some(Permission::Read)),
         readers: Readers::USERS,
         help: "write `explain` and attributes, then read where such a job would be routed",
     },
@@ -76,13 +76,13 @@ static FILES: &[FileDef] = &[
 ];
 
 static ROUTES: ReplaceableFile = ReplaceableFile {
-    right: Operation::Administer,
+    right: Permission::Administer,
     text: |state| state.routes.text().to_owned(),
     normalize: route_text::normalize,
     command: |text, add| Command::Routes { text, add },
 };
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command: attrs::new, usage: attrs::usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {
@@ -123,7 +123,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "events",
-        content: FileContent::Stream(events::open_job, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_job, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::OWNER),
         help: "its past events, then live ones",
     },
@@ -137,7 +137,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 8,
         name: "in",
-        content: FileContent::Stream(input::open, Some(Operation::Control)),
+        content: FileContent::Stream(input::open, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "its stdin; closing the file ends the input",
     },

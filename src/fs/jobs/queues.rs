@@ -5,7 +5,7 @@ use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_state::queue::settings::SETTABLE;
-use blixard_engine_state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
+use blixard_engine_state::{Command, ObjectKind, Permission, QueueChanges, QueueVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::{Attr, Refusal, columns::Table, name, time::rfc3339};
 
@@ -26,7 +26,7 @@ static FILES: &[FileDef] = &[
     },
 ];
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {

@@ -19,7 +19,7 @@ use super::{forward, usage};
 use blixard_engine::storage::archive::Archive;
 use blixard_engine_state::vm::constraints::parse_labels;
 use blixard_engine_state::{
-    Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation, Vm,
+    Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Permission, Vm,
 };
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::columns::Table;
@@ -39,7 +39,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 2,
         name: "new",
-        content: FileContent::Stream(invitations::open, Some(Operation::Administer)),
+        content: FileContent::Stream(invitations::open, Some(Permission::Administer)),
         readers: Readers::ANYONE,
         help: "write an invitation, read the token that lets one host join",
     },
@@ -63,7 +63,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: "events",
-        content: FileContent::Stream(events::open_node, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_node, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its past events, then live ones",
     },

@@ -8,7 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use blixard_engine_state::{Command, KeyVerb, ObjectKind, Operation, SecretId, SecretVerb, State};
+use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, SecretVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::{Attr, Refusal};
 
@@ -37,7 +37,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "events",
-        content: FileContent::Stream(events::open_all_secrets, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all_secrets, Some(Permission::Read)),
         readers: Readers::ANYONE,
         help: "live events of all secrets and of the cluster key; write from=SEQ to resume",
     },
@@ -57,7 +57,7 @@ static FILES: &[FileDef] = &[
     },
 ];
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {

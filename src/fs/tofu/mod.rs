@@ -21,7 +21,7 @@ use super::core::handles::FixedText;
 use super::core::qid::kind;
 use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
 use blixard_engine_state::tofu::TofuVerb;
-use blixard_engine_state::{ObjectKind, Operation, WorkspaceId};
+use blixard_engine_state::{ObjectKind, Permission, WorkspaceId};
 use std::sync::Arc;
 
 /// A read-only text for those who may read the workspace's state.
@@ -46,7 +46,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 2,
         name: "new",
-        content: FileContent::New(&CloneFile { right: Operation::Create, command: verbs::new, usage: verbs::usage }),
+        content: FileContent::New(&CloneFile { right: Permission::Create, command: verbs::new, usage: verbs::usage }),
         readers: Readers::ANYONE,
         help: "write name=NAME to create a workspace",
     },

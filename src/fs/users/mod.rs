@@ -7,7 +7,7 @@ use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_state::{
-    Command, ObjectKind, Operation, QuotaChanges, QuotaResource, Role, State, User, UserId, VmId,
+    Command, ObjectKind, Permission, QuotaChanges, QuotaResource, Role, State, User, UserId, VmId,
 };
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, size, time::rfc3339};
@@ -34,7 +34,7 @@ static FILES: &[FileDef] = &[
     },
 ];
 
-static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {
@@ -61,7 +61,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "tokens",
-        content: FileContent::Stream(tokens::open, Some(Operation::Administer)),
+        content: FileContent::Stream(tokens::open, Some(Permission::Administer)),
         readers: Readers::ADMINS,
         help: "the user's tokens for HTTP; write `issue` or `revoke token=ID`",
     },

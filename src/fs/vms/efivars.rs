@@ -8,6 +8,7 @@ use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
 use blixard_engine_state::VmId;
+use blixard_engine_state::operation::check_replaceable;
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_text::{Refusal, size};
 use bytes::Bytes;
@@ -65,7 +66,7 @@ async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
     // Another node may have forwarded this write right after it changed the VM.
     open.server.engine().sync().await?;
     let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
-    vm.check_disk_writable()?;
+    check_replaceable(&open.server.state(), &vm)?;
     let disks = open.server.host().disks();
     match disks.filter(|_| vm.boot.is_some() && vm.disk_node() == Some(open.server.node())) {
         Some(disks) => disks.replace_uefi_vars(id, store).await,

@@ -49,7 +49,7 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode, opener: Opener)
 }
 
 fn migration_epoch(state: &State, vm: u64) -> u64 {
-    state.vms.get(VmId(vm)).map_or(0, |vm| vm.migration_epoch)
+    state.vms.get(VmId(vm)).map_or(0, |vm| vm.run.migration_epoch)
 }
 
 impl FollowingStream {
@@ -94,7 +94,7 @@ impl FollowingStream {
 
     async fn has_migrated_since(&self, epoch: u64) -> bool {
         let (server, vm) = (&self.open.server, self.open.object);
-        if server.state().vms.get(VmId(vm)).is_some_and(|vm| vm.migration.is_some()) {
+        if server.state().vms.get(VmId(vm)).is_some_and(|vm| vm.operations.migration().is_some()) {
             // The source may have learned of the switch-over first. Without a quorum, the local state has to do.
             let _synced = server.engine().sync().await;
         }

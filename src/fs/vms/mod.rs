@@ -22,7 +22,7 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
-use blixard_engine_state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
+use blixard_engine_state::{Command, Conditions, ObjectKind, Permission, VmId, VmVerb};
 use blixard_text::{Refusal, duration};
 
 static FILES: &[FileDef] = &[
@@ -50,14 +50,14 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "events",
-        content: FileContent::Stream(events::open_all_vms, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all_vms, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "live events of all VMs; write from=SEQ to resume",
     },
 ];
 
 static CLONE_FILE: CloneFile = CloneFile {
-    right: Operation::Create,
+    right: Permission::Create,
     command: |request, attrs, mode| publish::checked(request, attrs::new(request, attrs, mode)?),
     usage: attrs::usage,
 };
@@ -101,7 +101,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "events",
-        content: FileContent::Stream(events::open_vm, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_vm, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its past events, then live ones",
     },
@@ -115,7 +115,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 8,
         name: "console",
-        content: FileContent::Stream(console::open, Some(Operation::Control)),
+        content: FileContent::Stream(console::open, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "the serial console: read and write",
     },

@@ -9,6 +9,7 @@ use blixard_fs_tree::gone;
 use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 use std::borrow::Cow;
+use std::sync::Arc;
 
 /// The VM that the request refers to.
 pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
@@ -18,7 +19,7 @@ pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal>
 /// The VM and the snapshot that a request for a file in `snapshots/NAME` refers to.
 pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
     let vm = vm(request)?;
-    Ok((vm, numbered_snapshot(&vm.snapshots, request.member).ok_or_else(gone)?))
+    Ok((vm, numbered_snapshot(&vm.volume.snapshots, request.member).ok_or_else(gone)?))
 }
 
 pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&Snapshot> {
@@ -39,25 +40,25 @@ fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
 
 /// The source node of a disk move in progress.
 fn disk_from<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
-    vm.disk_move.and_then(|disk| state.nodes.get(disk.from)).map(|node| node.name.as_str())
+    vm.operations.disk_move().and_then(|disk| state.nodes.get(disk.from)).map(|node| node.name.as_str())
 }
 
-fn disk_write_error(vm: &Vm) -> Option<&str> {
-    vm.disk_write.as_ref().map(|write| &*write.error).filter(|error| !error.is_empty())
+fn disk_write_error(vm: &Vm) -> Option<Arc<str>> {
+    vm.operations.disk_write().map(|write| write.error).filter(|error| !error.is_empty())
 }
 
 fn machine_type(vm: &Vm) -> Option<&str> {
-    vm.hardware.as_ref().map(|hardware| hardware.machine_type.as_str())
+    vm.run.hardware.as_ref().map(|hardware| hardware.machine_type.as_str())
 }
 
 /// The model that the guest has, or else the one that is set for its next start.
 fn cpu_model(vm: &Vm) -> Option<&str> {
-    let running = vm.hardware.as_ref().filter(|_| vm.is_active());
+    let running = vm.run.hardware.as_ref().filter(|_| vm.is_active());
     running.map(|hardware| hardware.cpu_model.as_str()).or(vm.effective_spec().cpu_model.as_deref())
 }
 
 fn storage(vm: &Vm) -> Option<&'static str> {
-    vm.shared_storage.is_some().then_some("shared")
+    vm.volume.shared_storage.is_some().then_some("shared")
 }
 
 fn port_list(ports: &[impl ToString]) -> Option<String> {
@@ -76,7 +77,7 @@ pub(super) fn health_action(vm: &Vm) -> Option<String> {
 pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let vm = vm(request)?;
     let current = vm.effective_spec();
-    let guest = if vm.guest_ready { "ready" } else { "silent" };
+    let guest = if vm.run.guest_ready { "ready" } else { "silent" };
     // They may quote the user data.
     let cloud_init_errors =
         vm.cloud_init_shown().map(|report| &report.errors).filter(|_| request.reader().sees_data_of(&vm.owner));
@@ -89,19 +90,19 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("node", node_name(request.state, vm))
         .optional_line(
             "moving-to",
-            vm.reserved.and_then(|id| request.state.nodes.get(id)).map(|node| node.name.as_str()),
+            vm.operations.reserved().and_then(|id| request.state.nodes.get(id)).map(|node| node.name.as_str()),
         );
     let text = migration::add_status_lines(text, request.state, vm)
         .optional_line("disk-from", disk_from(request.state, vm))
-        .optional_line("disk-trouble", vm.disk_copy_error.as_deref())
-        .optional_line("disk-write", vm.disk_write.as_ref().map(|write| write.status))
+        .optional_line("disk-trouble", vm.operations.disk_copy_error())
+        .optional_line("disk-write", vm.operations.disk_write().as_ref().map(|write| write.status))
         .optional_line("disk-write-error", disk_write_error(vm))
         .optional_line("disk-job", vm.disk_job_text())
-        .optional_line("disk-job-error", vm.disk_job_error.as_deref())
+        .optional_line("disk-job-error", vm.operations.last.disk_job_error.as_deref())
         .optional_line("why", vm.placement_reason.as_deref())
-        .optional_line("pid", vm.pid)
+        .optional_line("pid", vm.run.pid)
         .optional_line("ip", vm.ip)
-        .optional_line("started", vm.started.map(|at| rfc3339(at.millis())))
+        .optional_line("started", vm.run.started.map(|at| rfc3339(at.millis())))
         .optional_line("guest", vm.is_active().then_some(guest))
         .optional_line("health", vm.health())
         .optional_line("health-action", health_action(vm))
@@ -120,7 +121,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("next-start", current.pending_changes(&vm.spec))
         .optional_line("disk", current.disk_bytes.map(size::print))
         .optional_line("storage", storage(vm))
-        .optional_line("snapshots", Some(vm.snapshots.len()).filter(|count| *count > 0))
+        .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
         .line("pool", vm.spec.pool())
         .optional_line("publish", port_list(&vm.spec.publish))
@@ -131,8 +132,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("owner", &vm.owner)
         .line("created", rfc3339(vm.created.millis()))
         .line("changed", rfc3339(vm.changed.millis()))
-        .optional_line("failures", Some(vm.failures).filter(|n| *n > 0))
-        .optional_line("retry", vm.retry_at_ms.map(rfc3339))
+        .optional_line("failures", Some(vm.retries.failures).filter(|n| *n > 0))
+        .optional_line("retry", vm.retries.due_ms.map(rfc3339))
         .optional_line("error", vm.error.as_deref());
     Ok(text.print())
 }
@@ -163,16 +164,16 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
         "state": vm.actual.to_string(),
         "desired": vm.desired.to_string(),
         "node": node_name(state, vm),
-        "moving_to": vm.reserved.and_then(|id| state.nodes.get(id)).map(|node| node.name.as_str()),
+        "moving_to": vm.operations.reserved().and_then(|id| state.nodes.get(id)).map(|node| node.name.as_str()),
         "disk_from": disk_from(state, vm),
-        "disk_trouble": vm.disk_copy_error.as_deref(),
-        "disk_write": vm.disk_write.as_ref().map(|write| write.status.to_string()),
+        "disk_trouble": vm.operations.disk_copy_error(),
+        "disk_write": vm.operations.disk_write().as_ref().map(|write| write.status.to_string()),
         "disk_write_error": disk_write_error(vm),
         "why": vm.placement_reason.as_deref(),
-        "pid": vm.pid,
+        "pid": vm.run.pid,
         "ip": vm.ip,
-        "started": vm.started.map(|at| rfc3339(at.millis())),
-        "guest_ready": vm.guest_ready,
+        "started": vm.run.started.map(|at| rfc3339(at.millis())),
+        "guest_ready": vm.run.guest_ready,
         "cloud_init": vm.cloud_init_shown().map(|report| report.status.to_string()),
         "image_sha256": vm.boot.as_ref().map(|image| &image.sha256),
         "machine": vm.is_active().then(|| running_spec_json(vm.effective_spec())),
@@ -181,8 +182,8 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
         "owner": vm.owner,
         "created": rfc3339(vm.created.millis()),
         "changed": rfc3339(vm.changed.millis()),
-        "failures": vm.failures,
-        "retry": vm.retry_at_ms.map(rfc3339),
+        "failures": vm.retries.failures,
+        "retry": vm.retries.due_ms.map(rfc3339),
         "error": vm.error.as_deref(),
     });
     // `json!` would copy the whole object.
@@ -197,12 +198,13 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
 
 /// The keys that a VM's `json` has only if there is something to show.
 fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Value)> {
-    let snapshots = (!vm.snapshots.is_empty()).then(|| vm.snapshots.iter().map(snapshot_json).collect::<Value>());
+    let snapshots =
+        (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
         ("snapshots", snapshots),
         ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),
-        ("disk_job_error", vm.disk_job_error.as_deref().map(Value::from)),
+        ("disk_job_error", vm.operations.last.disk_job_error.as_deref().map(Value::from)),
         ("machine_type", machine_type(vm).map(Value::from)),
         ("cpu_model", cpu_model(vm).map(Value::from)),
         ("storage", storage(vm).map(Value::from)),

@@ -55,7 +55,7 @@ static SNAPSHOT_FILES: &[FileDef] = &[
 fn visible<'a>(scope: &MemberScope<'a>) -> &'a [Snapshot] {
     let state: &'a State = scope.state;
     match state.vms.get(VmId(scope.object)) {
-        Some(vm) if !Reader::of(state, scope.caller).is_anonymous() => &vm.snapshots,
+        Some(vm) if !Reader::of(state, scope.caller).is_anonymous() => &vm.volume.snapshots,
         _ => &[],
     }
 }
@@ -97,7 +97,7 @@ fn fields(snapshot: &Snapshot) -> [String; 8] {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&FIELDS);
-    for snapshot in &render::vm(request)?.snapshots {
+    for snapshot in &render::vm(request)?.volume.snapshots {
         table.row(fields(snapshot));
     }
     Ok(table.print())

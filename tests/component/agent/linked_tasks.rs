@@ -35,7 +35,7 @@ async fn a_panic_in_a_linked_task_restarts_the_actor_and_spares_the_vm() {
     let mut fault = Some(Fault::Panic);
     fixture.host.set_rule(move |_, name| fault.take_if(|_| name == "guest"));
     let vm = start_cloud_vm(&fixture).await;
-    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.cloud_init.is_some()).await;
+    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.run.cloud_init.is_some()).await;
     assert_eq!((observed.actual, observed.generation, fixture.host.launches(vm.0)), (ActualState::Running, 1, 1));
     assert_eq!(count(&fixture, "vm").restarts, 1);
     let status = format!("{:?}", fixture.status());
@@ -61,7 +61,7 @@ async fn a_linked_task_ends_with_its_vm() {
     let before = tasks();
     fixture.host.set_rule(|_, name| (name == "guest").then_some(Fault::Hang));
     let vm = start_cloud_vm(&fixture).await;
-    fixture.wait_until(vm, "ready", |vm| vm.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready).await;
     advance(Duration::from_secs(1)).await;
     assert!(count(&fixture, "cloud-init").live > 0);
     fixture.send(vm, VmVerb::Kill).await.unwrap();

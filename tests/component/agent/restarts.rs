@@ -161,7 +161,10 @@ impl Scenario {
                 "{context}: launched without a reason: {vm:?}"
             );
             let error = vm.error.as_deref().filter(|error| !error.starts_with("killed after the grace period"));
-            assert!(self.crashes || (vm.failures == 0 && error.is_none()), "{context}: unexpected failure: {vm:?}");
+            assert!(
+                self.crashes || (vm.retries.failures == 0 && error.is_none()),
+                "{context}: unexpected failure: {vm:?}"
+            );
         }
         // If a guest crashes before the agent has observed its start, the same generation is launched again.
         let violations = fixture

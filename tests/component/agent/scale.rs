@@ -29,7 +29,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     let new = (0..VMS).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
     fixture.engine.submit(root(), new).await.unwrap();
     send_to_all(&fixture, VmVerb::Start, |state| {
-        state.vms.iter().all(|vm| vm.actual == ActualState::Running && vm.guest_ready)
+        state.vms.iter().all(|vm| vm.actual == ActualState::Running && vm.run.guest_ready)
     })
     .await;
     println!("running after {:?}", started.elapsed());

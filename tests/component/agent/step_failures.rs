@@ -158,7 +158,7 @@ async fn start_with_unwritable_files_fails_cleanly() {
     fixture.start(vm).await;
     let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
     assert!(observed.error.as_deref().unwrap().contains("the image 'tiny' is not on this node"));
-    assert_eq!(observed.retry_at_ms, None);
+    assert_eq!(observed.retries.due_ms, None);
     std::fs::rename(&moved, &image).unwrap();
     recover_and_delete(&fixture, vm, true, "image missing").await;
 }

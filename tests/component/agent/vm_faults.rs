@@ -19,7 +19,7 @@ fn spec_with_restart(restart: RestartPolicy) -> VmSpec {
 async fn start_vm(fixture: &Fixture, spec: VmSpec) -> VmId {
     let vm = fixture.new_vm(spec).await;
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready).await;
     vm
 }
 
@@ -48,26 +48,29 @@ async fn crash_loop_backs_off_and_gives_up() {
     for failures in 1..FAILURES_MAX {
         crash(&fixture, vm);
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
-        assert_eq!((observed.failures, observed.error.as_deref().unwrap().contains("panicked")), (failures, true));
+        assert_eq!(
+            (observed.retries.failures, observed.error.as_deref().unwrap().contains("panicked")),
+            (failures, true)
+        );
         let pause_ms = (RETRY_FIRST_MS << (failures - 1)).min(RETRY_MAX_MS);
-        let again = fixture.wait_until(vm, "ready after the restart", |vm| vm.guest_ready);
+        let again = fixture.wait_until(vm, "ready after the restart", |vm| vm.run.guest_ready);
         assert_duration(again, Duration::from_millis(pause_ms), &format!("after {failures} failures")).await;
     }
     crash(&fixture, vm);
     let observed =
         fixture.wait_until(vm, "permanently failed", |vm| vm.is_settled() && vm.actual == ActualState::Failed).await;
-    assert_eq!((observed.failures, observed.desired), (FAILURES_MAX, DesiredState::Running));
+    assert_eq!((observed.retries.failures, observed.desired), (FAILURES_MAX, DesiredState::Running));
     advance(Duration::from_secs(3600)).await;
     assert_eq!(fixture.host.launches(vm.0), usize::try_from(FAILURES_MAX).unwrap());
     assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
     // A manual start resets the failure count, and so does a long stable run.
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.guest_ready && vm.failures == 0).await;
+    fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready && vm.retries.failures == 0).await;
     crash(&fixture, vm);
-    fixture.wait_until(vm, "ready", |vm| vm.guest_ready && vm.failures == 1).await;
+    fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready && vm.retries.failures == 1).await;
     advance(Duration::from_millis(STABLE_UPTIME_MS)).await;
     crash(&fixture, vm);
-    assert_eq!(fixture.wait_for_state(vm, ActualState::Failed).await.failures, 1);
+    assert_eq!(fixture.wait_for_state(vm, ActualState::Failed).await.retries.failures, 1);
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }
 
@@ -161,7 +164,7 @@ async fn hung_launch_times_out_and_can_be_stopped() {
         advance(Duration::from_secs(1)).await;
         fixture.host.heal();
         fixture.send(vm, VmVerb::Restart).await.unwrap();
-        assert_duration(fixture.wait_until(vm, "ready", |vm| vm.guest_ready), Duration::ZERO, "a restart").await;
+        assert_duration(fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready), Duration::ZERO, "a restart").await;
         assert_eq!(fixture.host.run_dirs(vm.0).len(), 1);
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
@@ -180,7 +183,7 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0), "{of}");
         // Both ways fail.
         fixture.start(vm).await;
-        fixture.wait_until(vm, "ready", |vm| vm.guest_ready).await;
+        fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready).await;
         fixture.host.set_rule(move |_, name| match name {
             "kill" => Some(fault),
             "power down" => Some(Fault::FalseSuccess),
@@ -196,7 +199,7 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         advance(Duration::from_secs(3600)).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.vm(vm).actual), (1, ActualState::Stopping), "{of}");
         fixture.host.heal();
-        fixture.wait_until(vm, "ready", |vm| vm.guest_ready && vm.actual == ActualState::Running).await;
+        fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready && vm.actual == ActualState::Running).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.leftovers().len()), (1, 0), "{of}");
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
@@ -220,7 +223,7 @@ async fn failed_pause_is_retried_and_the_vm_survives() {
         fixture.send(vm, VmVerb::Resume).await.unwrap();
         let observed = fixture.wait_until(vm, "free of errors", |vm| vm.error.is_none()).await;
         assert_eq!(observed.actual, ActualState::Running, "{of}");
-        assert!(!fixture.host.is_paused(observed.pid.unwrap()), "{of}");
+        assert!(!fixture.host.is_paused(observed.run.pid.unwrap()), "{of}");
         fixture.send(vm, VmVerb::Pause).await.unwrap();
         fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
         fixture.host.heal();

@@ -11,8 +11,8 @@ async fn report(cluster: &Cluster, report: VmReport) {
 }
 
 async fn end_job(cluster: &Cluster, outcome: DiskJobOutcome) {
-    let job = cluster.engine.state().vms.get(VmId(1)).unwrap().disk_job.unwrap();
-    report(cluster, VmReport::DiskJob { job, outcome }).await;
+    let job = cluster.engine.state().vms.get(VmId(1)).unwrap().operations.disk_job().unwrap();
+    report(cluster, VmReport::DiskJob { operation: None, job, outcome }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ pub async fn act(client: &mut SimClient) {
         38..50 => send(client, "migrate", is_running).await,
         50..66 => send(client, &format!("migrate node={node}"), is_running).await,
         66..68 => send(client, "migrate bandwidth=1M", is_running).await,
-        68..71 => send(client, "migrate-cancel", |vm| vm.migration.is_some()).await,
+        68..71 => send(client, "migrate-cancel", |vm| vm.operations.migration().is_some()).await,
         71..73 => send(client, "snapshot", |vm| !vm.is_diskless()).await,
         73..83 => client.send_vm_verb().await,
         83..91 => client.send_node_verb().await,

@@ -50,7 +50,7 @@ fn pending(world: &World) -> BTreeMap<(VmId, u64), Parties> {
         (host, world.vms().of_vm(host, vm.0).map(|process| process.stage()))
     };
     let reference = world.reference();
-    let migrations = reference.state.vms.iter().filter_map(|vm| Some((vm.id, vm.node?, vm.migration?)));
+    let migrations = reference.state.vms.iter().filter_map(|vm| Some((vm.id, vm.node?, vm.operations.migration()?)));
     migrations.map(|(vm, source, to)| ((vm, to.id), [party(vm, source), party(vm, to.target)])).collect()
 }
 

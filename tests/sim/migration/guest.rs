@@ -60,6 +60,6 @@ fn is_wanted(world: &World, process: &VmProcess) -> bool {
     let identity = (Some(id_of(process.host)), process.generation, process.migration_epoch);
     world.reference().state.vms.get(VmId(process.vm)).is_some_and(|vm| {
         matches!(vm.actual, ActualState::Running | ActualState::Paused)
-            && (vm.node, vm.generation, vm.migration_epoch) == identity
+            && (vm.node, vm.generation, vm.run.migration_epoch) == identity
     })
 }

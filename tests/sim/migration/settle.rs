@@ -14,14 +14,14 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let is_kept = |key: &DiskKey| match key.storage {
         Storage::Host(host) if !members.contains(&host) => true,
         // Once a disk was lost with its node, agents keep any other copy for the operator.
-        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| vm.disk.since != 0 || DiskKey::of(vm) == Some(*key)),
+        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| vm.volume.id.since != 0 || DiskKey::of(vm) == Some(*key)),
     };
     if let Some(key) = world.disks().keys().find(|key| !is_kept(key)) {
         return Some(format!("a copy of the disk of vm {} remains on {}", key.vm, key.storage));
     }
     state.vms.iter().find_map(|vm| {
-        if vm.migration.is_some() {
-            return Some(format!("vm {} is still migrating: {:?}", vm.id, vm.migration));
+        if vm.operations.migration().is_some() {
+            return Some(format!("vm {} is still migrating: {:?}", vm.id, vm.operations.migration()));
         }
         if !world.disks().is_current(vm) {
             return Some(format!("the disk of vm {} lacks its last write", vm.id));
@@ -41,6 +41,6 @@ fn unsettled_on(simulation: &Simulation, vm: &Vm, host: usize) -> Option<String>
         ActualState::Paused => !process.is_executing(),
         _ => process.is_executing() && process.stage() == Stage::Live,
     };
-    (!is_settled || vm.pid != Some(process.record.pid))
-        .then(|| format!("{process} should be {} as pid {:?}: {:?}", vm.actual, vm.pid, *process.status.borrow()))
+    (!is_settled || vm.run.pid != Some(process.record.pid))
+        .then(|| format!("{process} should be {} as pid {:?}: {:?}", vm.actual, vm.run.pid, *process.status.borrow()))
 }

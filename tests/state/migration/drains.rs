@@ -62,7 +62,7 @@ fn a_drain_does_not_wait_for_an_incoming_or_a_limited_migration() {
     source.verb(vm, VmVerb::Migrate { node: Some("gamma".to_owned()), bandwidth: Some(1 << 20) }).unwrap();
     let mut target = source.clone();
     tell_node(&mut source, BETA, NodeVerb::Drain);
-    assert_eq!(source.expect_vm(vm).migration.unwrap().bandwidth, None);
+    assert_eq!(source.expect_vm(vm).operations.migration().unwrap().bandwidth, None);
     tell_node(&mut target, GAMMA, NodeVerb::Drain);
     assert_eq!(target.state.nodes.get(NodeId(GAMMA)).unwrap().schedule, NodeScheduleState::Drained);
     assert!(target.expect_vm(vm).is_settled());

@@ -10,11 +10,13 @@ fn migrating() -> (Cluster, u64) {
     let mut cluster = four_nodes();
     run_on_beta(&mut cluster, with_disk());
     cluster.verb(1, VmVerb::Snapshot { name: Some("a".to_owned()), origin: SnapshotOrigin::User }).unwrap();
-    let (job, outcome) =
-        (cluster.expect_vm(1).disk_job.unwrap(), DiskJobOutcome::Done { stored_bytes: 1, was_frozen: true });
-    node_report(&mut cluster, 1, VmReport::DiskJob { job, outcome }).unwrap();
+    let (job, outcome) = (
+        cluster.expect_vm(1).operations.disk_job().unwrap(),
+        DiskJobOutcome::Done { stored_bytes: 1, was_frozen: true },
+    );
+    node_report(&mut cluster, 1, VmReport::DiskJob { operation: None, job, outcome }).unwrap();
     cluster.verb(1, migrate("gamma")).unwrap();
-    let id = cluster.expect_vm(1).migration.unwrap().id;
+    let id = cluster.expect_vm(1).operations.migration().unwrap().id;
     (cluster, id)
 }
 
@@ -26,12 +28,15 @@ fn the_switch_over_moves_the_vm_its_disk_and_its_allocation() {
     let (progress, events) = (MigrationProgress { sent_bytes: 5, ..Default::default() }, cluster.events.len());
     report_from(&mut cluster, BETA, 1, id, MigrationReport::Progress(progress)).unwrap();
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.migration.unwrap().progress, vm.is_settled(), cluster.events.len()), (progress, false, events));
+    assert_eq!(
+        (vm.operations.migration().unwrap().progress, vm.is_settled(), cluster.events.len()),
+        (progress, false, events)
+    );
 
     target_reports(&mut cluster, 1, RECEIVED);
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.node, vm.pid, vm.generation, vm.is_settled()), (Some(NodeId(GAMMA)), Some(77), 1, true));
-    assert_eq!((vm.migration_epoch, vm.disk.copy, vm.snapshots.len()), (id, id, 1));
+    assert_eq!((vm.node, vm.run.pid, vm.generation, vm.is_settled()), (Some(NodeId(GAMMA)), Some(77), 1, true));
+    assert_eq!((vm.run.migration_epoch, vm.volume.id.copy, vm.volume.snapshots.len()), (id, id, 1));
     assert_eq!([BETA, GAMMA].map(|node| allocated(&cluster, node)), [(0, 0), needed]);
     assert_eq!(report_from(&mut cluster, BETA, 1, id, failure()).unwrap(), [Reply::Unchanged]);
     let exit = Command::VmReport { vm: VmId(1), generation: 1, report: VmReport::Ended };
@@ -60,12 +65,12 @@ fn every_other_end_has_an_event_and_excludes_the_switch_over() {
             let _ignored = report_from(&mut cluster, GAMMA, 1, id, RECEIVED);
             let vm = cluster.expect_vm(1);
             assert_eq!(
-                (vm.node, vm.migration, allocated(&cluster, GAMMA)),
+                (vm.node, vm.operations.migration(), allocated(&cluster, GAMMA)),
                 (Some(NodeId(BETA)), None, (0, 0)),
                 "{index}"
             );
             let events = cluster.events.iter().filter(|event| matches!(event.kind, EventKind::MigrationFailed(_)));
-            assert_eq!((events.count(), vm.migration_error.is_some()), (1, true), "{index}");
+            assert_eq!((events.count(), vm.operations.last.migration_error.is_some()), (1, true), "{index}");
         }
     }
 }
@@ -79,7 +84,7 @@ fn only_the_target_of_the_current_migration_switches_over() {
     cluster.verb(1, VmVerb::MigrateCancel).unwrap();
     cluster.verb(1, migrate("gamma")).unwrap();
     assert_eq!(report_from(&mut cluster, GAMMA, 1, first, RECEIVED).unwrap(), [Reply::Unchanged]);
-    assert_eq!((node_of(&cluster, 1), &cluster.expect_vm(1).migration_error), (Some(BETA), &None));
+    assert_eq!((node_of(&cluster, 1), &cluster.expect_vm(1).operations.last.migration_error), (Some(BETA), &None));
 }
 
 #[test]

@@ -21,7 +21,7 @@ const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::
 
 fn platform() -> Platform {
     let (machine_types, cpu_models) = (vec!["q35-7".to_owned()], vec!["Nehalem".to_owned()]);
-    Platform { accelerator: "kvm".to_owned(), machine_types, cpu_models, shared_storage: None }
+    Platform { accelerator: "kvm".to_owned(), machine_types, cpu_models, shared_storage: None, shared_bytes: None }
 }
 
 fn hardware() -> VmReport {
@@ -83,7 +83,7 @@ fn report_from(cluster: &mut Cluster, node: u64, vm: u64, id: u64, report: Migra
 
 /// Submits a report from the target of the VM's migration.
 fn target_reports(cluster: &mut Cluster, vm: u64, report: MigrationReport) {
-    let migration = cluster.expect_vm(vm).migration.unwrap();
+    let migration = cluster.expect_vm(vm).operations.migration().unwrap();
     report_from(cluster, migration.target.0, vm, migration.id, report).unwrap();
 }
 

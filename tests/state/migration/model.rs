@@ -66,14 +66,16 @@ fn populated() -> Cluster {
 
 fn agent_step(cluster: &mut Cluster, id: u64) {
     let vm = cluster.expect_vm(id).clone();
-    let report = match (vm.actual, vm.disk_job, vm.disk_move) {
-        _ if vm.migration.is_some() => return target_reports(cluster, id, RECEIVED),
+    let report = match (vm.actual, vm.operations.disk_job(), vm.operations.disk_move()) {
+        _ if vm.operations.migration().is_some() => return target_reports(cluster, id, RECEIVED),
         (ActualState::Stopping, ..) => VmReport::Ended,
         (ActualState::Deleting, ..) => VmReport::Removed,
         (_, _, Some(disk)) => VmReport::DiskHere { copy: disk.copy },
-        (_, Some(job), _) => {
-            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { stored_bytes: 1, was_frozen: false } }
-        }
+        (_, Some(job), _) => VmReport::DiskJob {
+            operation: None,
+            job,
+            outcome: DiskJobOutcome::Done { stored_bytes: 1, was_frozen: false },
+        },
         (ActualState::Starting, ..) => {
             node_report(cluster, id, hardware()).unwrap();
             VmReport::Started { pid: 7 }
@@ -95,7 +97,7 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
         Step::Agent(vm) if has_agent(vm) => agent_step(cluster, vm),
         Step::Crash(vm) if has_agent(vm) => drop(node_report(cluster, vm, crate::transitions::failed(true))),
         Step::Report { vm, node, age, report } if exists(node) && cluster.find_vm(vm).is_some() => {
-            let id = cluster.expect_vm(vm).migration.map_or(state.seq(), |migration| migration.id) - age;
+            let id = cluster.expect_vm(vm).operations.migration().map_or(state.seq(), |migration| migration.id) - age;
             drop(report_from(cluster, node, vm, id, report));
         }
         Step::Node(node, verb) => drop(cluster.submit(user("root"), node_verb(node, verb))),
@@ -112,7 +114,7 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
 /// A run changes its node and epoch exactly when the target of its pending migration reports `Received`.
 fn check_step(before: &State, step: &Step, after: &State) {
     for (old, new) in after.vms.iter().map(|new| (before.vms.get(new.id).unwrap(), new)) {
-        let switched = old.migration.filter(|migration| match step {
+        let switched = old.operations.migration().filter(|migration| match step {
             Step::Agent(vm) => *vm == old.id.0,
             Step::Report { vm, node, age: 0, report: MigrationReport::Received { .. } } => {
                 (*vm, *node) == (old.id.0, migration.target.0)
@@ -120,14 +122,17 @@ fn check_step(before: &State, step: &Step, after: &State) {
             _ => false,
         });
         if new.is_active() && new.generation == old.generation {
-            let expected = switched.map_or((old.node, old.migration_epoch), |done| (Some(done.target), done.id));
-            assert_eq!((new.node, new.migration_epoch), expected, "vm {}", new.id);
+            let expected = switched.map_or((old.node, old.run.migration_epoch), |done| (Some(done.target), done.id));
+            assert_eq!((new.node, new.run.migration_epoch), expected, "vm {}", new.id);
         }
-        assert_eq!(new.shared_storage, old.shared_storage);
-        assert!(new.shared_storage.is_none() || (new.node.is_some() && new.disk == old.disk), "{new:?}");
+        assert_eq!(new.volume.shared_storage, old.volume.shared_storage);
+        assert!(
+            new.volume.shared_storage.is_none() || (new.node.is_some() && new.volume.id == old.volume.id),
+            "{new:?}"
+        );
     }
     // The reservation of a stop and start follows `set memory=` unchecked. The start checks it.
-    for node in after.nodes.iter().filter(|node| after.vms.iter().all(|vm| vm.reserved != Some(node.id))) {
+    for node in after.nodes.iter().filter(|node| after.vms.iter().all(|vm| vm.operations.reserved() != Some(node.id))) {
         assert!(after.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes, "{}", node.name);
     }
 }

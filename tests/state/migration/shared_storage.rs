@@ -17,8 +17,8 @@ fn running(ha: HaPolicy) -> Cluster {
 #[track_caller]
 fn assert_taken_over(cluster: &Cluster, before: &Cluster, state: ActualState) {
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.node, vm.actual, vm.disk_move), (Some(NodeId(GAMMA)), state, None));
-    assert_eq!((vm.disk, allocated(cluster, GAMMA).1), (before.expect_vm(1).disk, 0));
+    assert_eq!((vm.node, vm.actual, vm.operations.disk_move()), (Some(NodeId(GAMMA)), state, None));
+    assert_eq!((vm.volume.id, allocated(cluster, GAMMA).1), (before.expect_vm(1).volume.id, 0));
 }
 
 #[test]
@@ -90,9 +90,9 @@ fn a_drain_ends_when_its_last_vm_leaves_without_freeing_anything() {
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
     expire_lease(&mut cluster, BETA);
     renew(&mut cluster, BETA);
-    if let Some(job) = cluster.expect_vm(1).disk_job {
+    if let Some(job) = cluster.expect_vm(1).operations.disk_job() {
         let outcome = DiskJobOutcome::Done { stored_bytes: 1, was_frozen: false };
-        node_report(&mut cluster, 1, VmReport::DiskJob { job, outcome }).unwrap();
+        node_report(&mut cluster, 1, VmReport::DiskJob { operation: None, job, outcome }).unwrap();
     }
     renew(&mut cluster, BETA);
     assert_eq!(node_of(&cluster, 1), Some(GAMMA));

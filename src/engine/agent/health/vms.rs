@@ -49,12 +49,12 @@ fn can_continue(old: &Vm, new: &Vm) -> bool {
 }
 
 fn has_booted_or_resumed(old: &Vm, new: &Vm) -> bool {
-    (old.generation, old.actual) != (new.generation, new.actual) || (old.guest_ready && !new.guest_ready)
+    (old.generation, old.actual) != (new.generation, new.actual) || (old.run.guest_ready && !new.run.guest_ready)
 }
 
 /// The grace period starts when the guest boots or resumes. A new policy or a new run of the daemon does not renew it.
 fn remaining_grace(state: &State, before: Option<&Vm>, vm: &Vm) -> Duration {
-    let started = vm.started.filter(|_| !before.is_some_and(|before| has_booted_or_resumed(before, vm)));
+    let started = vm.run.started.filter(|_| !before.is_some_and(|before| has_booted_or_resumed(before, vm)));
     let used_ms = started.map_or(0, |started| state.now().millis().saturating_sub(started.millis()));
     Duration::from_millis(vm.spec.health_policy().grace_ms.saturating_sub(used_ms))
 }

@@ -102,8 +102,9 @@ impl ImageStore {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
         // A VM with a shared disk may fail over to this node when the only other copy of its image is lost.
         let storage = state.nodes.get(self.node).and_then(|node| node.platform.shared_storage.as_ref());
-        let shared =
-            || storage.into_iter().flat_map(|_| state.vms.iter()).filter(|vm| vm.shared_storage.as_ref() == storage);
+        let shared = || {
+            storage.into_iter().flat_map(|_| state.vms.iter()).filter(|vm| vm.volume.shared_storage.as_ref() == storage)
+        };
         let vms = || state.vms.on_node(self.node).chain(state.vms.migrating_to(self.node)).chain(shared());
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),

@@ -55,12 +55,12 @@ fn describe(vm: &Vm) -> String {
 fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &HostProfile) {
     let (id, is_here) = (vm.id.0, vm.node == Some(node));
     let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
-    if vm.shared_storage.is_some() {
+    if vm.volume.shared_storage.is_some() {
         let name = shared_name(state, vm);
         (disk_dir, marker) = (format!("{SHARED}/vms/{name}"), format!("{SHARED}/disks/{name}"));
         expected.allow_owner(&[Kind::Disk], Owner::SharedDisk(id, vm.created.0));
     }
-    if vm.migration.is_some_and(|migration| migration.target == node) {
+    if vm.operations.migration().is_some_and(|migration| migration.target == node) {
         let kinds = [Kind::Process, Kind::Tap, Kind::Cgroup, Kind::Disk, Kind::Socket, Kind::Directory];
         expected.allow_owner(&kinds, Owner::Vm(id));
     }
@@ -96,7 +96,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
 
 /// Must the disk of this VM, which is on this node and not in transition, exist?
 fn has_disk(vm: &Vm, was_created: bool) -> bool {
-    let is_at_rest = vm.disk_move.is_none() && !vm.is_disk_being_written();
+    let is_at_rest = vm.operations.disk_move().is_none() && !vm.is_disk_being_written();
     vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || was_created)
 }
 

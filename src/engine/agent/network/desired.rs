@@ -89,7 +89,7 @@ impl DesiredNetwork {
     }
 
     fn is_incoming(&self, vm: &Vm) -> bool {
-        vm.migration.is_some_and(|migration| migration.target == self.node)
+        vm.operations.migration().is_some_and(|migration| migration.target == self.node)
     }
 
     /// A VM counts from before its process is created until that is gone.

@@ -258,7 +258,7 @@ fn check_late_ports(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError
     let state = shared.engine.state();
     let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
     let is_user_mode = shared.host.services == ServiceMode::UserMode;
-    let should_probe = match vm.node.zip(vm.migration) {
+    let should_probe = match vm.node.zip(vm.operations.migration()) {
         // A source on this machine holds the ports itself.
         Some((source, migration)) => overlay::are_apart(&state, migration.target, source),
         None => is_user_mode,

@@ -92,7 +92,11 @@ pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, h
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
 /// unless a user stops the VM.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
-    if vm.generation == generation || vm.actual == ActualState::Stopping { vm.stop_grace_ms } else { vm.spec.grace_ms }
+    if vm.generation == generation || vm.actual == ActualState::Stopping {
+        vm.run.stop_grace_ms
+    } else {
+        vm.spec.grace_ms
+    }
 }
 
 pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
@@ -128,7 +132,7 @@ pub(crate) fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 
 fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
     match vm.actual {
-        ActualState::Stopping => stop_step(stop_phase, vm.stop_grace_ms == 0),
+        ActualState::Stopping => stop_step(stop_phase, vm.run.stop_grace_ms == 0),
         // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
@@ -137,9 +141,9 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
             (DesiredState::Running, VcpuState::Paused, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
-            _ => match (vm.disk_job, vm.migration) {
+            _ => match (vm.operations.disk_job(), vm.operations.migration()) {
                 (_, Some(migration)) => VmStep::Send(migration),
-                (Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_))), _) => VmStep::DiskJob(job),
+                (Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_) | DiskJob::Revert(_))), _) => VmStep::DiskJob(job),
                 _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
             },
         },
@@ -153,7 +157,7 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
 }
 
 fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
-    match (vm.disk_job, vm.actual) {
+    match (vm.operations.disk_job(), vm.actual) {
         // The exit is reported first.
         (None, _) | (_, ActualState::Running | ActualState::Paused | ActualState::Stopping) => {}
         // A merge can be long, and continues in the running VM.
@@ -162,12 +166,12 @@ fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
     }
     match vm.actual {
         // The disk is needed for a start, and is also moved while the VM is stopped.
-        ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.disk_move.is_some() => {
+        ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.operations.disk_move().is_some() => {
             VmStep::FetchDisk
         }
         ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
         // The fence would prevent the start. Waiting for the lease does not count as a failure.
-        ActualState::Starting if vm.fenced && !has_lease => VmStep::AwaitLease,
+        ActualState::Starting if vm.run.fenced && !has_lease => VmStep::AwaitLease,
         ActualState::Starting => VmStep::Start,
         ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
             message: "its process is gone and no exit status was recorded: check the host's log, then start it"
@@ -176,7 +180,7 @@ fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
         }),
         ActualState::Stopping => VmStep::Report(VmReport::Ended),
         ActualState::Deleting => VmStep::Remove,
-        ActualState::Failed if vm.retry_at_ms.is_some() => VmStep::Retry,
+        ActualState::Failed if vm.retries.due_ms.is_some() => VmStep::Retry,
         ActualState::Defined | ActualState::Stopped | ActualState::Failed | ActualState::Waiting => VmStep::Finish,
     }
 }

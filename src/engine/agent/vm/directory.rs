@@ -57,7 +57,7 @@ impl DiskDir {
 
     /// Derives the paths without I/O. Use [`DiskDir::open`] before touching the files.
     pub(super) fn locate(shared: &AgentShared, vm: &Vm) -> Result<DiskDir, String> {
-        let Some(id) = &vm.shared_storage else { return Ok(DiskDir::local(shared, vm.id)) };
+        let Some(id) = &vm.volume.shared_storage else { return Ok(DiskDir::local(shared, vm.id)) };
         let storage = shared.shared_storage.as_ref().filter(|storage| storage.id() == *id).ok_or_else(|| {
             format!("its disk is on the shared storage {id}, which this node lacks: check [storage] shared")
         })?;

@@ -49,16 +49,25 @@ pub(crate) struct VmGoal {
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
         let is_ending = matches!(vm.actual, ActualState::Stopping | ActualState::Deleting);
-        let Vm { desired, generation, stop_grace_ms, node, disk_move: disk, disk_job, .. } = *vm;
-        let migration = vm.migration.map(|migration| migration.id);
-        VmGoal { desired, generation, stop_grace_ms, is_ending, node, disk, disk_job, migration }
+        let Vm { desired, generation, node, .. } = *vm;
+        let migration = vm.operations.migration().map(|migration| migration.id);
+        VmGoal {
+            desired,
+            generation,
+            stop_grace_ms: vm.run.stop_grace_ms,
+            is_ending,
+            node,
+            disk: vm.operations.disk_move(),
+            disk_job: vm.operations.disk_job(),
+            migration,
+        }
     }
 }
 
 /// Does an actor have anything to do or watch?
 fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
-    let is_retried = vm.actual == ActualState::Failed && vm.retry_at_ms.is_some();
-    let has_disk_work = vm.disk_move.is_some() || vm.disk_job.is_some();
+    let is_retried = vm.actual == ActualState::Failed && vm.retries.due_ms.is_some();
+    let has_disk_work = vm.operations.disk_move().is_some() || vm.operations.disk_job().is_some();
     let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || has_disk_work;
     needs && vm.node == Some(shared.options.node) || vm.migration_target() == Some(shared.options.node)
 }

@@ -12,8 +12,6 @@ use blixard_engine_host::{HostError, Network};
 use blixard_engine_hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
 use blixard_engine_state::{State, Vm};
 use blixard_ipam::Attachment;
-use blixard_text::hex;
-use sha2::{Digest, Sha256};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
@@ -127,23 +125,23 @@ pub(super) fn plan(
         pool: pool.id(),
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
         // The neighbour entry of a guest that is still on another node must keep leading there.
-        guest: vm.ip.filter(|_| vm.migration.is_none()),
+        guest: vm.ip.filter(|_| vm.operations.migration().is_none()),
         mtu: pool.mtu(),
         is_overlay: pool.attachment() == Attachment::Overlay,
         host_bridge: pool.settings().bridge().map(str::to_owned),
     });
-    let fence = vm.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
+    let fence = vm.run.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
     let machine = LaunchSpec {
         vm: vm.id.0,
         generation: vm.generation,
-        uuid: uuid(state.cluster().unwrap_or_default(), vm.id.0),
-        cpus: vm.spec.cpus,
-        memory_bytes: vm.spec.memory_bytes,
+        uuid: vm.uuid(state),
+        cpus: vm.effective_spec().cpus,
+        memory_bytes: vm.effective_spec().memory_bytes,
         boot: Boot::default(),
         machine_type: None,
         cpu: shared.hypervisor.cpu(vm.spec.cpu_model.as_deref()),
         is_incoming: false,
-        migration_epoch: vm.migration_epoch,
+        migration_epoch: vm.run.migration_epoch,
         cdrom: boot::cdrom_path(shared, state, vm)?,
         seed: None,
         disk: vm.spec.disk_bytes.map(|_| disk::path(shared, vm)).transpose().map_err(HypervisorError::Permanent)?,
@@ -154,7 +152,7 @@ pub(super) fn plan(
         cgroups: Vec::new(),
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
-    Ok(StartPlan { machine, vm: vm.clone(), network, seed: Seed::of(vm) })
+    Ok(StartPlan { machine, vm: vm.clone(), network, seed: Seed::of(state, vm) })
 }
 
 /// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.
@@ -165,19 +163,6 @@ pub(crate) fn mac(vm: u64) -> String {
 pub(crate) fn mac_bytes(vm: u64) -> [u8; 6] {
     let [.., a, b, c] = vm.to_be_bytes();
     [0x52, 0x54, 0, a, b, c]
-}
-
-/// A name-based version 8 UUID (RFC 9562). It is stable for a given VM of a given cluster.
-fn uuid(cluster: &str, vm: u64) -> String {
-    let hash: [u8; 32] =
-        Sha256::new().chain_update(cluster).chain_update([0]).chain_update(vm.to_be_bytes()).finalize().into();
-    let (mut id, _) = hash.split_first_chunk::<16>().map_or(([0; 16], [].as_slice()), |(id, rest)| (*id, rest));
-    let [.., version, _, variant, _, _, _, _, _, _, _] = &mut id;
-    *version = *version & 0x0f | 0x80;
-    *variant = *variant & 0x3f | 0x80;
-    let text = hex(id);
-    let part = |from: usize, to: usize| text.get(from..to).unwrap_or_default();
-    format!("{}-{}-{}-{}-{}", part(0, 8), part(8, 12), part(12, 16), part(16, 20), part(20, 32))
 }
 
 async fn create_run_dir(
@@ -226,12 +211,7 @@ async fn create_tap(
 #[cfg(test)]
 mod tests {
     #[test]
-    fn mac_and_uuid_are_stable() {
+    fn mac_is_stable() {
         assert_eq!(super::mac(0x01_02_03), "52:54:00:01:02:03");
-        let id = super::uuid("blixard", 7);
-        assert_eq!(id, super::uuid("blixard", 7));
-        assert_ne!(id, super::uuid("blixard", 8));
-        assert_eq!((id.len(), &id[14..15]), (36, "8"), "{id}");
-        assert!(["8", "9", "a", "b"].contains(&&id[19..20]), "{id}");
     }
 }

@@ -124,7 +124,10 @@ pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> 
     let of_vm = shared.records.vm_dir(vm);
     let current = shared.engine.state().vms.get(VmId(vm)).cloned();
     if let Some(vm) = &current {
-        if vm.shared_storage.is_some() && vm.actual == ActualState::Deleting && vm.node == Some(shared.options.node) {
+        if vm.volume.shared_storage.is_some()
+            && vm.actual == ActualState::Deleting
+            && vm.node == Some(shared.options.node)
+        {
             let removed = disk::remove_shared(shared, vm).await;
             removed.map_err(|reason| format!("its disk could not be removed; retrying: {reason}"))?;
         }

@@ -4,8 +4,8 @@
 //! transition has to remember the archive, however it ends an attempt or a run.
 
 use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
-use crate::context::Context;
-use crate::transaction::Transaction;
+use crate::machine::context::Context;
+use crate::machine::transaction::Transaction;
 use crate::{ActualState, Job, NodeId, Reply, State, Vm};
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl State {
 
     /// The row of the VM's current run, if it has one. With an outcome, the run ends now.
     fn run_record(&self, vm: &Arc<Vm>, outcome: Option<RunOutcome>) -> Option<ArchiveRecord> {
-        let (started, end) = (vm.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
+        let (started, end) = (vm.run.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
         let node = vm.node.and_then(|id| self.node_name(id));
         Some(ArchiveRecord::VmRun(VmRunRow { vm: vm.clone(), node, started, end }))
     }
@@ -64,7 +64,7 @@ pub(crate) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, ne
 
 /// Emits the row of a run that has started, ended, migrated or been renamed. `new` is None for a VM that was removed.
 pub(crate) fn archive_vm_change(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>, new: Option<&Arc<Vm>>) {
-    let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.started?)));
+    let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.run.started?)));
     let is_same_run = run(old) == run(new);
     if !tx.cx.keeps_history || is_same_run && old.map(|vm| (&vm.name, vm.node)) == new.map(|vm| (&vm.name, vm.node)) {
         return;

@@ -12,7 +12,7 @@ use super::hook::{HookChanges, HookVerb};
 use super::image::ImportReport;
 use super::rules::{
     RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
-    RULES_SNAPSHOTS, RULES_STORED_INPUT,
+    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUMES,
 };
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
@@ -332,6 +332,10 @@ pub enum Command {
     RecallMembers { array: JobId, members: Vec<serde_bytes::ByteBuf> },
     /// Replaces the submitting node's platform.
     NodePlatform(super::Platform),
+    /// Starts a backup or a restore.
+    OperationNew(super::OperationRequest),
+    /// Applies a ctl verb to an operation.
+    Operation { operation: super::OperationId, verb: super::OperationVerb },
 }
 
 impl Command {
@@ -349,6 +353,7 @@ impl Command {
                 | Command::Adapter { verb: AdapterVerb::Disable { .. }, .. }
                 | Command::Secret { verb: SecretVerb::Abort { .. } | SecretVerb::Delete, .. }
                 | Command::Hook { verb: HookVerb::Pause | HookVerb::Purge | HookVerb::Delete, .. }
+                | Command::Operation { .. }
                 | Command::ImageForget { .. }
                 | Command::PoolDelete { .. }
                 | Command::UserDelete { .. }
@@ -401,6 +406,8 @@ impl Command {
             | Command::Queue { .. }
             | Command::NodeHealth { .. }
             | Command::NodePlatform(_)
+            | Command::OperationNew(_)
+            | Command::Operation { .. }
             | Command::NodeAdapters { .. }
             | Command::Adapter { .. }
             | Command::Votes { .. }
@@ -445,6 +452,8 @@ impl Command {
             Command::UserChange { .. } => RULES_POSITIONAL,
             Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
+            Command::OperationNew(_) | Command::Operation { .. } => RULES_VOLUMES,
+            Command::NodePlatform(platform) if platform.shared_bytes.is_some() => RULES_VOLUMES,
             Command::NodePlatform(_) => RULES_MIGRATION,
             Command::NodeHealth { problems } => {
                 problems.iter().map(super::NodeProblem::since).fold(RULES_MONITORING, u8::max)

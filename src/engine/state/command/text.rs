@@ -1,5 +1,6 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
+use crate::OperationRequest;
 use crate::{
     AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb, VmId,
     VmReport, VmVerb,
@@ -28,6 +29,8 @@ impl fmt::Display for Command {
                 f.write_str("node health")?;
                 problems.iter().try_for_each(|problem| write!(f, " {}={}", problem.part, problem.state))
             }
+            Command::OperationNew(request) => write!(f, "operations/new {request}"),
+            Command::Operation { operation, verb } => write!(f, "operations/{operation} {verb}"),
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
                 f.write_str("vms/new")?;
@@ -240,6 +243,7 @@ impl fmt::Display for VmVerb {
             }
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
+            VmVerb::BlankDisk => f.write_str("blank-disk"),
             VmVerb::PlaceDisk => f.write_str("place-disk"),
             VmVerb::Clone { snapshot, name } => {
                 write!(f, "clone snapshot={}", quote(snapshot))?;
@@ -259,6 +263,25 @@ impl fmt::Display for VmVerb {
             VmVerb::Revert { name } => write!(f, "revert name={}", quote(name)),
             VmVerb::RemoveSnapshot { name } => write!(f, "remove-snapshot name={}", quote(name)),
         }
+    }
+}
+
+impl fmt::Display for OperationRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let saved = match self {
+            OperationRequest::Backup { vm } => return write!(f, "kind=backup vm={vm}"),
+            OperationRequest::RestoreDisk { saved, replace, .. } => {
+                write!(f, "kind=restore-disk replace={}", if *replace { "yes" } else { "no" })?;
+                saved
+            }
+            OperationRequest::RestoreVm { saved, spec } => {
+                write!(f, "kind=restore-vm image={}", quote(&spec.image))?;
+                saved
+            }
+        };
+        quoted_attr(f, "name", saved.name.as_deref())?;
+        quoted_attr(f, "owner", saved.owner.as_deref())?;
+        unquoted_attr(f, "identity", saved.identity)
     }
 }
 
@@ -317,10 +340,14 @@ impl fmt::Display for VmReport {
             VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Health { state, reason } => write!(f, "health state={state} why={}", quote(reason)),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
-            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { .. } } => write!(f, "disk-job-done {job}"),
-            VmReport::DiskJob { job, outcome: DiskJobOutcome::Failed(reason) } => {
+            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { .. }, .. } => write!(f, "disk-job-done {job}"),
+            VmReport::DiskJob { job, outcome: DiskJobOutcome::Failed(reason), .. } => {
                 write!(f, "disk-job-failed {job} why={}", quote(reason))
             }
+            VmReport::Irreversible { operation } => write!(f, "irreversible operation={operation}"),
+            VmReport::VolumeSearched { found, .. } => write!(f, "disk-searched found={}", found.is_some()),
+            VmReport::VolumeMissing { reason } => write!(f, "disk-missing why={}", quote(reason)),
+            VmReport::SnapshotsFound { snapshots } => write!(f, "snapshots-found count={}", snapshots.len()),
             VmReport::SnapshotDue { .. } => f.write_str("snapshot-due"),
             VmReport::Hardware(hardware) => write!(
                 f,

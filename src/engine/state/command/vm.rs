@@ -1,10 +1,13 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
-use crate::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS};
-use crate::{
-    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, HealthState, MigrationReport, SnapshotOrigin,
-    SpecChanges, VirtualHardware,
+use crate::rules::{
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_VOLUMES,
 };
+use crate::{
+    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, FoundSnapshot, FoundVolume, HealthState,
+    MigrationReport, OperationId, SnapshotOrigin, SpecChanges, VirtualHardware,
+};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -77,6 +80,8 @@ pub enum VmVerb {
         bandwidth: Option<u64>,
     },
     MigrateCancel,
+    /// Gives up a missing volume, so that the next start creates an empty one.
+    BlankDisk,
 }
 
 impl VmVerb {
@@ -91,6 +96,7 @@ impl VmVerb {
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
+            VmVerb::BlankDisk => RULES_VOLUMES,
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -170,7 +176,12 @@ pub enum VmReport {
     /// The VM is unhealthy, and its restart is due.
     RestartUnhealthy,
     /// A disk job has ended. It holds for any generation.
-    DiskJob { job: DiskJob, outcome: DiskJobOutcome },
+    DiskJob {
+        job: DiskJob,
+        outcome: DiskJobOutcome,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        operation: Option<OperationId>,
+    },
     /// The timer for a scheduled snapshot has expired.
     SnapshotDue {
         /// The deadline that the timer was set to. The report has no effect if the VM has another one by now.
@@ -180,6 +191,14 @@ pub enum VmReport {
     Hardware(VirtualHardware),
     /// It comes from the source or the target of the migration with this id.
     Migration { id: u64, report: MigrationReport },
+    /// The node with the volume asks to take an operation's first step that cannot be undone. ESTALE forbids it.
+    Irreversible { operation: OperationId },
+    /// Any node's answer in the search for a missing volume. It holds for any generation.
+    VolumeSearched { round: u64, found: Option<FoundVolume> },
+    /// A start has found that the volume's files are gone.
+    VolumeMissing { reason: String },
+    /// The volume has other snapshots than the state records. It has no effect during an operation.
+    SnapshotsFound { snapshots: Vec<FoundSnapshot> },
 }
 
 impl VmReport {
@@ -201,6 +220,11 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
+            VmReport::DiskJob { operation: Some(_), .. }
+            | VmReport::Irreversible { .. }
+            | VmReport::VolumeSearched { .. }
+            | VmReport::VolumeMissing { .. }
+            | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
             VmReport::Hardware(_) | VmReport::Migration { .. } => RULES_MIGRATION,
         }

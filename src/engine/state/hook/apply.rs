@@ -2,8 +2,8 @@
 
 use super::{Content, Failure, FailureAction, Hook, HookChanges, HookSpec, HookVerb, Spool};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::transaction::Transaction;
-use crate::{AccessTarget, EventKind, HookId, ObjectKind, Operation, Reply, Subject};
+use crate::machine::transaction::Transaction;
+use crate::{AccessTarget, EventKind, HookId, ObjectKind, Permission, Reply, Subject};
 use blixard_text::{Refusal, name};
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ fn changed_spec(tx: &Transaction<'_>, owner: &str, old: &HookSpec, changes: &Hoo
     new.check()?;
     // An admin allows one URL, not any that the owner may choose later.
     let is_allowed_already = old.allow_private && old.url == new.url;
-    let is_admin = tx.state.may(tx.user(), AccessTarget::Cluster, Operation::Administer);
+    let is_admin = tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer);
     if new.allow_private && !is_allowed_already && !is_admin {
         return Err(Refusal::denied(
             "no permission: only an admin can set allow-private=yes, or change the URL of a hook that has it",
@@ -71,7 +71,7 @@ pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -
     if verb.is_report() {
         tx.require_agent()?;
     } else {
-        tx.check_permission(AccessTarget::Hook(id), Operation::Control, format_args!("hook {id}"))?;
+        tx.check_permission(AccessTarget::Hook(id), Permission::Control, format_args!("hook {id}"))?;
         hook.epoch += 1;
     }
     let event = match verb {

@@ -1,7 +1,7 @@
 //! The invariants of hooks.
 
 use crate::State;
-use crate::check::check_all;
+use crate::support::check::check_all;
 
 pub(crate) fn check_hooks(state: &State) -> Result<(), String> {
     let hooks = &state.hooks;

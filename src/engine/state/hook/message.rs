@@ -1,7 +1,7 @@
 //! The messages in a spool, and how much of one a hook's owner may read.
 
 use super::pattern::EventType;
-use crate::{AccessTarget, Event, Operation, State, Subject};
+use crate::{AccessTarget, Event, Permission, State, Subject};
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl Content {
                 let is_hidden = matches!(event.subject, Subject::Job(_))
                     && state.settings().private
                     && *event.kind.without_message() != event.kind
-                    && !state.users.allows(user, AccessTarget::Cluster, owner.as_deref(), Operation::Control);
+                    && !state.users.allows(user, AccessTarget::Cluster, owner.as_deref(), Permission::Control);
                 if is_hidden { self.event_type().event.to_owned() } else { event.kind.to_string() }
             }
             Content::Gap(gap) => format!("{} events were dropped, because the spool was full", gap.count),

@@ -1,6 +1,6 @@
 //! The types of events as hooks name them, such as `vm.failed`, and the patterns that select them.
 
-use crate::{Event, EventKind, HealthState, Subject};
+use crate::{Event, EventKind, HealthState, OperationKind, Subject};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, unknown};
 use std::fmt;
@@ -12,7 +12,8 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
         "created set waiting starting running guest-ready guest-reset cloud-init healthy degraded unhealthy pausing \
          paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
-         reverting reverted cloned disk-job-failed migrating migrated migration-failed health-unknown deleting removed",
+         reverting reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank \
+         backup-done backup-failed restoring restore-done restore-failed health-unknown deleting removed",
     ),
     (
         "job",
@@ -136,6 +137,13 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::Migrating(_) => "migrating",
         EventKind::Migrated(_) => "migrated",
         EventKind::MigrationFailed(_) => "migration-failed",
+        EventKind::DiskFound(_) => "disk-found",
+        EventKind::DiskBlank => "disk-blank",
+        EventKind::Restoring => "restoring",
+        EventKind::OperationDone(OperationKind::Backup) => "backup-done",
+        EventKind::OperationFailed(OperationKind::Backup, _) => "backup-failed",
+        EventKind::OperationDone(_) => "restore-done",
+        EventKind::OperationFailed(..) => "restore-failed",
         EventKind::Unassigned => "unassigned",
         EventKind::Cordoned => "cordoned",
         EventKind::Draining => "draining",

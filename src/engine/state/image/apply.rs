@@ -2,9 +2,9 @@
 
 use super::import::{check_sha256, check_size};
 use super::{ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
+use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::transaction::Transaction;
-use crate::{AccessTarget, DiskImage, EventKind, Image, NodeId, Operation, Reply};
+use crate::{AccessTarget, DiskImage, EventKind, Image, NodeId, Permission, Reply};
 use blixard_text::{Refusal, name};
 use imbl::{OrdMap, OrdSet};
 
@@ -88,7 +88,7 @@ pub(crate) fn import_image(
         // The node would send requests from inside its own network on the user's behalf.
         tx.check_permission(
             AccessTarget::Cluster,
-            Operation::Administer,
+            Permission::Administer,
             "url= and mirror= (upload the file instead)",
         )?;
     }
@@ -118,8 +118,8 @@ pub(crate) fn import_image(
 fn importing_node(tx: &Transaction<'_>, source: &ImageSource) -> Result<NodeId, Refusal> {
     let ImageSource::Snapshot { vm: id, name } = source else { return Ok(tx.cx.node) };
     let vm = tx.state.vms.existing(*id)?;
-    tx.check_permission(AccessTarget::Vm(*id), Operation::Control, format_args!("vm {id}"))?;
-    vm.snapshot_to_copy(name).map(|(node, _)| node)
+    tx.check_permission(AccessTarget::Vm(*id), Permission::Control, format_args!("vm {id}"))?;
+    vm.snapshot_to_copy(tx.state, name).map(|(node, _)| node)
 }
 
 /// Checks the owner's quota for an import. It may replace a failed one, which may have had another owner.
@@ -163,10 +163,12 @@ fn check_replaceable(tx: &Transaction<'_>, image: &Image) -> Result<(), Refusal>
 /// Allows admins, and the owner of an imported image.
 pub(crate) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Result<(), Refusal> {
     match tx.state.images.named(image_name).filter(|image| image.import.is_some()) {
-        Some(image) => {
-            tx.check_permission(AccessTarget::Image(image.id), Operation::Control, format_args!("image '{image_name}'"))
-        }
-        None => tx.check_permission(AccessTarget::Cluster, Operation::Administer, "images"),
+        Some(image) => tx.check_permission(
+            AccessTarget::Image(image.id),
+            Permission::Control,
+            format_args!("image '{image_name}'"),
+        ),
+        None => tx.check_permission(AccessTarget::Cluster, Permission::Administer, "images"),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Replicas of imported images: which nodes have a copy, which need one, and the effect of removing a node.
 
 use super::ImportStatus;
-use crate::context::Context;
+use crate::machine::context::Context;
 use crate::{EventKind, Image, Images, Node, NodeId, NodeScheduleState, State, Vm};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;

@@ -1,7 +1,7 @@
 //! Invariants of images.
 
 use crate::State;
-use crate::check::check_all;
+use crate::support::check::check_all;
 
 pub(crate) fn check_images(state: &State) -> Result<(), String> {
     for (key, image) in &state.images.all {

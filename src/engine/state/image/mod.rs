@@ -8,8 +8,8 @@ pub(super) mod table;
 
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
 
-use super::keyword_enum::words;
 use super::{ImageId, NodeId};
+use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};

@@ -1,8 +1,8 @@
 //! The images of the cluster.
 
 use super::IMAGES_MAX;
-use crate::context::Context;
-use crate::stored::stored_as;
+use crate::format::stored::stored_as;
+use crate::machine::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::{DiskImage, EventKind, Image, ImageId, Subject};
 use blixard_text::attrs::shown;

@@ -10,12 +10,12 @@ use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
+use crate::machine::transaction::Transaction;
 use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
-use crate::transaction::Transaction;
 use crate::{
     AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
-    JobRequest, JobStopReason, JobVerb, NodeId, Operation, Reply, VmId,
+    JobRequest, JobStopReason, JobVerb, NodeId, Permission, Reply, VmId,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -29,7 +29,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     check_job_environment(tx, &spec)?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
     if let Some(vm) = spec.vm {
-        tx.check_permission(AccessTarget::Vm(vm), Operation::Control, format_args!("vms/{vm}"))?;
+        tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}"))?;
     }
     tx.state.check_may_queue(user, &spec, spec.count.unwrap_or(1).into())?;
     tx.state.jobs.check_quota(user, &spec)?;
@@ -105,7 +105,7 @@ fn evicted_job_verb(
 }
 
 fn check_control(tx: &Transaction<'_>, id: JobId) -> Result<(), Refusal> {
-    tx.check_permission(AccessTarget::Job(id), Operation::Control, format_args!("job {id}"))
+    tx.check_permission(AccessTarget::Job(id), Permission::Control, format_args!("job {id}"))
 }
 
 /// The job, if the user may write its input, and the tail of that input.
@@ -243,7 +243,7 @@ fn input_changed(id: JobId) -> Refusal {
 /// Controlling a job that runs inside an existing VM also controls that VM, so the user must still have that right.
 fn check_target_vm_access(tx: &Transaction<'_>, vm: Option<VmId>) -> Result<(), Refusal> {
     match vm.filter(|vm| tx.state.vms.get(*vm).is_some()) {
-        Some(vm) => tx.check_permission(AccessTarget::Vm(vm), Operation::Control, format_args!("vms/{vm}")),
+        Some(vm) => tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}")),
         None => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use super::eviction::recall::not_recalled;
 use super::eviction::remove_evicted_job;
 use super::lifecycle::{apply_job_change, change_each_job, charge_job_changes, store_job};
 use super::retry::retry_without_parent;
-use crate::transaction::Transaction;
+use crate::machine::transaction::Transaction;
 use crate::{EventKind, InputMode, Job, JobId, JobSpec, JobState, Jobs, Reply};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

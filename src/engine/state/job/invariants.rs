@@ -1,8 +1,8 @@
 //! Invariants of jobs and their indexes, checked by the tests and the simulator.
 
 use super::table::JobCounts;
-use crate::check::check_all;
-use crate::index::changed;
+use crate::support::check::check_all;
+use crate::support::index::changed;
 use crate::{Job, JobId, JobState, State};
 
 /// Checks the jobs that changed since `before`, which is assumed to be valid.

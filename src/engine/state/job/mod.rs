@@ -49,12 +49,12 @@ pub mod stored_input;
 pub(super) mod table;
 
 use super::event::truncate_message;
-use super::keyword_enum::words;
 use super::vm::ERROR_BYTES_MAX;
 use super::{
     ArrayCounts, DependencyCondition, Event, EventKind, History, JobId, JobRequest, JobSpec, MatchedRule, NodeId,
     Subject,
 };
+use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};

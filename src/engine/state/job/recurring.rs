@@ -4,11 +4,11 @@ use super::admission::{check_job_environment, new_job_id};
 use super::lifecycle::store_job;
 use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
 use crate::event::truncate_message;
-use crate::transaction::Transaction;
+use crate::format::frozen_messages;
+use crate::machine::transaction::Transaction;
 use crate::vm::ERROR_BYTES_MAX;
 use crate::{
-    AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Operation, Reply, RunProgress, State,
-    frozen_messages,
+    AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Permission, Reply, RunProgress, State,
 };
 use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
@@ -148,9 +148,9 @@ fn create_run(tx: &mut Transaction<'_>, parent: &Job, request: &JobRequest, for_
     check_job_environment(tx, &spec)?;
     tx.state.check_may_queue(&parent.owner, &spec, 1)?;
     tx.state.jobs.check_quota(&parent.owner, &spec)?;
-    let may = |about, operation| tx.state.may(&parent.owner, about, operation);
-    let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Operation::Control));
-    if !(may(AccessTarget::Cluster, Operation::Create) && may_use_vm) {
+    let may = |about, permission| tx.state.may(&parent.owner, about, permission);
+    let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Permission::Control));
+    if !(may(AccessTarget::Cluster, Permission::Create) && may_use_vm) {
         let message =
             format!("no permission: the schedule's owner '{}' is no longer allowed to create this job", parent.owner);
         return Err(Refusal::denied(message));

@@ -6,7 +6,7 @@
 //! time at which it may fire.
 
 use super::cron::{Cron, HORIZON_YEARS};
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, duration, time};
 use blixard_util::mutants::{Mutant, injected};

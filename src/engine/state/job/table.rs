@@ -3,9 +3,9 @@
 use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
-use crate::context::Context;
-use crate::index::{Counts, differences, update_index};
-use crate::stored::stored_as;
+use crate::format::stored::stored_as;
+use crate::machine::context::Context;
+use crate::support::index::{Counts, differences, update_index};
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject};
 use blixard_text::Refusal;

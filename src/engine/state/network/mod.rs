@@ -8,7 +8,7 @@ mod port_forward;
 pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};
 pub use port_forward::{PORT_FORWARDS_MAX, PortForward, Protocol};
 
-use super::{AccessTarget, Operation, State};
+use super::{AccessTarget, Permission, State};
 use blixard_ipam::{Pool, PoolServices};
 use blixard_text::Refusal;
 
@@ -54,7 +54,7 @@ pub(super) fn check_low_ports(
 ) -> Result<(), Refusal> {
     let added = forwards.iter().find(|new| new.host_port < FIRST_UNPRIVILEGED_PORT && !current.contains(new));
     match added.filter(|_| state.settings.restrict_low_ports) {
-        Some(forward) if !state.may(user, AccessTarget::Cluster, Operation::Administer) => {
+        Some(forward) if !state.may(user, AccessTarget::Cluster, Permission::Administer) => {
             Err(Refusal::denied(format!(
                 "no permission for publish={forward}: only admins publish host ports below {FIRST_UNPRIVILEGED_PORT}; \
              choose a higher one, or ask an admin"

@@ -1,6 +1,6 @@
 //! `publish=[ADDRESS:]HOSTPORT:GUESTPORT[/udp]`: a host port that is forwarded to a guest.
 
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use blixard_text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -2,17 +2,19 @@
 
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
 use crate::job::lifecycle::mark_jobs_lost;
+use crate::machine::transaction::Transaction;
 use crate::network::attachment::follow_nodes;
+use crate::operation;
+use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
 use crate::rules::raise_rules;
 use crate::scheduler::capacity::capacity_freed;
 use crate::secret::keys::lose_keys_on;
-use crate::transaction::Transaction;
 use crate::vm::constraints::check_labels;
 use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
-use crate::vm::migration::apply::{fail_migrations_of, prepare_drain};
+use crate::volume::search;
 use crate::{
-    AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Operation,
-    OvercommitRatios, Reply, Vm,
+    AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb,
+    OvercommitRatios, Permission, Reply, Vm,
 };
 use blixard_text::{Refusal, name};
 use blixard_util::mutants::{Mutant, injected};
@@ -47,6 +49,7 @@ pub(crate) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Resu
     })?;
     // The agent relies on this: it never finds a migration that its previous run had a part in.
     fail_migrations_of(tx, tx.cx.node, "was restarted");
+    search::node_changed(tx, tx.cx.node);
     if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
         change_vms_on(tx, tx.cx.node, Vm::host_gone)?;
         mark_jobs_lost(tx, tx.cx.node, "its host rebooted while it was running");
@@ -58,6 +61,7 @@ pub(crate) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
     // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
     let reply = change_node(tx, tx.cx.node, EventKind::Down, |node| (node.up, node.up_run) = (false, 0))?;
     fail_migrations_of(tx, tx.cx.node, "was shut down");
+    search::node_changed(tx, tx.cx.node);
     forget_health_on(tx, tx.cx.node);
     Ok(reply)
 }
@@ -103,9 +107,10 @@ pub(crate) fn node_verb(
         ))),
         NodeVerb::Forget => {
             check_majority_without(tx, &node)?;
-            let seq = tx.cx.seq;
+            operation::apply::node_lost(tx, id)?;
+            let at = tx.moment();
             let heirs: Vec<Node> = tx.state.nodes.iter().filter(|other| other.id != id).cloned().collect();
-            change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, &heirs, seq))?;
+            change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, &heirs, at))?;
             lose_disks_of(tx, &node)?;
             tx.state.images.lose_copies_on(tx.cx, id);
             tx.state.jobs.lose_input_copies_on(id);
@@ -128,7 +133,7 @@ pub(crate) fn node_verb(
 /// Returns the node after checking the user's permission and the `version=` precondition.
 fn node_to_change(tx: &Transaction<'_>, id: NodeId, conditions: &Conditions) -> Result<Node, Refusal> {
     let node = tx.state.nodes.existing(id)?;
-    tx.check_permission(AccessTarget::Cluster, Operation::Administer, format_args!("nodes/{}", node.name))?;
+    tx.check_permission(AccessTarget::Cluster, Permission::Administer, format_args!("nodes/{}", node.name))?;
     conditions.check_version(format_args!("node '{}'", node.name), node.version).map(|()| node)
 }
 
@@ -210,6 +215,7 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     tx.state.jobs.lose_input_copies_on(node.id);
     tx.state.scheduler.forget_node(node.id);
     tx.state.nodes.remove(tx.cx, node);
+    search::node_changed(tx, node.id);
     follow_nodes(tx)?;
     raise_rules(tx);
     Ok(Reply::Done)

@@ -1,7 +1,7 @@
 //! Invariants of nodes.
 
-use crate::check::check_all;
-use crate::index::changed;
+use crate::support::check::check_all;
+use crate::support::index::changed;
 use crate::{Nodes, State};
 use std::collections::BTreeSet;
 

@@ -2,9 +2,11 @@
 
 use super::apply::change_node;
 use crate::job::lifecycle::mark_jobs_lost;
-use crate::transaction::Transaction;
+use crate::machine::transaction::Transaction;
+use crate::operation;
+use crate::operation::migration::apply::fail_migrations_of;
 use crate::vm::lifecycle::{change_vms_on, forget_health_on};
-use crate::vm::migration::apply::fail_migrations_of;
+use crate::volume::search;
 use crate::{EventKind, NodeId, Reply};
 use blixard_text::{Refusal, duration};
 use blixard_util::mutants::{Mutant, injected};
@@ -70,6 +72,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
     if node.up && !has_agent {
         let down = change_node(tx, tx.cx.node, EventKind::Down, |node| (node.lease, node.up) = (lease, false));
         fail_migrations_of(tx, node.id, "was restarted");
+        search::node_changed(tx, node.id);
         forget_health_on(tx, node.id);
         return down;
     }
@@ -88,6 +91,8 @@ pub(crate) fn expire_lease(tx: &mut Transaction<'_>, id: NodeId, counter: u64) -
     }
     change_node(tx, id, EventKind::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
     fail_migrations_of(tx, id, "was lost");
+    operation::apply::node_lost(tx, id)?;
+    search::node_changed(tx, id);
     // VMs that its fence is guaranteed to have killed start elsewhere, or wait for capacity.
     change_vms_on(tx, id, |vm| vm.node_lost(&node.name))?;
     forget_health_on(tx, id);

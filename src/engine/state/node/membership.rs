@@ -4,11 +4,11 @@
 //! reused: a node that lost its store gets a new one, because the new store does not know how the old identity voted.
 
 use super::apply::change_node;
-use crate::context::Context;
-use crate::keyword_enum::words;
+use crate::machine::context::Context;
+use crate::machine::transaction::Transaction;
 use crate::rules::raise_rules;
-use crate::transaction::Transaction;
-use crate::{AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Operation, Reply, Subject, Users};
+use crate::support::keyword_enum::words;
+use crate::{AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Permission, Reply, Subject, Users};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
@@ -143,7 +143,7 @@ impl Nodes {
                 "no permission: this token has expired; create a new one with 'blixard cluster invite'",
             ));
         }
-        if !users.allows(&invite.issuer, AccessTarget::Cluster, None, Operation::Administer) {
+        if !users.allows(&invite.issuer, AccessTarget::Cluster, None, Permission::Administer) {
             return Err(Refusal::denied(format!(
                 "no permission: user '{}', who issued this token, is no longer an admin; create a new one with \
                  'blixard cluster invite'",

@@ -9,11 +9,11 @@ pub(super) mod platform;
 pub(super) mod table;
 pub mod votes;
 
-use super::keyword_enum::words;
 use super::rules::RULES_POSITIONAL;
 use super::{
     AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, Platform, RaftId, State, Subject, VmId,
 };
+use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -230,6 +230,11 @@ impl Node {
     /// The disk space that may be allocated, in bytes; None if the node has not reported any.
     pub fn disk_for_guests(&self) -> Option<u64> {
         Some(self.disk_bytes).filter(|bytes| *bytes > 0).map(|bytes| scale_percent(bytes, self.ratios.disk_percent))
+    }
+
+    /// The same for its shared storage.
+    pub fn shared_disk_for_guests(&self) -> Option<u64> {
+        self.platform.shared_bytes.map(|bytes| scale_percent(bytes, self.ratios.disk_percent))
     }
 
     /// Its most recent events, oldest first; at most [`crate::HISTORY_MAX`].

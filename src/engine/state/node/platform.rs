@@ -1,9 +1,10 @@
 //! The virtual hardware and the shared storage that a node offers to VMs.
 
+use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::transaction::Transaction;
 use crate::{Nodes, ObjectKind, Reply};
 use blixard_text::Refusal;
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -21,6 +22,9 @@ pub struct Platform {
     pub cpu_models: Vec<String>,
     /// The id of its shared directory.
     pub shared_storage: Option<Arc<str>>,
+    /// The size of the file system with that directory, if it is known.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub shared_bytes: Option<u64>,
 }
 
 /// The hardware that a VM was started with. A live migration must not change it.

@@ -1,7 +1,7 @@
 //! Applies the verbs of queues, and describes a queue's status.
 
 use super::bulk::{QueueBulkOp, start_bulk_op};
-use crate::transaction::Transaction;
+use crate::machine::transaction::Transaction;
 use crate::{EventKind, QueueVerb, Reply, RouteQuery, State, Subject};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;

@@ -1,6 +1,6 @@
 //! Invariants of the queues, and their agreement with the jobs.
 
-use crate::check::check_all;
+use crate::support::check::check_all;
 use crate::{JobId, JobState, State};
 use imbl::OrdMap;
 

@@ -1,6 +1,6 @@
 //! Applies writes to `jobs/routes`.
 
-use crate::context::Context;
+use crate::machine::context::Context;
 use crate::{EventKind, ObjectKind, Reply, Routes, Subject};
 use blixard_text::Refusal;
 

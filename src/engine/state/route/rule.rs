@@ -4,7 +4,7 @@
 //! memory. `memory=` with an empty value matches exactly those jobs.
 
 use super::{DEFAULT_QUEUE, MatchedRule, Route, RouteQuery, RoutingDecision};
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use blixard_text::attrs::quote;
 use blixard_text::{duration, size};
 use serde::{Deserialize, Serialize};

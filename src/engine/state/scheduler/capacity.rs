@@ -1,7 +1,7 @@
 //! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
 
-use crate::transaction::Transaction;
-use crate::{Job, Node, NodeId, Scheduler, Vm};
+use crate::machine::transaction::Transaction;
+use crate::{ActualState, DesiredState, Job, Node, NodeId, Scheduler, Vm};
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +130,12 @@ pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Op
         }
     }
     // A shared disk has no allocation on its node, but a drain waits for it to leave.
-    if old.is_some_and(|old| old.shared_storage.is_some() && old.node != new.and_then(|new| new.node)) {
+    if old.is_some_and(|old| old.volume.shared_storage.is_some() && old.node != new.and_then(|new| new.node)) {
+        capacity_freed(tx);
+    }
+    // A drain waits for a paused VM.
+    let is_paused = |vm: &Vm| vm.actual == ActualState::Paused || vm.desired == DesiredState::Paused;
+    if tx.moment().has_volumes && old.is_some_and(is_paused) {
         capacity_freed(tx);
     }
     // A change of its groups or its spec may make more nodes eligible for a waiting VM.

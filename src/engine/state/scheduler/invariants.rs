@@ -2,7 +2,7 @@
 
 use super::parking::has_suitable_node;
 use super::reservation::is_holder_waiting;
-use crate::check::check_all;
+use crate::support::check::check_all;
 use crate::{Allocation, JobId, JobState, NodeId, State};
 use imbl::OrdMap;
 

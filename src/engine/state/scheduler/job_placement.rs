@@ -6,7 +6,7 @@ use super::capacity::free_capacity_given;
 use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::queue::dispatch::{QueueKey, SchedulingClass};
 use crate::{
-    AccessTarget, ActualState, Allocation, Isolation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Operation, State,
+    AccessTarget, ActualState, Allocation, Isolation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Permission, State,
     Vm, VmId,
 };
 use sha2::{Digest, Sha256};
@@ -68,7 +68,7 @@ impl Job {
 impl Vm {
     /// True if the VM is running and its guest is ready, so that jobs can start in it.
     pub(super) fn accepts_jobs(&self) -> bool {
-        self.guest_ready && self.actual == ActualState::Running && self.migration.is_none()
+        self.run.guest_ready && self.actual == ActualState::Running && self.operations.migration().is_none()
     }
 }
 
@@ -88,7 +88,7 @@ pub(super) fn place_job(state: &State, job: &Job) -> Option<JobPlacement> {
 /// Why the job must fail, whatever the nodes offer.
 pub(super) fn unplaceable_reason(state: &State, job: &Job) -> Option<String> {
     // The owner's rights may have changed while the job was queued.
-    if !state.may(&job.owner, AccessTarget::Cluster, Operation::Create) {
+    if !state.may(&job.owner, AccessTarget::Cluster, Permission::Create) {
         return Some(format!("its owner '{}' is no longer allowed to start jobs", job.owner));
     }
     let vm = job.spec.vm?;
@@ -96,7 +96,7 @@ pub(super) fn unplaceable_reason(state: &State, job: &Job) -> Option<String> {
     if state.vms.get(vm).is_none() {
         return Some(format!("its target vm {vm} has been deleted"));
     }
-    (!state.may(&job.owner, AccessTarget::Vm(vm), Operation::Control))
+    (!state.may(&job.owner, AccessTarget::Vm(vm), Permission::Control))
         .then(|| format!("user '{}' is no longer allowed to use its target vm {vm}", job.owner))
 }
 

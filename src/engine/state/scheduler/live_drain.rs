@@ -1,9 +1,9 @@
 //! The first stage of a drain: live migration of every VM that allows it.
 
 use super::vm_placement::place_migration;
-use crate::transaction::Transaction;
+use crate::machine::transaction::Transaction;
+use crate::operation::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
 use crate::vm::lifecycle::store_vm;
-use crate::vm::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
 use crate::{Node, NodeId, State, Vm};
 
 /// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
@@ -30,11 +30,13 @@ pub(super) fn has_migrations_left(state: &State, id: NodeId) -> bool {
 
 fn next_to_migrate(state: &State, id: NodeId) -> Option<(&Vm, &Node)> {
     let is_candidate = |vm: &&Vm| {
-        vm.hardware.is_some() && vm.failed_targets.len() < DRAIN_FAILURES_MAX && check_migratable(state, vm).is_ok()
+        vm.run.hardware.is_some()
+            && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX
+            && check_migratable(state, vm).is_ok()
     };
     let mut no_fit: Vec<&Vm> = Vec::new();
     for vm in state.vms.on_node(id).map(|vm| &**vm).filter(is_candidate) {
-        if no_fit.iter().any(|other| other.is_placed_like(vm) && other.started_spec == vm.started_spec) {
+        if no_fit.iter().any(|other| other.is_placed_like(vm) && other.run.started_spec == vm.run.started_spec) {
             continue;
         }
         match place_migration(state, vm, None) {

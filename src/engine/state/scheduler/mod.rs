@@ -16,8 +16,8 @@ pub(super) mod reschedule;
 pub(super) mod reservation;
 pub(super) mod vm_placement;
 
-use super::stored::stored_as;
 use super::{Allocation, NodeId};
+use crate::format::stored::stored_as;
 use backfill::CapacityReservation;
 use imbl::OrdMap;
 use reschedule::WaitingScan;

@@ -5,8 +5,8 @@
 //! matter, the parked jobs are rechecked in batches while the other jobs continue to start.
 
 use super::job_placement::{suits, unplaceable_reason};
+use crate::machine::transaction::Transaction;
 use crate::rules::RULES_STORED_INPUT;
-use crate::transaction::Transaction;
 use crate::{Event, EventKind, Job, JobId, State, Subject};
 
 /// The most parked jobs that one entry rechecks, and the most that its scans park beyond their usual budget.

@@ -11,11 +11,16 @@ use super::capacity::capacity_freed;
 use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
 use super::vm_placement::{VmPlacement, place};
+use crate::machine::transaction::Transaction;
 use crate::node::apply::{change_node, remove_node};
-use crate::transaction::Transaction;
+use crate::operation::Relocation;
+use crate::operation::admit::holder;
+use crate::rules::RULES_VOLUMES;
 use crate::vm::WaitKey;
 use crate::vm::lifecycle::{start_vm_on, store_vm};
-use crate::{ActualState, EventKind, Node, NodeId, NodeScheduleState, Reply, State, Vm, VmId};
+use crate::{
+    ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId, Work,
+};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
@@ -46,12 +51,14 @@ pub(crate) struct WaitingScan {
 impl Vm {
     /// True if a drain must find the VM a new node. A stopped VM without a disk needs none.
     fn needs_new_node(&self) -> bool {
-        self.may_move() || self.is_stopped() && !self.is_diskless()
+        self.may_move() || self.is_stopped() && !self.is_diskless() && !self.volume.is_missing()
     }
 
-    /// Stops the VM in order to start it on `node`, where capacity is reserved.
-    pub(super) fn move_to(&mut self, node: NodeId, node_name: &str) -> EventKind {
-        (self.actual, self.stop_grace_ms, self.reserved) = (ActualState::Stopping, self.spec.grace_ms, Some(node));
+    /// Stops the VM in order to start it on the target, where capacity is reserved.
+    pub(super) fn move_to(&mut self, relocation: Relocation, node_name: &str) -> EventKind {
+        self.actual = ActualState::Stopping;
+        self.run.stop_grace_ms = self.spec.grace_ms;
+        self.operations.begin(Work::Relocate(relocation));
         EventKind::Moving(node_name.into())
     }
 
@@ -102,7 +109,7 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
     let can_reserve = may_reserve_for_vms(tx.state);
     for key in &next {
         after = Bound::Excluded(*key);
-        let Some(vm) = tx.state.vms.get(key.1).cloned() else { continue };
+        let Some(vm) = tx.state.vms.get(key.1).filter(|vm| !vm.volume.is_missing()).cloned() else { continue };
         let needs_at_least = |smaller: &Arc<Vm>| {
             vm.spec.image == smaller.spec.image
                 && vm.spec.memory_bytes >= smaller.spec.memory_bytes
@@ -153,8 +160,9 @@ fn advance_drain(
             let node_name = tx.state.nodes.get(placed.node).map(|node| node.name.clone()).unwrap_or_default();
             let mut vm = Vm::clone(&vm);
             tx.state.nodes.set_moving_vm(id, Some(vm.id));
+            let size = tx.moment().has_volumes.then(|| vm.spec.size());
             let event = match vm.may_move() {
-                true => vm.move_to(placed.node, &node_name),
+                true => vm.move_to(Relocation { target: placed.node, size }, &node_name),
                 false => vm.move_stopped_to(placed.node, &node_name, tx.cx.seq),
             };
             store_vm(tx, vm, event);
@@ -174,8 +182,8 @@ fn is_move_over(tx: &Transaction<'_>, moving: VmId, from: NodeId) -> bool {
     let is_live = |id: NodeId| tx.state.nodes.get(id).is_some_and(Node::is_live);
     tx.state.vms.get(moving).is_none_or(|vm| match vm.actual {
         ActualState::Stopping => false,
-        _ if vm.disk_copy_error.is_some() => true,
-        _ if vm.actual == ActualState::Starting || vm.disk_move.is_some() => {
+        _ if vm.operations.disk_copy_error().is_some() => true,
+        _ if vm.actual == ActualState::Starting || vm.operations.disk_move().is_some() => {
             vm.node.is_none_or(|node| node == from || !is_live(node))
         }
         _ => true,
@@ -189,7 +197,7 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
     let mut no_fit: Vec<&Arc<Vm>> = Vec::new();
     let is_stalled = tx.state.vms.stalled_disk_copy(id).is_some();
     let is_movable = |vm: &&Arc<Vm>| vm.needs_new_node() && !stays(vm) && !(vm.has_local_disk() && is_stalled);
-    for vm in tx.state.vms.on_node(id).filter(is_movable).filter(|vm| tx.state.disk_use(vm).is_none()) {
+    for vm in tx.state.vms.on_node(id).filter(is_movable).filter(|vm| obstacle(tx.state, vm).is_none()) {
         if no_fit.iter().any(|other| other.is_placed_like(vm)) {
             continue;
         }
@@ -206,9 +214,19 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
     Err(lack_capacity.take(RESERVATION_CANDIDATES_MAX).cloned().collect())
 }
 
+/// Why a drain may not stop or move the VM now.
+fn obstacle(state: &State, vm: &Vm) -> Option<String> {
+    let is_paused =
+        vm.actual == ActualState::Paused || (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Paused);
+    if is_paused && state.rules() >= RULES_VOLUMES {
+        return Some("it is paused, and a restart would lose its memory; resume or stop it".to_owned());
+    }
+    holder(state, vm, OperationKind::Relocate)
+}
+
 /// Gives stopped VMs with a shared disk another node. Nothing is copied, so they need not go one at a time.
 fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
-    let is_idle = |vm: &&Arc<Vm>| vm.shared_storage.is_some() && vm.is_stopped();
+    let is_idle = |vm: &&Arc<Vm>| vm.volume.shared_storage.is_some() && vm.is_stopped();
     for vm in tx.state.vms.on_node(id).filter(is_idle).take(VM_BATCH_MAX).cloned().collect::<Vec<_>>() {
         if let Some(node) = place_elsewhere(tx.state, &vm, id).ok().and_then(|placed| tx.state.nodes.get(placed.node)) {
             let mut vm = Vm::clone(&vm);
@@ -220,7 +238,8 @@ fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
 
 /// Unassigns stopped VMs that have no disk on this node. Returns true if there may be more.
 fn unassign_stopped_vms(tx: &mut Transaction<'_>, id: NodeId) -> bool {
-    let is_unassignable = |vm: &&Arc<Vm>| vm.is_diskless() && vm.is_stopped();
+    let is_unassignable =
+        |vm: &&Arc<Vm>| (vm.is_diskless() || vm.volume.is_missing()) && vm.is_stopped() && vm.operations.is_empty();
     let stopped: Vec<Arc<Vm>> = tx.state.vms.on_node(id).filter(is_unassignable).take(VM_BATCH_MAX).cloned().collect();
     for vm in &stopped {
         let mut vm = Vm::clone(vm);
@@ -269,10 +288,11 @@ impl State {
         if !self.nodes.is_draining(node.id) {
             return Vec::new();
         }
-        let node_vms = self.vms.on_node(node.id).filter(|vm| Some(vm.id) != node.moving && vm.migration.is_none());
+        let node_vms =
+            self.vms.on_node(node.id).filter(|vm| Some(vm.id) != node.moving && vm.operations.migration().is_none());
         let stalled = self.vms.stalled_disk_copy(node.id);
         let blocker = |vm: &Arc<Vm>| match place_elsewhere(self, vm, node.id) {
-            _ if self.disk_use(vm).is_some() => self.disk_use(vm).map(|reason| (vm.id, reason)),
+            _ if obstacle(self, vm).is_some() => obstacle(self, vm).map(|reason| (vm.id, reason)),
             Ok(_) if vm.has_local_disk() && vm.needs_new_node() => stalled
                 .map(|stalled| (vm.id, format!("waiting for the disk of vm {stalled}, which cannot be copied yet"))),
             Err(refusal) if vm.needs_new_node() => Some((vm.id, refusal.message)),

@@ -13,9 +13,9 @@ use super::capacity::job_capacity_freed;
 use super::filter_reason::{FilterReason, ReservationHolder};
 use super::job_placement::{job_filter_reason, job_shortage, queue_limit_reason};
 use super::vm_placement::{vm_filter_reason, vm_shortage};
+use crate::machine::transaction::Transaction;
 use crate::queue::dispatch::AGING_INTERVAL_MS;
 use crate::queue::fully_aged_at_ms;
-use crate::transaction::Transaction;
 use crate::{ActualState, Allocation, Job, Node, NodeId, State, Vm};
 use std::sync::Arc;
 
@@ -163,8 +163,11 @@ fn lacks_only_capacity_on(state: &State, node: &Node, vm: &Vm) -> bool {
 
 /// True if the VM will be started or moved as soon as there is capacity.
 fn awaits_capacity(state: &State, vm: &Vm) -> bool {
-    let is_drained =
-        || vm.node.is_some_and(|node| state.nodes.is_draining(node)) && vm.may_move() && vm.migration.is_none();
+    let is_drained = || {
+        vm.node.is_some_and(|node| state.nodes.is_draining(node))
+            && vm.may_move()
+            && vm.operations.migration().is_none()
+    };
     vm.actual == ActualState::Waiting || is_drained()
 }
 

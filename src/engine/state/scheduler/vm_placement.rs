@@ -2,20 +2,21 @@
 //!
 //! A node is eligible if there is no [`FilterReason`] against it. Among eligible nodes, the order of preference is: the
 //! node with a reservation for the VM; its previous node, which has its image cached and its console log; the choice of
-//! the `place=` policy. Ties go to the lowest ID.
+//! the `place=` policy. Ties go to the lowest ID. Nodes with a disk problem, or where the VM has failed, come last.
 
 use super::capacity::free_capacity_given;
 use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::node::{NO_HYPERVISOR, Unschedulable};
-use crate::rules::RULES_DISK_IMAGES;
+use crate::rules::{RULES_DISK_IMAGES, RULES_VOLUMES};
 use crate::vm::affinity::AffinityGroup;
 use crate::vm::spec::UNIT_BYTES;
-use crate::{ActualState, Allocation, Node, NodeId, PlacementPolicy, State, Vm};
+use crate::{ActualState, Allocation, HealthState, Node, NodeId, NodePart, PlacementPolicy, State, Vm};
 use blixard_text::{Refusal, size};
 use blixard_util::mutants::{Mutant, injected};
 use std::cmp::Reverse;
 use std::fmt::Write;
+use std::sync::Arc;
 
 /// The most nodes named in an error message.
 const NODES_NAMED_MAX: usize = 5;
@@ -38,12 +39,14 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
     let Ranking { best, eligible, considered } = rank(state, vm, candidates, pinned.is_some(), vm_filter_reason)?;
     let which = if vm.spec.place == PlacementPolicy::Spread { "most" } else { "least" };
     let of = |id: Option<NodeId>| eligible.iter().find(|node| Some(node.id) == id);
-    let preferred = of(vm.reserved).or_else(|| of(vm.node));
+    let is_fit =
+        |node: &&&Node| state.rules() < RULES_VOLUMES || unfitness(state, node, vm) <= unfitness(state, best, vm);
+    let preferred = of(vm.operations.reserved()).or_else(|| of(vm.node).filter(is_fit));
     let node = preferred.map_or(best.id, |node| node.id);
     let reason = match (pinned, &vm.spec.constraints.node, preferred) {
         (Some(_), ..) => "its disk is there".to_owned(),
         (None, Some(name), _) => format!("it requires node={name}"),
-        (None, None, Some(_)) if vm.reserved == Some(node) => "it was moved there".to_owned(),
+        (None, None, Some(_)) if vm.operations.reserved() == Some(node) => "it was moved there".to_owned(),
         (None, None, Some(_)) => "it is the VM's previous node".to_owned(),
         // The release fixtures replay this text and compare it.
         _ if eligible.len() == 1 => format!("the only one of {considered} that will do"),
@@ -89,7 +92,7 @@ fn rank<'s>(
         }
     }
     let free = |node: &&Node| free_for_vm(state, node, vm, Allocation::default()).0;
-    let failures = |node: &&Node| vm.failed_targets.iter().filter(|id| **id == node.id).count();
+    let failures = |node: &&Node| unfitness(state, node, vm);
     let best = match vm.spec.place {
         PlacementPolicy::Spread => {
             eligible.iter().copied().max_by_key(|node| (Reverse(failures(node)), free(node), Reverse(node.id)))
@@ -98,6 +101,12 @@ fn rank<'s>(
     };
     let best = best.ok_or_else(|| no_capacity_error(vm, &filter_reasons, considered, is_pinned))?;
     Ok(Ranking { best, eligible, considered })
+}
+
+/// The VM's failures on the node, and the node's disk problem, which includes the loss of its shared storage.
+fn unfitness(state: &State, node: &Node, vm: &Vm) -> (usize, Option<HealthState>) {
+    let problem = node.problems.iter().find(|problem| problem.part == NodePart::Disk && state.rules() >= RULES_VOLUMES);
+    (vm.retries.failures_on(node.id), problem.map(|problem| problem.state))
 }
 
 /// Checks that a VM's next generation can start on its current node.
@@ -122,7 +131,7 @@ pub(crate) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacemen
 
 /// The node that the VM's disk pins it to, if any, and the candidate nodes.
 fn candidates<'s>(state: &'s State, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
-    let pinned = state.node_pinned_by_disk(vm);
+    let pinned = vm.pinned_node(state);
     match (pinned, &vm.spec.constraints.node) {
         (Some(id), _) => (pinned, Box::new(state.nodes.get(id).into_iter())),
         (None, Some(name)) => (None, Box::new(state.nodes.named(name).into_iter())),
@@ -177,7 +186,9 @@ pub(super) fn vm_shortage<'v>(
         return Some(FilterReason::Image(missing));
     }
     let (bytes, cpus, disk_bytes) = free_for_vm(state, node, vm, released);
-    let (requested_cpus, requested_disk) = (vm.spec.cpus.into(), vm.spec.disk_bytes.unwrap_or_default());
+    let requested_cpus = vm.spec.cpus.into();
+    let requested_disk =
+        if state.rules() < RULES_VOLUMES { vm.spec.disk_bytes.unwrap_or_default() } else { vm.volume_bytes() };
     if bytes < vm.spec.memory_bytes {
         return Some(FilterReason::Memory { requested: vm.spec.memory_bytes, remaining: bytes });
     }
@@ -185,7 +196,11 @@ pub(super) fn vm_shortage<'v>(
         return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });
     }
     // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
-    let needs_space = vm.has_local_disk() && vm.node != Some(node.id) && vm.disk_node() != Some(node.id);
+    let needs_space = if vm.has_local_disk() {
+        vm.node != Some(node.id) && vm.disk_node() != Some(node.id)
+    } else {
+        vm.node.is_none()
+    };
     if needs_space && disk_bytes < requested_disk {
         return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
     }
@@ -199,7 +214,18 @@ fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u6
     let (bytes, cpus, disk_bytes) = free_capacity_given(node, state.scheduler.allocated(node.id).minus(own));
     // A VM that was placed before the overhead counted must be able to restart where it is.
     let overhead = if vm.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
+    let disk_bytes = match &vm.volume.shared_storage {
+        Some(storage) => free_shared_space(state, node, vm, storage),
+        None if state.rules() < RULES_VOLUMES => disk_bytes,
+        None => disk_bytes.saturating_sub(state.vms.snapshot_bytes_on(node.id)),
+    };
     (bytes.saturating_sub(overhead), cpus, disk_bytes)
+}
+
+fn free_shared_space(state: &State, node: &Node, vm: &Vm, storage: &Arc<str>) -> u64 {
+    let own = vm.node.and(vm.spec.disk_bytes).unwrap_or_default();
+    let others = state.vms.bytes_on_shared(storage).saturating_sub(own);
+    node.shared_disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others))
 }
 
 /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
@@ -233,7 +259,7 @@ pub(crate) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> 
         )));
     }
     // A new disk is not checked here, because it is created on a node that has space.
-    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| vm.has_local_disk() && requested > current);
+    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| !vm.is_diskless() && requested > current);
     let remaining = |node: &Node| free_for_vm(state, node, vm, Allocation::default()).2;
     match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
         Some((node, remaining)) => {
@@ -264,7 +290,7 @@ impl Vm {
     /// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
     pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
         (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
-            && (&self.hardware, &self.shared_storage) == (&other.hardware, &other.shared_storage)
+            && (&self.run.hardware, &self.volume.shared_storage) == (&other.run.hardware, &other.volume.shared_storage)
     }
 }
 
@@ -294,7 +320,7 @@ impl State {
             }
             (None, None) => {}
         }
-        if vm.actual == ActualState::Running && vm.hardware.is_some() && vm.spec.constraints.node.is_none() {
+        if vm.actual == ActualState::Running && vm.run.hardware.is_some() && vm.spec.constraints.node.is_none() {
             let running = vm.as_running();
             for node in self.nodes.iter().filter(|node| vm.node != Some(node.id)) {
                 let line = migration_filter_reason(self, node, &running)
@@ -309,7 +335,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stored::StoredState;
+    use crate::format::stored::StoredState;
     use crate::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
     use blixard_util::clock::HybridTime;
     use imbl::OrdMap;
@@ -412,7 +438,8 @@ mod tests {
         assert_eq!(chosen_node(&limited(Some(4)), &requested(1)), Ok(1));
         let full = chosen_node(&limited(Some(4)), &requested(2)).unwrap_err();
         assert_eq!(full, "no capacity: it needs 2 virtual CPUs, and n1 has 1 left");
-        let own = Vm { node: Some(NodeId(1)), allocated_bytes: GIB, allocated_cpus: 1, ..requested(2) };
+        let run = crate::vm::Run { allocated_bytes: GIB, allocated_cpus: 1, ..Default::default() };
+        let own = Vm { node: Some(NodeId(1)), run, ..requested(2) };
         assert_eq!(chosen_node(&limited(Some(4)), &own), Ok(1), "its own allocation counts as free");
         // A node with less memory and a free vCPU wins over one with no free vCPU.
         let two = map_nodes(nodes(&[(true, 64, 4), (true, 8, 0)]), |node| node.vcpus_max = Some(4));
@@ -464,7 +491,10 @@ mod tests {
             Ok(1),
             "an existing disk keeps its space on an overcommitted node"
         );
-        let preferred = Vm { reserved: Some(NodeId(2)), ..there(1, 1) };
+        let mut preferred = there(1, 1);
+        preferred
+            .operations
+            .begin(crate::Work::Relocate(crate::operation::Relocation { target: NodeId(2), size: None }));
         assert_eq!(chosen_node(&state, &preferred), Ok(2), "it goes to the node with its reservation");
     }
 

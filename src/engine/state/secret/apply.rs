@@ -3,8 +3,8 @@
 use super::{
     CHUNK_OVERHEAD_BYTES, CHUNKS_MAX, SealedValue, Secret, SecretVerb, VALUE_BYTES_MAX, WrappedKey, value_too_long,
 };
-use crate::transaction::Transaction;
-use crate::{AccessTarget, EventKind, ObjectKind, Operation, Reply, SecretId, Subject};
+use crate::machine::transaction::Transaction;
+use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
 use blixard_text::{Refusal, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ fn emit(tx: &mut Transaction<'_>, secret: &Secret, event: EventKind) {
 /// A copy of the secret, if the user may change it.
 fn controlled(tx: &Transaction<'_>, name: &str) -> Result<Secret, Refusal> {
     let secret = tx.state.secrets.existing(name)?;
-    tx.check_permission(AccessTarget::Secret(secret.id), Operation::Control, format_args!("secret '{name}'"))?;
+    tx.check_permission(AccessTarget::Secret(secret.id), Permission::Control, format_args!("secret '{name}'"))?;
     Ok(Secret::clone(secret))
 }
 
@@ -87,7 +87,7 @@ fn store(tx: &mut Transaction<'_>, secret: Secret, event: Option<EventKind>) -> 
 }
 
 fn create(tx: &mut Transaction<'_>, name: &str) -> Result<Reply, Refusal> {
-    tx.check_permission(AccessTarget::Cluster, Operation::Create, "secrets/new")?;
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "secrets/new")?;
     name::check(name)?;
     let (owner, secrets) = (tx.user(), &mut tx.state.secrets);
     if secrets.names.contains_key(name) {

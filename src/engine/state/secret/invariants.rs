@@ -2,7 +2,7 @@
 
 use super::SealedValue;
 use super::table::Secrets;
-use crate::check::check_all;
+use crate::support::check::check_all;
 use bytes::Bytes;
 
 pub(crate) fn check_secrets(secrets: &Secrets) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use super::Secret;
 use super::keys::ClusterKeys;
-use crate::{AccessTarget, Operation, SecretId, State};
+use crate::{AccessTarget, Permission, SecretId, State};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use imbl::OrdMap;
@@ -62,7 +62,7 @@ impl State {
     /// Even an admin uses only their own secrets: jobs refer to them by name, and any operator can take a free name.
     pub fn secret_for(&self, user: &str, name: &str) -> Result<&Arc<Secret>, Refusal> {
         let secret = self.secrets.existing(name)?;
-        if secret.owner != user || !self.may(user, AccessTarget::Secret(secret.id), Operation::Control) {
+        if secret.owner != user || !self.may(user, AccessTarget::Secret(secret.id), Permission::Control) {
             return Err(Refusal::denied(format!(
                 "no permission for secret '{name}': only its owner, user '{}', may use it, as an operator or admin",
                 secret.owner

@@ -6,10 +6,10 @@ use super::{
     WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteEffect, WriteIntent,
 };
 use crate::archive::ArchiveRecord;
+use crate::machine::transaction::Transaction;
 use crate::rules::RULES_SNAPSHOTS;
 use crate::secret::WrappedKey;
-use crate::transaction::Transaction;
-use crate::{AccessTarget, EventKind, ObjectKind, Operation, Reply, Role, Subject, WorkspaceId};
+use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};
 use bytes::Bytes;
@@ -87,7 +87,7 @@ pub(crate) fn disown_workspaces(tx: &mut Transaction<'_>, user: &str) {
 }
 
 fn create(tx: &mut Transaction<'_>, name: &str, changes: &WorkspaceChanges) -> Result<Reply, Refusal> {
-    tx.check_permission(AccessTarget::Cluster, Operation::Create, "tofu/new")?;
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "tofu/new")?;
     name::check(name)?;
     if tx.state.workspaces.named(name).is_some() {
         return Err(Refusal::exists(format!("workspace '{name}' exists already; write set to tofu/{name}/ctl")));

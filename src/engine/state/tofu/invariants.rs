@@ -3,7 +3,7 @@
 use super::Workspace;
 use super::table::Workspaces;
 use crate::State;
-use crate::check::check_all;
+use crate::support::check::check_all;
 use std::collections::BTreeSet;
 
 pub(crate) fn check_workspaces(state: &State) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use super::limits::Usage;
 use super::{Upload, Version, Workspace};
-use crate::{AccessTarget, Operation, Role, State, WorkspaceId};
+use crate::{AccessTarget, Permission, Role, State, WorkspaceId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use blixard_util::clock::HybridTime;
@@ -129,7 +129,7 @@ impl State {
         let least_role = match access {
             WorkspaceAccess::Read => Role::Viewer,
             WorkspaceAccess::Write => Role::Operator,
-            WorkspaceAccess::Manage => return self.may(user, target, Operation::Control),
+            WorkspaceAccess::Manage => return self.may(user, target, Permission::Control),
         };
         let is_member = *workspace.owner == *user || workspace.spec.names_user(user);
         self.users.confinement_allows(user, target)

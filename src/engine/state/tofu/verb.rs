@@ -1,8 +1,8 @@
 //! The commands of workspaces, and their text in the audit trail.
 
 use super::{StateSummary, WorkspaceChanges};
-use crate::keyword_enum::words;
 use crate::secret::WrappedKey;
+use crate::support::keyword_enum::words;
 use blixard_text::attrs::quote;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

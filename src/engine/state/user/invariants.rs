@@ -2,7 +2,7 @@
 
 use super::access::{ACCESS_RECORDS_MAX, CONFINED_VMS_MAX, REVOKED_MAX};
 use super::token::TOKENS_MAX;
-use crate::check::check_all;
+use crate::support::check::check_all;
 use crate::{ANONYMOUS_USER, Role, State, UserId, Users};
 use imbl::OrdMap;
 

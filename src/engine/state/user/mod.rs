@@ -8,8 +8,8 @@ pub(super) mod table;
 pub(super) mod token;
 pub(super) mod usage;
 
-use super::keyword_enum::words;
 use super::{AccessTarget, State, UserId, Users};
+use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub const USERS_MAX: usize = 65_536;
 
 /// The kinds of access that are authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum Permission {
     /// Read public files.
     Read,
     /// Create an object.
@@ -65,8 +65,8 @@ pub struct User {
 impl State {
     /// True if the user may perform the operation on the object. File modes are derived from this, and `apply` checks
     /// it again.
-    pub fn may(&self, user: &str, target: AccessTarget, operation: Operation) -> bool {
-        self.users.allows(user, target, self.owner_of(target), operation)
+    pub fn may(&self, user: &str, target: AccessTarget, permission: Permission) -> bool {
+        self.users.allows(user, target, self.owner_of(target), permission)
     }
 
     /// The owner of the object; `None` if it is gone or belongs to the cluster.
@@ -85,16 +85,16 @@ impl State {
 
 impl Users {
     /// Like [`State::may`], given the owner of the target.
-    pub(super) fn allows(&self, user: &str, target: AccessTarget, owner: Option<&str>, operation: Operation) -> bool {
+    pub(super) fn allows(&self, user: &str, target: AccessTarget, owner: Option<&str>, permission: Permission) -> bool {
         if !self.confinement_allows(user, target) {
             return false;
         }
         let role = self.all.get(user).map(|u| u.role);
-        match operation {
-            Operation::Read => true,
-            Operation::Create => role >= Some(Role::Operator),
-            Operation::Control => role == Some(Role::Admin) || (role == Some(Role::Operator) && owner == Some(user)),
-            Operation::Administer => role == Some(Role::Admin),
+        match permission {
+            Permission::Read => true,
+            Permission::Create => role >= Some(Role::Operator),
+            Permission::Control => role == Some(Role::Admin) || (role == Some(Role::Operator) && owner == Some(user)),
+            Permission::Administer => role == Some(Role::Admin),
         }
     }
 }

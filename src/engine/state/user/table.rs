@@ -1,6 +1,6 @@
 //! The users of the cluster and their indexes.
 
-use crate::stored::stored_as;
+use crate::format::stored::stored_as;
 use crate::{User, UserAccess, UserId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;

@@ -1,6 +1,6 @@
 //! Tokens, with which users authenticate over HTTP. The state has only their hashes.
 
-use crate::context::Context;
+use crate::machine::context::Context;
 use crate::{Reply, User, UserId, Users};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::time::rfc3339;

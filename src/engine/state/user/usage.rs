@@ -1,6 +1,6 @@
 //! What VMs, jobs and images count against their owner's quota, and the counters that sum it per owner.
 
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use crate::{ActualState, Image, Job, JobSpec, JobState, State, Vm};
 use blixard_text::size;
 use imbl::OrdMap;
@@ -130,7 +130,7 @@ impl Vm {
             // The deletion may wait for a node that is down.
             ActualState::Deleting => Usage::default(),
             ActualState::Waiting => self.running_usage(),
-            _ if self.is_active() || self.retry_at_ms.is_some() => self.running_usage(),
+            _ if self.is_active() || self.retries.due_ms.is_some() => self.running_usage(),
             _ => Usage { cpus: 0, memory_bytes: 0, ..self.running_usage() },
         }
     }
@@ -139,9 +139,9 @@ impl Vm {
     pub(crate) fn running_usage(&self) -> Usage {
         Usage {
             vms: 1,
-            cpus: self.spec.cpus.max(self.allocated_cpus).into(),
-            memory_bytes: self.spec.memory_bytes.max(self.allocated_bytes),
-            disk_bytes: self.spec.disk_bytes.unwrap_or_default().saturating_add(self.snapshot_bytes()),
+            cpus: self.spec.cpus.max(self.run.allocated_cpus).into(),
+            memory_bytes: self.spec.memory_bytes.max(self.run.allocated_bytes),
+            disk_bytes: self.spec.disk_bytes.unwrap_or_default().saturating_add(self.volume.snapshot_bytes()),
             ..Usage::default()
         }
     }

@@ -33,8 +33,8 @@ impl Vm {
     /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
     /// reservation.
     pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let here = self.node.filter(|_| self.allocated_bytes > 0);
-        here.into_iter().chain(self.reserved).chain(self.migration_target())
+        let here = self.node.filter(|_| self.run.allocated_bytes > 0);
+        here.into_iter().chain(self.operations.reserved()).chain(self.migration_target())
     }
 
     /// Each of its groups, with each node on which it counts as a member.

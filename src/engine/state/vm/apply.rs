@@ -1,19 +1,22 @@
 //! Applies the commands of VMs: creation, verbs and reports.
 
-use super::VmTransition;
 use super::boot::{check_boot, check_image_change, resolve_boot};
-use super::disk::check_failover;
 use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
-use super::migration::apply as migration;
-use super::snapshot;
+use super::{FAILURES_MAX, VmTransition};
+use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
+use crate::operation::admit::{admit, check_not_read};
+use crate::operation::apply::make_irreversible;
+use crate::operation::migration::apply as migration;
+use crate::operation::{disk_job, write};
 use crate::scheduler::capacity::capacity_freed;
-use crate::scheduler::vm_placement::{check_disk_resize, place};
-use crate::transaction::Transaction;
+use crate::scheduler::vm_placement::{VmPlacement, check_disk_resize, place};
+use crate::volume::location::check_failover;
+use crate::volume::{search, snapshot};
 use crate::{
-    AccessTarget, ActualState, Conditions, DesiredState, EventKind, Node, ObjectKind, Operation, Reply, SpecChanges,
-    Vm, VmId, VmReport, VmSpec, VmVerb,
+    AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, ObjectKind, OperationKind, Permission,
+    Reply, SpecChanges, Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -21,14 +24,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) fn create_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
-    let vm = admit_vm(tx, vm_name, spec)?;
+    let vm = admit_vm(tx, vm_name, spec, tx.user())?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
     Ok(reply)
 }
 
 /// Checks a new VM against the rules and its owner's quota, and allocates its id and address. The caller stores it.
-pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Vm, Refusal> {
+pub(crate) fn admit_vm(
+    tx: &mut Transaction<'_>,
+    vm_name: Option<&str>,
+    spec: &VmSpec,
+    owner: &str,
+) -> Result<Vm, Refusal> {
     spec.check()?;
     let shared_storage = tx.state.nodes.shared_storage();
     check_failover(spec, shared_storage.as_ref())?;
@@ -49,11 +57,11 @@ pub(super) fn admit_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &V
     check_publishable(tx.state, &spec)?;
     let ip = tx.state.ipam.allocate(spec.pool(), id.0, spec.ip, tx.cx.now, tx.cx.seq)?;
     tx.cx.touch(ObjectKind::Pool);
-    let vm = Vm {
-        boot: boot.map(Arc::new),
-        shared_storage: shared_storage.filter(|_| spec.disk_bytes.is_some()),
-        ..Vm::new(id, vm_name, &spec, tx.user(), ip, tx.cx.now)
-    };
+    let mut vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, owner, ip, tx.cx.now) };
+    vm.volume.shared_storage = shared_storage.filter(|_| spec.disk_bytes.is_some());
+    if tx.moment().has_volumes && vm.boot.is_some() {
+        vm.instance_id = Some(vm.unique_instance_id(tx.state).into());
+    }
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
     Ok(vm)
 }
@@ -65,12 +73,15 @@ pub(crate) fn vm_verb(
     conditions: &Conditions,
 ) -> Result<Reply, Refusal> {
     let mut vm = tx.state.vms.existing(id)?;
-    tx.check_permission(AccessTarget::Vm(id), Operation::Control, format_args!("vm {id}"))?;
+    tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
     conditions.check_version(format_args!("vm {id}"), vm.version)?;
     let charged = vm.usage();
-    // After the restore of a cluster backup a shared disk has no node, and only a node can remove its files.
-    if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) && vm.node.is_none() && vm.generation > 0 {
-        let has_disk = |node: &&Node| vm.shared_storage.is_some() && node.platform.shared_storage == vm.shared_storage;
+    // Older rules have no search, so a restored shared disk has no node, and only a node can remove its files.
+    let is_unplaced = vm.node.is_none() && vm.generation > 0 && !tx.moment().has_volumes;
+    if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) && is_unplaced {
+        let has_disk = |node: &&Node| {
+            vm.volume.shared_storage.is_some() && node.platform.shared_storage == vm.volume.shared_storage
+        };
         vm.node = tx.state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
     }
     let change = match verb {
@@ -82,16 +93,21 @@ pub(crate) fn vm_verb(
         }
         VmVerb::Kill => vm.stop(0),
         VmVerb::Restart => vm.restart(),
-        VmVerb::Pause => vm.check_not_migrating().and_then(|()| vm.pause()),
+        VmVerb::Pause => vm.check_not_in(OperationKind::Migrate).and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
-        VmVerb::Delete => snapshot::check_not_read(tx.state, &vm, None).and_then(|()| vm.delete()),
+        VmVerb::Delete => {
+            vm.check_unprotected()?;
+            check_not_read(tx.state, &vm, None)?;
+            vm.delete()
+        }
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
         VmVerb::Userdata { text } => vm.set_userdata(text),
-        VmVerb::PlaceDisk => place_disk(tx, &mut vm),
+        VmVerb::PlaceDisk => write::place_disk(tx, &mut vm),
+        VmVerb::BlankDisk => search::give_up(&mut vm),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
-        VmVerb::Revert { name } => snapshot::revert(&mut vm, name),
+        VmVerb::Revert { name } => snapshot::revert(tx, &mut vm, name),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
@@ -120,9 +136,9 @@ fn set_vm(
     spec.check()?;
     let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
     if adds_disk {
-        vm.shared_storage = tx.state.nodes.shared_storage();
+        vm.volume.shared_storage = tx.state.nodes.shared_storage();
     }
-    check_failover(&spec, vm.shared_storage.as_ref())?;
+    check_failover(&spec, vm.volume.shared_storage.as_ref())?;
     snapshot::check_schedule(&spec)?;
     if spec.image != vm.spec.image {
         tx.state.images.check_ready(&spec.image)?;
@@ -132,19 +148,16 @@ fn set_vm(
     tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
     check_service_ports(tx.state, changes.publish.as_deref().unwrap_or_default())?;
     check_publishable(tx.state, &spec)?;
-    if vm.disk_move.is_some() && spec.disk_bytes != vm.spec.disk_bytes {
-        return Err(Refusal::busy(format!(
-            "vm {} is busy: its disk is being moved to another node; wait for the move to finish",
-            vm.id
-        )));
-    }
     if spec.disk_bytes != vm.spec.disk_bytes {
-        vm.check_no_disk_job()?;
-        vm.check_not_migrating()?;
+        admit(tx.state, vm, OperationKind::GrowDisk)?;
     }
     check_disk_resize(tx.state, vm, spec.disk_bytes)?;
     if adds_disk {
         vm.add_disk()?;
+        // The VM may have had a disk after the backup that this cluster was restored from.
+        if tx.moment().has_volumes {
+            vm.volume.id = vm.volume.id.successor(tx.cx.now);
+        }
     }
     vm.set(name, spec)
 }
@@ -176,19 +189,6 @@ fn change_address(
     Ok(VmTransition::Changed(EventKind::Set))
 }
 
-/// Chooses a node for a disk that has none, so that it can be written before the VM starts.
-fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
-    if vm.disk_node().is_some() {
-        return Ok(VmTransition::Unchanged);
-    }
-    vm.check_disk_writable()?;
-    let placed = place(tx.state, vm, None).or_else(|_no_capacity| place(tx.state, &vm.as_disk_only(), None))?;
-    (vm.node, vm.placement_reason) = (Some(placed.node), Some("its disk was written there".into()));
-    // Only a VM that has had a generation can have files on a node.
-    (vm.desired, vm.actual, vm.generation) = (DesiredState::Stopped, ActualState::Stopped, vm.generation.max(1));
-    Ok(VmTransition::Changed(EventKind::Stopped))
-}
-
 pub(crate) fn vm_report(
     tx: &mut Transaction<'_>,
     id: VmId,
@@ -197,21 +197,28 @@ pub(crate) fn vm_report(
 ) -> Result<Reply, Refusal> {
     let mut vm = tx.state.vms.existing(id)?;
     if let VmReport::DiskWrite(write) = report {
-        let change = vm.disk_write_reported(tx.cx.node, write)?;
+        let change = write::reported(tx, &mut vm, write)?;
         // The write tied a shared disk to its node.
-        if vm.shared_storage.is_some() {
+        if vm.volume.shared_storage.is_some() {
             capacity_freed(tx);
         }
         return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
     }
-    if let VmReport::Migration { id, report } = report {
-        return migration::reported(tx, vm, *id, report);
+    match report {
+        VmReport::Migration { id, report } => return migration::reported(tx, vm, *id, report),
+        VmReport::Irreversible { operation } => return make_irreversible(tx, vm, *operation),
+        VmReport::VolumeSearched { round, found } => return search::answered(tx, vm, *round, found.as_ref()),
+        _ => {}
     }
     if vm.node != Some(tx.cx.node) {
         return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
     }
-    if let VmReport::DiskJob { job, outcome } = report {
-        let change = snapshot::job_reported(tx.state, &mut vm, *job, outcome);
+    if let VmReport::DiskJob { job, outcome, operation } = report {
+        // The same job may have been cancelled and requested again.
+        if operation.is_some_and(|id| vm.operations.numbered(id).is_none()) {
+            return Ok(Reply::Unchanged);
+        }
+        let change = disk_job::reported(tx, &mut vm, *job, outcome);
         // A drain, or a start on another node, may have been waiting for the job.
         capacity_freed(tx);
         return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
@@ -229,10 +236,51 @@ pub(crate) fn vm_report(
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
         VmReport::Hardware(hardware) => {
             hardware.check()?;
-            tx.state.vms.annotate(tx.cx, Vm { hardware: Some(Arc::new(hardware.clone())), ..vm });
+            vm.run.hardware = Some(Arc::new(hardware.clone()));
+            tx.state.vms.annotate(tx.cx, vm);
             return Ok(Reply::Done);
+        }
+        VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
+        VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
+        VmReport::Failed { .. }
+            if vm.actual == ActualState::Starting && tx.moment().has_volumes && !vm.has_local_disk() =>
+        {
+            return start_failed(tx, vm, report);
         }
         _ => vm.report(report, tx.cx.now)?,
     };
     apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+}
+
+fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+    if vm.actual != ActualState::Starting || vm.disk_node() != Some(tx.cx.node) {
+        return VmTransition::Unchanged;
+    }
+    vm.abandon_operations("its disk is missing");
+    let event = vm.refuse_start(&format!("{reason}; {}", search::remedy(vm)));
+    search::mark_missing(vm, false, tx.moment());
+    VmTransition::Changed(event)
+}
+
+fn snapshots_found(tx: &Transaction<'_>, vm: &mut Vm, found: &[FoundSnapshot]) -> Result<VmTransition, Refusal> {
+    FoundSnapshot::check_all(found)?;
+    if !vm.operations.is_empty() || vm.check_has_disk().is_err() {
+        return Ok(VmTransition::Unchanged);
+    }
+    vm.volume.reconcile_snapshots(found, tx.moment());
+    Ok(VmTransition::Changed(EventKind::Set))
+}
+
+/// Records the failed start of a VM that can run elsewhere. With `ha=restart`, the next node is tried at once.
+fn start_failed(tx: &mut Transaction<'_>, mut vm: Vm, report: &VmReport) -> Result<Reply, Refusal> {
+    let id = vm.id;
+    vm.retries.start_failed_on(tx.cx.node);
+    let change = vm.report(report, tx.cx.now)?;
+    apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+    let vm = tx.state.vms.existing(id)?;
+    let is_untried = |placed: VmPlacement| vm.retries.failures_on(placed.node) == 0;
+    if vm.run.fenced && vm.retries.failures < FAILURES_MAX && place(tx.state, &vm, None).is_ok_and(is_untried) {
+        return apply_vm_change(tx, vm, VmTransition::Start, OnNoCapacity::Wait);
+    }
+    Ok(Reply::Done)
 }

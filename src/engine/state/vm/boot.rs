@@ -67,7 +67,9 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
 impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(self.spec.image.as_str()).chain(self.spec.cdrom.as_deref())
+        let is_backing = self.boot.as_ref().is_some_and(|image| image.format != DiskFormat::Iso);
+        let image = Some(self.spec.image.as_str()).filter(|_| !(is_backing && self.volume.is_self_contained));
+        image.into_iter().chain(self.spec.cdrom.as_deref())
     }
 
     /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
@@ -80,13 +82,14 @@ impl Vm {
         if self.disk_to_grow().is_none_or(|wanted| bytes > wanted) || self.effective_spec().disk_bytes >= Some(bytes) {
             return VmTransition::Unchanged;
         }
-        self.started_spec = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }));
+        self.run.started_spec = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }));
         VmTransition::Changed(EventKind::DiskGrown)
     }
 
-    /// True if it needs the image to start, or runs with it.
+    /// True if its spec names the image, or it runs with it.
     pub fn uses_image(&self, name: &str) -> bool {
-        self.images().chain(self.effective_spec().cdrom.as_deref()).any(|image| image == name)
+        self.spec.image == name
+            || self.images().chain(self.effective_spec().cdrom.as_deref()).any(|image| image == name)
     }
 }
 

@@ -1,9 +1,9 @@
 //! A VM's cloud-init user data, and the result that its guest reported.
 
 use super::{ActualState, ERROR_BYTES_MAX, Vm, VmTransition};
-use crate::EventKind;
 use crate::event::truncate_message;
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
+use crate::{EventKind, OperationKind};
 use blixard_text::{Refusal, userdata};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -38,15 +38,16 @@ impl CloudInit {
 }
 
 impl Vm {
-    /// True if the guest's agent answers and, in a VM of a disk image, cloud-init has finished.
+    /// True if the guest's agent answers and, in a VM of a disk image, cloud-init has finished. A guest that a
+    /// revert is about to kill is not ready.
     pub fn is_ready(&self) -> bool {
-        let has_finished = self.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
-        self.guest_ready && (self.boot.is_none() || has_finished)
+        let has_finished = self.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
+        self.run.guest_ready && (self.boot.is_none() || has_finished) && !self.operations.has(OperationKind::Revert)
     }
 
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.
     pub fn cloud_init_shown(&self) -> Option<&CloudInit> {
-        self.cloud_init.as_ref().filter(|report| self.is_active() || report.status != CloudInitStatus::Running)
+        self.run.cloud_init.as_ref().filter(|report| self.is_active() || report.status != CloudInitStatus::Running)
     }
 
     /// Fails with EINVAL for a VM of a kernel image, which cannot have user data.
@@ -78,9 +79,9 @@ impl Vm {
 
     pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> VmTransition {
         let report = CloudInit::new(report.status, &report.errors);
-        if self.started.is_none() || self.cloud_init.as_ref() == Some(&report) {
+        if self.run.started.is_none() || self.run.cloud_init.as_ref() == Some(&report) {
             return VmTransition::Unchanged;
         }
-        VmTransition::Changed(EventKind::CloudInit(self.cloud_init.insert(report).status))
+        VmTransition::Changed(EventKind::CloudInit(self.run.cloud_init.insert(report).status))
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::attr_table::spec_and_changes;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_text::attrs::{all_bytes, shown};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The health checks that a user can set on a VM, and their limits.
 
-use crate::keyword_enum::words;
+use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use serde::{Deserialize, Serialize};

@@ -2,12 +2,13 @@
 
 use super::ERROR_BYTES_MAX;
 use super::affinity::AffinityGroup;
-use super::disk::check_failover;
-use super::snapshot::snapshot_invariants;
 use super::table::VmCounts;
-use crate::check::{Invariant, check_all};
-use crate::index::changed;
-use crate::{ActualState, DesiredState, Node, NodeId, State, Vm, VmId, Vms};
+use crate::rules::RULES_VOLUMES;
+use crate::support::check::{Invariant, check_all};
+use crate::support::index::changed;
+use crate::volume::location::check_failover;
+use crate::volume::snapshot::snapshot_invariants;
+use crate::{ActualState, Contents, DesiredState, Node, NodeId, Operation, State, Vm, VmId, Vms};
 use blixard_text::name;
 use imbl::OrdMap;
 use std::sync::Arc;
@@ -44,6 +45,10 @@ pub(crate) fn check_vms(state: &State, before: &State) -> Result<(), String> {
 fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
     let (failed, named) = (vm.actual == ActualState::Failed, vm.name.as_deref());
     let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
+    let is_recorded = |operation: &Operation| match operation.id {
+        Some(id) => state.operations.get(id).is_some_and(|record| record.vm == vm.id && record.ended.is_none()),
+        None => state.rules() < RULES_VOLUMES,
+    };
     vec![
         ((1..=state.vms.last_id).contains(&vm.id.0), "its id has been allocated"),
         (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "its state is in the transition table"),
@@ -57,23 +62,33 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
             vm.node.is_some() || !(vm.is_active() || vm.actual == ActualState::Deleting),
             "an active or deleting VM has a node",
         ),
-        (vm.reserved.is_none() || vm.actual == ActualState::Stopping, "only a stopping VM has a reservation"),
-        (vm.reserved.is_none_or(|n| state.nodes.contains(n)), "its reserved node exists"),
+        (
+            vm.operations.reserved().is_none() || vm.actual == ActualState::Stopping,
+            "only a stopping VM has a reservation",
+        ),
+        (vm.operations.reserved().is_none_or(|n| state.nodes.contains(n)), "its reserved node exists"),
         (
             vm.actual != ActualState::Waiting
-                || (vm.placement_reason.is_some() && vm.node.is_none() == vm.is_diskless()),
+                || (vm.placement_reason.is_some() && !(vm.is_diskless() && vm.node.is_some())),
             "a waiting VM has a reason, and a node only if it is bound to one",
         ),
         (
-            vm.disk_move.is_none_or(|disk| Some(disk.from) != vm.node && state.nodes.contains(disk.from)),
+            vm.operations.disk_move().is_none_or(|disk| Some(disk.from) != vm.node && state.nodes.contains(disk.from)),
             "a disk moves from another node, which exists",
         ),
-        (vm.disk_copy_error.is_none() || vm.disk_move.is_some(), "only a moving disk has a transfer problem"),
-        (vm.disk_move.is_none() || vm.has_local_disk(), "only a local disk moves"),
-        (vm.shared_storage.is_none() || !vm.is_diskless(), "only a disk is on shared storage"),
-        (check_failover(&vm.spec, vm.shared_storage.as_ref()).is_ok(), "a VM with a local disk does not fail over"),
+        (!vm.volume.is_missing() || !vm.is_active() && !vm.is_diskless(), "it does not run without its volume"),
+        (vm.volume.contents != Contents::Present || vm.node.is_some(), "a volume that is present has a node"),
+        (vm.operations.iter().is_sorted_by(|a, b| a.work.kind() < b.work.kind()), "it has one operation of a kind"),
+        (vm.operations.iter().all(is_recorded), "its operations are recorded as running"),
+        (vm.operations.disk_move().is_none() || vm.has_local_disk(), "only a local disk moves"),
+        (vm.volume.shared_storage.is_none() || !vm.is_diskless(), "only a disk is on shared storage"),
         (
-            vm.migration.is_none() || vm.actual == ActualState::Running && vm.disk_job.is_none(),
+            check_failover(&vm.spec, vm.volume.shared_storage.as_ref()).is_ok(),
+            "a VM with a local disk does not fail over",
+        ),
+        (
+            vm.operations.migration().is_none()
+                || vm.actual == ActualState::Running && vm.operations.disk_job().is_none(),
             "only a running VM without a disk job migrates",
         ),
         (
@@ -81,18 +96,21 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
                 .is_none_or(|to| vm.node != Some(to) && state.nodes.get(to).is_some_and(Node::is_live)),
             "it migrates to another node, which is live",
         ),
-        (vm.disk_move.is_none() || !is_running, "a running VM has no disk move"),
-        ((vm.allocated_bytes > 0) == (vm.allocated_cpus > 0), "memory and CPUs are allocated together"),
-        (!vm.is_active() || vm.allocated_bytes > 0, "an active VM has memory allocated"),
+        (vm.operations.disk_move().is_none() || !is_running, "a running VM has no disk move"),
+        ((vm.run.allocated_bytes > 0) == (vm.run.allocated_cpus > 0), "memory and CPUs are allocated together"),
+        (!vm.is_active() || vm.run.allocated_bytes > 0, "an active VM has memory allocated"),
         (
-            vm.is_active() || vm.retry_at_ms.is_some() || vm.allocated_bytes == 0,
+            vm.is_active() || vm.retries.due_ms.is_some() || vm.run.allocated_bytes == 0,
             "only an active or retrying VM has memory allocated",
         ),
-        (vm.retry_at_ms.is_none() || failed, "only a failed VM is retried"),
-        (!failed || (vm.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),
-        (vm.pid.is_none() || is_running || vm.actual == ActualState::Stopping, "only a VM with a process has a pid"),
-        (!is_running || (vm.pid.is_some() && vm.started.is_some()), "a running VM has a pid and a start time"),
-        (vm.guest_ready <= vm.started.is_some(), "only a started guest is ready"),
+        (vm.retries.due_ms.is_none() || failed, "only a failed VM is retried"),
+        (!failed || (vm.retries.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),
+        (
+            vm.run.pid.is_none() || is_running || vm.actual == ActualState::Stopping,
+            "only a VM with a process has a pid",
+        ),
+        (!is_running || (vm.run.pid.is_some() && vm.run.started.is_some()), "a running VM has a pid and a start time"),
+        (vm.run.guest_ready <= vm.run.started.is_some(), "only a started guest is ready"),
         (
             vm.health.as_ref().is_none_or(|health| vm.health() == Some(health.state)),
             "only a running VM with checks has a known health",
@@ -130,7 +148,7 @@ pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
         *groups.entry(group).or_default().entry(node).or_default() += 1;
     }
     let placed = vms.iter().filter_map(|vm| Some((vm.node?, vm.id))).collect();
-    let leaving = vms.iter().filter_map(|vm| Some((vm.disk_move?.from, vm.id))).collect();
+    let leaving = vms.iter().filter_map(|vm| Some((vm.operations.disk_move()?.from, vm.id))).collect();
     let waiting = vms.iter().filter_map(|vm| vm.wait_key()).collect();
     let ports = vms.iter().flat_map(|vm| vm.published_ports()).collect();
     let are_ports_exclusive = vms.iter().all(|vm| vms.check_ports_free(vm.id, &vm.spec.publish).is_ok());
@@ -146,4 +164,11 @@ pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
         (are_ports_exclusive, "no two VMs publish the same port"),
     ];
     check_all(&invariants, || "vms".to_owned())
+}
+
+pub(crate) fn check_operations(state: &State) -> Result<(), String> {
+    state.operations.iter().filter(|record| record.ended.is_none()).try_for_each(|record| {
+        let is_held = state.vms.get(record.vm).is_some_and(|vm| vm.operations.numbered(record.id).is_some());
+        check_all(&[(is_held, "a running operation belongs to its VM")], || format!("{record:?}"))
+    })
 }

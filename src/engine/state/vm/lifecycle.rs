@@ -2,10 +2,14 @@
 
 use super::VmTransition;
 use crate::archive::emit::archive_vm_change;
+use crate::machine::transaction::Transaction;
+use crate::operation::{self, migration};
 use crate::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
-use crate::transaction::Transaction;
-use crate::{ActualState, EventKind, HealthState, Node, NodeId, ObjectKind, Reply, Vm};
+use crate::volume::search;
+use crate::{
+    ActualState, Contents, EventKind, HealthState, Node, NodeId, ObjectKind, OperationKind, Reply, Vm, VmSpec,
+};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -18,7 +22,7 @@ pub(crate) enum OnNoCapacity {
     Wait,
 }
 
-pub(super) fn apply_vm_change(
+pub(crate) fn apply_vm_change(
     tx: &mut Transaction<'_>,
     vm: Vm,
     change: VmTransition,
@@ -29,25 +33,45 @@ pub(super) fn apply_vm_change(
         VmTransition::Changed(event_kind) => store_vm(tx, vm, event_kind),
         VmTransition::Start => start_vm(tx, vm, on_no_capacity)?,
         VmTransition::Restart => restart_vm_in_place(tx, vm)?,
-        VmTransition::Remove => remove_vm(tx, &vm),
+        VmTransition::Remove => remove_vm(tx, vm),
     }
     Ok(Reply::Done)
 }
 
 /// Stores a changed VM, emits its event and updates its allocations.
-pub(crate) fn store_vm(tx: &mut Transaction<'_>, vm: Vm, event: EventKind) {
+pub(crate) fn store_vm(tx: &mut Transaction<'_>, mut vm: Vm, event: EventKind) {
+    track(tx, &mut vm);
     let (old, new) = tx.state.vms.store(tx.cx, vm, event);
     archive_vm_change(tx, old.as_ref(), Some(&new));
     account_for_vm(tx, old.as_deref(), Some(&new));
     // Every transition that ends a run passes here, so none has to remember the migration.
-    if new.migration.is_some() && new.actual != ActualState::Running {
+    if new.operations.migration().is_some() && new.actual != ActualState::Running {
         let mut vm = Vm::clone(&new);
-        let event = vm.fail_migration("the VM stopped running");
+        let event = migration::fail(&mut vm, "the VM stopped running");
         store_vm(tx, vm, event);
     }
 }
 
-fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {
+/// Updates the records that follow from a VM's transition.
+pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
+    if !tx.moment().has_volumes {
+        return;
+    }
+    // Its node has created or relabelled the volume before the launch.
+    if vm.run.pid.is_some() && !vm.is_diskless() {
+        vm.volume.contents = Contents::Present;
+        vm.volume.found_as = None;
+    }
+    operation::apply::track(tx, vm);
+}
+
+fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
+    vm.operations.fail_all("the VM was deleted");
+    vm.volume.snapshots.clear();
+    track(tx, &mut vm);
+    if tx.moment().has_volumes && vm.actual == ActualState::Deleting && !vm.is_diskless() {
+        tx.state.deleted_volumes.record(&vm);
+    }
     let old = tx.state.vms.remove(tx.cx, vm.id);
     archive_vm_change(tx, old.as_ref(), None);
     account_for_vm(tx, old.as_deref(), None);
@@ -61,9 +85,19 @@ fn remove_vm(tx: &mut Transaction<'_>, vm: &Vm) {
 /// Places a VM and starts its next generation.
 fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
     vm.reset_failures_if_stable(tx.cx.now);
+    if vm.volume.is_missing() {
+        search::repeat(&mut vm, tx.cx.seq);
+        vm.generation = vm.generation.max(1);
+        let event = vm.enter_waiting("the nodes are looking for its disk");
+        store_vm(tx, vm, event);
+        return Ok(());
+    }
     // A revert, for one, must not leave the VM waiting because its node is cordoned.
-    let restarts_in_job = vm.is_active() && vm.disk_job.is_some();
+    let restarts_in_job = vm.is_active() && vm.operations.disk_job().is_some() && vm.pinned_node(tx.state).is_some();
     let placed = if restarts_in_job { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
+    if placed.is_err() && start_with_admitted_size(tx, &vm).is_some() {
+        return Ok(());
+    }
     match (placed, on_no_capacity) {
         (Ok(placed), _) => start_vm_on(tx, vm, &placed, false),
         (Err(refusal), OnNoCapacity::Refuse) => return Err(refusal),
@@ -73,6 +107,18 @@ fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) 
         }
     }
     Ok(())
+}
+
+/// Completes a drain's move of a VM that has since been given a size that fits nowhere. That size stays pending.
+fn start_with_admitted_size(tx: &mut Transaction<'_>, vm: &Vm) -> Option<()> {
+    let size = vm.operations.relocation()?.size?;
+    let spec = VmSpec { memory_bytes: size.memory_bytes, cpus: size.cpus.try_into().ok()?, ..VmSpec::clone(&vm.spec) };
+    let mut admitted = Vm { spec: Arc::new(spec), ..vm.clone() };
+    let placed = place(tx.state, &admitted, None).ok()?;
+    let event = admitted.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
+    admitted.run.started_spec = Some(std::mem::replace(&mut admitted.spec, vm.spec.clone()));
+    store_vm(tx, admitted, event);
+    Some(())
 }
 
 /// Starts a VM's next generation on its current node.
@@ -130,7 +176,7 @@ pub(crate) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(),
     let lost: Vec<Arc<Vm>> = tx.state.vms.outgoing_disks(node.id).cloned().collect();
     for vm in lost {
         let mut vm = Vm::clone(&vm);
-        let change = vm.disk_lost(&node.name, tx.cx.seq);
+        let change = vm.disk_lost(&node.name, tx.moment());
         apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
     }
     Ok(())
@@ -139,9 +185,11 @@ pub(crate) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(),
 /// Cancels all moves to this node. This scans every VM, because a move whose drain was cancelled continues but is
 /// in no index. Node removal is rare.
 pub(crate) fn cancel_moves_to(tx: &mut Transaction<'_>, id: NodeId) {
-    let reserved = |vm: &&Arc<Vm>| vm.reserved == Some(id);
+    let reserved = |vm: &&Arc<Vm>| vm.operations.reserved() == Some(id);
     let moving: Vec<Arc<Vm>> = tx.state.vms.iter().filter(reserved).cloned().collect();
     for vm in moving {
-        store_vm(tx, Vm { reserved: None, ..Vm::clone(&vm) }, EventKind::StartingAgain);
+        let mut vm = Vm::clone(&vm);
+        vm.operations.end(OperationKind::Relocate, Err("its target was removed"));
+        store_vm(tx, vm, EventKind::StartingAgain);
     }
 }

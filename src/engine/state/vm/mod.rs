@@ -33,38 +33,36 @@ pub(super) mod apply;
 mod boot;
 mod cloud_init;
 pub mod constraints;
-mod disk;
-mod disk_write;
 mod health;
 pub mod health_check;
+mod identity;
 pub(super) mod invariants;
 pub(super) mod lifecycle;
-pub(super) mod migration;
 mod node_failure;
 mod report;
 mod restore;
-pub mod snapshot;
+mod run;
 pub mod spec;
 pub(super) mod table;
+pub(super) mod upgrade;
 mod verbs;
 
 pub use cloud_init::{CloudInit, CloudInitStatus};
-pub use disk::{DiskId, DiskMove};
-pub use disk_write::{DiskWrite, DiskWriteStatus};
 pub use health::{HEALTH_RESTARTS_MAX, HealthPolicy, VmHealth};
+pub use identity::VmIdentity;
+pub use run::{Retries, Run};
 
 use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use super::keyword_enum::words;
 use super::{
-    Allocation, DiskImage, Event, EventKind, HaPolicy, History, Migration, NodeId, Subject, VirtualHardware, VmId,
-    VmSpec,
+    Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, OperationKind, Subject, VmId, VmSpec, Volume,
 };
+use crate::format::stored_vm::StoredVm;
+use crate::operation::VmOperations;
+use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
-use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
-use snapshot::{DiskJob, Snapshot};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -116,119 +114,46 @@ words!(
 
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredVm", into = "StoredVm")]
 pub struct Vm {
     pub id: VmId,
     /// Unique among VMs.
     pub name: Option<Arc<str>>,
-    pub spec: Arc<VmSpec>,
-    /// The spec that the current generation was started with, if `spec` has changed since. Some changes apply only from
-    /// the next start.
-    #[serde(rename = "begun_with")]
-    pub started_spec: Option<Arc<VmSpec>>,
     pub owner: Arc<str>,
+    pub spec: Arc<VmSpec>,
+    /// The disk image that it boots from, pinned when it was created. None for a kernel image.
+    pub boot: Option<Arc<DiskImage>>,
+    /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
+    pub userdata: Option<Arc<str>>,
+    /// None if it is the VM's UUID; see [`Vm::instance_id()`].
+    pub instance_id: Option<Arc<str>>,
+    /// Its address, leased from creation until the deletion is complete.
+    pub ip: Option<IpAddr>,
+    pub volume: Volume,
+
     pub desired: DesiredState,
     pub actual: ActualState,
     /// The number of starts so far.
     pub generation: u64,
-    /// Incremented by every change; `version=` is compared with it.
-    pub version: u64,
     /// Its current or last node. None if it was never started, is waiting, or was unassigned by a drain.
     pub node: Option<NodeId>,
-    /// Identifies its current disk, if it has one.
-    pub disk: DiskId,
-    /// Set while its disk is being copied to its node. It cannot boot until then.
-    pub disk_move: Option<DiskMove>,
-    /// Why its disk cannot be copied yet, if the copy is stalled.
-    #[serde(rename = "disk_trouble")]
-    pub disk_copy_error: Option<Arc<str>>,
-    /// The node that it moves to once it has stopped. Capacity is reserved there.
-    pub reserved: Option<NodeId>,
     /// Why it is on its node, or has none. None before its first start.
-    #[serde(rename = "why")]
     pub placement_reason: Option<Arc<str>>,
-    /// The memory allocated to it on its node; 0 if none.
-    #[serde(rename = "promised_bytes")]
-    pub allocated_bytes: u64,
-    /// The vCPUs allocated to it on its node; 0 if none.
-    #[serde(rename = "promised_cpus")]
-    pub allocated_cpus: u32,
-    /// True if this generation was started with `ha=restart`, so that its node kills it on failing to renew the lease.
-    /// Changing `ha=` takes effect at the next start.
-    pub fenced: bool,
-    /// True if a process of an earlier, unfenced generation may still exist.
-    pub unfenced_before: bool,
-    /// Its address, leased from creation until the deletion is complete.
-    pub ip: Option<IpAddr>,
-    /// The process on its node, for display only.
-    pub pid: Option<u32>,
-    /// When its current process started.
-    pub started: Option<HybridTime>,
-    /// True if the guest has responded in this generation.
-    pub guest_ready: bool,
+    pub run: Run,
+    pub retries: Retries,
+    pub operations: VmOperations,
+    /// The last result of its checks; see [`Vm::health`].
+    pub health: Option<Arc<VmHealth>>,
     /// The last error message.
     pub error: Option<Arc<str>>,
-    /// Consecutive failures.
-    pub failures: u32,
-    /// When the next retry is due, in cluster time. Its node's agent runs the timer.
-    pub retry_at_ms: Option<u64>,
-    /// The grace period of the current stop; 0 kills immediately.
-    pub stop_grace_ms: u64,
+
+    /// Incremented by every change; `version=` is compared with it.
+    pub version: u64,
     pub created: HybridTime,
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
     pub history: History,
-    /// The disk image that it boots from, pinned when it was created. None for a kernel image.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub boot: Option<Arc<DiskImage>>,
-    /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub userdata: Option<Arc<str>>,
-    /// The guest's cloud-init report for this generation.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub cloud_init: Option<CloudInit>,
-    /// The last write to `vms/ID/disk`.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub disk_write: Option<DiskWrite>,
-    /// The last result of its checks; see [`Vm::health`].
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub health: Option<Arc<VmHealth>>,
-    /// The snapshots of its disk, oldest first.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub snapshots: Vec<Snapshot>,
-    /// The work that its node has to do on its disk.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub disk_job: Option<DiskJob>,
-    /// Why a disk job failed, until the next one is requested.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub disk_job_error: Option<Arc<str>>,
-    /// The last [`Snapshot::number`] that was given out.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub last_snapshot_number: u32,
-    /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub last_scheduled_ms: u64,
-    /// True from its creation as a clone until its disk has been copied. It stays true if the copy fails.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub is_unfinished_clone: bool,
-    /// Its undecided live migration. Capacity is reserved on the target.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub migration: Option<Migration>,
-    /// Why its last migration failed, until the next one starts.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub migration_error: Option<Arc<str>>,
-    /// The id of its last successful migration; 0 if none. A process of another epoch is a stale copy.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub migration_epoch: u64,
-    /// The target of each migration that has failed during the drain of its node. Placement ranks them last.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub failed_targets: Vec<NodeId>,
-    /// The virtual hardware of its last start. None if a release without live migration started it.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub hardware: Option<Arc<VirtualHardware>>,
-    /// The id of the shared storage that holds its disk; None for a local disk.
-    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    pub shared_storage: Option<Arc<str>>,
 }
 
 /// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
@@ -253,52 +178,28 @@ impl Vm {
         Vm {
             id,
             name: name.map(Arc::from),
-            started_spec: None,
-            spec: Arc::new(spec.clone()),
             owner: owner.into(),
+            spec: Arc::new(spec.clone()),
+            boot: None,
+            userdata: None,
+            instance_id: None,
+            ip: Some(ip),
+            volume: Volume::default(),
             desired: DesiredState::Stopped,
             actual: ActualState::Defined,
             generation: 0,
-            version: 0,
             node: None,
-            disk: DiskId::default(),
-            disk_move: None,
-            disk_copy_error: None,
-            reserved: None,
             placement_reason: None,
-            allocated_bytes: 0,
-            allocated_cpus: 0,
-            fenced: false,
-            unfenced_before: false,
-            ip: Some(ip),
-            pid: None,
-            started: None,
-            guest_ready: false,
+            run: Run { stop_grace_ms: spec.grace_ms, ..Run::default() },
+            retries: Retries::default(),
+            operations: VmOperations::default(),
+            health: None,
             error: None,
-            failures: 0,
-            retry_at_ms: None,
-            stop_grace_ms: spec.grace_ms,
+            version: 0,
             created: now,
             changed: now,
             changed_seq: 0,
             history: History::default(),
-            boot: None,
-            userdata: None,
-            cloud_init: None,
-            disk_write: None,
-            health: None,
-            snapshots: Vec::new(),
-            disk_job: None,
-            disk_job_error: None,
-            last_snapshot_number: 0,
-            last_scheduled_ms: 0,
-            is_unfinished_clone: false,
-            migration: None,
-            migration_error: None,
-            migration_epoch: 0,
-            failed_targets: Vec::new(),
-            hardware: None,
-            shared_storage: None,
         }
     }
 
@@ -306,18 +207,18 @@ impl Vm {
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() => false,
-            _ if self.disk_job.is_some() && self.node.is_some() => false,
-            (_, ActualState::Running) if self.migration.is_some() => false,
+            _ if self.operations.disk_job().is_some() && self.node.is_some() => false,
+            (_, ActualState::Running) if self.operations.migration().is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,
             (DesiredState::Stopped, ActualState::Stopped | ActualState::Defined) => true,
-            (_, ActualState::Failed) => self.retry_at_ms.is_none(),
+            (_, ActualState::Failed) => self.retries.due_ms.is_none(),
             _ => false,
         }
     }
 
     /// The spec that it is running with, or will next start with if it is not running.
     pub fn effective_spec(&self) -> &VmSpec {
-        self.started_spec.as_ref().filter(|_| self.is_active()).unwrap_or(&self.spec)
+        self.run.started_spec.as_ref().filter(|_| self.is_active()).unwrap_or(&self.spec)
     }
 
     /// True if it has, or may have, a process.
@@ -344,7 +245,7 @@ impl Vm {
 
     /// True if it has data that exists on only one node.
     pub fn has_local_disk(&self) -> bool {
-        !self.is_diskless() && self.shared_storage.is_none()
+        !self.is_diskless() && self.volume.shared_storage.is_none()
     }
 
     pub fn is_diskless(&self) -> bool {
@@ -353,29 +254,33 @@ impl Vm {
 
     /// Its allocations: on its node, on the source of a disk copy, and on the node that it is moving to.
     pub(super) fn allocations(&self) -> impl Iterator<Item = (NodeId, Allocation)> {
-        let compute =
-            Allocation { memory_bytes: self.allocated_bytes, cpus: u64::from(self.allocated_cpus), disk_bytes: 0 };
+        let compute = Allocation {
+            memory_bytes: self.run.allocated_bytes,
+            cpus: u64::from(self.run.allocated_cpus),
+            disk_bytes: 0,
+        };
         let disk_bytes = self.spec.disk_bytes.filter(|_| self.has_local_disk()).unwrap_or_default();
         let disk = Allocation { disk_bytes, ..Allocation::default() };
-        let requested = Allocation { memory_bytes: self.spec.memory_bytes, cpus: u64::from(self.spec.cpus), ..disk };
+        let reserved =
+            self.operations.relocation().map(|to| (to.target, to.size.unwrap_or(self.spec.size()).plus(disk)));
         let is_late = injected(Mutant::PromiseLate);
         let compute = if is_late && self.actual == ActualState::Starting { Allocation::default() } else { compute };
         let on_node = self.node.map(|node| (node, compute.plus(disk)));
-        let on_disk_source = self.disk_move.map(|from| (from.from, disk));
+        let on_disk_source = self.operations.disk_move().map(|from| (from.from, disk));
         on_node
             .into_iter()
             .chain(on_disk_source)
             .chain(self.migration_target().map(|node| (node, compute.plus(disk))))
-            .chain(self.reserved.filter(|_| !is_late).map(|node| (node, requested)))
+            .chain(reserved.filter(|_| !is_late))
             .filter(|(_, allocation)| *allocation != Allocation::default())
     }
 
     /// Releases its memory and CPUs.
-    fn release_resources(&mut self) {
+    pub(super) fn release_resources(&mut self) {
         if injected(Mutant::PromiseKept) {
             return;
         }
-        (self.allocated_bytes, self.allocated_cpus) = (0, 0);
+        (self.run.allocated_bytes, self.run.allocated_cpus) = (0, 0);
     }
 
     /// Puts a VM that should run, but does not fit, into `waiting`.
@@ -389,9 +294,11 @@ impl Vm {
     /// Resets the runtime state of a VM that has no process. It keeps its node only if it has a disk.
     fn vacate_node(&mut self) {
         self.release_resources();
-        (self.pid, self.started, self.guest_ready, self.retry_at_ms) = (None, None, false, None);
-        (self.reserved, self.unfenced_before) = (None, false);
-        self.cancel_disk_move();
+        self.run.forget_process();
+        self.run.unfenced_before = false;
+        self.retries.due_ms = None;
+        self.operations.end(OperationKind::Relocate, Err("no node can take the VM"));
+        self.cancel_disk_move("no node can take the VM");
         if self.is_diskless() {
             self.node = None;
         }
@@ -402,14 +309,21 @@ impl Vm {
     pub(super) fn start_generation(&mut self, node: NodeId, reason: &str, is_restart: bool, seq: u64) -> EventKind {
         self.assign_node(node, seq);
         self.generation += 1;
-        self.unfenced_before = is_restart && (self.unfenced_before || !self.fenced);
         self.actual = ActualState::Starting;
-        (self.reserved, self.placement_reason) = (None, Some(truncate_message(reason, ERROR_BYTES_MAX)));
-        (self.allocated_bytes, self.allocated_cpus) = (self.spec.memory_bytes, self.spec.cpus);
-        self.fenced = self.spec.ha == HaPolicy::Restart;
-        (self.started_spec, self.cloud_init, self.failed_targets) = (None, None, Vec::new());
-        (self.pid, self.started, self.guest_ready) = (None, None, false);
-        (self.retry_at_ms, self.stop_grace_ms) = (None, self.spec.grace_ms);
+        self.operations.end(OperationKind::Relocate, Ok(()));
+        self.placement_reason = Some(truncate_message(reason, ERROR_BYTES_MAX));
+        self.run = Run {
+            allocated_bytes: self.spec.memory_bytes,
+            allocated_cpus: self.spec.cpus,
+            fenced: self.spec.ha == HaPolicy::Restart,
+            unfenced_before: is_restart && (self.run.unfenced_before || !self.run.fenced),
+            stop_grace_ms: self.spec.grace_ms,
+            hardware: self.run.hardware.take(),
+            migration_epoch: self.run.migration_epoch,
+            ..Run::default()
+        };
+        self.retries.due_ms = None;
+        self.retries.failed_targets.clear();
         EventKind::Starting { generation: self.generation }
     }
 
@@ -426,18 +340,42 @@ impl Vm {
         Ok(())
     }
 
-    fn being_deleted(&self) -> Result<VmTransition, Refusal> {
+    /// Refuses to destroy the data of a VM with `protect=yes`.
+    pub(super) fn check_unprotected(&self) -> Result<(), Refusal> {
+        if !self.spec.protect {
+            return Ok(());
+        }
+        Err(Refusal::busy(format!(
+            "{} is protected (busy): write 'set protect=no' to its ctl first",
+            self.display_name()
+        )))
+    }
+
+    /// Ends a start that cannot succeed until a user acts, whatever the restart policy.
+    pub(super) fn refuse_start(&mut self, message: &str) -> EventKind {
+        self.vacate_node();
+        self.actual = ActualState::Failed;
+        self.retries.failures = self.retries.failures.max(1);
+        self.error = Some(truncate_message(message, ERROR_BYTES_MAX));
+        self.placement_reason = None;
+        EventKind::failed(message)
+    }
+
+    pub(super) fn being_deleted(&self) -> Result<VmTransition, Refusal> {
         Err(Refusal::not_found(format!("vm {} was not found: it is being deleted", self.id)))
     }
 
     /// Handles an expected exit: the VM becomes `stopped`, or starts its next generation if it should be running.
-    fn ended(&mut self) -> VmTransition {
+    pub(super) fn ended(&mut self) -> VmTransition {
         if matches!(self.desired, DesiredState::Running | DesiredState::Paused) {
             return VmTransition::Start;
         }
-        (self.actual, self.pid, self.started, self.guest_ready) = (ActualState::Stopped, None, None, false);
+        self.actual = ActualState::Stopped;
+        self.run.forget_process();
         self.release_resources();
-        (self.retry_at_ms, self.reserved, self.unfenced_before) = (None, None, false);
+        self.run.unfenced_before = false;
+        self.retries.due_ms = None;
+        self.operations.end(OperationKind::Relocate, Err("the VM was stopped"));
         VmTransition::Changed(EventKind::Stopped)
     }
 

@@ -2,16 +2,20 @@
 
 use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::event::truncate_message;
-use crate::{ActualState, DesiredState, DiskId, EventKind, Node, RestartPolicy, Vm, frozen_messages};
+use crate::format::frozen_messages;
+use crate::machine::transaction::Moment;
+use crate::operation::write::UNREPORTED;
+use crate::volume::search::{mark_missing, remedy};
+use crate::{ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, RestartPolicy, Vm};
 use blixard_util::mutants::{Mutant, injected};
 
 impl Vm {
     /// The host rebooted. Any QEMU process is gone, and a VM that ran out of retries is started again, because the
     /// fault may have been the host's.
     pub(crate) fn host_gone(&mut self) -> VmTransition {
-        let retries_exhausted = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
+        let retries_exhausted = self.actual == ActualState::Failed && self.retries.due_ms.is_none();
         if retries_exhausted && self.spec.restart != RestartPolicy::Never {
-            (self.failures, self.error) = (0, None);
+            (self.retries.failures, self.error) = (0, None);
             return VmTransition::Start;
         }
         if self.is_active() { self.ended() } else { VmTransition::Unchanged }
@@ -20,21 +24,14 @@ impl Vm {
     /// The node is lost. A VM that is known to be down (it was fenced, or was reported as failed) is rescheduled or
     /// ended. Any other active VM gets an error stating that its state is unknown.
     pub(crate) fn node_lost(&mut self, node_name: &str) -> VmTransition {
-        let awaits_retry = self.actual == ActualState::Failed && self.retry_at_ms.is_some();
+        let awaits_retry = self.actual == ActualState::Failed && self.retries.due_ms.is_some();
         // The VM cannot have started on the lost node, because its disk is still on another one.
-        if self.cancel_disk_move() {
-            if self.actual == ActualState::Deleting {
-                return VmTransition::Changed(EventKind::Deleting);
-            }
-            let cancel_message =
-                || format!("its disk was being moved to node '{node_name}', which is lost; the move is cancelled");
-            return if awaits_retry || self.is_active() {
-                self.ended()
-            } else {
-                VmTransition::Changed(EventKind::trouble(&cancel_message()))
-            };
+        if self.operations.has(OperationKind::MoveDisk) {
+            let reason =
+                format!("its disk was being moved to node '{node_name}', which is lost; the move is cancelled");
+            return self.abort_disk_move(&reason);
         }
-        let is_fenced = self.fenced && !self.unfenced_before || injected(Mutant::StayMoved);
+        let is_fenced = self.run.fenced && !self.run.unfenced_before || injected(Mutant::StayMoved);
         if awaits_retry && !self.has_local_disk() || self.is_active() && is_fenced {
             return self.ended();
         }
@@ -55,21 +52,21 @@ impl Vm {
     }
 
     /// An operator has declared the node and all its data permanently gone. One of `heirs` takes over a shared disk.
-    pub(crate) fn node_forgotten(&mut self, node_name: &str, heirs: &[Node], seq: u64) -> VmTransition {
-        let source_node = self.disk_move.map(|disk| disk.from);
+    pub(crate) fn node_forgotten(&mut self, node_name: &str, heirs: &[Node], at: Moment) -> VmTransition {
+        let source_node = self.operations.disk_move().map(|disk| disk.from);
         let was_lost = self.has_local_disk() && source_node.is_none();
         self.node_back(node_name);
         // The VM has failed permanently and no new start was requested.
-        let failed_permanently = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
+        let failed_permanently = self.actual == ActualState::Failed && self.retries.due_ms.is_none();
         self.vacate_node();
         self.node = source_node;
-        if self.shared_storage.is_some() {
-            let rank = |node: &&Node| (node.platform.shared_storage == self.shared_storage, node.is_live());
+        if self.volume.shared_storage.is_some() {
+            let rank = |node: &&Node| (node.platform.shared_storage == self.volume.shared_storage, node.is_live());
             self.node = heirs.iter().max_by_key(rank).map(|node| node.id);
-            self.abandon_disk_write();
+            self.operations.fail_write(UNREPORTED);
         }
         if self.actual == ActualState::Deleting {
-            return if self.shared_storage.is_some() {
+            return if self.volume.shared_storage.is_some() {
                 VmTransition::Changed(EventKind::Deleting)
             } else {
                 VmTransition::Remove
@@ -78,21 +75,26 @@ impl Vm {
         if failed_permanently && !was_lost {
             return VmTransition::Changed(EventKind::Unassigned);
         }
-        if was_lost { self.disk_lost(node_name, seq) } else { self.ended() }
+        if was_lost { self.disk_lost(node_name, at) } else { self.ended() }
     }
 
-    /// Entry `seq` removed the node with the only valid copy of the disk. The VM cannot be running, as it needs that
+    /// The node with the only valid copy of the disk was removed. The VM cannot be running, as it needs that
     /// disk.
-    pub(crate) fn disk_lost(&mut self, node_name: &str, seq: u64) -> VmTransition {
-        (self.disk, self.disk_move, self.disk_copy_error) = (DiskId { since: seq, copy: 0 }, None, None);
-        self.abandon_disk_write();
-        self.forget_snapshots();
+    pub(crate) fn disk_lost(&mut self, node_name: &str, at: Moment) -> VmTransition {
+        let cause = format!("its disk was on node '{node_name}', which is permanently gone");
+        self.abandon_operations(&cause);
+        let advice = if at.has_volumes && self.actual != ActualState::Deleting {
+            mark_missing(self, false, at);
+            remedy(self)
+        } else {
+            self.volume.id = DiskId { since: at.seq, copy: 0 };
+            self.forget_snapshots(&cause);
+            "starting the vm creates an empty disk".to_owned()
+        };
         if self.actual == ActualState::Deleting {
             return VmTransition::Changed(EventKind::Deleting);
         }
-        let message = format!(
-            "its disk was on node '{node_name}', which is permanently gone; starting the vm creates an empty disk"
-        );
+        let message = format!("{cause}; {advice}");
         self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
         self.desired = DesiredState::Stopped;
         self.ended()

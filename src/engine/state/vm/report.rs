@@ -13,7 +13,7 @@ impl Vm {
     pub(super) fn report(&mut self, report: &VmReport, now: HybridTime) -> Result<VmTransition, Refusal> {
         let generation = self.generation;
         match (report, self.actual) {
-            (VmReport::Started { .. }, _) if self.disk_move.is_some() => Err(Refusal::invalid(format!(
+            (VmReport::Started { .. }, _) if self.operations.disk_move().is_some() => Err(Refusal::invalid(format!(
                 "invalid report: the disk of {} has not arrived yet",
                 self.display_name()
             ))),
@@ -31,17 +31,18 @@ impl Vm {
             (VmReport::Health { state, reason }, _) => Ok(self.health_reported(*state, reason, now)),
             (VmReport::RestartUnhealthy, _) => Ok(self.restart_unhealthy()),
             (VmReport::Started { pid }, ActualState::Starting) => {
-                (self.actual, self.pid, self.started) = (ActualState::Running, Some(*pid), Some(now));
+                (self.actual, self.run.pid, self.run.started) = (ActualState::Running, Some(*pid), Some(now));
                 // The agent kills the processes of earlier generations before it starts a new one.
-                self.unfenced_before = false;
+                self.run.unfenced_before = false;
+                self.retries.failed_starts.clear();
                 Ok(VmTransition::Changed(EventKind::Running { generation }))
             }
-            (VmReport::GuestReady, _) if self.started.is_some() && !self.guest_ready => {
-                (self.guest_ready, self.error) = (true, None);
+            (VmReport::GuestReady, _) if self.run.started.is_some() && !self.run.guest_ready => {
+                (self.run.guest_ready, self.error) = (true, None);
                 Ok(VmTransition::Changed(EventKind::GuestReady { generation }))
             }
-            (VmReport::GuestReset, _) if self.guest_ready => {
-                (self.guest_ready, self.cloud_init) = (false, None);
+            (VmReport::GuestReset, _) if self.run.guest_ready => {
+                (self.run.guest_ready, self.run.cloud_init) = (false, None);
                 Ok(VmTransition::Changed(EventKind::GuestReset { generation }))
             }
             (VmReport::Paused, ActualState::Running) => {
@@ -70,7 +71,7 @@ impl Vm {
             (VmReport::Fenced, ActualState::Stopping) => Ok(self.ended()),
             // `ha=restart` requests this, so it is not a failure and `restart=` does not apply.
             (VmReport::Fenced, ActualState::Starting | ActualState::Running | ActualState::Paused) => Ok(self.ended()),
-            (VmReport::RetryDue, ActualState::Failed) if self.retry_at_ms.is_some() => Ok(VmTransition::Start),
+            (VmReport::RetryDue, ActualState::Failed) if self.retries.due_ms.is_some() => Ok(VmTransition::Start),
             (VmReport::Removed, ActualState::Deleting) => Ok(VmTransition::Remove),
             (VmReport::Removed, actual) => {
                 let message =
@@ -106,6 +107,10 @@ impl Vm {
                 | VmReport::DiskJob { .. }
                 | VmReport::SnapshotDue { .. }
                 | VmReport::Hardware(_)
+                | VmReport::Irreversible { .. }
+                | VmReport::VolumeSearched { .. }
+                | VmReport::VolumeMissing { .. }
+                | VmReport::SnapshotsFound { .. }
                 | VmReport::Migration { .. },
                 _,
             ) => Ok(VmTransition::Unchanged),
@@ -115,10 +120,11 @@ impl Vm {
     /// Records that its process exited unexpectedly or could not be started.
     fn fail(&mut self, message: &str, may_retry: bool, now: HybridTime) -> VmTransition {
         self.reset_failures_if_stable(now);
-        self.failures = self.failures.saturating_add(1);
-        (self.actual, self.pid, self.started, self.guest_ready) = (ActualState::Failed, None, None, false);
+        self.retries.failures = self.retries.failures.saturating_add(1);
+        self.actual = ActualState::Failed;
+        self.run.forget_process();
         self.error = Some(truncate_message(message, ERROR_BYTES_MAX));
-        let is_exhausted = self.failures >= FAILURES_MAX;
+        let is_exhausted = self.retries.failures >= FAILURES_MAX;
         let retried = match self.spec.restart {
             RestartPolicy::Never => false,
             RestartPolicy::OnFailure => may_retry && !is_exhausted,
@@ -128,8 +134,9 @@ impl Vm {
             let message = format!("gave up after {FAILURES_MAX} failures in a row: {message}");
             self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
         }
-        let delay_ms = RETRY_FIRST_MS.saturating_mul(1 << self.failures.saturating_sub(1).min(16)).min(RETRY_MAX_MS);
-        self.retry_at_ms = retried.then(|| now.millis().saturating_add(delay_ms));
+        let delay_ms =
+            RETRY_FIRST_MS.saturating_mul(1 << self.retries.failures.saturating_sub(1).min(16)).min(RETRY_MAX_MS);
+        self.retries.due_ms = retried.then(|| now.millis().saturating_add(delay_ms));
         if !retried {
             self.release_resources();
         }
@@ -139,7 +146,7 @@ impl Vm {
     /// Resets the failure count if it has run for at least [`STABLE_UPTIME_MS`].
     pub(super) fn reset_failures_if_stable(&mut self, now: HybridTime) {
         if self.uptime_ms(now).is_some_and(|ms| ms >= STABLE_UPTIME_MS) {
-            self.failures = 0;
+            self.retries.failures = 0;
         }
     }
 
@@ -156,6 +163,6 @@ impl Vm {
     }
 
     pub(super) fn uptime_ms(&self, now: HybridTime) -> Option<u64> {
-        self.started.map(|started| now.millis().saturating_sub(started.millis()))
+        self.run.started.map(|started| now.millis().saturating_sub(started.millis()))
     }
 }

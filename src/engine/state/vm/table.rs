@@ -2,9 +2,9 @@
 
 use super::WaitKey;
 use super::affinity::AffinityGroup;
-use crate::context::Context;
-use crate::index::{Counts, differences, update_index};
-use crate::stored::stored_as;
+use crate::format::stored::stored_as;
+use crate::machine::context::Context;
+use crate::support::index::{Counts, Sums, differences, update_index};
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Subject, Vm, VmId};
 use blixard_text::{Refusal, name};
@@ -43,6 +43,11 @@ pub(super) struct VmCounts {
     by_clone_source: Counts<VmId>,
     by_owner: UsageByOwner,
     migrating: OrdSet<VmId>,
+    missing: OrdSet<VmId>,
+    /// The space of local snapshots on each node. The scheduler's allocations have the disks themselves.
+    snapshot_bytes: Sums<NodeId>,
+    /// The space of the disks and snapshots on each shared storage.
+    shared_bytes: Sums<Arc<str>>,
 }
 
 impl VmCounts {
@@ -59,8 +64,14 @@ impl VmCounts {
         let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
         self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
-        let migrating = |vm: &Vm| vm.migration.map(|_| vm.id);
+        let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
         update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));
+        let missing = |vm: &Vm| vm.volume.is_missing().then_some(vm.id);
+        update_index(&mut self.missing, old.and_then(missing), new.and_then(missing));
+        let local = |vm: &Vm| Some((vm.node.filter(|_| vm.has_local_disk())?, vm.volume.stored_snapshot_bytes()));
+        self.snapshot_bytes.update(old.and_then(local), new.and_then(local));
+        let shared = |vm: &Vm| Some((vm.node.and(vm.volume.shared_storage.clone())?, vm.volume_bytes()));
+        self.shared_bytes.update(old.and_then(shared), new.and_then(shared));
     }
 }
 
@@ -134,6 +145,19 @@ impl Vms {
         self.counts.migrating.iter().filter_map(|id| self.all.get(id))
     }
 
+    /// The VMs whose volumes no node is known to have, in id order.
+    pub fn with_missing_volume(&self) -> impl Iterator<Item = &Vm> {
+        self.counts.missing.iter().filter_map(|id| self.all.get(id)).map(AsRef::as_ref)
+    }
+
+    pub(crate) fn snapshot_bytes_on(&self, node: NodeId) -> u64 {
+        self.counts.snapshot_bytes.get(&node)
+    }
+
+    pub(crate) fn bytes_on_shared(&self, storage: &Arc<str>) -> u64 {
+        self.counts.shared_bytes.get(storage)
+    }
+
     /// The number of VMs placed on a node.
     pub fn count_on(&self, node: NodeId) -> usize {
         self.counts.by_node.get(&node)
@@ -181,7 +205,7 @@ impl Vms {
     }
 
     /// Checks that the name is valid and that no other VM has it.
-    pub(super) fn check_name(&self, vm_name: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
+    pub(crate) fn check_name(&self, vm_name: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
         name::check(vm_name)?;
         match self.names.get(vm_name) {
             Some(id) if Some(*id) != for_vm => {
@@ -202,7 +226,7 @@ impl Vms {
     }
 
     /// The VMs whose disks are being copied from a snapshot of this VM. It scans only if there are any.
-    pub(super) fn unfinished_clones_of(&self, id: VmId) -> impl Iterator<Item = &Arc<Vm>> {
+    pub(crate) fn unfinished_clones_of(&self, id: VmId) -> impl Iterator<Item = &Arc<Vm>> {
         let clones = self.after(id).filter(move |vm| vm.clone_source().is_some_and(|(source, _)| source == id));
         clones.take(self.counts.by_clone_source.get(&id))
     }
@@ -216,7 +240,7 @@ impl Vms {
     /// A VM whose disk cannot be copied from this node. Until that is resolved, no running VM with a disk is stopped,
     /// because its copy would probably fail too.
     pub(crate) fn stalled_disk_copy(&self, id: NodeId) -> Option<VmId> {
-        self.outgoing_disks(id).find(|vm| vm.disk_copy_error.is_some()).map(|vm| vm.id)
+        self.outgoing_disks(id).find(|vm| vm.operations.disk_copy_error().is_some()).map(|vm| vm.id)
     }
 
     /// The number of the group's members on a node, excluding `vm`.
@@ -263,7 +287,7 @@ impl Vms {
     }
 
     /// Stores an observation, such as progress. It has no event, and does not make a user's `version=` stale.
-    pub(super) fn annotate(&mut self, cx: &mut Context, vm: Vm) {
+    pub(crate) fn annotate(&mut self, cx: &mut Context, vm: Vm) {
         self.replace(cx, Vm { changed: cx.now, changed_seq: cx.seq, ..vm });
         cx.touch(ObjectKind::Vm);
     }
@@ -310,7 +334,7 @@ impl Vms {
         update_index(&mut self.waiting, waits(old), waits(new));
         let placed = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.node?, vm.id)));
         update_index(&mut self.placed, placed(old), placed(new));
-        let leaves = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.disk_move?.from, vm.id)));
+        let leaves = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.operations.disk_move()?.from, vm.id)));
         update_index(&mut self.disks_leaving, leaves(old), leaves(new));
     }
 

@@ -1,13 +1,14 @@
 //! The transitions that users request with the verbs of a VM.
 
 use super::VmTransition;
-use crate::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmSpec};
+use crate::{ActualState, DesiredState, EventKind, OperationKind, RestartPolicy, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
 impl Vm {
     pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
         self.check_not_failed_clone()?;
+        self.check_not_in(OperationKind::Restore)?;
         match self.actual {
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
             // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
@@ -22,19 +23,19 @@ impl Vm {
     }
 
     /// A `grace_ms` of 0 kills it.
-    pub(super) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
+    pub(crate) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
         match self.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused => {
-                (self.desired, self.actual, self.stop_grace_ms) =
+                (self.desired, self.actual, self.run.stop_grace_ms) =
                     (DesiredState::Stopped, ActualState::Stopping, grace_ms);
                 Ok(VmTransition::Changed(EventKind::Stopping))
             }
             ActualState::Stopping => {
-                let sooner = grace_ms < self.stop_grace_ms;
+                let sooner = grace_ms < self.run.stop_grace_ms;
                 let unchanged = self.desired == DesiredState::Stopped && !sooner;
                 self.desired = DesiredState::Stopped;
-                self.stop_grace_ms = self.stop_grace_ms.min(grace_ms);
-                self.reserved = None;
+                self.run.stop_grace_ms = self.run.stop_grace_ms.min(grace_ms);
+                self.operations.end(OperationKind::Relocate, Err("the VM was stopped"));
                 Ok(if unchanged { VmTransition::Unchanged } else { VmTransition::Changed(EventKind::Stopping) })
             }
             ActualState::Failed | ActualState::Waiting => {
@@ -85,16 +86,18 @@ impl Vm {
         }
     }
 
-    pub(super) fn delete(&mut self) -> Result<VmTransition, Refusal> {
+    pub(crate) fn delete(&mut self) -> Result<VmTransition, Refusal> {
         match self.actual {
             // It has no resources on any node.
             ActualState::Defined => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed if self.node.is_none() => Ok(VmTransition::Remove),
+            ActualState::Stopped | ActualState::Failed if self.volume.is_missing() => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed => {
-                (self.desired, self.actual, self.retry_at_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
+                (self.desired, self.actual, self.retries.due_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
                 self.release_resources();
                 self.name = None;
-                self.forget_snapshots();
+                self.forget_snapshots("the VM was deleted");
+                self.operations.end(OperationKind::Restore, Err("the VM was deleted"));
                 Ok(VmTransition::Changed(EventKind::Deleting))
             }
             ActualState::Deleting => Ok(VmTransition::Unchanged),
@@ -114,9 +117,9 @@ impl Vm {
         self.name = name;
         self.health_policy_changed(&before);
         if self.is_active() && before != self.spec {
-            self.started_spec.get_or_insert(before);
+            self.run.started_spec.get_or_insert(before);
         }
-        if self.spec.restart == RestartPolicy::Never && self.retry_at_ms.take().is_some() {
+        if self.spec.restart == RestartPolicy::Never && self.retries.due_ms.take().is_some() {
             self.release_resources();
         }
         Ok(VmTransition::Changed(EventKind::Set))
@@ -125,7 +128,7 @@ impl Vm {
     /// Prepares a diskless VM to get a disk, which is created on the node of its next start.
     pub(super) fn add_disk(&mut self) -> Result<(), Refusal> {
         self.check_not_active("a disk can be added")?;
-        if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
+        if self.actual == ActualState::Waiting || self.retries.due_ms.is_some() {
             let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", self.id);
             return Err(Refusal::busy(message));
         }
@@ -133,9 +136,15 @@ impl Vm {
         Ok(())
     }
 
+    /// Kills the process, since a revert discards its writes. The desired state stays, so the VM starts again.
+    pub(crate) fn kill_for_revert(&mut self) {
+        self.actual = ActualState::Stopping;
+        self.run.stop_grace_ms = 0;
+    }
+
     /// An explicit start by a user, which clears earlier failures.
     fn start_by_user(&mut self) -> VmTransition {
-        (self.desired, self.failures, self.error) = (DesiredState::Running, 0, None);
+        (self.desired, self.retries.failures, self.error) = (DesiredState::Running, 0, None);
         self.reset_health_restarts();
         VmTransition::Start
     }

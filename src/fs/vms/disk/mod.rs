@@ -41,7 +41,7 @@ struct DiskVersion {
 impl DiskVersion {
     /// Fails if the disk may be being written.
     fn of(vm: &Vm) -> Result<DiskVersion, Refusal> {
-        let generation = Some(vm.generation).filter(|_| vm.disk_move.is_none());
+        let generation = Some(vm.generation).filter(|_| vm.operations.disk_move().is_none());
         if generation.is_some() && vm.is_active() {
             let (id, actual) = (vm.id, vm.actual);
             return Err(Refusal::busy(format!(
@@ -54,7 +54,7 @@ impl DiskVersion {
                 vm.id
             )));
         }
-        Ok(DiskVersion { disk: vm.disk, generation })
+        Ok(DiskVersion { disk: vm.volume.id, generation })
     }
 }
 

@@ -5,6 +5,7 @@ use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine::local::vm_disks::DiskUpload;
 use blixard_engine_host::disks::qcow2::{HEADER_BYTES, Header, check_upload_header};
+use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::{Command, Conditions, DiskWriteStatus, VmId, VmVerb};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_text::Refusal;
@@ -57,7 +58,7 @@ impl UploadSink {
         // Another node may have forwarded this write right after it changed the VM.
         open.server.engine().sync().await?;
         let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
-        vm.check_disk_writable()?;
+        check_replaceable(&open.server.state(), &vm)?;
         // Most bad input can be refused here, where the writer sees the error. It is checked again at the close.
         if first.len() >= HEADER_BYTES {
             check_upload_header(Header::parse(first), vm.spec.disk_bytes.unwrap_or_default())?;
@@ -138,7 +139,7 @@ async fn record_outcome(open: OpenContext) {
     }
     loop {
         changes.borrow_and_update();
-        let write = open.server.state().vms.get(VmId(open.object)).and_then(|vm| vm.disk_write.clone());
+        let write = open.server.state().vms.get(VmId(open.object)).and_then(|vm| vm.operations.disk_write().clone());
         match write {
             Some(write) if write.status == DiskWriteStatus::Failed => {
                 let message = format!("the disk of vm {} was not replaced: {}", open.object, write.error);

@@ -16,7 +16,7 @@ pub(crate) use request::USAGE as NEW_USAGE;
 
 use crate::access::privacy::Readers;
 use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
-use blixard_engine_state::{AccessTarget, ActualState, Operation, VmId};
+use blixard_engine_state::{AccessTarget, ActualState, Permission, VmId};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 16,
@@ -33,7 +33,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
 static FILES: &[FileDef] = &[FileDef {
     number: 17,
     name: "new",
-    content: FileContent::Stream(new::open, Some(Operation::Control)),
+    content: FileContent::Stream(new::open, Some(Permission::Control)),
     readers: Readers::ANYONE,
     help: "write a command to run in the guest, read the session's number",
 }];
@@ -42,14 +42,14 @@ static SESSION_FILES: &[FileDef] = &[
     FileDef {
         number: 18,
         name: "ctl",
-        content: FileContent::Stream(files::open_ctl, Some(Operation::Control)),
+        content: FileContent::Stream(files::open_ctl, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "verbs: signal, resize, eof, close; read it for their usage",
     },
     FileDef {
         number: 19,
         name: "in",
-        content: FileContent::Stream(files::open_in, Some(Operation::Control)),
+        content: FileContent::Stream(files::open_in, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "the command's standard input",
     },
@@ -96,6 +96,6 @@ fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
         }
         _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),
     };
-    (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Operation::Control))
+    (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Permission::Control))
         .then(|| number.to_string())
 }

@@ -73,7 +73,7 @@ async fn start(open: &OpenContext, line: Bytes) -> Result<(String, Started), Ref
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vms.get(id).ok_or_else(gone)?;
     match vm.actual {
-        ActualState::Running if vm.guest_ready => Ok(()),
+        ActualState::Running if vm.run.guest_ready => Ok(()),
         ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(
             "busy: no guest agent has answered in VM {id}: it is still booting (vms/{id}/ready waits for that), or \
              its image does not run blixard-guest"

@@ -19,7 +19,7 @@ impl VmActor {
     /// guest again.
     pub(super) fn follow_cloud_init(&mut self, vm: &Vm) {
         let Some(owned) = &mut self.owned else { return };
-        if vm.boot.is_some() && vm.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
+        if vm.boot.is_some() && vm.run.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
             let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.generation };
             owned.cloud_init = Some(Arc::new(CLOUD_INIT.link(follower.run())));

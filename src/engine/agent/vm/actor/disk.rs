@@ -15,9 +15,10 @@ const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 impl VmActor {
     /// Fetches the disk from another node, retrying until it arrives or the move is cancelled.
     pub(super) async fn fetch_disk(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
-        let Some(disk_move) = vm.disk_move else { return Ok(()) };
+        let Some(disk_move) = vm.operations.disk_move() else { return Ok(()) };
         let is_cancelled = |vm: &Vm| {
-            vm.disk_move != Some(disk_move) || matches!(vm.actual, ActualState::Stopping | ActualState::Deleting)
+            vm.operations.disk_move() != Some(disk_move)
+                || matches!(vm.actual, ActualState::Stopping | ActualState::Deleting)
         };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),

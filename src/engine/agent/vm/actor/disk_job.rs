@@ -10,6 +10,14 @@ use tokio_util::sync::CancellationToken;
 impl VmActor {
     /// Does the job and reports its outcome. A copy yields to any other step, such as a stop, and is resumed later.
     pub(super) async fn run_disk_job(&mut self, vm: &Vm, job: DiskJob, stop: &CancellationToken) -> Result<(), String> {
+        if let Some(operation) = vm
+            .operations
+            .get(job.kind())
+            .filter(|operation| !operation.is_irreversible)
+            .and_then(|operation| operation.id)
+        {
+            return self.report(vm.generation, VmReport::Irreversible { operation }).await;
+        }
         let (shared, instance) = (self.shared.clone(), self.owned.as_ref().map(|owned| owned.instance.clone()));
         let mut running = run_job(&shared, vm, job, instance.as_deref()).boxed();
         // Taking a snapshot is quick, and must get as far as thawing the guest.
@@ -27,7 +35,8 @@ impl VmActor {
         match result {
             Ok(outcome) => {
                 let generation = shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
-                return self.report(generation, VmReport::DiskJob { job, outcome }).await;
+                let operation = vm.operations.get(job.kind()).and_then(|operation| operation.id);
+                return self.report(generation, VmReport::DiskJob { job, outcome, operation }).await;
             }
             Err(reason) => blixard_util::warn!(vm = %self.id, %job, reason, "the disk job was interrupted; retrying"),
         }

@@ -75,7 +75,7 @@ impl VmActor {
     pub(super) async fn report_hardware(&self) -> Result<(), String> {
         let Some(OwnedVm { generation, hardware: Some(hardware), .. }) = &self.owned else { return Ok(()) };
         let state = self.shared.engine.state();
-        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.hardware.as_deref() == Some(hardware));
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.run.hardware.as_deref() == Some(hardware));
         if is_known || state.rules() < RULES_MIGRATION || !self.should_keep_running(*generation) {
             return Ok(());
         }

@@ -101,20 +101,22 @@ impl VmActor {
     fn decide(&mut self, vm: &Vm) -> VmStep {
         let is_local = vm.node == Some(self.shared.options.node);
         let has_lease = self.shared.lease.is_held();
-        if vm.fenced && vm.actual == ActualState::Starting {
+        if vm.run.fenced && vm.actual == ActualState::Starting {
             self.shared.lease.require();
         }
         let Some(owned) = &mut self.owned else {
             let observed = match self.unreported_exit.as_deref().cloned() {
                 Some((generation, exit)) => ObservedVm::Exited { generation, exit },
-                None => match vm.migration.filter(|migration| migration.target == self.shared.options.node) {
-                    Some(migration) => return VmStep::Receive(migration),
-                    None => ObservedVm::Absent,
-                },
+                None => {
+                    match vm.operations.migration().filter(|migration| migration.target == self.shared.options.node) {
+                        Some(migration) => return VmStep::Receive(migration),
+                        None => ObservedVm::Absent,
+                    }
+                }
             };
             return decide(vm, &observed, 0, is_local, has_lease);
         };
-        let is_copy = owned.migration_epoch != vm.migration_epoch;
+        let is_copy = owned.migration_epoch != vm.run.migration_epoch;
         let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { is_local };
         let (generation, pid) = (owned.generation, owned.instance.record().pid);
         if let Some(exit) = &owned.exit {
@@ -196,14 +198,14 @@ impl VmActor {
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken, work: impl Future<Output = ()>) -> Result<(), String> {
         self.follow_cloud_init(vm);
         let now = Instant::now();
-        let retry = vm.retry_at_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
+        let retry = vm.retries.due_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
             // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.
             now + Duration::from_millis(at_ms.saturating_sub(vm.changed.millis()))
         });
         let (exit, ready, reset, deadline) = match &self.owned {
             Some(owned) => {
                 let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
-                let unreported = owned.generation == vm.generation && !vm.guest_ready && vm.pid.is_some();
+                let unreported = owned.generation == vm.generation && !vm.run.guest_ready && vm.run.pid.is_some();
                 let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
                 (
                     Some(async move { watched.exited().await }),

@@ -24,11 +24,11 @@ pub(super) struct DiskLabel {
 
 impl DiskLabel {
     pub(super) fn of(vm: &Vm) -> DiskLabel {
-        DiskLabel { vm_created: vm.created.0, disk: vm.disk, is_incoming: false }
+        DiskLabel { vm_created: vm.created.0, disk: vm.volume.id, is_incoming: false }
     }
 
     pub(super) fn incoming(vm: &Vm, copy: u64) -> DiskLabel {
-        DiskLabel { vm_created: vm.created.0, disk: DiskId { copy, ..vm.disk }, is_incoming: true }
+        DiskLabel { vm_created: vm.created.0, disk: DiskId { copy, ..vm.volume.id }, is_incoming: true }
     }
 
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {

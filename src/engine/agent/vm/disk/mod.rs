@@ -87,7 +87,7 @@ fn has_disk_files(dir: &DiskDir) -> io::Result<bool> {
 /// Moves aside a local disk that is not a copy of the VM's. Call this before removing the VM's files.
 pub(super) fn preserve_foreign_disk(shared: &AgentShared, vm: &Vm) -> io::Result<()> {
     let dir = DiskDir::local(shared, vm.id);
-    if vm.shared_storage.is_none() && belongs_to(&dir, vm)? { Ok(()) } else { set_disk_aside(&dir) }
+    if vm.volume.shared_storage.is_none() && belongs_to(&dir, vm)? { Ok(()) } else { set_disk_aside(&dir) }
 }
 
 fn owner(dir: &DiskDir) -> io::Result<DiskOwner> {
@@ -192,7 +192,7 @@ pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Resu
 pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
     let (state, dir) = (shared.engine.state(), shared.records.vm_dir(vm.0));
     match state.vms.get(vm) {
-        Some(vm) if read_owner(&dir)? == DiskOwner::Known(DiskLabel::incoming(vm, vm.disk.copy)) => {
+        Some(vm) if read_owner(&dir)? == DiskOwner::Known(DiskLabel::incoming(vm, vm.volume.id.copy)) => {
             DiskLabel::of(vm).write(&dir)
         }
         _ => Ok(()),
@@ -203,11 +203,11 @@ pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
 /// abandoned copy. A local disk is always kept while the log does not know where the valid copy is.
 pub(super) fn is_superseded(shared: &AgentShared, vm: &Vm) -> bool {
     let (dir, node) = (DiskDir::local(shared, vm.id), shared.options.node);
-    if vm.shared_storage.is_some() {
+    if vm.volume.shared_storage.is_some() {
         return true;
     }
     let Some(holder) = vm.disk_node() else { return false };
-    let pending = vm.migration.map(|migration| DiskLabel::incoming(vm, migration.id));
+    let pending = vm.operations.migration().map(|migration| DiskLabel::incoming(vm, migration.id));
     match owner(&dir) {
         Ok(DiskOwner::Known(label)) => Some(label) != pending && label.is_superseded(&DiskLabel::of(vm)),
         // A migration failed before its first byte arrived.

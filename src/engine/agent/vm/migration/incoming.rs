@@ -38,11 +38,11 @@ struct Receiver<'a> {
 pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration) -> Result<Arrival, String> {
     shared.migrations.begin(vm.id, migration);
     let receiver = Receiver { shared, vm: vm.as_running(), id: migration.id };
-    if vm.failed_targets.contains(&migration.target) {
+    if vm.retries.failed_targets.contains(&migration.target) {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     receiver.await_images().await?;
-    if vm.fenced {
+    if vm.run.fenced {
         shared.lease.require();
         shared.lease.wait_until_held().await;
     }

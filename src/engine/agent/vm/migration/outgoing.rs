@@ -118,7 +118,7 @@ impl Sender<'_> {
     }
 
     async fn send_files(&mut self, channel: &mut Channel) -> Result<(), String> {
-        let total_bytes: u64 = self.vm.snapshots.iter().map(|snapshot| snapshot.stored_bytes).sum();
+        let total_bytes: u64 = self.vm.volume.snapshots.iter().map(|snapshot| snapshot.stored_bytes).sum();
         let mut chunks = disk::send_frozen(self.shared, self.vm).await?;
         let (started, mut sent_bytes) = (Instant::now(), 0_u64);
         while let Some(chunk) = chunks.try_next().await.map_err(|error| error.0)? {

@@ -24,9 +24,9 @@ pub(super) const VENDOR_DATA: &str = concat!(
 /// The user data of a VM that has none. cloud-init requires the file.
 pub(super) const NO_USER_DATA: &str = "#cloud-config\n{}\n";
 
-pub(super) fn meta_data(uuid: &str, hostname: &str, ssh_keys: &[String]) -> String {
+pub(super) fn meta_data(instance_id: &str, hostname: &str, ssh_keys: &[String]) -> String {
     yaml(&json!({
-        "instance-id": uuid,
+        "instance-id": instance_id,
         "local-hostname": hostname,
         "public-keys": ssh_keys,
     }))

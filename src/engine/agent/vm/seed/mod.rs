@@ -10,7 +10,7 @@ pub use guest_agent::{GuestAgent, find_guest_agent};
 use super::record::VmRecords;
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::LaunchSpec;
-use blixard_engine_state::Vm;
+use blixard_engine_state::{State, Vm};
 use blixard_util::blocking;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
 use rustix::fs::{Mode, OFlags};
@@ -38,6 +38,7 @@ pub(crate) enum Seed {
 
 /// The parts of a seed that come from the replicated state.
 pub(crate) struct SeedInputs {
+    instance_id: String,
     hostname: String,
     ssh_keys: Vec<String>,
     userdata: Option<Arc<str>>,
@@ -45,9 +46,10 @@ pub(crate) struct SeedInputs {
 
 impl Seed {
     /// None for a VM of a kernel image.
-    pub(crate) fn of(vm: &Vm) -> Option<Seed> {
+    pub(crate) fn of(state: &State, vm: &Vm) -> Option<Seed> {
         vm.boot.as_ref().map(|_| {
             Seed::Built(SeedInputs {
+                instance_id: vm.instance_id(state),
                 hostname: vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned),
                 ssh_keys: vm.spec.ssh_keys.clone(),
                 userdata: vm.userdata.clone(),
@@ -82,7 +84,7 @@ impl SeedInputs {
     async fn build(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<Vec<u8>> {
         let nic = machine.nic.as_ref();
         let mut files: Vec<(&str, Vec<u8>)> = vec![
-            ("meta-data", documents::meta_data(&machine.uuid, &self.hostname, &self.ssh_keys).into()),
+            ("meta-data", documents::meta_data(&self.instance_id, &self.hostname, &self.ssh_keys).into()),
             ("network-config", documents::network_config(nic).into()),
             ("user-data", self.userdata.as_deref().unwrap_or(documents::NO_USER_DATA).into()),
             ("vendor-data", documents::VENDOR_DATA.into()),

@@ -10,8 +10,8 @@ pub use secrets::JobSecret;
 
 use super::schedule::JobSchedule;
 use crate::attr_table::{Table, spec_struct};
-use crate::keyword_enum::words;
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
+use crate::support::keyword_enum::words;
 use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
 use arcstr::ArcStr;
 use blixard_text::Refusal;

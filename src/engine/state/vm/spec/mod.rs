@@ -8,8 +8,8 @@ mod tests;
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use crate::attr_table::syntax::check_range;
 use crate::attr_table::{Table, spec_and_changes};
-use crate::keyword_enum::words;
-use crate::{AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
+use crate::support::keyword_enum::words;
+use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
 use blixard_text::{Refusal, duration};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -105,6 +105,9 @@ spec_and_changes! {
         /// A CPU model of QEMU; None gives the guest its host's CPU.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub cpu_model: Option<String> = None => Option<String>,
+        /// The VM cannot be deleted, and its volume cannot be replaced.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub protect: bool = false => Option<bool>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -129,6 +132,11 @@ impl VmSpec {
     /// The rules that this spec needs.
     pub(crate) fn since(&self) -> u8 {
         VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN)
+    }
+
+    /// The memory and CPUs that a start needs.
+    pub(crate) fn size(&self) -> Allocation {
+        Allocation { memory_bytes: self.memory_bytes, cpus: self.cpus.into(), disk_bytes: 0 }
     }
 
     pub fn pool(&self) -> &str {

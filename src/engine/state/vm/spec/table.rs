@@ -5,9 +5,11 @@ use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
     RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
-use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
+use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
-use crate::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS};
+use crate::rules::{
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUMES,
+};
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
@@ -167,6 +169,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .default_text("the host's CPU")
     .json_key("cpu_model")
     .at_next_start(),
+    row("protect", settable!(protect, YesNo), "whether deleting the VM and replacing its disk are refused")
+        .since(RULES_VOLUMES),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

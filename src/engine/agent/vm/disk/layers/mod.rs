@@ -45,7 +45,7 @@ fn image(shared: &AgentShared, vm: &Vm) -> Option<(PathBuf, Backing)> {
 
 /// The snapshots that must have a layer.
 pub(crate) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = u64> {
-    vm.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id.0)
+    vm.volume.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id.0)
 }
 
 /// Copies the disk as of a snapshot to one new file, which is an overlay of the VM's image if the disk is one. The

@@ -1,0 +1,250 @@
+//! The stored layout of a VM, which is independent of how [`Vm`] groups its fields.
+//!
+//! The order of the fields is part of state format 22, and their names are part of format 23: never change either.
+//! An operation without a number was admitted under older rules, and is stored in the field that those had for it.
+
+use crate::operation::{LastOutcomes, Relocation, VmOperations};
+use crate::vm::{Retries, Run, VmHealth};
+use crate::{
+    ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
+    History, Migration, NodeId, Operation, Snapshot, SnapshotId, VirtualHardware, Vm, VmId, VmSpec, Volume, Work,
+};
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredVm {
+    id: VmId,
+    name: Option<Arc<str>>,
+    spec: Arc<VmSpec>,
+    #[serde(rename = "begun_with")]
+    started_spec: Option<Arc<VmSpec>>,
+    owner: Arc<str>,
+    desired: DesiredState,
+    actual: ActualState,
+    generation: u64,
+    version: u64,
+    node: Option<NodeId>,
+    disk: DiskId,
+    disk_move: Option<DiskMove>,
+    #[serde(rename = "disk_trouble")]
+    disk_copy_error: Option<Arc<str>>,
+    reserved: Option<NodeId>,
+    #[serde(rename = "why")]
+    placement_reason: Option<Arc<str>>,
+    #[serde(rename = "promised_bytes")]
+    allocated_bytes: u64,
+    #[serde(rename = "promised_cpus")]
+    allocated_cpus: u32,
+    fenced: bool,
+    unfenced_before: bool,
+    ip: Option<IpAddr>,
+    pid: Option<u32>,
+    started: Option<HybridTime>,
+    guest_ready: bool,
+    error: Option<Arc<str>>,
+    failures: u32,
+    retry_at_ms: Option<u64>,
+    stop_grace_ms: u64,
+    created: HybridTime,
+    changed: HybridTime,
+    changed_seq: u64,
+    history: History,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    boot: Option<Arc<DiskImage>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    userdata: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    cloud_init: Option<CloudInit>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    disk_write: Option<DiskWrite>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    health: Option<Arc<VmHealth>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    snapshots: Vec<Snapshot>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    disk_job: Option<DiskJob>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    disk_job_error: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    last_snapshot_number: u32,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    last_scheduled_ms: u64,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    is_unfinished_clone: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    migration: Option<Migration>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    migration_error: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    migration_epoch: u64,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    failed_targets: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    hardware: Option<Arc<VirtualHardware>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    shared_storage: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    instance_id: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    contents: Contents,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    found_as: Option<DiskId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    is_self_contained: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    last_snapshot_id: Option<SnapshotId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    failed_starts: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    operations: Vec<Operation>,
+}
+
+impl StoredVm {
+    fn take_operations(&mut self) -> VmOperations {
+        let unnumbered = [
+            self.disk_job.map(Work::Disk),
+            self.disk_write.take_if(|write| write.status == DiskWriteStatus::Writing).map(|_| Work::WriteDisk),
+            self.disk_move.map(Work::MoveDisk),
+            self.reserved.map(|target| Work::Relocate(Relocation { target, size: None })),
+            self.migration.map(Work::Migrate),
+        ];
+        let unnumbered = unnumbered.into_iter().flatten().map(|work| {
+            let problem = self.disk_copy_error.take_if(|_| matches!(work, Work::MoveDisk(_)));
+            Operation { id: None, work, is_irreversible: false, problem }
+        });
+        let last = LastOutcomes {
+            disk_job_error: self.disk_job_error.take(),
+            migration_error: self.migration_error.take(),
+            disk_write: self.disk_write.take(),
+        };
+        VmOperations::new(unnumbered.chain(self.operations.drain(..)).collect(), last)
+    }
+}
+
+impl From<StoredVm> for Vm {
+    fn from(mut stored: StoredVm) -> Vm {
+        Vm {
+            operations: stored.take_operations(),
+            id: stored.id,
+            name: stored.name,
+            spec: stored.spec,
+            owner: stored.owner,
+            desired: stored.desired,
+            actual: stored.actual,
+            generation: stored.generation,
+            version: stored.version,
+            node: stored.node,
+            placement_reason: stored.placement_reason,
+            ip: stored.ip,
+            error: stored.error,
+            created: stored.created,
+            changed: stored.changed,
+            changed_seq: stored.changed_seq,
+            history: stored.history,
+            boot: stored.boot,
+            userdata: stored.userdata,
+            health: stored.health,
+            instance_id: stored.instance_id,
+            volume: Volume {
+                id: stored.disk,
+                snapshots: stored.snapshots,
+                last_snapshot_number: stored.last_snapshot_number,
+                last_scheduled_ms: stored.last_scheduled_ms,
+                is_unfinished_clone: stored.is_unfinished_clone,
+                shared_storage: stored.shared_storage,
+                contents: stored.contents,
+                found_as: stored.found_as,
+                is_self_contained: stored.is_self_contained,
+                last_snapshot_id: stored.last_snapshot_id,
+            },
+            run: Run {
+                started_spec: stored.started_spec,
+                allocated_bytes: stored.allocated_bytes,
+                allocated_cpus: stored.allocated_cpus,
+                fenced: stored.fenced,
+                unfenced_before: stored.unfenced_before,
+                pid: stored.pid,
+                started: stored.started,
+                guest_ready: stored.guest_ready,
+                stop_grace_ms: stored.stop_grace_ms,
+                cloud_init: stored.cloud_init,
+                migration_epoch: stored.migration_epoch,
+                hardware: stored.hardware,
+            },
+            retries: Retries {
+                failures: stored.failures,
+                due_ms: stored.retry_at_ms,
+                failed_targets: stored.failed_targets,
+                failed_starts: stored.failed_starts,
+            },
+        }
+    }
+}
+
+impl From<Vm> for StoredVm {
+    fn from(vm: Vm) -> StoredVm {
+        let (operations, unnumbered) = vm.operations.iter().cloned().partition(|operation| operation.id.is_some());
+        let unnumbered = VmOperations::new(unnumbered, vm.operations.last);
+        StoredVm {
+            id: vm.id,
+            name: vm.name,
+            spec: vm.spec,
+            started_spec: vm.run.started_spec,
+            owner: vm.owner,
+            desired: vm.desired,
+            actual: vm.actual,
+            generation: vm.generation,
+            version: vm.version,
+            node: vm.node,
+            disk: vm.volume.id,
+            placement_reason: vm.placement_reason,
+            allocated_bytes: vm.run.allocated_bytes,
+            allocated_cpus: vm.run.allocated_cpus,
+            fenced: vm.run.fenced,
+            unfenced_before: vm.run.unfenced_before,
+            ip: vm.ip,
+            pid: vm.run.pid,
+            started: vm.run.started,
+            guest_ready: vm.run.guest_ready,
+            error: vm.error,
+            failures: vm.retries.failures,
+            retry_at_ms: vm.retries.due_ms,
+            stop_grace_ms: vm.run.stop_grace_ms,
+            created: vm.created,
+            changed: vm.changed,
+            changed_seq: vm.changed_seq,
+            history: vm.history,
+            boot: vm.boot,
+            userdata: vm.userdata,
+            cloud_init: vm.run.cloud_init,
+            health: vm.health,
+            snapshots: vm.volume.snapshots,
+            last_snapshot_number: vm.volume.last_snapshot_number,
+            last_scheduled_ms: vm.volume.last_scheduled_ms,
+            is_unfinished_clone: vm.volume.is_unfinished_clone,
+            migration_epoch: vm.run.migration_epoch,
+            failed_targets: vm.retries.failed_targets,
+            hardware: vm.run.hardware,
+            shared_storage: vm.volume.shared_storage,
+            instance_id: vm.instance_id,
+            contents: vm.volume.contents,
+            found_as: vm.volume.found_as,
+            is_self_contained: vm.volume.is_self_contained,
+            last_snapshot_id: vm.volume.last_snapshot_id,
+            failed_starts: vm.retries.failed_starts,
+            operations,
+            disk_job: unnumbered.disk_job(),
+            disk_move: unnumbered.disk_move(),
+            disk_copy_error: unnumbered.disk_copy_error().map(Arc::from),
+            migration: unnumbered.migration(),
+            reserved: unnumbered.reserved(),
+            disk_write: unnumbered.disk_write(),
+            disk_job_error: unnumbered.last.disk_job_error,
+            migration_error: unnumbered.last.migration_error,
+        }
+    }
+}

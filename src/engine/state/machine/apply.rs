@@ -1,0 +1,140 @@
+//! Applies a log entry as a transaction: either all its commands take effect, or none.
+//!
+//! The checks, in order:
+//! 1. The submitter is a node of the cluster. Only the bootstrap entry is exempt.
+//! 2. The entry is newer than that node's last one: it has a higher boot, or the same boot and a higher number. A
+//!    duplicate, or a late entry from a superseded boot, only advances the state's sequence number.
+//! 3. Its timestamp is not older than the node's last one. The timestamps determine the cluster's time, [`State::now`],
+//!    and with it every time in the state. No clock is read; the submitter checks that its timestamp is not too far
+//!    ahead.
+//! 4. The number of commands is within the limit. An entry without commands is an abort record: it uses up its id, so
+//!    the original entry has no effect if it arrives later.
+//! 5. Each command runs in order on a copy of the state: first the idempotency key is looked up, then permissions are
+//!    checked, then the entity handles the command. The first refusal becomes the entry's outcome, with the index of
+//!    the command, and the copy is dropped.
+//!
+//! An entry that is refused after step 2 still counts as submitted, so it cannot be applied later.
+
+use crate::machine::dispatch::run_entry;
+use crate::machine::entry::Effects;
+use crate::{ArchiveRecord, Command, Entry, Event, Outcome, State};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
+use blixard_util::mutants::{Mutant, injected};
+
+impl State {
+    /// Returns the state after the entry, the entry's outcome and its events. `seq` is its sequence number, one more
+    /// than [`State::seq`].
+    ///
+    /// A duplicate entry changes nothing but `seq`.
+    pub fn apply(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>) {
+        let (next, outcome, events, _) = self.apply_archiving(seq, entry);
+        (next, outcome, events)
+    }
+
+    /// Like [`State::apply`], and also returns the entry's records for the archive.
+    pub fn apply_archiving(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>, Vec<ArchiveRecord>) {
+        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
+        let (next, Effects { outcome, events, archive }) = self.decide(seq, entry);
+        debug_assert!(!next.is_check_due() || next.check().is_ok(), "{:?} after {entry:?}", next.check());
+        (next, outcome, events, archive)
+    }
+
+    /// Like [`State::apply`], but in place, so that data changed by several entries is copied only once.
+    ///
+    /// Returns None if a command was refused. Earlier commands may have taken effect, so the state must then be
+    /// discarded.
+    pub fn apply_in_place(&mut self, seq: u64, entry: &Entry) -> Option<Effects> {
+        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
+        self.seq = seq;
+        if let Err(refusal) = self.admit(entry) {
+            return Some(Effects::refused(refusal));
+        }
+        let effects = run_entry(self, entry).ok()?;
+        debug_assert!(!self.is_check_due() || self.check().is_ok(), "{:?}", self.check());
+        Some(effects)
+    }
+
+    /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
+    /// check after each entry, once for all nodes.
+    fn is_check_due(&self) -> bool {
+        let objects = self.vms.iter().len() + self.users.iter().len() + self.jobs.count();
+        self.seq.is_multiple_of(if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) })
+    }
+
+    fn decide(&self, seq: u64, entry: &Entry) -> (State, Effects) {
+        let mut next = self.clone();
+        next.seq = seq;
+        if let Err(refusal) = next.admit(entry) {
+            return (next, Effects::refused(refusal));
+        }
+        let mut after = next.clone();
+        match run_entry(&mut after, entry) {
+            Ok(effects) => (after, effects),
+            Err(refusal) => (next, Effects::refused(refusal)),
+        }
+    }
+
+    /// Runs the entry-level checks (steps 1 to 4), records the entry as submitted and advances the cluster's time.
+    fn admit(&mut self, entry: &Entry) -> Result<(), Refusal> {
+        let is_bootstrap = self.cluster.is_none() && matches!(entry.commands.as_slice(), [Command::Init { .. }]);
+        if !is_bootstrap && !self.nodes.contains(entry.id.node) {
+            return Err(Refusal::denied(format!(
+                "no permission: node {} is not a member of this cluster",
+                entry.id.node
+            )));
+        }
+        self.nodes.record_submission(entry)?;
+        if injected(Mutant::TimeBack) {
+            self.now = entry.at;
+        } else {
+            self.advance_cluster_time(if is_bootstrap { entry.at } else { self.nodes.median_timestamp() });
+        }
+        if entry.commands.is_empty() {
+            return Err(Refusal::timed_out(
+                "interrupted: the submitter gave up waiting for the entry; nothing was done",
+            ));
+        }
+        if entry.commands.len() > Entry::COMMANDS_MAX {
+            let (count, limit) = (entry.commands.len(), Entry::COMMANDS_MAX);
+            return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and the limit is {limit}")));
+        }
+        Ok(())
+    }
+
+    fn advance_cluster_time(&mut self, now: HybridTime) {
+        self.now = self.now.max(now);
+        self.idempotency_keys.expire(self.now, |id| self.jobs.is_unfinished(id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EntryId, Node, NodeId, Principal};
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn cluster_time_follows_the_majority_and_never_decreases(
+            timestamps in proptest::collection::vec((0_u64..8, 0_u64..1_000), 1..50),
+        ) {
+            let mut state = State::new();
+            for (n, (node, timestamp)) in (1..).zip(timestamps) {
+                // A node joins when it first appears. Its timestamp may be behind the others'.
+                let node = NodeId(node + 1);
+                if !state.nodes.contains(node) {
+                    state.nodes.insert(Node::new(node, "n", HybridTime(0), 1));
+                }
+                let at = HybridTime(timestamp).max(state.nodes.newest_timestamp(node).unwrap());
+                let (id, before) = (EntryId { node, boot: 1, n }, state.now);
+                state.admit(&Entry { id, at, by: Principal::Agent, commands: vec![Command::JobsDue] }).unwrap();
+                prop_assert!(state.now >= before);
+                let has_reached = |node: &&Node| state.nodes.newest_timestamp(node.id) >= Some(state.now);
+                let reached = state.nodes.iter().filter(has_reached).count();
+                prop_assert!(state.now == before || 2 * reached > state.nodes.iter().len(),
+                    "a minority cannot advance the time");
+            }
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Command dispatch: the rules gate, the idempotency key, the permission, and then the entity's handler.
+//!
+//! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
+
+use crate::archive::emit::prune_history;
+use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
+use crate::hook::table::spool_events;
+use crate::image::apply::{
+    check_image_owner, delete_image, image_removed_from_node, import_image, import_report, record_image_copy,
+    register_image, set_upload_size,
+};
+use crate::job::adapters::{adapter_verb, announce_adapters};
+use crate::job::apply::{append_job_input, create_job, job_report, job_verb, resume_drains, store_job_input};
+use crate::job::eviction::recall::{recall_job, recall_members};
+use crate::job::recurring::create_due_runs;
+use crate::machine::bootstrap::bootstrap;
+use crate::machine::context::Context;
+use crate::machine::entry::Effects;
+use crate::machine::transaction::Transaction;
+use crate::network::apply::{create_pool, delete_pool, set_pool};
+use crate::network::attachment::follow_nodes;
+use crate::node::apply::{NodeUpArgs, node_down, node_up, node_verb, set_node};
+use crate::node::health::report_node_health;
+use crate::node::lease::{expire_lease, renew_lease};
+use crate::node::membership::{NodeJoinArgs, announce_node, replace_raft_id};
+use crate::node::platform::report_platform;
+use crate::node::votes::record_voters;
+use crate::operation::apply::{create_operation, expire_operations, operation_verb};
+use crate::queue::apply::queue_verb;
+use crate::rules::check_rules;
+use crate::scheduler::job_dispatch::settle_jobs;
+use crate::scheduler::reschedule::settle_vms;
+use crate::secret::apply::{delete_secrets_of, secret_verb};
+use crate::secret::keys::{KeyVerb, key_verb};
+use crate::settings::set_settings;
+use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
+use crate::vm::apply::{create_vm, vm_report, vm_verb};
+use crate::{AccessTarget, Command, Entry, JobId, Permission, Principal, Reply, State};
+use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
+
+/// Runs an admitted entry's commands and their consequences. After a refusal the state must be discarded.
+pub(crate) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Refusal> {
+    let mut cx = Context::new(state.seq, state.now, entry.id);
+    cx.keeps_history = state.keeps_history();
+    let mut tx = Transaction { state, cx: &mut cx, by: &entry.by, jobs_changed: 0 };
+    let replies = run_commands(&mut tx, &entry.commands)?;
+    spool_events(state, cx.events());
+    let (events, archive) = cx.finish(&mut state.directories);
+    Ok(Effects { outcome: Ok(replies), events, archive })
+}
+
+fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
+    let mut replies = Vec::with_capacity(commands.len());
+    let stored_inputs = tx.state.jobs.stored_input_count();
+    // First, so that expired uploads do not count against the limits.
+    expire_workspaces(tx);
+    expire_operations(tx)?;
+    for (index, command) in commands.iter().enumerate() {
+        let reply = run_idempotent(tx, command).map_err(|refusal| match commands.len() {
+            1 => refusal,
+            _ => refusal.with_index(index),
+        })?;
+        replies.push(reply);
+    }
+    settle_vms(tx)?;
+    settle_jobs(tx);
+    if tx.state.jobs.stored_input_count() < stored_inputs {
+        resume_drains(tx);
+    }
+    Ok(replies)
+}
+
+/// Runs a command, or returns its earlier reply if its idempotency key was already used.
+fn run_idempotent(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal> {
+    check_rules(tx, command)?;
+    let Some(key) = command.idempotency_key() else { return dispatch(tx, command) };
+    let user = tx.user();
+    if let Some(reply) =
+        tx.state.idempotency_keys.lookup(user, key, command)?.filter(|_| !injected(Mutant::KeyForgotten))
+        && !is_schedule_gone(tx, command, &reply)
+    {
+        return Ok(reply);
+    }
+    let reply = dispatch(tx, command)?;
+    let is_unfinished = |id| tx.state.jobs.is_unfinished(id);
+    tx.state.idempotency_keys.insert((user, key), command, reply.clone(), tx.cx.now, is_unfinished);
+    Ok(reply)
+}
+
+/// Whether the idempotency key refers to a recurring job that has since been removed. Such a job is recreated;
+/// otherwise the caller would never learn that it is missing.
+fn is_schedule_gone(tx: &Transaction<'_>, command: &Command, reply: &Reply) -> bool {
+    match (command, reply) {
+        (Command::JobNew { request, .. }, Reply::Created(id)) => {
+            request.spec.schedule.is_some() && tx.state.jobs.get(JobId(*id)).is_none()
+        }
+        _ => false,
+    }
+}
+
+/// Checks the permissions that do not depend on an existing object.
+fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
+    let create = |file| tx.check_permission(AccessTarget::Cluster, Permission::Create, file);
+    let administer = |file| tx.check_permission(AccessTarget::Cluster, Permission::Administer, file);
+    match command {
+        // There are no users before bootstrap, and the handler refuses a second one.
+        Command::Init { .. } => Ok(()),
+        // The handler checks, once it has found the object.
+        Command::Vm { .. }
+        | Command::OperationNew(_)
+        | Command::Operation { .. }
+        | Command::Job { .. }
+        | Command::JobInput { .. }
+        | Command::JobInputStore { .. }
+        | Command::Node { .. }
+        | Command::NodeSet { .. }
+        | Command::ImageForget { .. }
+        | Command::ImageSetSize { .. } => Ok(()),
+        // They change nothing that a user can see, and the verb that follows is checked.
+        Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
+        Command::VmNew { .. } => create("vms/new"),
+        Command::JobNew { .. } => create("jobs/new"),
+        Command::ImageImport { .. } => create("images/new"),
+        Command::HookNew { .. } => create("hooks/new"),
+        Command::ImageRegister { .. } if *tx.by == Principal::Agent => Ok(()),
+        Command::ImageRegister { .. } => administer("images"),
+        Command::SettingsSet { .. } => administer("ctl"),
+        Command::InviteNew { .. } => administer("nodes/new"),
+        Command::PoolNew { .. } => administer("ipam/new"),
+        Command::PoolSet { .. } | Command::PoolDelete { .. } => administer("ipam"),
+        Command::UserNew { .. } | Command::UserNewWithin { .. } => administer("users/new"),
+        Command::UserSet { .. }
+        | Command::UserSetWithin { .. }
+        | Command::UserChange { .. }
+        | Command::UserDelete { .. }
+        | Command::Token { .. }
+        | Command::CertificateRevoke { .. } => administer("users"),
+        Command::Routes { .. } => administer("jobs/routes"),
+        Command::Queue { .. } => administer("jobs/queues"),
+        Command::Adapter { .. } => administer("adapters"),
+        // The handler checks, because the right depends on the verb and the object.
+        Command::Secret { .. } | Command::Hook { .. } | Command::Tofu { .. } => Ok(()),
+        Command::ClusterKey { verb: KeyVerb::Rotate } => administer("secrets/ctl"),
+        Command::ClusterKey { verb: KeyVerb::Add { .. } | KeyVerb::Held { .. } } => tx.require_agent(),
+        Command::NodeUp { .. }
+        | Command::NodeDown
+        | Command::NodeJoin { .. }
+        | Command::NodeRaftNew { .. }
+        | Command::NodeReach { .. }
+        | Command::NodeHealth { .. }
+        | Command::NodePlatform(_)
+        | Command::NodeAdapters { .. }
+        | Command::LeaseRenew { .. }
+        | Command::LeaseExpire { .. }
+        | Command::Votes { .. }
+        | Command::VmReport { .. }
+        | Command::JobReport { .. }
+        | Command::JobRuns { .. }
+        | Command::JobsDue
+        | Command::HistoryPrune { .. }
+        | Command::ImageReport { .. }
+        | Command::ImageCopy { .. } => tx.require_agent(),
+    }
+}
+
+fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal> {
+    authorize(tx, command)?;
+    let (user, State { users, vms, nodes, ipam, routes, .. }) = (tx.user(), &mut *tx.state);
+    match command {
+        Command::Init { cluster, node, admin, admin_uid, rules } => {
+            bootstrap(tx, cluster, node, (admin, *admin_uid), *rules)
+        }
+        Command::SettingsSet { changes } => set_settings(tx, *changes),
+        Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
+
+        Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec),
+        Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
+        Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),
+        Command::OperationNew(request) => create_operation(tx, request),
+        Command::Operation { operation, verb } => operation_verb(tx, *operation, *verb),
+
+        Command::JobNew { request, .. } => create_job(tx, request),
+        Command::Job { job, verb, conditions } => job_verb(tx, *job, verb, conditions),
+        Command::RecallJob(job) => recall_job(tx, job),
+        Command::RecallMembers { array, members } => recall_members(tx, *array, members),
+        Command::JobInput { job, bytes, end } => append_job_input(tx, *job, bytes, *end),
+        Command::JobInputStore { job, step } => store_job_input(tx, *job, step),
+        Command::JobReport { job, attempt, report } => job_report(tx, *job, *attempt, report),
+        Command::JobRuns { job, version, runs_ms, done_ms, next_ms } => {
+            create_due_runs(tx, *job, *version, runs_ms, (*done_ms, *next_ms))
+        }
+        // Time-driven changes run at the end of every entry.
+        Command::JobsDue => Ok(Reply::Unchanged),
+        Command::Routes { text, add } => routes.write(tx.cx, text, *add),
+        Command::Queue { name, verb } => queue_verb(tx, name, verb),
+        Command::Adapter { name, verb } => adapter_verb(tx, name, verb),
+        Command::NodeAdapters { adapters, broken } => announce_adapters(tx, adapters, broken),
+
+        Command::NodeUp { host_boot, hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes } => {
+            let (memory_bytes, cpus, vcpus_max, disk_bytes) = (*memory_bytes, *cpus, *vcpus_max, *disk_bytes);
+            node_up(tx, &NodeUpArgs { host_boot, hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes })
+        }
+        Command::NodeDown => node_down(tx),
+        Command::NodePlatform(platform) => report_platform(tx, platform),
+        Command::NodeHealth { problems } => report_node_health(tx, problems),
+        Command::Node { node, verb, conditions } => node_verb(tx, *node, *verb, conditions),
+        Command::NodeSet { node, changes, conditions } => set_node(tx, *node, changes, conditions),
+        Command::InviteNew { secret_sha256, role, expires_ms } => {
+            nodes.invite(tx.cx, user, *secret_sha256, *role, *expires_ms)
+        }
+        Command::NodeJoin { secret_sha256, name, address, entry_format, release } => {
+            let join = NodeJoinArgs { secret_sha256, name, address, entry_format: *entry_format, release };
+            let reply = nodes.join(tx.cx, users, &join)?;
+            follow_nodes(tx).map(|()| reply)
+        }
+        Command::NodeRaftNew { node, previous } => replace_raft_id(tx, *node, *previous),
+        Command::NodeReach { address, entry_format, release } => {
+            let reply = announce_node(tx, address, *entry_format, release)?;
+            follow_nodes(tx).map(|()| reply)
+        }
+        Command::LeaseRenew { counter, length_ms, .. } => renew_lease(tx, *counter, *length_ms),
+        Command::LeaseExpire { node, counter } => expire_lease(tx, *node, *counter),
+        Command::Votes { previous_seq, voters, next } => record_voters(tx, *previous_seq, voters, *next),
+
+        Command::ImageRegister { name, size_bytes, sha256 } => register_image(tx, name, *size_bytes, sha256),
+        Command::ImageForget { name } if *tx.by == Principal::Agent => image_removed_from_node(tx, name),
+        Command::ImageForget { name } => check_image_owner(tx, name).and_then(|()| delete_image(tx, name)),
+        Command::ImageImport { name, request } => import_image(tx, name, request),
+        Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
+        Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),
+        Command::ImageCopy { name, sha256, present } => record_image_copy(tx, name, sha256, *present),
+
+        Command::Secret { name, verb } => secret_verb(tx, name, verb),
+        Command::ClusterKey { verb } => key_verb(tx, verb),
+
+        Command::HookNew { name, changes, .. } => create_hook(tx, name.as_deref(), changes),
+        Command::Hook { hook, verb } => hook_verb(tx, *hook, verb),
+
+        Command::Tofu { name, verb } => tofu_verb(tx, name, verb),
+
+        Command::PoolNew { name, network, gateway, reserved, settings } => {
+            create_pool(tx, name, *network, *gateway, reserved, settings)
+        }
+        Command::PoolSet { name, changes } => set_pool(tx, name, changes),
+        Command::PoolDelete { name } => delete_pool(ipam, tx.cx, name),
+
+        Command::UserNew { name, role, uid } => users.create(tx.cx, name, *role, *uid),
+        Command::UserSet { name, role, uid } => users.set(tx.cx, name, *role, *uid),
+        Command::UserNewWithin { name, role, uid, within, quota } => {
+            let reply = users.set_confined(tx.cx, vms, name, (*role, *uid), within, true)?;
+            Ok(users.set_quota(tx.cx, name, quota, reply))
+        }
+        Command::UserSetWithin { name, role, uid, within } => {
+            users.set_confined(tx.cx, vms, name, (*role, *uid), within, false)
+        }
+        Command::UserChange { name, role, uid, within, quota } => {
+            let reply = users.change(tx.cx, vms, name, *role, *uid, within.as_deref())?;
+            Ok(users.set_quota(tx.cx, name, quota, reply))
+        }
+        Command::Token { user, verb } => users.token_verb(tx.cx, user, verb),
+        Command::UserDelete { name } => {
+            let reply = users.delete(tx.cx, name)?;
+            delete_secrets_of(tx, name);
+            delete_hooks_of(tx, name);
+            disown_workspaces(tx, name);
+            Ok(reply)
+        }
+        Command::CertificateRevoke { name, serial } => users.revoke_certificate(tx.cx, name, serial),
+    }
+}

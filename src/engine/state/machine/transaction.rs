@@ -1,0 +1,67 @@
+//! The argument of handlers that touch several entities, and their permission checks.
+
+use crate::machine::context::Context;
+use crate::rules::RULES_VOLUMES;
+use crate::{ANONYMOUS_USER, AccessTarget, Permission, Principal, State};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::clock::HybridTime;
+use std::fmt::Display;
+
+/// The application of one entry to a working copy of the state.
+pub(crate) struct Transaction<'t> {
+    pub(crate) state: &'t mut State,
+    pub(crate) cx: &'t mut Context,
+    pub(crate) by: &'t Principal,
+    /// How many jobs were created or changed indirectly, through arrays and queues.
+    pub(crate) jobs_changed: usize,
+}
+
+/// The position and time of an entry, for transitions that do not need the state.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment {
+    pub(crate) seq: u64,
+    pub(crate) now: HybridTime,
+    /// True if the rules for volumes are in force.
+    pub(crate) has_volumes: bool,
+}
+
+impl<'t> Transaction<'t> {
+    pub(crate) fn moment(&self) -> Moment {
+        Moment { seq: self.cx.seq, now: self.cx.now, has_volumes: self.state.rules() >= RULES_VOLUMES }
+    }
+
+    /// The user who submitted the entry.
+    pub(crate) fn user(&self) -> &'t str {
+        match self.by {
+            Principal::User(name) => name,
+            Principal::Agent => ANONYMOUS_USER,
+        }
+    }
+
+    pub(crate) fn check_permission(
+        &self,
+        target: AccessTarget,
+        permission: Permission,
+        object: impl Display,
+    ) -> Result<(), Refusal> {
+        let user = self.user();
+        if self.state.may(user, target, permission) {
+            return Ok(());
+        }
+        if !self.state.users.confinement_allows(user, target) {
+            return Err(Refusal::denied(format!("no permission for {object}: user '{}' is confined", shown(user))));
+        }
+        let owner = self.state.owner_of(target);
+        let role = self.state.users.named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));
+        let owned = owner.map(|owner| format!(", which belongs to user '{owner}'")).unwrap_or_default();
+        Err(Refusal::denied(format!("no permission for {object}{owned}: user '{}' has {role}", shown(user))))
+    }
+
+    pub(crate) fn require_agent(&self) -> Result<(), Refusal> {
+        match self.by {
+            Principal::Agent => Ok(()),
+            Principal::User(_) => Err(Refusal::denied("no permission: only a node's agent can submit this command")),
+        }
+    }
+}

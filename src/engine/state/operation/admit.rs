@@ -1,0 +1,154 @@
+//! Admission: decides whether an operation may start beside those that are running.
+//!
+//! Each kind claims parts of its VM. Two conflict if they claim the same part and one of them needs it exclusively.
+//! `tests/state/operations` lists the result for every pair.
+
+use super::OperationKind::{self, *};
+use crate::rules::RULES_VOLUMES;
+use crate::volume::search::remedy;
+use crate::{Operation, SnapshotId, State, Vm, VmId, Work};
+use blixard_text::{Code, Refusal};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    /// The node of the VM and its volume. Every operation shares it.
+    Location,
+    /// The volume's size and its chain of snapshots.
+    Layers,
+    /// The transfer to or from a backup.
+    Transfer,
+}
+
+/// The parts that a kind needs exclusively.
+fn claims(kind: OperationKind) -> &'static [Part] {
+    match kind {
+        Snapshot | RemoveSnapshot | Revert | Clone | WriteDisk | GrowDisk => &[Part::Layers],
+        MoveDisk | Relocate | Migrate => &[Part::Location],
+        Backup => &[Part::Transfer],
+        Restore => &[Part::Layers, Part::Transfer],
+    }
+}
+
+fn moves(kind: OperationKind) -> bool {
+    claims(kind).contains(&Part::Location)
+}
+
+/// True if `requested` is admitted despite a conflict, because it waits for `held`, replaces it or is a step of it.
+fn may_follow(requested: OperationKind, held: OperationKind, rules: u8) -> bool {
+    match (requested, held) {
+        (RemoveSnapshot, Snapshot | RemoveSnapshot | Revert | Clone) => true,
+        (_, GrowDisk) => requested != Migrate,
+        (GrowDisk | MoveDisk | Relocate, WriteDisk) => true,
+        (MoveDisk | Relocate, MoveDisk | Relocate) => true,
+        (WriteDisk, Restore) => true,
+        (GrowDisk, Relocate) => rules < RULES_VOLUMES,
+        _ => false,
+    }
+}
+
+fn conflicts(requested: OperationKind, held: OperationKind, rules: u8) -> bool {
+    let overlaps = moves(requested) || moves(held) || claims(requested).iter().any(|part| claims(held).contains(part));
+    overlaps && !may_follow(requested, held, rules)
+}
+
+/// Checks that an operation of this kind may start on the VM.
+///
+/// # Errors
+/// EBUSY, naming the holder of a conflicting claim. EHOSTDOWN: its node is down. EINVAL: its volume is missing.
+pub fn admit(state: &State, vm: &Vm, kind: OperationKind) -> Result<(), Refusal> {
+    if matches!(kind, Snapshot | Revert | Backup) {
+        check_present(vm)?;
+    }
+    if let Some(holder) = holder(state, vm, kind) {
+        return Err(busy(vm, &holder));
+    }
+    match kind {
+        Snapshot | Revert | Backup | Restore => check_node_up(state, vm),
+        // They wait for the node, or check both of their nodes themselves.
+        RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate => Ok(()),
+    }
+}
+
+/// Checks that a clone or an image may start to read a snapshot. It shares the location and that snapshot.
+pub(crate) fn admit_reader(state: &State, vm: &Vm) -> Result<(), Refusal> {
+    match vm.operations.iter().find(|held| moves(held.work.kind())) {
+        Some(held) => Err(busy(vm, &name(vm, held))),
+        None => check_present(vm).and_then(|()| check_node_up(state, vm)),
+    }
+}
+
+/// What keeps an operation of this kind from starting, as a clause.
+pub(crate) fn holder(state: &State, vm: &Vm, kind: OperationKind) -> Option<String> {
+    if let Some(held) = vm.operations.iter().find(|held| conflicts(kind, held.work.kind(), state.rules())) {
+        return Some(name(vm, held));
+    }
+    // Older rules have no record of this one.
+    if vm.disk_to_grow().is_some() && conflicts(kind, GrowDisk, state.rules()) {
+        return Some(format!("it is {}", Work::GrowDisk.describe(vm)));
+    }
+    if moves(kind) { snapshot_reader(state, vm, None) } else { None }
+}
+
+/// Fails with EBUSY while something reads this snapshot of the VM, or with None any.
+pub(crate) fn check_not_read(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Result<(), Refusal> {
+    snapshot_reader(state, vm, snapshot).map_or(Ok(()), |reader| Err(busy(vm, &reader)))
+}
+
+fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Option<String> {
+    let is_wanted = |(from, id): (VmId, SnapshotId)| from == vm.id && snapshot.is_none_or(|wanted| wanted == id);
+    let is_backup = |held: &&Operation| matches!(held.work, Work::Backup(id) if is_wanted((vm.id, id)));
+    if let Some(backup) = vm.operations.iter().find(is_backup) {
+        return Some(name(vm, backup));
+    }
+    let mut clones = state.vms.unfinished_clones_of(vm.id);
+    if let Some(clone) = clones.find(|clone| clone.clone_source().is_some_and(is_wanted)) {
+        return Some(format!("vms/{} is copying its snapshot", clone.id));
+    }
+    if vm.volume.snapshots.is_empty() {
+        return None;
+    }
+    let is_read = |(from, name): (VmId, &str)| vm.snapshot_named(name).is_ok_and(|read| is_wanted((from, read.id)));
+    let image = state.images.iter().find(|image| image.snapshot_being_imported().is_some_and(is_read))?;
+    Some(format!("images/{} is copying its snapshot", image.name))
+}
+
+fn check_present(vm: &Vm) -> Result<(), Refusal> {
+    let problem = if vm.volume.is_lost() {
+        format!("has lost its disk: {}", remedy(vm))
+    } else if vm.node.is_none() || vm.volume.is_missing() {
+        "has no disk on a node yet; start it first".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::invalid(format!("invalid request: {} {problem}", vm.display_name())))
+}
+
+fn check_node_up(state: &State, vm: &Vm) -> Result<(), Refusal> {
+    match vm.node.and_then(|id| state.nodes.get(id)) {
+        Some(node) if !node.is_live() && state.rules() >= RULES_VOLUMES => Err(Refusal::new(
+            Code::HostDown,
+            format!("the host is down: {} is on node '{}'; try again when it is back", vm.display_name(), node.name),
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn name(vm: &Vm, operation: &Operation) -> String {
+    let path = operation.id.map(|id| format!(" (operations/{id})")).unwrap_or_default();
+    format!("it is {}{path}", operation.work.describe(vm))
+}
+
+fn busy(vm: &Vm, holder: &str) -> Refusal {
+    Refusal::busy(format!("{} is busy: {holder}; wait for that", vm.display_name()))
+}
+
+impl Vm {
+    /// Fails with EBUSY during an operation of this kind.
+    pub(crate) fn check_not_in(&self, kind: OperationKind) -> Result<(), Refusal> {
+        self.operations.get(kind).map_or(Ok(()), |held| Err(busy(self, &name(self, held))))
+    }
+
+    pub(crate) fn check_no_operation(&self) -> Result<(), Refusal> {
+        self.operations.iter().try_for_each(|held| self.check_not_in(held.work.kind()))
+    }
+}

@@ -1,0 +1,198 @@
+//! The requests and verbs of operations, and what expiry and the loss of a node do to them.
+
+use super::{SavedVm, backup, disk_job, migration, restore};
+use crate::machine::transaction::Transaction;
+use crate::scheduler::capacity::capacity_freed;
+use crate::support::keyword_enum::words;
+use crate::vm::VmTransition;
+use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::{
+    AccessTarget, DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId,
+    OperationKind, Permission, Reply, State, Vm, VmId, VmSpec, Work,
+};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+
+/// An operation whose data a client moves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperationRequest {
+    Backup {
+        vm: VmId,
+    },
+    /// Restores the disk of the VM that was saved. Without `replace`, that disk must be missing.
+    RestoreDisk {
+        saved: SavedVm,
+        disk_bytes: u64,
+        replace: bool,
+    },
+    /// Restores a backup as a new VM.
+    RestoreVm {
+        saved: SavedVm,
+        spec: Box<VmSpec>,
+    },
+}
+
+words!(
+    OperationVerb: "verb" {
+        Cancel = "cancel",
+        /// Its client is still working.
+        Renew = "renew",
+        /// Its client has moved all data.
+        Finish = "finish",
+    }
+);
+
+pub(crate) fn create_operation(tx: &mut Transaction<'_>, request: &OperationRequest) -> Result<Reply, Refusal> {
+    let (vm, kind) = match request {
+        OperationRequest::Backup { vm } => (backup::begin(tx, *vm)?, OperationKind::Backup),
+        OperationRequest::RestoreDisk { saved, disk_bytes, replace } => {
+            (restore::begin_in_place(tx, saved, *disk_bytes, *replace)?, OperationKind::Restore)
+        }
+        OperationRequest::RestoreVm { saved, spec } => (restore::begin_new(tx, saved, spec)?, OperationKind::Restore),
+    };
+    let id = tx.state.vms.get(vm).and_then(|vm| vm.operations.get(kind)?.id);
+    let id = id.ok_or_else(|| Refusal::fault(format!("the {kind} of vm {vm} has no number")))?;
+    tx.state.operations.renew(id, tx.cx.now);
+    Ok(Reply::Created(id.0))
+}
+
+pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: OperationVerb) -> Result<Reply, Refusal> {
+    let record = tx.state.operations.get(id);
+    let record =
+        record.ok_or_else(|| Refusal::not_found(format!("operation {id} was not found: see operations/list")))?;
+    tx.check_permission(AccessTarget::Vm(record.vm), Permission::Control, format_args!("operation {id}"))?;
+    let Some((mut vm, operation)) = running(tx.state, id) else {
+        return match (verb, &record.error) {
+            (OperationVerb::Cancel, Some(_)) | (OperationVerb::Finish, None) => Ok(Reply::Unchanged),
+            (_, Some(error)) => Err(Refusal::busy(format!("operation {id} has failed (busy): {error}"))),
+            (_, None) => Err(Refusal::busy(format!("operation {id} is done already (busy)"))),
+        };
+    };
+    let change = match (verb, &operation.work) {
+        (OperationVerb::Cancel, _) => {
+            check_cancellable(tx.state, &vm, &operation)?;
+            fail(tx, &mut vm, &operation.work, "it was cancelled")
+        }
+        (OperationVerb::Renew, Work::Backup(_) | Work::Restore(_)) => {
+            tx.state.operations.renew(id, tx.cx.now);
+            return Ok(Reply::Done);
+        }
+        (OperationVerb::Finish, Work::Backup(_)) => backup::end(&mut vm, Ok(())),
+        (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx.state, &mut vm, restore)?,
+        (OperationVerb::Renew | OperationVerb::Finish, _) => {
+            return Err(Refusal::invalid(format!("invalid verb: only a backup or a restore takes '{verb}'")));
+        }
+    };
+    apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+}
+
+fn running(state: &State, id: OperationId) -> Option<(Vm, Operation)> {
+    let vm = state.vms.get(state.operations.get(id)?.vm)?;
+    Some((Vm::clone(vm), vm.operations.numbered(id)?.clone()))
+}
+
+pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -> Result<(), Refusal> {
+    let source = match operation.work {
+        Work::Migrate(_) => vm.node,
+        Work::MoveDisk(disk) => Some(disk.from),
+        _ => None,
+    };
+    let reason = if operation.is_irreversible {
+        format!("it is {}, which can no longer be undone; wait for that", operation.work.describe(vm))
+    } else if source.is_some_and(|node| state.nodes.is_draining(node)) {
+        "the drain of its node would move it again; undrain or cordon the node first".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
+}
+
+/// Ends an operation without its node, and undoes its records.
+fn fail(tx: &Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTransition {
+    match work {
+        Work::Disk(job) => disk_job::reported(tx, vm, *job, &DiskJobOutcome::Failed(reason.to_owned())),
+        Work::WriteDisk => {
+            vm.operations.fail_write(reason);
+            VmTransition::Changed(EventKind::DiskWrite(DiskWriteStatus::Failed))
+        }
+        Work::MoveDisk(_) => vm.abort_disk_move(reason),
+        Work::Migrate(_) => VmTransition::Changed(migration::fail(vm, reason)),
+        Work::Backup(_) => backup::end(vm, Err(reason)),
+        Work::Restore(restore) => restore::fail(vm, restore, reason),
+        // They end with the VM's process.
+        Work::GrowDisk | Work::Relocate(_) => VmTransition::Unchanged,
+    }
+}
+
+fn fail_each(tx: &mut Transaction<'_>, ids: Vec<OperationId>, reason: &str) -> Result<(), Refusal> {
+    for id in ids {
+        if let Some((mut vm, operation)) = running(tx.state, id) {
+            let change = fail(tx, &mut vm, &operation.work, reason);
+            apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+        }
+    }
+    Ok(())
+}
+
+/// Ends the backups and restores whose clients are gone.
+pub(crate) fn expire_operations(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+    fail_each(tx, tx.state.operations.expired(tx.cx.now), "its client stopped renewing it")
+}
+
+/// Fails the operations on a lost node that must not take effect at some later time. The VM's next node finishes the
+/// others, or this one when it returns.
+pub(crate) fn node_lost(tx: &mut Transaction<'_>, node: NodeId) -> Result<(), Refusal> {
+    use OperationKind::{Backup, Restore, Revert, Snapshot, WriteDisk};
+    let fails = |operation: &&Operation| {
+        !operation.is_irreversible && matches!(operation.work.kind(), Snapshot | Revert | WriteDisk | Backup | Restore)
+    };
+    let operations = tx.state.vms.on_node(node).flat_map(|vm| vm.operations.iter());
+    let ids = operations.filter(fails).filter_map(|operation| operation.id).collect();
+    fail_each(tx, ids, "its node was lost")
+}
+
+/// The node has made every check, and asks to take the first step that cannot be undone.
+pub(crate) fn make_irreversible(tx: &mut Transaction<'_>, mut vm: Vm, id: OperationId) -> Result<Reply, Refusal> {
+    let is_holder = vm.disk_node() == Some(tx.cx.node);
+    let Some(operation) = vm.operations.running.iter_mut().find(|operation| is_holder && operation.id == Some(id))
+    else {
+        return Err(Refusal::stale(format!("operation {id} has ended, or has moved to another node")));
+    };
+    if std::mem::replace(&mut operation.is_irreversible, true) {
+        return Ok(Reply::Unchanged);
+    }
+    match operation.work.kind() {
+        OperationKind::Revert if vm.is_active() => {
+            vm.kill_for_revert();
+            store_vm(tx, vm, EventKind::Stopping);
+            return Ok(Reply::Done);
+        }
+        OperationKind::WriteDisk => restore::commit(&mut vm),
+        _ => {}
+    }
+    tx.state.vms.annotate(tx.cx, vm);
+    tx.cx.touch(ObjectKind::Operation);
+    Ok(Reply::Done)
+}
+
+/// Starts and ends the operations that follow from a VM's transition, and records all of them in the table.
+pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
+    match (vm.disk_to_grow(), vm.operations.has(OperationKind::GrowDisk)) {
+        (Some(_), false) => vm.operations.begin(Work::GrowDisk),
+        (None, true) => drop(vm.operations.end(OperationKind::GrowDisk, Ok(()))),
+        _ => {}
+    }
+    backup::follow_snapshot(vm);
+    let at = tx.moment();
+    if tx.state.operations.follow(vm, at) {
+        // A write that ended without a volume leaves a start to the search.
+        if vm.operations.is_empty() {
+            crate::volume::search::repeat(vm, at.seq);
+        }
+        tx.cx.touch_members(ObjectKind::Operation);
+        // A drain, or a start on another node, may have been waiting.
+        capacity_freed(tx);
+    } else if !vm.operations.is_empty() {
+        tx.cx.touch(ObjectKind::Operation);
+    }
+}

@@ -1,0 +1,185 @@
+//! Starts, decides and cancels live migrations.
+
+use crate::machine::transaction::Transaction;
+use crate::operation::admit;
+use crate::operation::apply::check_cancellable;
+use crate::scheduler::vm_placement::place_migration;
+use crate::vm::VmTransition;
+use crate::vm::lifecycle::store_vm;
+use crate::{
+    ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
+    OperationKind, Reply, State, Vm, Work,
+};
+use blixard_text::{Refusal, name, size};
+use blixard_util::mutants::{Mutant, injected};
+use std::sync::Arc;
+
+/// The lowest `bandwidth=`, in bytes per second.
+const BANDWIDTH_MIN: u64 = 1 << 20;
+/// The failed migrations after which a drain stops the VM to move it.
+pub(crate) const DRAIN_FAILURES_MAX: usize = 3;
+
+/// The verb `migrate`. Without `node`, the scheduler chooses the target.
+pub(crate) fn migrate(
+    tx: &Transaction<'_>,
+    vm: &mut Vm,
+    node: Option<&str>,
+    bandwidth: Option<u64>,
+) -> Result<VmTransition, Refusal> {
+    if let Some(bytes) = bandwidth.filter(|bytes| *bytes < BANDWIDTH_MIN) {
+        let (given, minimum) = (size::print(bytes), size::print(BANDWIDTH_MIN));
+        return Err(Refusal::invalid(format!("invalid bandwidth={given}: the minimum is {minimum} per second")));
+    }
+    let wanted = node.map(|node| named_node(tx.state, node)).transpose()?;
+    check_migratable(tx.state, vm)?;
+    if wanted.is_some_and(|node| vm.node == Some(node.id)) {
+        return Ok(VmTransition::Unchanged);
+    }
+    check_may_leave(tx.state, vm, bandwidth)?;
+    let target = place_migration(tx.state, vm, wanted)?;
+    Ok(VmTransition::Changed(vm.begin_migration(target, bandwidth, tx.cx.seq)))
+}
+
+/// Checks the conditions on the VM's node for a migration that a user requests.
+fn check_may_leave(state: &State, vm: &Vm, bandwidth: Option<u64>) -> Result<(), Refusal> {
+    let Some(source) = vm.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
+    let node = &source.name;
+    let reason = if vm.spec.constraints.node.as_ref() == Some(node) {
+        format!("node={node} keeps it there; write 'set node=' first")
+    } else if !source.is_live() {
+        format!("its node '{node}' is down; bring it back first")
+    } else if bandwidth.is_some() && is_being_drained(state, vm) {
+        format!("its node '{node}' is draining; leave out bandwidth=")
+    } else if let Some(job) = state.jobs.on_node(source.id).find(|job| job.spec.vm == Some(vm.id)) {
+        format!("job {} is running in it; wait for that, or cancel the job", job.id)
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
+}
+
+fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
+    name::check(node)?;
+    state.nodes.named(node).ok_or_else(|| Refusal::not_found(format!("node '{node}' was not found: see nodes/list")))
+}
+
+/// Checks the conditions for a migration that do not depend on any node.
+pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
+    admit(state, vm, OperationKind::Migrate)?;
+    let reason = if vm.desired == DesiredState::Paused {
+        "it is paused; resume it first".to_owned()
+    } else if vm.actual != ActualState::Running {
+        format!("it is {}, and only a running VM can migrate", vm.actual)
+    } else if vm.run.hardware.is_none() {
+        "it was started by a release without live migration; restart it once".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
+}
+
+/// The verb `migrate-cancel`.
+pub(crate) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    let Some(operation) = vm.operations.get(OperationKind::Migrate) else { return Ok(VmTransition::Unchanged) };
+    check_cancellable(state, vm, operation)?;
+    Ok(VmTransition::Changed(super::fail(vm, "it was cancelled")))
+}
+
+/// Applies a report. One about a migration that is already decided has no effect.
+pub(crate) fn reported(
+    tx: &mut Transaction<'_>,
+    mut vm: Vm,
+    id: u64,
+    report: &MigrationReport,
+) -> Result<Reply, Refusal> {
+    let from = tx.cx.node;
+    let unchecked = || {
+        let is_late = matches!(report, MigrationReport::Received { .. }) && vm.actual == ActualState::Running;
+        let migration = Migration { id, target: from, bandwidth: None, progress: MigrationProgress::default() };
+        (injected(Mutant::SwitchoverUnchecked) && is_late).then_some(migration)
+    };
+    let Some(migration) = vm.operations.migration().filter(|migration| migration.id == id).or_else(unchecked) else {
+        return Ok(Reply::Unchanged);
+    };
+    let (is_source, is_target) = (vm.node == Some(from), migration.target == from);
+    match report {
+        MigrationReport::Progress(progress) if is_source => {
+            if let Some(operation) = vm.operations.get_mut(OperationKind::Migrate) {
+                operation.work = Work::Migrate(Migration { progress: *progress, ..migration });
+            }
+            if tx.moment().has_volumes {
+                tx.cx.touch(ObjectKind::Operation);
+            }
+            tx.state.vms.annotate(tx.cx, vm);
+        }
+        MigrationReport::Received { pid } if is_target => {
+            let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
+            store_vm(tx, vm, event);
+        }
+        MigrationReport::Failed { reason } if is_source || is_target => {
+            if is_being_drained(tx.state, &vm) && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX {
+                vm.retries.failed_targets.push(migration.target);
+            }
+            fail(tx, vm, reason);
+        }
+        MigrationReport::Progress(_) | MigrationReport::Received { .. } | MigrationReport::Failed { .. } => {
+            let id = vm.id;
+            return Err(Refusal::denied(format!("no permission: node {from} cannot report this about vm {id}")));
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// Fails the migrations to and from a node. `cause` follows its name, as in "was lost".
+pub(crate) fn fail_migrations_of(tx: &mut Transaction<'_>, id: NodeId, cause: &str) {
+    let vms: Vec<Arc<Vm>> = tx.state.vms.migrating_from(id).chain(tx.state.vms.migrating_to(id)).cloned().collect();
+    let reason = tx.state.nodes.get(id).map(|node| format!("node '{}' {cause}", node.name)).unwrap_or_default();
+    for vm in vms {
+        fail(tx, Vm::clone(&vm), &reason);
+    }
+}
+
+/// Prepares a drain: fails the migrations that would hold it up, and forgets the failures of an earlier one.
+pub(crate) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
+    let is_limited = |vm: &&Arc<Vm>| vm.operations.migration().is_some_and(|migration| migration.bandwidth.is_some());
+    let obstacles = tx.state.vms.migrating_from(id).filter(is_limited).chain(tx.state.vms.migrating_to(id));
+    for vm in obstacles.cloned().collect::<Vec<_>>() {
+        fail(tx, Vm::clone(&vm), "one of its nodes is being drained");
+    }
+    let tried = tx.state.vms.on_node(id).filter(|vm| !vm.retries.failed_targets.is_empty());
+    for vm in tried.cloned().collect::<Vec<_>>() {
+        let mut vm = Vm::clone(&vm);
+        vm.retries.failed_targets.clear();
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+}
+
+fn fail(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) {
+    let event = super::fail(&mut vm, reason);
+    store_vm(tx, vm, event);
+}
+
+fn is_being_drained(state: &State, vm: &Vm) -> bool {
+    vm.node.is_some_and(|node| state.nodes.is_draining(node))
+}
+
+impl Vm {
+    pub(crate) fn begin_migration(&mut self, to: &Node, bandwidth: Option<u64>, seq: u64) -> EventKind {
+        let migration = Migration { id: seq, target: to.id, bandwidth, progress: MigrationProgress::default() };
+        self.operations.begin(Work::Migrate(migration));
+        self.operations.last.migration_error = None;
+        EventKind::Migrating(to.name.as_str().into())
+    }
+
+    fn switch_over(&mut self, id: u64, target: &Node, pid: u32) -> EventKind {
+        self.operations.end(OperationKind::Migrate, Ok(()));
+        self.run.migration_epoch = id;
+        self.retries.failed_targets.clear();
+        (self.node, self.run.pid) = (Some(target.id), Some(pid));
+        self.placement_reason = Some("it was migrated there".into());
+        if self.has_local_disk() {
+            self.volume.id.copy = id;
+        }
+        EventKind::Migrated(target.name.as_str().into())
+    }
+}

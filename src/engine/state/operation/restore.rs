@@ -1,0 +1,152 @@
+//! Restores of a VM's backup. The engine chooses or creates the VM, and keeps it from starting while a client writes
+//! its files. A new VM gets its name at the end, and is deleted if the restore fails.
+
+use super::admit;
+use super::write::{check_replaceable, place_disk};
+use crate::machine::transaction::Transaction;
+use crate::scheduler::vm_placement::check_disk_resize;
+use crate::vm::VmTransition;
+use crate::vm::apply::admit_vm;
+use crate::vm::lifecycle::store_vm;
+use crate::{
+    AccessTarget, DiskWriteStatus, EventKind, Operation, OperationKind, Permission, State, Vm, VmId, VmIdentity,
+    VmSpec, Work,
+};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const TEXT_BYTES_MAX: usize = 64;
+
+/// What a backup records of its VM. Older backups have only the name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedVm {
+    pub name: Option<String>,
+    pub identity: Option<VmIdentity>,
+    pub owner: Option<String>,
+    pub instance_id: Option<String>,
+}
+
+impl SavedVm {
+    fn check(&self) -> Result<(), Refusal> {
+        let is_legal = |text: &String| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+        if [&self.name, &self.owner, &self.instance_id].into_iter().flatten().all(is_legal) {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "invalid name, owner or instance id: each has 1 to {TEXT_BYTES_MAX} bytes of text"
+        )))
+    }
+}
+
+/// A restore in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    pub saved: SavedVm,
+    /// True if the restore has created the VM.
+    pub is_new: bool,
+}
+
+pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
+    saved.check()?;
+    let is_admin = tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer);
+    let owner = saved.owner.as_deref().filter(|_| is_admin).unwrap_or(tx.user());
+    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
+    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: true }));
+    let id = vm.id;
+    store_vm(tx, vm, EventKind::Created);
+    Ok(id)
+}
+
+pub(super) fn begin_in_place(
+    tx: &mut Transaction<'_>,
+    saved: &SavedVm,
+    disk_bytes: u64,
+    replace: bool,
+) -> Result<VmId, Refusal> {
+    saved.check()?;
+    let mut vm = target(tx.state, saved, replace)?;
+    let id = vm.id;
+    tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
+    if vm.volume.is_missing() && vm.operations.is_empty() {
+        vm.node = None;
+    }
+    admit(tx.state, &vm, OperationKind::Restore)?;
+    check_replaceable(tx.state, &vm)?;
+
+    let charged = vm.usage();
+    let spec = VmSpec { disk_bytes: vm.spec.disk_bytes.max(Some(disk_bytes)), ..VmSpec::clone(&vm.spec) };
+    spec.check()?;
+    check_disk_resize(tx.state, &vm, spec.disk_bytes)?;
+    vm.spec = Arc::new(spec);
+    tx.state.check_user_quota(&vm.owner, vm.usage().minus(charged))?;
+
+    place_disk(tx, &mut vm)?;
+    vm.operations.last.disk_write = None;
+    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: false }));
+    store_vm(tx, vm, EventKind::Restoring);
+    Ok(id)
+}
+
+/// The VM that was saved. A name can pass to another VM, so it selects one only for an explicit replacement.
+fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<Vm, Refusal> {
+    let same = saved.identity.and_then(|identity| state.vms.get(identity.id).filter(|vm| vm.identity() == identity));
+    let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
+    match (same, named) {
+        (Some(vm), _) if vm.volume.is_missing() => Ok(Vm::clone(vm)),
+        (Some(vm), _) | (None, Some(vm)) if replace => Ok(Vm::clone(vm)),
+        (_, Some(vm)) => Err(Refusal::exists(format!(
+            "{} already exists; restore a copy under another name (--name), or replace its disk (--replace)",
+            vm.display_name()
+        ))),
+        (_, None) => Err(Refusal::not_found("the VM of this backup was not found; restore it as a new VM")),
+    }
+}
+
+/// The disk is about to be replaced. It must never boot under another instance id, even if the client is killed now.
+pub(super) fn commit(vm: &mut Vm) {
+    if let Some(Operation { work: Work::Restore(restore), is_irreversible, .. }) =
+        vm.operations.get_mut(OperationKind::Restore)
+    {
+        *is_irreversible = !restore.is_new;
+        vm.instance_id = restore.saved.instance_id.as_deref().map(Arc::from).or(vm.instance_id.take());
+    }
+}
+
+pub(super) fn finish(state: &State, vm: &mut Vm, restore: &Restore) -> Result<VmTransition, Refusal> {
+    vm.check_not_in(OperationKind::WriteDisk)?;
+    match vm.operations.disk_write() {
+        Some(write) if write.status == DiskWriteStatus::Done => {}
+        // The backup has no disk.
+        None if restore.is_new => {}
+        write => {
+            let reason = write.map_or("no data came".into(), |write| write.error);
+            return Ok(fail(vm, restore, &format!("the disk was not written: {reason}")));
+        }
+    }
+    if let Some(name) = restore.saved.name.as_deref().filter(|_| restore.is_new) {
+        state.vms.check_name(name, Some(vm.id))?;
+        vm.name = Some(name.into());
+    }
+    vm.stop(0)?;
+    vm.error = None;
+    vm.operations.end(OperationKind::Restore, Ok(()));
+    Ok(VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Ok(()))))
+}
+
+pub(super) fn fail(vm: &mut Vm, restore: &Restore, reason: &str) -> VmTransition {
+    let ended = vm.operations.end(OperationKind::Restore, Err(reason));
+    if vm.operations.get(OperationKind::WriteDisk).is_some_and(|write| !write.is_irreversible) {
+        vm.operations.fail_write(reason);
+    }
+    if restore.is_new
+        && let Ok(change) = vm.delete()
+    {
+        return change;
+    }
+    if ended.is_some_and(|operation| operation.is_irreversible) {
+        vm.error = Some("a restore was interrupted, and may lack its UEFI variables; repeat it with --replace".into());
+    }
+    VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Err(reason)))
+}

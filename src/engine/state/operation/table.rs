@@ -1,0 +1,133 @@
+//! The numbered operations of the cluster: those that are running, and the outcomes of the last ones.
+
+use crate::machine::transaction::Moment;
+use crate::support::keyword_enum::words;
+use crate::{NodeId, OperationId, OperationKind, Vm, VmId};
+use blixard_util::clock::HybridTime;
+use imbl::{OrdMap, Vector};
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// A backup or a restore fails unless its client renews it this often.
+pub const CLIENT_TIMEOUT_MS: u64 = 60_000;
+/// The ended operations that are kept, so that a client can read the outcome.
+const ENDED_MAX: usize = 1_000;
+
+words!(
+    OperationState: "operation state" {
+        Running = "running",
+        Done = "done",
+        Failed = "failed",
+    }
+);
+
+/// What the tree shows of an operation, also after its VM is gone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationRecord {
+    pub id: OperationId,
+    pub kind: OperationKind,
+    pub vm: VmId,
+    /// The VM's node when it started.
+    pub node: Option<NodeId>,
+    pub description: Arc<str>,
+    pub started: HybridTime,
+    pub ended: Option<HybridTime>,
+    pub error: Option<Arc<str>>,
+    /// The entry that started or ended it.
+    pub changed_seq: u64,
+}
+
+impl OperationRecord {
+    pub fn state(&self) -> OperationState {
+        match (self.ended, &self.error) {
+            (None, _) => OperationState::Running,
+            (Some(_), None) => OperationState::Done,
+            (Some(_), Some(_)) => OperationState::Failed,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Operations {
+    all: OrdMap<OperationId, Arc<OperationRecord>>,
+    last_id: u64,
+    /// In the order of their ends.
+    ended: Vector<OperationId>,
+    /// When each operation that a client drives expires, in cluster time.
+    deadlines: OrdMap<OperationId, u64>,
+}
+
+impl Operations {
+    pub fn get(&self, id: OperationId) -> Option<&OperationRecord> {
+        self.all.get(&id).map(AsRef::as_ref)
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &OperationRecord> {
+        self.all.values().map(AsRef::as_ref)
+    }
+
+    /// Those with an id greater than `after`, in id order.
+    pub fn after(&self, after: OperationId) -> impl Iterator<Item = &OperationRecord> {
+        self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, record)| &**record)
+    }
+
+    /// When the next operation expires, in cluster time. Any entry from then on ends it.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.deadlines.values().copied().min()
+    }
+
+    pub(super) fn expired(&self, now: HybridTime) -> Vec<OperationId> {
+        self.deadlines.iter().filter(|(_, due_ms)| **due_ms <= now.millis()).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn renew(&mut self, id: OperationId, now: HybridTime) {
+        self.deadlines.insert(id, now.millis().saturating_add(CLIENT_TIMEOUT_MS));
+    }
+
+    /// Numbers the VM's new operations, and records the outcomes of its ended ones. Returns true if there were any.
+    pub(crate) fn follow(&mut self, vm: &mut Vm, at: Moment) -> bool {
+        let ended = std::mem::take(&mut vm.operations.ended);
+        let is_changed = !ended.is_empty() || vm.operations.iter().any(|operation| operation.id.is_none());
+        for (id, error) in ended {
+            self.record_end(id, error, at);
+        }
+        let mut running = std::mem::take(&mut vm.operations.running);
+        for operation in running.iter_mut().filter(|operation| operation.id.is_none()) {
+            self.last_id += 1;
+            let id = *operation.id.insert(OperationId(self.last_id));
+            let kind = operation.work.kind();
+            // The request itself is their first step: the spec has changed, or the guest is shutting down.
+            operation.is_irreversible |= matches!(kind, OperationKind::GrowDisk | OperationKind::Relocate);
+            let description = operation.work.describe(vm).into();
+            let record = OperationRecord {
+                id,
+                kind,
+                vm: vm.id,
+                node: vm.node,
+                description,
+                started: at.now,
+                ended: None,
+                error: None,
+                changed_seq: at.seq,
+            };
+            self.all.insert(id, Arc::new(record));
+        }
+        vm.operations.running = running;
+        is_changed
+    }
+
+    fn record_end(&mut self, id: OperationId, error: Option<Arc<str>>, at: Moment) {
+        let Some(record) = self.all.get_mut(&id).map(Arc::make_mut) else { return };
+        record.ended = Some(at.now);
+        record.error = error;
+        record.changed_seq = at.seq;
+        self.deadlines.remove(&id);
+        self.ended.push_back(id);
+        if self.ended.len() > ENDED_MAX
+            && let Some(oldest) = self.ended.pop_front()
+        {
+            self.all.remove(&oldest);
+        }
+    }
+}

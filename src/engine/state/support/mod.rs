@@ -1,0 +1,5 @@
+//! Helpers that all sub-states use.
+
+pub(crate) mod check;
+pub(crate) mod index;
+pub(crate) mod keyword_enum;

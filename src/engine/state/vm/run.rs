@@ -1,0 +1,69 @@
+//! The runtime state of a VM: its current generation, and its recent failures.
+
+use crate::{CloudInit, NodeId, VirtualHardware, VmSpec};
+use blixard_util::clock::HybridTime;
+use std::sync::Arc;
+
+/// The current or last generation of a VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Run {
+    /// The spec that it was started with, if the VM's has changed since. Some changes apply only from the next start.
+    pub started_spec: Option<Arc<VmSpec>>,
+    /// The memory allocated to it on its node; 0 if none.
+    pub allocated_bytes: u64,
+    /// The vCPUs allocated to it on its node; 0 if none.
+    pub allocated_cpus: u32,
+    /// True if it was started with `ha=restart`, so that its node kills it on failing to renew the lease.
+    pub fenced: bool,
+    /// True if a process of an earlier, unfenced generation may still exist.
+    pub unfenced_before: bool,
+    /// The process on its node, for display only.
+    pub pid: Option<u32>,
+    /// When its process started.
+    pub started: Option<HybridTime>,
+    /// True if the guest has responded.
+    pub guest_ready: bool,
+    pub cloud_init: Option<CloudInit>,
+    /// The grace period of the current stop; 0 kills immediately.
+    pub stop_grace_ms: u64,
+    /// None if a release without live migration started it.
+    pub hardware: Option<Arc<VirtualHardware>>,
+    /// The id of the VM's last successful migration; 0 if none. A process of another epoch is a stale copy.
+    pub migration_epoch: u64,
+}
+
+impl Run {
+    pub(crate) fn forget_process(&mut self) {
+        self.pid = None;
+        self.started = None;
+        self.guest_ready = false;
+    }
+}
+
+/// The recent failures of a VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Retries {
+    /// Consecutive failures.
+    pub failures: u32,
+    /// When the next retry is due, in cluster time. Its node's agent runs the timer.
+    pub due_ms: Option<u64>,
+    /// The node of each start that has failed since it last ran.
+    pub failed_starts: Vec<NodeId>,
+    /// The target of each migration that has failed during the drain of its node.
+    pub failed_targets: Vec<NodeId>,
+}
+
+impl Retries {
+    /// The most failed starts that are remembered.
+    pub(crate) const FAILED_STARTS_MAX: usize = 16;
+
+    pub(super) fn start_failed_on(&mut self, node: NodeId) {
+        self.failed_starts.insert(0, node);
+        self.failed_starts.truncate(Retries::FAILED_STARTS_MAX);
+    }
+
+    /// Placement prefers the nodes with the fewest.
+    pub(crate) fn failures_on(&self, node: NodeId) -> usize {
+        self.failed_starts.iter().chain(&self.failed_targets).filter(|failed| **failed == node).count()
+    }
+}

@@ -1,0 +1,32 @@
+//! Converts the VMs of a cluster that gets the rules for volumes.
+
+use super::lifecycle::track;
+use crate::machine::transaction::Transaction;
+use crate::volume::search::mark_missing;
+use crate::{Contents, DiskWriteStatus, OperationKind, Vm};
+
+pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
+    use OperationKind::{RemoveSnapshot, Revert, Snapshot, WriteDisk};
+    for vm in tx.state.vms.clone().iter() {
+        let mut vm = Vm::clone(vm);
+        // Its node has not asked before taking their steps.
+        for kind in [Snapshot, RemoveSnapshot, Revert, WriteDisk] {
+            if let Some(operation) = vm.operations.get_mut(kind) {
+                operation.is_irreversible = true;
+            }
+        }
+        if !vm.is_diskless() && vm.generation > 0 && vm.node.is_none() {
+            // A restore or the loss of its node has left an error. Otherwise the disk was just added.
+            let may_be_blank = vm.error.is_none();
+            vm.abandon_operations("its disk is missing");
+            mark_missing(&mut vm, may_be_blank, tx.moment());
+        } else if vm.volume.id.since == 0
+            && vm.operations.disk_write().is_some_and(|write| write.status == DiskWriteStatus::Done)
+        {
+            vm.volume.contents = Contents::Present;
+            vm.volume.is_self_contained = true;
+        }
+        track(tx, &mut vm);
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+}

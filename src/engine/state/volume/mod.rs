@@ -1,0 +1,97 @@
+//! Volumes: the data of disks, with their identity, location and snapshots.
+//!
+//! A VM holds its volume, so a volume has one writer by construction, and one transition changes both.
+//!
+//! ```text
+//!   unconfirmed, blank ──started, written──▶ present
+//!                  ▲                          │   ▲
+//!        blank-disk│     cluster restored,    │   │found, written
+//!                  │     node or file gone    ▼   │
+//!                  └──────────────────────── missing
+//! ```
+
+mod deleted;
+pub(crate) mod location;
+pub(crate) mod search;
+pub mod snapshot;
+
+pub use deleted::DeletedVolumes;
+pub use search::{FoundVolume, Search};
+
+use crate::{Snapshot, SnapshotId};
+use blixard_util::clock::HybridTime;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The volume of a VM's disk. Its size is the VM's `disk=`, and a VM without one has the default value.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Volume {
+    pub id: DiskId,
+    pub contents: Contents,
+    /// The id on the label of the copy that a search has adopted. The node that has it relabels it with `id`.
+    pub found_as: Option<DiskId>,
+    /// The id of the shared storage that holds it; None for a local disk.
+    pub shared_storage: Option<Arc<str>>,
+    /// True if it was written whole, and so needs no image under it.
+    pub is_self_contained: bool,
+    /// True from its creation as a clone until it has been copied. It stays true if the copy fails.
+    pub is_unfinished_clone: bool,
+    /// Oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// The last [`Snapshot::number`] that was given out.
+    pub last_snapshot_number: u32,
+    /// The highest snapshot id so far, once snapshots have been found that are newer than the log.
+    pub last_snapshot_id: Option<SnapshotId>,
+    /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
+    pub last_scheduled_ms: u64,
+}
+
+/// Identifies the authoritative copy of a VM's volume. A later one compares greater.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DiskId {
+    /// Identifies the volume among those that the VM has had; 0 for its first. A copy is obsolete only beside a later
+    /// copy with the same value.
+    pub since: u64,
+    /// The entry that moved it to its current node; 0 if it was created there.
+    pub copy: u64,
+}
+
+impl DiskId {
+    /// The id of another volume. It is a timestamp, because a restored log repeats sequence numbers.
+    pub(crate) fn successor(self, now: HybridTime) -> DiskId {
+        DiskId { since: now.0.max(self.since.saturating_add(1)), copy: 0 }
+    }
+}
+
+/// What the log knows about a volume's data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Contents {
+    /// It is new, or was last used under older rules. Its node knows whether it was created.
+    #[default]
+    Unconfirmed,
+    /// Its data was given up. The next start creates it again.
+    Blank,
+    /// It exists, and must never be created again.
+    Present,
+    /// No node is known to have it.
+    Missing(Arc<Search>),
+}
+
+impl Volume {
+    /// The search for it, if no node is known to have it.
+    pub fn search(&self) -> Option<&Search> {
+        match &self.contents {
+            Contents::Missing(search) => Some(search),
+            Contents::Unconfirmed | Contents::Blank | Contents::Present => None,
+        }
+    }
+
+    pub fn is_missing(&self) -> bool {
+        self.search().is_some()
+    }
+
+    /// True if it is missing, and is known to have held data.
+    pub fn is_lost(&self) -> bool {
+        self.search().is_some_and(|search| !search.may_be_blank)
+    }
+}

@@ -1,0 +1,199 @@
+//! The search for a missing volume. Each live node reports whether it has a copy, and the newest copy is adopted.
+//!
+//! A node answers once per run of its daemon, and again at each `start`, so files can be put in place at any time.
+//! The volume takes a new id when it goes missing, so that no copy that turns up later counts as obsolete.
+
+use super::snapshot::FoundSnapshot;
+use super::{Contents, DiskId};
+use crate::machine::transaction::{Moment, Transaction};
+use crate::scheduler::capacity::capacity_freed;
+use crate::vm::VmTransition;
+use crate::vm::lifecycle::store_vm;
+use crate::{ActualState, EventKind, NodeId, Reply, State, Vm, VmSpec};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The answers so far.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Search {
+    /// The entry that last asked the nodes.
+    pub round: u64,
+    /// The volume's last known id. An older copy lacks writes, and is not adopted.
+    wanted: DiskId,
+    /// It had not been created, as far as the log knows. If no node has it, a start creates it.
+    pub(super) may_be_blank: bool,
+    answered: Vec<NodeId>,
+    newest: Option<(NodeId, FoundVolume)>,
+}
+
+/// A complete copy of a VM's volume on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundVolume {
+    /// None without a label: it is on shared storage, or an operator put it there.
+    pub id: Option<DiskId>,
+    /// Its size as a guest sees it.
+    pub disk_bytes: u64,
+    pub is_self_contained: bool,
+    /// Oldest first.
+    pub snapshots: Vec<FoundSnapshot>,
+}
+
+impl Search {
+    /// True if this node has yet to report whether it has a copy.
+    pub fn awaits(&self, node: NodeId) -> bool {
+        !self.answered.contains(&node)
+    }
+
+    fn is_current(&self, found: &FoundVolume) -> bool {
+        found.id.is_none_or(|id| id >= self.wanted)
+    }
+}
+
+/// What a user can do about a missing volume.
+pub(crate) fn remedy(vm: &Vm) -> String {
+    let copy = match vm.has_local_disk() {
+        true => format!("copy vms/{} into a node's data directory", vm.id),
+        false => "mount its shared storage".to_owned(),
+    };
+    format!("{copy} and start the vm, use 'blixard restore-vm', or write 'blank-disk' to its ctl for an empty disk")
+}
+
+/// Records that no node is known to have the volume of a VM that has no process and no operation.
+pub(crate) fn mark_missing(vm: &mut Vm, may_be_blank: bool, at: Moment) {
+    vm.node = None;
+    let volume = &mut vm.volume;
+    let (wanted, may_be_blank) = match volume.search() {
+        Some(search) => (search.wanted, search.may_be_blank),
+        None => (volume.found_as.take().unwrap_or(volume.id), may_be_blank || volume.contents == Contents::Blank),
+    };
+    let search = Search { round: at.seq, wanted, may_be_blank, answered: Vec::new(), newest: None };
+    volume.contents = Contents::Missing(Arc::new(search));
+    volume.id = volume.id.successor(at.now);
+}
+
+fn search_of(vm: &mut Vm) -> Option<&mut Search> {
+    match &mut vm.volume.contents {
+        Contents::Missing(search) => Some(Arc::make_mut(search)),
+        Contents::Unconfirmed | Contents::Blank | Contents::Present => None,
+    }
+}
+
+/// Asks all nodes again.
+pub(crate) fn repeat(vm: &mut Vm, seq: u64) {
+    if let Some(search) = search_of(vm) {
+        *search = Search { round: seq, answered: Vec::new(), newest: None, ..*search };
+    }
+}
+
+/// Applies the submitting node's answer.
+pub(crate) fn answered(
+    tx: &mut Transaction<'_>,
+    mut vm: Vm,
+    round: u64,
+    found: Option<&FoundVolume>,
+) -> Result<Reply, Refusal> {
+    let node = tx.cx.node;
+    let Some(search) = search_of(&mut vm).filter(|search| search.round == round && search.awaits(node)) else {
+        return Ok(Reply::Unchanged);
+    };
+    search.answered.push(node);
+    if let Some(found) = found {
+        FoundSnapshot::check_all(&found.snapshots)?;
+        let rank = |copy: &FoundVolume| (search.is_current(copy), copy.id);
+        if search.newest.as_ref().is_none_or(|(_, newest)| rank(found) > rank(newest)) {
+            search.newest = Some((node, found.clone()));
+        }
+    }
+    tx.state.vms.annotate(tx.cx, vm.clone());
+    conclude(tx, vm);
+    Ok(Reply::Done)
+}
+
+/// Follows a node that has come up or gone down: its answers no longer count.
+pub(crate) fn node_changed(tx: &mut Transaction<'_>, node: NodeId) {
+    for mut vm in tx.state.vms.with_missing_volume().cloned().collect::<Vec<Vm>>() {
+        if let Some(search) = search_of(&mut vm) {
+            search.answered.retain(|answered| *answered != node);
+        }
+        tx.state.vms.replace(tx.cx, vm.clone());
+        conclude(tx, vm);
+    }
+}
+
+/// Once all live nodes have answered, adopts the newest copy, or ends the wait of a start.
+fn conclude(tx: &mut Transaction<'_>, mut vm: Vm) {
+    let Some(search) = vm.volume.search().cloned() else { return };
+    if !vm.operations.is_empty() || tx.state.nodes.iter().any(|node| node.is_live() && search.awaits(node.id)) {
+        return;
+    }
+    let newest = search.newest.as_ref().and_then(|(node, found)| Some((tx.state.nodes.get(*node)?, found)));
+    let event = match newest {
+        Some((node, found)) if search.is_current(found) => {
+            adopt(&mut vm, node.id, found, tx.moment());
+            EventKind::DiskFound(node.name.as_str().into())
+        }
+        _ if vm.actual != ActualState::Waiting => return,
+        None if search.may_be_blank => make_blank(&mut vm),
+        None => vm.refuse_start(&format!("its disk is missing: {}; {}", not_found(tx.state), remedy(&vm))),
+        Some((node, _)) => vm.refuse_start(&format!(
+            "its disk is missing: node '{}' has only an older copy; remove vms/{}/disk.of there to accept it, or {}",
+            node.name,
+            vm.id,
+            remedy(&vm)
+        )),
+    };
+    store_vm(tx, vm, event);
+    capacity_freed(tx);
+}
+
+fn not_found(state: &State) -> String {
+    match state.nodes.iter().find(|node| !node.is_live()) {
+        Some(down) => format!("no live node has all its files, and node '{}' is down", down.name),
+        None => "no node has all its files".to_owned(),
+    }
+}
+
+fn adopt(vm: &mut Vm, node: NodeId, found: &FoundVolume, at: Moment) {
+    vm.volume.contents = Contents::Present;
+    vm.volume.id = vm.volume.id.max(found.id.unwrap_or_default()).successor(at.now);
+    vm.volume.found_as = found.id;
+    vm.volume.is_self_contained = found.is_self_contained;
+    vm.volume.is_unfinished_clone = false;
+    vm.volume.reconcile_snapshots(&found.snapshots, at);
+    // It may have grown after the cluster's backup.
+    let grown = VmSpec { disk_bytes: vm.spec.disk_bytes.max(Some(found.disk_bytes)), ..VmSpec::clone(&vm.spec) };
+    if grown.check().is_ok() {
+        vm.spec = Arc::new(grown);
+    }
+    vm.place_stopped(node, "its disk was found there");
+    let advice = "its disk was found: make sure that it is not running in another cluster, then start it";
+    vm.error = (vm.actual == ActualState::Failed).then(|| advice.into());
+}
+
+fn make_blank(vm: &mut Vm) -> EventKind {
+    vm.volume.contents = Contents::Blank;
+    vm.volume.is_self_contained = false;
+    vm.volume.is_unfinished_clone = false;
+    vm.volume.snapshots.clear();
+    vm.node = None;
+    EventKind::DiskBlank
+}
+
+/// The verb `blank-disk`: gives up the search. No file is deleted.
+pub(crate) fn give_up(vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    if vm.volume.contents == Contents::Blank {
+        return Ok(VmTransition::Unchanged);
+    }
+    if !vm.volume.is_missing() {
+        return Err(Refusal::invalid(format!(
+            "invalid request: the disk of {} is not missing; for an empty disk, create a new VM",
+            vm.display_name()
+        )));
+    }
+    vm.check_unprotected()?;
+    vm.check_no_operation()?;
+    vm.stop(0)?;
+    vm.error = None;
+    Ok(VmTransition::Changed(make_blank(vm)))
+}

@@ -1,0 +1,67 @@
+//! Clones: new VMs whose disks are copied from a snapshot, on the node that has it.
+
+use crate::machine::transaction::Transaction;
+use crate::operation::admit::admit_reader;
+use crate::scheduler::vm_placement::place;
+use crate::vm::apply::admit_vm;
+use crate::vm::lifecycle::store_vm;
+use crate::{
+    AccessTarget, Constraints, DiskJob, EventKind, NodeId, OperationKind, Permission, Reply, SnapshotId, State, Vm,
+    VmSpec, Work,
+};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+/// Creates a stopped VM with a job that copies the snapshot. The caller checks the right to read the source.
+pub(crate) fn clone_vm(
+    tx: &mut Transaction<'_>,
+    source: &Vm,
+    snapshot: &str,
+    name: Option<&str>,
+) -> Result<Reply, Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
+    let (node, snapshot) = source.snapshot_to_copy(tx.state, snapshot)?;
+    // The MAC address, the UUID and the cloud-init instance derive from the new id.
+    let spec = VmSpec { ip: None, publish: Vec::new(), protect: false, ..VmSpec::clone(&source.spec) };
+    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
+    clone.volume.shared_storage = source.volume.shared_storage.clone();
+    clone.volume.is_self_contained = source.volume.is_self_contained;
+    clone.volume.is_unfinished_clone = true;
+    check_disk_fits(tx.state, &clone, node)?;
+    clone.place_stopped(node, "its disk was cloned there");
+    clone.operations.begin(Work::Disk(DiskJob::CloneFrom { vm: source.id, snapshot }));
+    let reply = Reply::Created(clone.id.0);
+    store_vm(tx, clone, EventKind::Created);
+    Ok(reply)
+}
+
+/// Checks that the node takes new VMs and has space for the disk. The VM's constraints apply when it starts.
+fn check_disk_fits(state: &State, vm: &Vm, node: NodeId) -> Result<(), Refusal> {
+    let disk = vm.as_disk_only();
+    let constraints = Constraints { node: state.nodes.get(node).map(|node| node.name.clone()), ..Default::default() };
+    let spec = Arc::new(VmSpec { constraints, ..VmSpec::clone(&disk.spec) });
+    place(state, &Vm { spec, ..disk }, None).map(drop).map_err(|refusal| {
+        Refusal::new(refusal.code, format!("{}; a clone is created on the node of its snapshot", refusal.message))
+    })
+}
+
+impl Vm {
+    /// The node and the id of a snapshot that a clone or an image can be made from now.
+    pub(crate) fn snapshot_to_copy(&self, state: &State, name: &str) -> Result<(NodeId, SnapshotId), Refusal> {
+        let id = self.lasting_snapshot(name)?;
+        admit_reader(state, self)?;
+        let node = self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))?;
+        Ok((node, id))
+    }
+
+    /// Refuses a clone whose copy has failed. It would otherwise get an empty disk.
+    pub fn check_not_failed_clone(&self) -> Result<(), Refusal> {
+        if !self.volume.is_unfinished_clone || self.operations.has(OperationKind::Clone) || self.volume.is_missing() {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "invalid request: {} is a clone whose disk was not copied; delete it and clone the snapshot again",
+            self.display_name()
+        )))
+    }
+}

@@ -1,0 +1,191 @@
+//! Snapshots of a VM's disk. The state holds their records; the node that has the disk holds the data, one frozen
+//! layer per snapshot, and changes it in [disk jobs](crate::DiskJob).
+//!
+//! ```text
+//!   snapshot ─▶ taking ──done──▶ ready ──remove──▶ removing ──done──▶ gone
+//!                 │                ▲                   │
+//!                 └─failed─▶ gone  └──────failed───────┴─failed in the merge─▶ damaged
+//! ```
+
+mod clone;
+mod invariants;
+mod reconcile;
+mod schedule;
+mod verbs;
+
+pub(crate) use clone::clone_vm;
+pub(crate) use invariants::snapshot_invariants;
+pub use reconcile::FoundSnapshot;
+pub use schedule::SNAPSHOT_KEEP_DEFAULT;
+pub(crate) use schedule::{check_schedule, rotate, snapshot_due};
+pub(crate) use verbs::{remove, revert, take, take_temporary};
+
+use crate::support::keyword_enum::words;
+use crate::{SnapshotId, Vm, Volume};
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use blixard_util::added;
+use blixard_util::clock::HybridTime;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The most snapshots of one VM. Each is an open file in QEMU, and a read may have to consult all of them.
+pub const SNAPSHOTS_MAX: usize = 32;
+/// The same, with the temporary snapshot of a backup and one that an earlier backup could not remove.
+pub const CHAIN_MAX: usize = SNAPSHOTS_MAX + 2;
+/// The highest [`Snapshot::number`]: the tree has 20 bits for it.
+pub const SNAPSHOT_NUMBER_MAX: u32 = (1 << 20) - 1;
+
+words!(
+    /// Where a snapshot is in its life.
+    SnapshotPhase: "snapshot state" {
+        /// Its layer may not exist yet.
+        Taking = "taking",
+        Ready = "ready",
+        /// Its layer is being merged away, or is queued for that.
+        Removing = "removing",
+        /// Its removal failed after newer data was merged into it. It can only be removed.
+        Damaged = "damaged",
+    }
+);
+
+words!(
+    /// Why a snapshot was taken.
+    SnapshotOrigin: "snapshot origin" {
+        User = "user",
+        /// By `snapshot-every=`. Only these are rotated.
+        Schedule = "schedule",
+        /// For the duration of a backup. The VM's next backup removes it.
+        Backup = "backup",
+    }
+);
+
+/// The record of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub id: SnapshotId,
+    /// Counts the VM's snapshots from 1, for default names and qid paths. It wraps at [`SNAPSHOT_NUMBER_MAX`].
+    pub number: u32,
+    /// Unique within the VM.
+    pub name: Arc<str>,
+    pub created: HybridTime,
+    pub phase: SnapshotPhase,
+    /// The VM's `disk=` when it was taken.
+    pub disk_bytes: u64,
+    /// The space that its layer takes on the node; 0 while it is being taken.
+    pub stored_bytes: u64,
+    /// True if the guest's file systems were frozen while it was taken.
+    pub was_frozen: bool,
+    pub origin: SnapshotOrigin,
+    /// It belongs to a backup operation, and is removed when that ends.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_temporary: bool,
+    /// It was damaged before its current removal, so cancelling that must not make it ready.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub was_damaged: bool,
+}
+
+impl Snapshot {
+    fn new(
+        id: SnapshotId,
+        number: u32,
+        name: &str,
+        disk_bytes: u64,
+        origin: SnapshotOrigin,
+        now: HybridTime,
+    ) -> Snapshot {
+        Snapshot {
+            id,
+            number,
+            name: name.into(),
+            created: now,
+            phase: SnapshotPhase::Taking,
+            disk_bytes,
+            stored_bytes: 0,
+            was_frozen: false,
+            origin,
+            is_temporary: false,
+            was_damaged: false,
+        }
+    }
+
+    pub(crate) fn mark_for_removal(&mut self) {
+        self.was_damaged |= self.phase == SnapshotPhase::Damaged;
+        self.phase = SnapshotPhase::Removing;
+    }
+
+    /// Its share of the owner's disk quota. Until its size is known, it counts as a full disk.
+    fn charged_bytes(&self) -> u64 {
+        match self.phase {
+            _ if self.is_temporary => 0,
+            SnapshotPhase::Taking => self.disk_bytes,
+            SnapshotPhase::Ready | SnapshotPhase::Removing | SnapshotPhase::Damaged => self.stored_bytes,
+        }
+    }
+}
+
+impl Volume {
+    pub fn snapshot(&self, id: SnapshotId) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| snapshot.id == id)
+    }
+
+    pub(crate) fn snapshot_mut(&mut self, id: SnapshotId) -> Option<&mut Snapshot> {
+        self.snapshots.iter_mut().find(|snapshot| snapshot.id == id)
+    }
+
+    /// The disk quota that its snapshots use.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.iter().map(Snapshot::charged_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The space that its snapshots take.
+    pub fn stored_snapshot_bytes(&self) -> u64 {
+        self.snapshots.iter().map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Takes the next number that no snapshot has, and whose default name is free. Returns it with that name.
+    fn next_snapshot_number(&mut self, prefix: &str) -> (u32, String) {
+        let numbers = (self.last_snapshot_number + 1..=SNAPSHOT_NUMBER_MAX).chain(1..=SNAPSHOT_NUMBER_MAX);
+        let is_free = |(number, name): &(u32, String)| {
+            self.snapshots.iter().all(|snapshot| snapshot.number != *number && *snapshot.name != **name)
+        };
+        let (number, name) =
+            numbers.map(|number| (number, format!("{prefix}-{number}"))).find(is_free).unwrap_or_default();
+        self.last_snapshot_number = number;
+        (number, name)
+    }
+
+    /// Takes an id above all earlier ones, because the ids order the layers.
+    fn next_snapshot_id(&mut self, seq: u64) -> SnapshotId {
+        let id = SnapshotId(self.last_snapshot_id.map_or(seq, |last| seq.max(last.0.saturating_add(1))));
+        self.last_snapshot_id = self.last_snapshot_id.and(Some(id));
+        id
+    }
+}
+
+impl Vm {
+    /// The snapshot with this name, in any phase.
+    ///
+    /// # Errors
+    /// ENOENT.
+    pub fn snapshot_named(&self, name: &str) -> Result<&Snapshot, Refusal> {
+        self.volume.snapshots.iter().find(|snapshot| *snapshot.name == *name).ok_or_else(|| {
+            Refusal::not_found(format!("snapshot '{}' was not found: see vms/{}/snapshots/list", shown(name), self.id))
+        })
+    }
+
+    /// The snapshot with this name, if its data can be read.
+    ///
+    /// # Errors
+    /// ENOENT. EBUSY: it is being taken or removed.
+    pub fn ready_snapshot(&self, name: &str) -> Result<&Snapshot, Refusal> {
+        let snapshot = self.snapshot_named(name)?;
+        let reason = match snapshot.phase {
+            SnapshotPhase::Ready => return Ok(snapshot),
+            SnapshotPhase::Taking => "it is still being taken; wait for that",
+            SnapshotPhase::Removing => "it is being removed",
+            SnapshotPhase::Damaged => "it was partly merged by a removal that failed; remove it again",
+        };
+        Err(Refusal::busy(format!("snapshot '{name}' of {} is busy: {reason}", self.display_name())))
+    }
+}

@@ -1,0 +1,127 @@
+//! The verbs that take, revert to and remove snapshots.
+
+use super::{CHAIN_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
+use crate::machine::transaction::Transaction;
+use crate::operation::admit::{admit, check_not_read};
+use crate::vm::VmTransition;
+use crate::{ActualState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, Work};
+use blixard_text::{Refusal, name};
+
+/// Starts to take a snapshot. The caller checks the quota.
+pub(crate) fn take(
+    tx: &Transaction<'_>,
+    vm: &mut Vm,
+    name: Option<&str>,
+    origin: SnapshotOrigin,
+) -> Result<VmTransition, Refusal> {
+    if let Some(name) = name {
+        name::check(name)?;
+        if vm.snapshot_named(name).is_ok() {
+            return Err(Refusal::exists(format!(
+                "snapshot '{name}' of {} already exists: remove it or choose another name",
+                vm.display_name()
+            )));
+        }
+    }
+    begin(tx, vm, name, origin, false).map(|(_, change)| change)
+}
+
+/// Starts to take the snapshot of a backup.
+pub(crate) fn take_temporary(tx: &Transaction<'_>, vm: &mut Vm) -> Result<(SnapshotId, VmTransition), Refusal> {
+    begin(tx, vm, None, SnapshotOrigin::Backup, true)
+}
+
+fn begin(
+    tx: &Transaction<'_>,
+    vm: &mut Vm,
+    name: Option<&str>,
+    origin: SnapshotOrigin,
+    is_temporary: bool,
+) -> Result<(SnapshotId, VmTransition), Refusal> {
+    // Older rules report a migration before the lack of a disk.
+    vm.check_not_in(OperationKind::Migrate)?;
+    vm.check_has_disk()?;
+    admit(tx.state, vm, OperationKind::Snapshot)?;
+    let lasting = vm.volume.snapshots.iter().filter(|snapshot| !snapshot.is_temporary).count();
+    if vm.volume.snapshots.len() >= CHAIN_MAX || lasting >= SNAPSHOTS_MAX && !is_temporary {
+        return Err(Refusal::no_space(format!(
+            "no capacity: {} has the limit of {SNAPSHOTS_MAX} snapshots; remove one first",
+            vm.display_name()
+        )));
+    }
+    let id = vm.volume.next_snapshot_id(tx.cx.seq);
+    let (number, default_name) = vm.volume.next_snapshot_number(match origin {
+        SnapshotOrigin::User => "snap",
+        SnapshotOrigin::Schedule => "auto",
+        SnapshotOrigin::Backup => "backup",
+    });
+    let name = name.unwrap_or(&default_name);
+    let snapshot = Snapshot::new(id, number, name, vm.spec.disk_bytes.unwrap_or_default(), origin, tx.cx.now);
+    vm.volume.snapshots.push(Snapshot { is_temporary, ..snapshot });
+    vm.operations.last.disk_job_error = None;
+    vm.operations.begin(Work::Disk(DiskJob::Take(id)));
+    Ok((id, DiskJobEvent::Taking.with(name)))
+}
+
+/// Starts to revert the disk. The guest runs on until its node has prepared the new contents.
+pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+    let id = vm.lasting_snapshot(name)?;
+    admit(tx.state, vm, OperationKind::Revert)?;
+    if vm.is_active() && !tx.moment().has_volumes {
+        vm.kill_for_revert();
+    }
+    vm.operations.last.disk_job_error = None;
+    vm.operations.begin(Work::Disk(DiskJob::Revert(id)));
+    Ok(DiskJobEvent::Reverting.with(name))
+}
+
+/// Queues the removal of a snapshot.
+pub(crate) fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+    let &Snapshot { id, phase, .. } = vm.snapshot_named(name)?;
+    let its_jobs = [DiskJob::Take(id), DiskJob::Remove(id), DiskJob::Revert(id)];
+    let job = vm.operations.disk_job().filter(|job| its_jobs.contains(job));
+    // After the restore of a cluster backup, no node has the layers.
+    if vm.node.is_none() || vm.volume.is_missing() {
+        vm.volume.snapshots.retain(|snapshot| snapshot.id != id);
+        if let Some(job) = job {
+            vm.operations.end(job.kind(), Err("its snapshot was removed"));
+        }
+        vm.start_next_removal();
+        return Ok(DiskJobEvent::Removed.with(name));
+    }
+    if phase == SnapshotPhase::Removing {
+        return Ok(VmTransition::Unchanged);
+    }
+    if let Some(job) = job {
+        vm.check_not_in(job.kind())?;
+    }
+    admit(state, vm, OperationKind::RemoveSnapshot)?;
+    check_not_read(state, vm, Some(id))?;
+    vm.operations.last.disk_job_error = None;
+    vm.queue_removal(id);
+    Ok(DiskJobEvent::Removing.with(name))
+}
+
+impl Vm {
+    /// A snapshot that is ready, and that the end of a backup will not remove.
+    pub(super) fn lasting_snapshot(&self, name: &str) -> Result<SnapshotId, Refusal> {
+        match self.ready_snapshot(name)? {
+            Snapshot { is_temporary: true, .. } => {
+                Err(Refusal::busy(format!("snapshot '{name}' is busy: it belongs to a backup; take another one")))
+            }
+            snapshot => Ok(snapshot.id),
+        }
+    }
+
+    /// Checks that it has a usable disk that is not being deleted.
+    pub(crate) fn check_has_disk(&self) -> Result<(), Refusal> {
+        if self.actual == ActualState::Deleting {
+            return self.being_deleted().map(drop);
+        }
+        if self.is_diskless() {
+            let vm = self.display_name();
+            return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; set disk= first")));
+        }
+        self.check_not_failed_clone()
+    }
+}
