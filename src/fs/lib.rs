@@ -19,6 +19,7 @@ mod jobs;
 mod login;
 mod metrics;
 mod nodes;
+mod operations;
 pub mod reference;
 mod root;
 mod schema;

@@ -5,7 +5,9 @@ use super::core::qid::public_file;
 use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
-use super::{backup, history, hooks, images, ipam, jobs, login, metrics, nodes, schema, secrets, tofu, users, vms};
+use super::{
+    backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, schema, secrets, tofu, users, vms,
+};
 use blixard_engine_log::Role;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
@@ -27,6 +29,7 @@ pub(super) static LAYOUT: Layout = Layout {
         &hooks::KIND,
         &tofu::KIND,
         &history::KIND,
+        &operations::KIND,
     ],
 };
 
@@ -220,9 +223,13 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(text)
 }
 
-fn version(_request: &RequestContext<'_>) -> Result<String, Refusal> {
+fn version(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let version = KeyValues::new().line("blixard", env!("CARGO_PKG_VERSION"));
-    Ok(version.line("entry-format", ENTRY_FORMAT).line("state-format", STATE_FORMAT).print())
+    Ok(version
+        .line("entry-format", ENTRY_FORMAT)
+        .line("state-format", STATE_FORMAT)
+        .line("rules", request.state.rules())
+        .print())
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {

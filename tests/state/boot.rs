@@ -13,7 +13,10 @@ const MIB: u64 = 1 << 20;
 
 /// A cluster with the UEFI disk image `debian`, of just over 99 MiB, and the ISO `installer`.
 fn with_images() -> Cluster {
-    let mut cluster = Cluster::new();
+    add_images(Cluster::new())
+}
+
+pub fn add_images(mut cluster: Cluster) -> Cluster {
     let images =
         [("debian", "a", DiskFormat::Qcow2, Firmware::Uefi), ("installer", "b", DiskFormat::Iso, Firmware::Bios)];
     for (name, digit, format, firmware) in images {

@@ -24,6 +24,7 @@ mod model;
 mod model_check;
 mod network;
 mod nodes;
+mod operations;
 mod parking;
 mod permissions;
 mod pool_attachments;

@@ -1,12 +1,13 @@
 //! Snapshots and disk jobs: their life cycle, their schedule, and their interplay with every other change to a disk.
 
 use crate::cluster::{Cluster, new_vm, node_verb, spec, user, verb};
+use crate::operations::make_irreversible;
 use crate::reschedule::{expire_lease, node_of, node_report, placed_at, three_nodes};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::volume::snapshot::{SNAPSHOT_KEEP_DEFAULT, SNAPSHOTS_MAX};
 use blixard::engine::state::{
-    ActualState, Command, DiskJobOutcome, DiskWrite, DiskWriteStatus, NodeId, NodeVerb, QuotaChanges, QuotaResource,
-    Reply, SnapshotOrigin, SpecChanges, State, VmId, VmReport, VmSpec, VmVerb,
+    ActualState, Command, DiskJobOutcome, DiskWrite, DiskWriteStatus, NodeId, NodeVerb, OperationKind, QuotaChanges,
+    QuotaResource, Reply, SnapshotOrigin, SpecChanges, State, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::Code;
 use proptest::prelude::*;
@@ -124,6 +125,7 @@ fn a_revert_kills_the_vm_and_starts_it_afterwards_even_on_a_cordoned_node() {
     let mut cluster = with_snapshots(&["a", "b"]);
     cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
     cluster.verb(1, revert("a")).unwrap();
+    make_irreversible(&mut cluster, 1, OperationKind::Revert);
     assert_eq!((cluster.expect_vm(1).actual, cluster.expect_vm(1).run.stop_grace_ms), (ActualState::Stopping, 0));
     assert_refused(&mut cluster, 1, remove("a"), Code::Busy, "reverting to snapshot a");
     cluster.report(1, VmReport::Ended).unwrap();
@@ -195,7 +197,7 @@ fn a_drain_waits_for_the_job_and_moves_the_snapshots() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running);
     let blockers = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
-    assert_eq!(blockers, [(VmId(vm), "it is taking snapshot a".to_owned())]);
+    assert_eq!(blockers, [(VmId(vm), "it is taking snapshot a (operations/1)".to_owned())]);
     finish(&mut cluster, vm);
     assert_refused(&mut cluster, vm, take("b"), Code::Busy, "moving");
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
@@ -207,19 +209,22 @@ fn a_drain_waits_for_the_job_and_moves_the_snapshots() {
 }
 
 #[test]
-fn snapshots_survive_a_lost_node_and_a_restore_but_not_a_forgotten_node() {
+fn snapshots_survive_a_lost_node_and_a_restore_until_the_disk_is_given_up() {
     let mut cluster = three_nodes();
     let vm = placed_at(&mut cluster, "beta", with_disk());
     take_all(&mut cluster, vm, &["a"]);
     cluster.verb(vm, take("b")).unwrap();
+    make_irreversible(&mut cluster, vm, OperationKind::Snapshot);
     expire_lease(&mut cluster, 2);
     assert_eq!(chain(&cluster, vm), "a:ready b:taking");
 
     let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
     let detached = restored.vms.get(VmId(vm)).unwrap();
-    assert_eq!((restored.check(), detached.volume.snapshots.len(), detached.is_settled()), (Ok(()), 2, true));
+    assert_eq!((restored.check(), detached.volume.snapshots.len(), detached.is_settled()), (Ok(()), 1, true));
 
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
+    assert_eq!(chain(&cluster, vm), "a:ready");
+    cluster.verb(vm, VmVerb::BlankDisk).unwrap();
     assert_eq!((chain(&cluster, vm).as_str(), cluster.expect_vm(vm).operations.disk_job()), ("", None));
 }
 

@@ -97,8 +97,8 @@ fn path_to(row: &str) -> &'static [&'static str] {
         "P/paused" => &["start", "started", "pause", "paused"],
         "S/stopping" => &["start", "started", "stop"],
         "R/stopping" => &["start", "started", "stop", "start"],
-        // Only a drain stops a VM whose desired state is paused.
-        "P/stopping" => &["start", "started", "pause", "drain"],
+        // Only a drain stops a VM whose desired state is paused, and only before it runs.
+        "P/stopping" => &["start", "pause", "drain"],
         "S/stopped" => &["start", "started", "stop", "ended"],
         "R/failed" => &["start", "failed-for-good"],
         "P/failed" => &["start", "pause", "failed-for-good"],

@@ -31,7 +31,7 @@ pub enum VmCommand {
     Kill(power::Targets),
     /// Save a running or stopped VM to a directory; only data that the directory lacks is transferred
     Backup(backup::save::Backup),
-    /// Create a stopped VM from a directory of backups and print its number, or list or verify the backups
+    /// Restore a VM or its missing disk from a directory of backups and print its number, or list or verify the backups
     RestoreVm(backup::restore::RestoreVm),
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]

@@ -3,7 +3,7 @@
 
 use crate::core::qid::{QidParts, ROOT, kind, public_file};
 use blixard_engine_state::{
-    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, SecretId, State, VmId, WorkspaceId,
+    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, OperationId, SecretId, State, VmId, WorkspaceId,
 };
 use blixard_fs_tree::{Caller, QidPath, gone};
 use blixard_text::Refusal;
@@ -18,6 +18,7 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
         QidParts { kind: kind::SECRETS, object, .. } => AccessTarget::Secret(SecretId(object)),
         QidParts { kind: kind::HOOKS, object, .. } => AccessTarget::Hook(HookId(object)),
         QidParts { kind: kind::TOFU, object, .. } => AccessTarget::Workspace(WorkspaceId(object)),
+        QidParts { kind: kind::OPERATIONS, object, .. } => AccessTarget::Operation(OperationId(object)),
         _ => AccessTarget::Cluster,
     }
 }

@@ -30,6 +30,7 @@ pub(crate) mod kind {
     pub(crate) const HOOKS: u8 = 10;
     pub(crate) const TOFU: u8 = 11;
     pub(crate) const HISTORY: u8 = 12;
+    pub(crate) const OPERATIONS: u8 = 13;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

@@ -1,6 +1,7 @@
 //! `/vms`: the virtual machines.
 
 mod attrs;
+mod backup;
 mod chunks;
 mod console;
 mod disk;
@@ -53,6 +54,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(events::open_all_vms, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "live events of all VMs; write from=SEQ to resume",
+    },
+    FileDef {
+        number: 5,
+        name: "restore",
+        content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
+        readers: Readers::ANYONE,
+        help: "holds the restore of a VM's backup while it is open",
     },
 ];
 
@@ -189,6 +197,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its CPU, memory, disk and network usage over the last hour",
     },
+    FileDef {
+        number: 31,
+        name: "backup",
+        content: FileContent::Restricted(backup::open_backup),
+        readers: Readers::OWNER,
+        help: "holds a backup's temporary snapshot while it is open",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -313,6 +328,12 @@ static VERBS: &[Verb] = &[
         attributes: CONDITIONS,
         help: "cancel its migration; it keeps running on its node",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::MigrateCancel)),
+    },
+    Verb {
+        name: "blank-disk",
+        attributes: CONDITIONS,
+        help: "give up its missing disk; the next start creates a new one",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::BlankDisk)),
     },
 ];
 

@@ -61,9 +61,13 @@ fn storage(vm: &Vm) -> Option<&'static str> {
     vm.volume.shared_storage.is_some().then_some("shared")
 }
 
-fn port_list(ports: &[impl ToString]) -> Option<String> {
-    let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
-    (!ports.is_empty()).then(|| ports.join(" "))
+fn word_list(items: &[impl ToString]) -> Option<String> {
+    let words: Vec<String> = items.iter().map(ToString::to_string).collect();
+    (!words.is_empty()).then(|| words.join(" "))
+}
+
+fn operation_ids(vm: &Vm) -> Vec<u64> {
+    vm.operations.iter().filter_map(|operation| Some(operation.id?.0)).collect()
 }
 
 /// What `on-unhealthy=restart` is doing about an unhealthy VM.
@@ -99,6 +103,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("disk-write-error", disk_write_error(vm))
         .optional_line("disk-job", vm.disk_job_text())
         .optional_line("disk-job-error", vm.operations.last.disk_job_error.as_deref())
+        .optional_line("disk-missing", vm.volume.is_lost().then_some("yes"))
+        .optional_line("operations", word_list(&operation_ids(vm)))
         .optional_line("why", vm.placement_reason.as_deref())
         .optional_line("pid", vm.run.pid)
         .optional_line("ip", vm.ip)
@@ -124,11 +130,12 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
         .line("pool", vm.spec.pool())
-        .optional_line("publish", port_list(&vm.spec.publish))
-        .optional_line("allow", port_list(&vm.spec.allow))
+        .optional_line("publish", word_list(&vm.spec.publish))
+        .optional_line("allow", word_list(&vm.spec.allow))
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
+        .optional_line("protect", vm.spec.protect.then_some("yes"))
         .line("owner", &vm.owner)
         .line("created", rfc3339(vm.created.millis()))
         .line("changed", rfc3339(vm.changed.millis()))
@@ -201,6 +208,10 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
     let snapshots =
         (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
+        ("identity", (!vm.is_diskless()).then(|| vm.identity().to_string().into())),
+        ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
+        ("disk_missing", vm.volume.is_lost().then_some(true.into())),
+        ("operations", Some(operation_ids(vm)).filter(|ids| !ids.is_empty()).map(Value::from)),
         ("snapshots", snapshots),
         ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),

@@ -13,27 +13,27 @@ use blixard::engine::state::{
 };
 use blixard::text::Code;
 
-const BETA: u64 = 2;
-const GAMMA: u64 = 3;
-const DELTA: u64 = 4;
-const RECEIVED: MigrationReport = MigrationReport::Received { pid: 77 };
-const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User };
+pub const BETA: u64 = 2;
+pub const GAMMA: u64 = 3;
+pub const DELTA: u64 = 4;
+pub const RECEIVED: MigrationReport = MigrationReport::Received { pid: 77 };
+pub const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User };
 
-fn platform() -> Platform {
+pub fn platform() -> Platform {
     let (machine_types, cpu_models) = (vec!["q35-7".to_owned()], vec!["Nehalem".to_owned()]);
     Platform { accelerator: "kvm".to_owned(), machine_types, cpu_models, shared_storage: None, shared_bytes: None }
 }
 
-fn hardware() -> VmReport {
+pub fn hardware() -> VmReport {
     let [accelerator, machine_type, cpu_model] = ["kvm", "q35-7", "Nehalem"].map(str::to_owned);
     VmReport::Hardware(VirtualHardware { accelerator, machine_type, cpu_model })
 }
 
-fn set_platform(cluster: &mut Cluster, node: u64, platform: Platform) {
+pub fn set_platform(cluster: &mut Cluster, node: u64, platform: Platform) {
     submit_from(cluster, node, Command::NodePlatform(platform)).unwrap();
 }
 
-fn four_nodes() -> Cluster {
+pub fn four_nodes() -> Cluster {
     let mut cluster = three_nodes();
     join(&mut cluster, "delta");
     tell_node(&mut cluster, 1, NodeVerb::Cordon);
@@ -44,57 +44,57 @@ fn four_nodes() -> Cluster {
 }
 
 /// Gives beta and gamma a shared directory.
-fn share_storage(cluster: &mut Cluster) {
+pub fn share_storage(cluster: &mut Cluster) {
     for node in [BETA, GAMMA] {
         set_platform(cluster, node, Platform { shared_storage: Some("nfs".into()), ..platform() });
     }
 }
 
-fn tell_node(cluster: &mut Cluster, node: u64, verb: NodeVerb) {
+pub fn tell_node(cluster: &mut Cluster, node: u64, verb: NodeVerb) {
     cluster.submit_ok(user("root"), node_verb(node, verb));
 }
 
-fn with_disk() -> VmSpec {
+pub fn with_disk() -> VmSpec {
     VmSpec { disk_bytes: Some(1 << 20), ..spec() }
 }
 
-fn run_on_beta(cluster: &mut Cluster, spec: VmSpec) -> u64 {
+pub fn run_on_beta(cluster: &mut Cluster, spec: VmSpec) -> u64 {
     let vm = placed_at(cluster, "beta", spec);
     node_report(cluster, vm, hardware()).unwrap();
     vm
 }
 
-fn migrate(node: &str) -> VmVerb {
+pub fn migrate(node: &str) -> VmVerb {
     VmVerb::Migrate { node: Some(node.to_owned()).filter(|node| !node.is_empty()), bandwidth: None }
 }
 
-fn set(changes: SpecChanges) -> VmVerb {
+pub fn set(changes: SpecChanges) -> VmVerb {
     VmVerb::Set { name: None, changes }
 }
 
-fn failure() -> MigrationReport {
+pub fn failure() -> MigrationReport {
     MigrationReport::Failed { reason: "the link broke".to_owned() }
 }
 
-fn report_from(cluster: &mut Cluster, node: u64, vm: u64, id: u64, report: MigrationReport) -> Outcome {
+pub fn report_from(cluster: &mut Cluster, node: u64, vm: u64, id: u64, report: MigrationReport) -> Outcome {
     let (generation, report) = (cluster.expect_vm(vm).generation, VmReport::Migration { id, report });
     submit_from(cluster, node, Command::VmReport { vm: VmId(vm), generation, report })
 }
 
 /// Submits a report from the target of the VM's migration.
-fn target_reports(cluster: &mut Cluster, vm: u64, report: MigrationReport) {
+pub fn target_reports(cluster: &mut Cluster, vm: u64, report: MigrationReport) {
     let migration = cluster.expect_vm(vm).operations.migration().unwrap();
     report_from(cluster, migration.target.0, vm, migration.id, report).unwrap();
 }
 
 /// The memory and the disk space that are allocated on a node.
-fn allocated(cluster: &Cluster, node: u64) -> (u64, u64) {
+pub fn allocated(cluster: &Cluster, node: u64) -> (u64, u64) {
     let allocated = cluster.state.scheduler.allocated(NodeId(node));
     (allocated.memory_bytes, allocated.disk_bytes)
 }
 
 #[track_caller]
-fn assert_refused(cluster: &mut Cluster, vm: u64, verb: VmVerb, code: Code, hint: &str) {
+pub fn assert_refused(cluster: &mut Cluster, vm: u64, verb: VmVerb, code: Code, hint: &str) {
     let refusal = cluster.verb(vm, verb).unwrap_err();
     assert!(refusal.code == code && refusal.message.contains(hint), "{refusal:?}");
 }

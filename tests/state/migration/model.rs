@@ -3,8 +3,12 @@
 use super::*;
 use crate::cluster::{VM_MEMORY_BYTES, node_up};
 use crate::reschedule::{expire_lease, renew, renew_first};
+use blixard::engine::state::operation::SavedVm;
 use blixard::engine::state::restore::FirstNode;
-use blixard::engine::state::{ActualState, DiskJobOutcome, Entry, HaPolicy, NodeScheduleState, State};
+use blixard::engine::state::{
+    ActualState, DiskJobOutcome, DiskWrite, DiskWriteStatus, Entry, FoundVolume, HaPolicy, NodeScheduleState,
+    OperationRequest, OperationVerb, Principal, State, Work,
+};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -17,6 +21,11 @@ enum Step {
     /// The next report of a working agent.
     Agent(u64),
     Crash(u64),
+    Backup(u64),
+    Restore(u64),
+    Write(u64),
+    /// A verb for the VM's last operation.
+    Operation(u64, OperationVerb),
     /// A report from any node, whose id is `age` below that of the VM's migration.
     Report {
         vm: u64,
@@ -35,13 +44,30 @@ fn any_step() -> impl Strategy<Value = Step> {
     let resize = set(SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES / 2), ..SpecChanges::default() });
     let verbs =
         vec![VmVerb::MigrateCancel, VmVerb::Start, VmVerb::Kill, VmVerb::Restart, VmVerb::Delete, SNAPSHOT, resize];
-    let verbs = prop_oneof![select(vec!["", "beta", "gamma", "delta"]).prop_map(migrate), select(verbs)];
+    let name = || "snap-1".to_owned();
+    let grow = set(SpecChanges { disk_bytes: Some(2 << 20), ..SpecChanges::default() });
+    let disk_verbs = vec![
+        SNAPSHOT,
+        VmVerb::Revert { name: name() },
+        VmVerb::RemoveSnapshot { name: name() },
+        VmVerb::Clone { snapshot: name(), name: None },
+        VmVerb::BlankDisk,
+        VmVerb::PlaceDisk,
+        VmVerb::Kill,
+        grow,
+    ];
+    let verbs =
+        prop_oneof![select(vec!["", "beta", "gamma", "delta"]).prop_map(migrate), select(verbs), select(disk_verbs)];
     let reports = select(vec![RECEIVED, failure(), MigrationReport::Progress(Default::default())]);
     let node_verbs = select(vec![NodeVerb::Drain, NodeVerb::Undrain, NodeVerb::Forget]);
     prop_oneof![
-        10 => (vm(), verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
+        16 => (vm(), verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
         10 => vm().prop_map(Step::Agent),
         1 => vm().prop_map(Step::Crash),
+        2 => vm().prop_map(Step::Backup),
+        2 => vm().prop_map(Step::Restore),
+        2 => vm().prop_map(Step::Write),
+        3 => (vm(), select(OperationVerb::ALL)).prop_map(|(vm, verb)| Step::Operation(vm, verb)),
         6 => (vm(), node(), 0_u64..2, reports)
             .prop_map(|(vm, node, age, report)| Step::Report { vm, node, age, report }),
         3 => (node(), node_verbs).prop_map(|(node, verb)| Step::Node(node, verb)),
@@ -64,10 +90,44 @@ fn populated() -> Cluster {
     cluster
 }
 
+fn report_as(cluster: &mut Cluster, node: NodeId, vm: u64, report: VmReport) {
+    let command = Command::VmReport { vm: VmId(vm), generation: 0, report };
+    drop(if node.0 == 1 {
+        cluster.submit_all(Principal::Agent, vec![command])
+    } else {
+        submit_from(cluster, node.0, command)
+    });
+}
+
+fn report_from_disk(cluster: &mut Cluster, vm: u64, report: VmReport) {
+    if let Some(node) = cluster.expect_vm(vm).disk_node() {
+        report_as(cluster, node, vm, report);
+    }
+}
+
+/// Delta finds the volume in every other round.
+fn answer_search(cluster: &mut Cluster, vm: u64) {
+    let state = cluster.state.clone();
+    let Some(round) = state.vms.get(VmId(vm)).and_then(|vm| Some(vm.volume.search()?.round)) else { return };
+    for node in state.nodes.iter().filter(|node| node.is_live()) {
+        let found = FoundVolume { id: None, disk_bytes: 0, is_self_contained: false, snapshots: Vec::new() };
+        let found = (node.id.0 == DELTA && round % 2 == 0).then_some(found);
+        report_as(cluster, node.id, vm, VmReport::VolumeSearched { round, found });
+    }
+}
+
 fn agent_step(cluster: &mut Cluster, id: u64) {
     let vm = cluster.expect_vm(id).clone();
+    let reversible =
+        vm.operations.iter().find(|held| !held.is_irreversible && matches!(held.work, Work::Disk(_) | Work::WriteDisk));
+    if let Some(operation) = reversible.and_then(|held| held.id) {
+        return report_from_disk(cluster, id, VmReport::Irreversible { operation });
+    }
     let report = match (vm.actual, vm.operations.disk_job(), vm.operations.disk_move()) {
         _ if vm.operations.migration().is_some() => return target_reports(cluster, id, RECEIVED),
+        _ if vm.is_disk_being_written() => {
+            return report_from_disk(cluster, id, VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Done)));
+        }
         (ActualState::Stopping, ..) => VmReport::Ended,
         (ActualState::Deleting, ..) => VmReport::Removed,
         (_, _, Some(disk)) => VmReport::DiskHere { copy: disk.copy },
@@ -94,7 +154,30 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
         |vm| state.vms.get(VmId(vm)).and_then(|vm| state.nodes.get(vm.node?)).is_some_and(|at| at.is_live());
     match step {
         Step::Verb(vm, verb) => drop(cluster.verb(vm, verb)),
-        Step::Agent(vm) if has_agent(vm) => agent_step(cluster, vm),
+        Step::Agent(vm) => {
+            if has_agent(vm) {
+                agent_step(cluster, vm);
+            }
+            answer_search(cluster, vm);
+        }
+        Step::Backup(vm) => {
+            drop(cluster.submit(user("root"), Command::OperationNew(OperationRequest::Backup { vm: VmId(vm) })))
+        }
+        Step::Restore(vm) => {
+            let saved = SavedVm { identity: cluster.find_vm(vm).map(|vm| vm.identity()), ..SavedVm::default() };
+            drop(cluster.submit(
+                user("root"),
+                Command::OperationNew(OperationRequest::RestoreDisk { saved, disk_bytes: 0, replace: true }),
+            ));
+        }
+        Step::Write(vm) if has_agent(vm) => {
+            report_from_disk(cluster, vm, VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing)))
+        }
+        Step::Operation(vm, verb) => {
+            if let Some(operation) = cluster.find_vm(vm).and_then(|vm| vm.operations.iter().last()?.id) {
+                drop(cluster.submit(user("root"), Command::Operation { operation, verb }));
+            }
+        }
         Step::Crash(vm) if has_agent(vm) => drop(node_report(cluster, vm, crate::transitions::failed(true))),
         Step::Report { vm, node, age, report } if exists(node) && cluster.find_vm(vm).is_some() => {
             let id = cluster.expect_vm(vm).operations.migration().map_or(state.seq(), |migration| migration.id) - age;
@@ -113,7 +196,7 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
 
 /// A run changes its node and epoch exactly when the target of its pending migration reports `Received`.
 fn check_step(before: &State, step: &Step, after: &State) {
-    for (old, new) in after.vms.iter().map(|new| (before.vms.get(new.id).unwrap(), new)) {
+    for (old, new) in after.vms.iter().filter_map(|new| Some((before.vms.get(new.id)?, new))) {
         let switched = old.operations.migration().filter(|migration| match step {
             Step::Agent(vm) => *vm == old.id.0,
             Step::Report { vm, node, age: 0, report: MigrationReport::Received { .. } } => {
@@ -131,8 +214,7 @@ fn check_step(before: &State, step: &Step, after: &State) {
             "{new:?}"
         );
     }
-    // The reservation of a stop and start follows `set memory=` unchecked. The start checks it.
-    for node in after.nodes.iter().filter(|node| after.vms.iter().all(|vm| vm.operations.reserved() != Some(node.id))) {
+    for node in after.nodes.iter() {
         assert!(after.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes, "{}", node.name);
     }
 }
@@ -140,15 +222,16 @@ fn check_step(before: &State, step: &Step, after: &State) {
 /// With all nodes back, every migration ends, and a drain ends or names its obstacle.
 fn check_settles(cluster: &mut Cluster) {
     (BETA..=DELTA).for_each(|node| apply_step(cluster, Step::Up(node, "boot-1")));
+    (1..=VMS).for_each(|vm| apply_step(cluster, Step::Operation(vm, OperationVerb::Abandon)));
     // A drain may leave work to the next entry, which a lease renewal provides.
     for _ in 0..4 * VMS {
-        (1..=VMS).for_each(|vm| apply_step(cluster, Step::Agent(vm)));
+        cluster.state.clone().vms.iter().for_each(|vm| apply_step(cluster, Step::Agent(vm.id.0)));
         renew_first(cluster);
     }
     let state = &cluster.state;
     for vm in state.vms.iter() {
         let waits = vm.actual == ActualState::Waiting && !state.explain_vm(vm).contains("is eligible");
-        assert!(vm.is_settled() || waits, "{vm:?}");
+        assert!((vm.is_settled() || waits) && vm.operations.is_empty(), "{vm:?}");
     }
     for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining) {
         let has_waiting_vm = state.vms.on_node(node.id).any(|vm| vm.actual == ActualState::Waiting);

@@ -50,6 +50,13 @@ pub(super) struct Manifest {
     pub(super) efivars: Option<ChunkId>,
     /// `None` if the VM has no disk, or has never been started.
     pub(super) disk: Option<Disk>,
+    /// These three are missing from the backups of older releases, which ignore them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) identity: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) instance_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<String>,
 }
 
 /// The guest's view of a disk.
@@ -120,6 +127,9 @@ mod tests {
             image_sha256: None,
             userdata: None,
             efivars: None,
+            identity: None,
+            instance_id: None,
+            owner: None,
             disk: Some(Disk { bytes: 1 << 30, indexes: [(SEGMENT_BYTES, ChunkId::of(b""))].into() }),
         };
         let text = manifest.encode().unwrap();

@@ -3,11 +3,15 @@
 //! The directory is a stored format, which docs/snapshots.md specifies.
 
 mod manifest;
+mod operation;
 mod qcow2;
 pub(super) mod restore;
 mod restore_spec;
 pub(super) mod save;
 mod store;
+mod upload;
+mod verify;
+mod vm_json;
 
 use crate::failure::{Failure, at, explain, read_error_log};
 use blixard_ninep::client::Client;
@@ -15,6 +19,8 @@ use blixard_ninep::linux::open;
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
 use std::io::{self, Write};
+
+const INTERRUPTED: &str = "interrupted";
 
 /// Runs `work` and adds the server's message to its failure, before a cleanup causes further messages.
 async fn explained<T>(client: &Client, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
@@ -33,7 +39,7 @@ async fn interruptible<T>(
 ) -> Result<T, Failure> {
     tokio::select! {
         done = explained(client, work) => done,
-        () = signals.recv() => Err(Failure::Vm("interrupted".to_owned())),
+        () = signals.recv() => Err(Failure::Vm(INTERRUPTED.to_owned())),
     }
 }
 

@@ -1,29 +1,30 @@
-//! `blixard restore-vm`: verifies a backup and creates a stopped VM from it.
+//! `blixard restore-vm`: verifies a backup, and writes it into the VM that the cluster chooses or creates.
 
-use super::manifest::{Disk, Manifest};
+use super::manifest::Manifest;
+use super::operation::{self, Operation, parse_json};
 use super::qcow2::Layout;
 use super::restore_spec::RestoreSpec;
 use super::store::Store;
-use super::{explained, interruptible, note, read, read_if_exists, settle};
-use crate::failure::{Failure, at};
+use super::upload::{Upload, write_disk, write_userdata};
+use super::verify::{check, list, select, verify};
+use super::vm_json::VmJson;
+use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
+use crate::failure::Failure;
 use crate::output::print;
-use crate::progress::{Spinner, with_spinner};
+use crate::progress::with_spinner;
 use crate::vms::{Status, launch, write};
-use blixard_ninep::client::{Client, ClientFile};
-use blixard_ninep::linux::open;
+use blixard_ninep::client::Client;
 use blixard_text::chunk_request::CHUNK_BYTES;
-use blixard_text::columns::Table;
-use blixard_text::{attrs::shown, size};
+use blixard_text::{Code, size};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+const RESTORE_FILE: &str = "vms/restore";
 /// An empty disk image for VMs whose own is missing. A restored disk is complete, and never reads from its image.
 const STAND_IN_IMAGE: &str = "restored-disk";
-/// A write that fits in one message between nodes. Only `disk` splits larger ones.
-const FORWARDED_WRITE_BYTES: usize = 64 << 10;
 /// How long a failed restore waits for its VM to be deleted.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,9 +35,15 @@ pub struct RestoreVm {
     /// Attributes that replace the saved ones, such as memory=2G; ATTR= leaves one out
     #[arg(value_name = "ATTR=VALUE", conflicts_with_all = ["list", "check"])]
     attrs: Vec<String>,
-    /// The name of the new VM; default: the saved one
+    /// Restore a copy under this name, or with --replace into the VM of this name
     #[arg(long, conflicts_with_all = ["list", "check"])]
     name: Option<String>,
+    /// Replace the disk of the existing, stopped VM, once the new one has been verified
+    #[arg(long, conflicts_with_all = ["list", "check"])]
+    replace: bool,
+    /// Restore every missing disk of the cluster from its VM's newest backup
+    #[arg(long, conflicts_with_all = ["list", "check", "attrs", "name", "replace", "backup"])]
+    missing: bool,
     /// A backup from --list, or a VM's name for its newest backup; default: the newest
     #[arg(long, value_name = "WHICH", conflicts_with = "list")]
     backup: Option<String>,
@@ -60,64 +67,6 @@ impl RestoreVm {
     }
 }
 
-fn list(store: &Store) -> Result<(), Failure> {
-    let mut table = Table::new(&["backup", "disk", "spec"]);
-    for backup in store.backups()? {
-        table.row(match store.manifest(&backup) {
-            Ok(Manifest { disk, spec, .. }) => {
-                [backup, disk.map(|disk| size::print(disk.bytes)).unwrap_or_default(), spec]
-            }
-            Err(failure) => [backup, String::new(), failure.to_string()],
-        });
-    }
-    print(table.print().as_bytes())
-}
-
-fn check(store: &Store, which: Option<&str>) -> Result<(), Failure> {
-    let backups = if which.is_some() { vec![select(store, which)?] } else { store.backups()? };
-    let mut damaged = 0;
-    for backup in &backups {
-        match verify(store, backup) {
-            Ok(_) => print(format!("{backup} ok\n").as_bytes())?,
-            Err(failure) => {
-                print(format!("{backup} damaged: {failure}\n").as_bytes())?;
-                damaged += 1;
-            }
-        }
-    }
-    match damaged {
-        0 => Ok(()),
-        _ => Err(Failure::Vm(format!("{damaged} of {} backups cannot be restored", backups.len()))),
-    }
-}
-
-fn select(store: &Store, which: Option<&str>) -> Result<String, Failure> {
-    let vm_of = |backup: &String| backup.split('@').next().unwrap_or_default().to_owned();
-    let mut backups = store.backups()?;
-    backups.retain(|backup| which.is_none_or(|which| backup == which || vm_of(backup) == which));
-    let problem = match (backups.first(), backups.last()) {
-        (Some(first), Some(newest)) if vm_of(first) == vm_of(newest) => return Ok(newest.clone()),
-        (Some(_), _) => "the directory has backups of several VMs: choose one with --backup".to_owned(),
-        (None, _) => format!("the backup '{}' was not found", shown(which.unwrap_or_default())),
-    };
-    Err(Failure::Vm(format!("{problem}; --list shows them")))
-}
-
-/// Reads a backup's manifest and every chunk that it needs.
-fn verify(store: &Store, backup: &str) -> Result<Manifest, Failure> {
-    let (manifest, _spinner) = (store.manifest(backup)?, Spinner::new(&format!("verifying {backup}")));
-    let read_chunks = || -> Result<(), Failure> {
-        manifest.userdata.iter().chain(&manifest.efivars).try_for_each(|id| store.chunk(id).map(drop))?;
-        for (segment, index) in manifest.disk.iter().flat_map(|disk| &disk.indexes) {
-            store.index(*segment, index)?.values().try_for_each(|id| store.disk_chunk(id).map(drop))?;
-        }
-        Ok(())
-    };
-    let remedy = "a new backup into this directory repairs it if the VM still has that data";
-    read_chunks().map_err(|failure| Failure::Vm(format!("{failure}; {remedy}")))?;
-    Ok(manifest)
-}
-
 /// What a restore has created, and must remove if it fails.
 #[derive(Default)]
 struct Created {
@@ -127,37 +76,181 @@ struct Created {
 
 pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
     let store = Store::open(&arguments.dir);
-    let backup = select(&store, arguments.backup.as_deref())?;
-    let mut spec = RestoreSpec::new(&store.manifest(&backup)?, arguments.name.as_deref(), &arguments.attrs)?;
-    if let Some(name) = &spec.name
-        && read_if_exists(client, &format!("vms/{name}/state")).await?.is_some()
-    {
-        return Err(Failure::Vm(format!("a VM named '{name}' already exists; choose another name with --name")));
+    if !arguments.missing {
+        return restore(client, arguments, select(&store, arguments.backup.as_deref())?).await;
     }
-    let manifest = verify(&store, &backup)?;
-    let needs_stand_in = spec.lacks_disk_image(client, &manifest).await?;
-    spec.drop_missing_objects(client).await?;
+    let mut failed = 0;
+    for (id, backup) in newest_of_missing_disks(client, &store).await? {
+        let restored = match backup {
+            Some(backup) => restore(client, arguments, backup).await,
+            None => Err(Failure::Vm(
+                "the directory has no backup that records this VM; try --backup NAME --replace".to_owned(),
+            )),
+        };
+        match restored {
+            Ok(()) => {}
+            Err(Failure::Vm(reason)) if reason == INTERRUPTED => return Err(Failure::Vm(reason)),
+            Err(failure) => {
+                note(&format!("VM {id}: {failure}"));
+                failed += 1;
+            }
+        }
+    }
+    if failed == 0 { Ok(()) } else { Err(Failure::Vm(format!("disks that are still missing: {failed}"))) }
+}
 
-    let (mut signals, mut created) = (ShutdownSignals::listen().map_err(Failure::Runtime)?, Created::default());
-    let restored = async {
-        if needs_stand_in {
-            interruptible(client, &mut signals, import_stand_in(client, &mut created)).await?;
-            spec.set_image(STAND_IN_IMAGE);
+/// Each VM whose disk is missing, with its newest backup that has a disk.
+async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(u64, Option<String>)>, Failure> {
+    let mut backups = Vec::new();
+    for backup in store.backups()? {
+        match store.manifest(&backup) {
+            Ok(Manifest { identity: Some(identity), disk: Some(_), created, .. }) => {
+                backups.push((identity, created, backup))
+            }
+            Ok(_) => {}
+            Err(failure) => note(&format!("warning: {backup} is skipped: {failure}")),
         }
-        // Not interruptible: the VM's number must be known in order to delete it.
-        let id = created.vm.insert(create(client, &spec).await?).clone();
-        let filling = interruptible(client, &mut signals, fill(client, &store, &manifest, &id));
-        with_spinner(&format!("restoring {backup}"), filling).await?;
-        // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
-        if let Some(name) = &spec.name {
-            write(client, &id, "ctl", &format!("set name={name}\n")).await?;
-        }
-        Ok::<String, Failure>(id)
+    }
+    let newest = |vm: &VmJson| {
+        Some(backups.iter().filter(|(identity, ..)| vm.identity.as_ref() == Some(identity)).max()?.2.clone())
     };
-    let restored = restored.await;
-    match restored {
-        Ok(id) => print(format!("{id}\n").as_bytes()),
-        Err(failure) => Err(roll_back(client, created, &failure).await),
+    let vms: Vec<VmJson> = parse_json("vms/json", &read(client, "vms/json").await?)?;
+    // A VM may have had its first start after the cluster's backup.
+    let is_wanted =
+        |(vm, backup): &(&VmJson, Option<String>)| vm.disk_missing || vm.state == "defined" && backup.is_some();
+    Ok(vms.iter().map(|vm| (vm, newest(vm))).filter(is_wanted).map(|(vm, backup)| (vm.id, backup)).collect())
+}
+
+async fn restore(client: &Client, arguments: &RestoreVm, backup: String) -> Result<(), Failure> {
+    let store = Store::open(&arguments.dir);
+    let manifest = store.manifest(&backup)?;
+    let spec = RestoreSpec::new(&manifest, arguments.name.as_deref(), &arguments.attrs)?;
+    let has_operations = operation::is_supported(client).await?;
+    if arguments.replace && manifest.disk.is_none() {
+        return Err(Failure::InvalidArguments("--replace needs a backup that has a disk"));
+    }
+    if arguments.replace && !has_operations {
+        return Err(Failure::InvalidArguments("--replace needs every node to be upgraded first"));
+    }
+    let restore = Restore { client, store, backup, manifest, spec, has_operations };
+    let id = match restore.reserve_saved_vm(arguments.replace).await? {
+        Some((operation, id)) => restore.fill(operation, &id).await.map(|()| id)?,
+        None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
+        None => restore.create().await?,
+    };
+    print(format!("{id}\n").as_bytes())
+}
+
+struct Restore<'c> {
+    client: &'c Client,
+    store: Store,
+    backup: String,
+    manifest: Manifest,
+    spec: RestoreSpec,
+    has_operations: bool,
+}
+
+impl Restore<'_> {
+    /// Starts a restore into an existing VM. Returns `None` if the backup is to become a new one.
+    async fn reserve_saved_vm(&self, replace: bool) -> Result<Option<(Operation, String)>, Failure> {
+        let Some(disk) = self.manifest.disk.as_ref().filter(|_| self.has_operations) else { return Ok(None) };
+        let disk = size::print(disk.bytes);
+        let attributes = [
+            ("identity", self.manifest.identity.as_deref().filter(|_| self.spec.name == self.manifest.name)),
+            ("name", self.spec.name.as_deref()),
+            ("instance-id", self.manifest.instance_id.as_deref()),
+            ("disk", Some(disk.as_str())),
+            ("replace", replace.then_some("yes")),
+        ];
+        match Operation::start(self.client, RESTORE_FILE, "fill", &attributes).await {
+            Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => Ok(None),
+            started => started.map(|(operation, subject)| Some((operation, subject.vm.to_string()))),
+        }
+    }
+
+    /// The VM keeps its spec and its user data, which may be newer than the backup.
+    async fn fill(&self, operation: Operation, id: &str) -> Result<(), Failure> {
+        if self.spec.has_given_attributes() {
+            return Err(Failure::Vm(format!(
+                "VM {id} keeps its attributes: leave out ATTR=VALUE, and change them with 'set' in its ctl"
+            )));
+        }
+        self.verify()?;
+        let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+        let filling = interruptible(self.client, &mut signals, async {
+            write_disk(self.client, &self.store, &self.manifest, id).await?;
+            operation.finish().await
+        });
+        with_spinner(&format!("restoring {}", self.backup), filling).await
+    }
+
+    fn verify(&self) -> Result<(), Failure> {
+        let Manifest { image_sha256, disk, instance_id, .. } = verify(&self.store, &self.backup)?;
+        if image_sha256.is_some() && disk.is_some() && (instance_id.is_none() || !self.has_operations) {
+            note(
+                "warning: the backup or the cluster is of an older release, so the cloud-init instance id is not restored; \
+                 unless the disk returns to its own VM, cloud-init runs write_files and runcmd again, and replaces the \
+                 SSH host keys",
+            );
+        }
+        Ok(())
+    }
+
+    async fn create(mut self) -> Result<String, Failure> {
+        let client = self.client;
+        if let Some(name) = &self.spec.name
+            && read_if_exists(client, &format!("vms/{name}/state")).await?.is_some()
+        {
+            return Err(Failure::Vm(format!("a VM named '{name}' already exists; choose another name with --name")));
+        }
+        self.verify()?;
+        let needs_stand_in = self.spec.lacks_disk_image(client, &self.manifest).await?;
+        self.spec.drop_missing_objects(client).await?;
+
+        let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+        let mut created = Created::default();
+        let restored = async {
+            if needs_stand_in {
+                interruptible(client, &mut signals, import_stand_in(client, &mut created)).await?;
+                self.spec.set_image(STAND_IN_IMAGE);
+            }
+            let advice = "change a saved attribute with ATTR=VALUE, or leave it out with ATTR=";
+            // Not interruptible: the VM's number must be known in order to delete it.
+            let (operation, id) = self.new_vm().await.map_err(|failure| Failure::Vm(format!("{failure}; {advice}")))?;
+            created.vm = Some(id.clone());
+            let filling = interruptible(client, &mut signals, self.complete(operation, &id));
+            with_spinner(&format!("restoring {}", self.backup), filling).await.map(|()| id)
+        };
+        match restored.await {
+            Ok(id) => Ok(id),
+            Err(failure) => Err(roll_back(client, created, &failure).await),
+        }
+    }
+
+    async fn new_vm(&self) -> Result<(Option<Operation>, String), Failure> {
+        let spec = self.spec.line();
+        if !self.has_operations {
+            return Ok((None, explained(self.client, launch::create(self.client, &spec)).await?));
+        }
+        let attributes = [
+            ("spec", Some(spec.trim_end())),
+            ("name", self.spec.name.as_deref()),
+            ("instance-id", self.manifest.instance_id.as_deref()),
+            ("owner", self.manifest.owner.as_deref()),
+        ];
+        let (operation, subject) = Operation::start(self.client, RESTORE_FILE, "create", &attributes).await?;
+        Ok((Some(operation), subject.vm.to_string()))
+    }
+
+    async fn complete(&self, operation: Option<Operation>, id: &str) -> Result<(), Failure> {
+        write_userdata(self.client, &self.store, &self.manifest, id).await?;
+        write_disk(self.client, &self.store, &self.manifest, id).await?;
+        match (operation, &self.spec.name) {
+            (Some(operation), _) => operation.finish().await,
+            // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
+            (None, Some(name)) => write(self.client, id, "ctl", &format!("set name={name}\n")).await,
+            (None, None) => Ok(()),
+        }
     }
 }
 
@@ -181,64 +274,14 @@ async fn import_stand_in(client: &Client, created: &mut Created) -> Result<(), F
     }
 }
 
-async fn create(client: &Client, spec: &RestoreSpec) -> Result<String, Failure> {
-    let advice = "change a saved attribute with ATTR=VALUE, or leave it out with ATTR=";
-    let created = explained(client, launch::create(client, &spec.line())).await;
-    created.map_err(|failure| Failure::Vm(format!("{failure}; {advice}")))
-}
-
-/// Writes the user data, the disk and the UEFI variables of a new VM.
-async fn fill(client: &Client, store: &Store, manifest: &Manifest, id: &str) -> Result<(), Failure> {
-    if let Some(userdata) = &manifest.userdata {
-        let (path, text) = (format!("vms/{id}/userdata"), store.chunk(userdata)?);
-        Upload::open(client, &path).await?.send(&text).await?;
-        // The close cannot report an error. A read waits for its commit.
-        if read(client, &path).await?.is_empty() {
-            return Err(Failure::Vm("the user data was not saved; see 'blixard cat err'".to_owned()));
-        }
-    }
-    let Some(disk) = &manifest.disk else { return Ok(()) };
-    send_disk(Upload::open(client, &format!("vms/{id}/disk")).await?, store, disk).await?;
-    // Another node may have the disk, and this one must have seen the write begin.
-    read(client, "sync").await?;
-    settle(client, &format!("vms/{id}")).await?;
-    let status = Status::read(client, id).await?;
-    if status.get("disk-write") != "done" {
-        return Err(Failure::Vm(format!("the disk was not written: {}", status.get("disk-write-error"))));
-    }
-    let Some(efivars) = &manifest.efivars else { return Ok(()) };
-    let mut upload = Upload::open(client, &format!("vms/{id}/efivars")).await?;
-    for part in store.chunk(efivars)?.chunks(FORWARDED_WRITE_BYTES) {
-        upload.send(part).await?;
-    }
-    Ok(())
-}
-
-/// Sends the disk as a qcow2 file and closes the upload. The node refuses a file that ends early.
-async fn send_disk(mut upload: Upload, store: &Store, disk: &Disk) -> Result<(), Failure> {
-    let mut chunk_counts = BTreeMap::new();
-    for (segment, index) in &disk.indexes {
-        chunk_counts.insert(*segment, store.index(*segment, index)?.len() as u64);
-    }
-    let layout = Layout::new(disk.bytes, &chunk_counts);
-    for part in layout.metadata() {
-        upload.send(&part).await?;
-    }
-    for (segment, index) in &disk.indexes {
-        let index = store.index(*segment, index)?;
-        upload.send(&layout.l2_table(*segment, index.keys().copied())).await?;
-        for id in index.values() {
-            upload.send(&store.disk_chunk(id)?).await?;
-        }
-    }
-    Ok(())
-}
-
 async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Failure {
     if let Some(id) = created.vm {
-        if write(client, &id, "ctl", "delete\n").await.is_err() {
+        // The end of its operation deletes it too, and may have done so already.
+        let is_deleted = write(client, &id, "ctl", "delete\n").await.is_ok()
+            || matches!(read_if_exists(client, &format!("vms/{id}/state")).await, Ok(None));
+        if !is_deleted {
             return Failure::Vm(format!(
-                "{failure}; the incomplete VM {id} remains: remove it with 'blixard rm vms/{id}'"
+                "{failure}; the incomplete VM {id} may remain: remove it with 'blixard rm vms/{id}'"
             ));
         }
         // The deletion proceeds whether or not this sees its end.
@@ -249,26 +292,4 @@ async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Fail
         let _removed = client.remove(&format!("images/{STAND_IN_IMAGE}")).await;
     }
     Failure::Vm(format!("{failure}; no VM was created"))
-}
-
-/// A file of the tree that is written in order. Dropping it closes the file.
-struct Upload {
-    file: ClientFile,
-    path: String,
-    offset: u64,
-}
-
-impl Upload {
-    async fn open(client: &Client, path: &str) -> Result<Upload, Failure> {
-        let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
-        Ok(Upload { file, path: path.to_owned(), offset: 0 })
-    }
-
-    async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        for part in bytes.chunks(self.file.write_max()) {
-            self.file.write(self.offset, part).await.map_err(at(&self.path))?;
-            self.offset += part.len() as u64;
-        }
-        Ok(())
-    }
 }

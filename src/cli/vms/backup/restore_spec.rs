@@ -45,6 +45,10 @@ impl RestoreSpec {
         Ok(RestoreSpec { saved, given, name: vm_name.map(str::to_owned) })
     }
 
+    pub(super) fn has_given_attributes(&self) -> bool {
+        !self.given.is_empty()
+    }
+
     fn saved(&self, key: &str) -> Option<String> {
         self.saved.iter().find(|(saved, _)| saved == key).map(|(_, value)| value.clone())
     }

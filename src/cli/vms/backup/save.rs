@@ -1,15 +1,16 @@
 //! `blixard backup`: copies a temporary snapshot of a VM. Only the chunks that the directory lacks are transferred.
 
 use super::manifest::{ChunkId, Disk, Manifest, parse_index};
+use super::operation::{self, Operation};
 use super::store::{FILE_BYTES_MAX, Store};
+use super::vm_json::VmJson;
 use super::{interruptible, note, read};
 use crate::failure::{Failure, at};
 use crate::output::print;
 use crate::progress::with_spinner;
-use crate::vms::{Status, parse_vm, write};
+use crate::vms::{parse_vm, write};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
-use blixard_text::Code;
 use blixard_text::chunk_request::{ChunkRequest, SEGMENT_BYTES};
 use blixard_text::kv::KeyValues;
 use blixard_text::time::rfc3339;
@@ -38,51 +39,43 @@ struct Transfer {
 }
 
 pub(in crate::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
-    let vm = &arguments.vm;
-    let status = match Status::read(client, vm).await {
-        Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => {
-            return Err(Failure::Vm(format!("VM '{vm}' was not found; 'blixard status' lists the VMs")));
-        }
-        status => status?,
-    };
-    let (id, given) = (status.get("id"), |key| Some(status.get(key).to_owned()).filter(|value| !value.is_empty()));
+    let vm = VmJson::read(client, &arguments.vm).await?;
+    let id = &vm.id.to_string();
     // This is read first, because it fails for a user who may not back up the VM.
     let userdata = read(client, &format!("vms/{id}/userdata")).await?;
     let store = Store::create(&arguments.dir)?;
-    let now_ms = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default();
     let mut manifest = Manifest {
-        name: given("name"),
-        created: rfc3339(now_ms),
+        name: vm.name,
+        created: rfc3339(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()),
         spec: String::from_utf8_lossy(&read(client, &format!("vms/{id}/spec")).await?).trim().to_owned(),
-        image_sha256: given("image-sha256"),
+        image_sha256: vm.image_sha256,
         userdata: add_unless_empty(&store, &userdata)?,
         efivars: None,
         disk: None,
+        identity: vm.identity,
+        instance_id: vm.instance_id,
+        owner: Some(vm.owner),
     };
-    let mut transfer = Transfer::default();
-    let has_disk = given("disk").is_some() && status.get("state") != "defined";
-    if !has_disk && given("disk").is_some() {
-        note(&format!("VM {vm} has never started, so it has no disk to save"));
+    let has_disk = vm.spec.disk.is_some() && vm.state != "defined";
+    if !has_disk && vm.spec.disk.is_some() {
+        note(&format!("VM {} has never started, so it has no disk to save", arguments.vm));
     }
-    let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
     // Some file systems have no colons in names.
     let backup = format!("{}@{}", manifest.name.as_deref().unwrap_or(id), manifest.created.replace([':', '-'], ""));
-    let snapshot = format!("backup-{now_ms}");
+    let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+    let mut transfer = Transfer::default();
     let save = async {
-        if has_disk {
-            take_snapshot(client, id, &snapshot).await?;
-            manifest.efivars = add_unless_empty(&store, &read(client, &format!("vms/{id}/efivars")).await?)?;
-            let source = ChunkSource::open(client, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
-            manifest.disk = Some(copy_disk(&source, &store, &mut transfer).await?);
-        }
-        store.add_manifest(&backup, &manifest)
+        let snapshot =
+            if has_disk { Some(save_disk(client, id, &store, &mut manifest, &mut transfer).await?) } else { None };
+        store.add_manifest(&backup, &manifest).map(|()| snapshot)
     };
-    let saved = with_spinner(&format!("backing up {vm}"), interruptible(client, &mut signals, save)).await;
-    let removal = interruptible(client, &mut signals, remove_snapshots(client, id, |name| name == snapshot));
-    if has_disk && let Err(failure) = with_spinner("removing the temporary snapshot", removal).await {
-        note(&format!("warning: the snapshot '{snapshot}' may remain until the VM's next backup: {failure}"));
+    let saved = with_spinner(&format!("backing up {}", arguments.vm), interruptible(client, &mut signals, save)).await;
+    if let Some(snapshot) = saved.map_err(|failure| Failure::Vm(format!("{failure}; no backup was added")))? {
+        let removal = interruptible(client, &mut signals, await_removal(client, id, &snapshot));
+        if let Err(failure) = with_spinner("removing the temporary snapshot", removal).await {
+            note(&format!("warning: the snapshot '{snapshot}' may remain until the VM's next backup: {failure}"));
+        }
     }
-    saved.map_err(|failure| Failure::Vm(format!("{failure}; no backup was added")))?;
     let summary = KeyValues::new()
         .line("backup", &backup)
         .line("chunks", transfer.chunks)
@@ -96,52 +89,51 @@ fn add_unless_empty(store: &Store, bytes: &[u8]) -> Result<Option<ChunkId>, Fail
     if bytes.is_empty() { Ok(None) } else { store.add(bytes).map(Some) }
 }
 
-async fn take_snapshot(client: &Client, id: &str, name: &str) -> Result<(), Failure> {
-    // A backup that was killed has left its snapshot.
-    remove_snapshots(client, id, |_name| true).await?;
-    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await?;
-    let status = await_disk_job(client, id).await?;
-    match backup_snapshots(client, id).await?.iter().any(|taken| taken == name) {
-        true => Ok(()),
-        false => Err(Failure::Vm(format!("the snapshot failed: {}", status.get("disk-job-error")))),
-    }
-}
-
-/// Removes the selected snapshots among those that backups took, and waits until the disk is idle.
-async fn remove_snapshots(client: &Client, id: &str, is_selected: impl Fn(&str) -> bool) -> Result<(), Failure> {
-    // A snapshot that is still being taken cannot be removed.
-    await_disk_job(client, id).await?;
-    for name in backup_snapshots(client, id).await?.iter().filter(|name| is_selected(name)) {
-        write(client, id, "ctl", &format!("remove-snapshot name={name}\n")).await?;
-        let status = await_disk_job(client, id).await?;
-        if backup_snapshots(client, id).await?.contains(name) {
-            return Err(Failure::Vm(format!("snapshot '{name}' was not removed: {}", status.get("disk-job-error"))));
-        }
-    }
-    Ok(())
-}
-
-async fn backup_snapshots(client: &Client, id: &str) -> Result<Vec<String>, Failure> {
-    let list = read(client, &format!("vms/{id}/snapshots/list")).await?;
-    let name_if_backup = |row: &str| match row.split_whitespace().collect::<Vec<_>>().as_slice() {
-        [name, _state, _created, "backup", ..] => Some((*name).to_owned()),
-        _ => None,
+/// Copies the disk and the UEFI variables. Returns the name of the temporary snapshot, which is being removed.
+async fn save_disk(
+    client: &Client,
+    id: &str,
+    store: &Store,
+    manifest: &mut Manifest,
+    transfer: &mut Transfer,
+) -> Result<String, Failure> {
+    let vm = VmJson::when(client, id, VmJson::is_idle).await?;
+    let (operation, snapshot) = if operation::is_supported(client).await? {
+        let (operation, subject) = Operation::start(client, &format!("vms/{id}/backup"), "start", &[]).await?;
+        (Some(operation), subject.snapshot.unwrap_or_default())
+    } else {
+        (None, take_plain_snapshot(client, id, &vm).await?)
     };
-    Ok(String::from_utf8_lossy(&list).lines().filter_map(name_if_backup).collect())
+    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
+    if vm.snapshot_state(&snapshot) != Some("ready") {
+        return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
+    }
+    manifest.efivars = add_unless_empty(store, &read(client, &format!("vms/{id}/efivars")).await?)?;
+    let source = ChunkSource::open(client, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
+    manifest.disk = Some(copy_disk(&source, store, transfer).await?);
+    drop(source);
+    match operation {
+        Some(operation) => operation.finish().await?,
+        None => write(client, id, "ctl", &format!("remove-snapshot name={snapshot}\n")).await?,
+    }
+    Ok(snapshot)
 }
 
-/// Returns the VM's status once it has no disk job. `wait` would also wait for a VM that keeps failing to start.
-async fn await_disk_job(client: &Client, id: &str) -> Result<Status, Failure> {
-    let path = format!("vms/{id}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    loop {
-        let status = Status::read(client, id).await?;
-        if status.get("disk-job").is_empty() {
-            return Ok(status);
-        }
-        if events.read(0).await.map_err(at(&path))?.is_empty() {
-            return Err(Failure::Vm(format!("VM {id} was deleted")));
-        }
+/// For a cluster without operations, where a backup that fails leaves its snapshot to the next one.
+async fn take_plain_snapshot(client: &Client, id: &str, vm: &VmJson) -> Result<String, Failure> {
+    for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
+        write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;
+        await_removal(client, id, &left.name).await?;
+    }
+    let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
+    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await.map(|()| name)
+}
+
+async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), Failure> {
+    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing")).await?;
+    match vm.snapshot_state(snapshot) {
+        None => Ok(()),
+        Some(_) => Err(Failure::Vm(vm.disk_job_error.unwrap_or_default())),
     }
 }
 
@@ -179,7 +171,7 @@ impl ChunkSource {
         Ok(ChunkSource { file, path })
     }
 
-    /// The first reply takes as long as the node needs to copy the snapshot, so only the node limits the time.
+    /// A reply may have to wait for a merge, so only the node limits the time.
     async fn request(&self, request: ChunkRequest) -> Result<Vec<u8>, Failure> {
         self.file.write(0, format!("{request}\n").as_bytes()).await.map_err(at(&self.path))?;
         let mut reply = Vec::new();

@@ -29,7 +29,7 @@ impl fmt::Display for Command {
                 f.write_str("node health")?;
                 problems.iter().try_for_each(|problem| write!(f, " {}={}", problem.part, problem.state))
             }
-            Command::OperationNew(request) => write!(f, "operations/new {request}"),
+            Command::OperationNew(request) => write!(f, "{request}"),
             Command::Operation { operation, verb } => write!(f, "operations/{operation} {verb}"),
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
@@ -269,13 +269,13 @@ impl fmt::Display for VmVerb {
 impl fmt::Display for OperationRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let saved = match self {
-            OperationRequest::Backup { vm } => return write!(f, "kind=backup vm={vm}"),
+            OperationRequest::Backup { vm } => return write!(f, "vms/{vm}/backup start"),
             OperationRequest::RestoreDisk { saved, replace, .. } => {
-                write!(f, "kind=restore-disk replace={}", if *replace { "yes" } else { "no" })?;
+                write!(f, "vms/restore fill replace={}", blixard_text::yes_no::print(*replace))?;
                 saved
             }
             OperationRequest::RestoreVm { saved, spec } => {
-                write!(f, "kind=restore-vm image={}", quote(&spec.image))?;
+                write!(f, "vms/restore create image={}", quote(&spec.image))?;
                 saved
             }
         };

@@ -49,6 +49,7 @@ pub(crate) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Resu
     })?;
     // The agent relies on this: it never finds a migration that its previous run had a part in.
     fail_migrations_of(tx, tx.cx.node, "was restarted");
+    operation::apply::node_restarted(tx)?;
     search::node_changed(tx, tx.cx.node);
     if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
         change_vms_on(tx, tx.cx.node, Vm::host_gone)?;

@@ -39,6 +39,8 @@ words!(
         Renew = "renew",
         /// Its client has moved all data.
         Finish = "finish",
+        /// Its client is gone.
+        Abandon = "abandon",
     }
 );
 
@@ -52,7 +54,7 @@ pub(crate) fn create_operation(tx: &mut Transaction<'_>, request: &OperationRequ
     };
     let id = tx.state.vms.get(vm).and_then(|vm| vm.operations.get(kind)?.id);
     let id = id.ok_or_else(|| Refusal::fault(format!("the {kind} of vm {vm} has no number")))?;
-    tx.state.operations.renew(id, tx.cx.now);
+    tx.state.operations.renew(id, tx.cx);
     Ok(Reply::Created(id.0))
 }
 
@@ -63,7 +65,9 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
     tx.check_permission(AccessTarget::Vm(record.vm), Permission::Control, format_args!("operation {id}"))?;
     let Some((mut vm, operation)) = running(tx.state, id) else {
         return match (verb, &record.error) {
-            (OperationVerb::Cancel, Some(_)) | (OperationVerb::Finish, None) => Ok(Reply::Unchanged),
+            (OperationVerb::Cancel | OperationVerb::Abandon, Some(_)) | (OperationVerb::Finish, None) => {
+                Ok(Reply::Unchanged)
+            }
             (_, Some(error)) => Err(Refusal::busy(format!("operation {id} has failed (busy): {error}"))),
             (_, None) => Err(Refusal::busy(format!("operation {id} is done already (busy)"))),
         };
@@ -74,12 +78,15 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
             fail(tx, &mut vm, &operation.work, "it was cancelled")
         }
         (OperationVerb::Renew, Work::Backup(_) | Work::Restore(_)) => {
-            tx.state.operations.renew(id, tx.cx.now);
+            tx.state.operations.renew(id, tx.cx);
             return Ok(Reply::Done);
         }
         (OperationVerb::Finish, Work::Backup(_)) => backup::end(&mut vm, Ok(())),
         (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx.state, &mut vm, restore)?,
-        (OperationVerb::Renew | OperationVerb::Finish, _) => {
+        (OperationVerb::Abandon, work @ (Work::Backup(_) | Work::Restore(_))) => {
+            fail(tx, &mut vm, work, "its client did not finish it")
+        }
+        (OperationVerb::Renew | OperationVerb::Finish | OperationVerb::Abandon, _) => {
             return Err(Refusal::invalid(format!("invalid verb: only a backup or a restore takes '{verb}'")));
         }
     };
@@ -137,6 +144,11 @@ fn fail_each(tx: &mut Transaction<'_>, ids: Vec<OperationId>, reason: &str) -> R
 /// Ends the backups and restores whose clients are gone.
 pub(crate) fn expire_operations(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     fail_each(tx, tx.state.operations.expired(tx.cx.now), "its client stopped renewing it")
+}
+
+/// Ends those whose clients were connected to the previous run of the submitting node's daemon.
+pub(crate) fn node_restarted(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+    fail_each(tx, tx.state.operations.driven_through(tx.cx.node), "the node that served its client was restarted")
 }
 
 /// Fails the operations on a lost node that must not take effect at some later time. The VM's next node finishes the

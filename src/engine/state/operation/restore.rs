@@ -8,9 +8,10 @@ use crate::scheduler::vm_placement::check_disk_resize;
 use crate::vm::VmTransition;
 use crate::vm::apply::admit_vm;
 use crate::vm::lifecycle::store_vm;
+use crate::vm::spec::UNIT_BYTES;
 use crate::{
-    AccessTarget, DiskWriteStatus, EventKind, Operation, OperationKind, Permission, State, Vm, VmId, VmIdentity,
-    VmSpec, Work,
+    AccessTarget, ActualState, DiskWriteStatus, EventKind, Operation, OperationKind, Permission, State, Vm, VmId,
+    VmIdentity, VmSpec, Work,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -76,7 +77,10 @@ pub(super) fn begin_in_place(
     check_replaceable(tx.state, &vm)?;
 
     let charged = vm.usage();
-    let spec = VmSpec { disk_bytes: vm.spec.disk_bytes.max(Some(disk_bytes)), ..VmSpec::clone(&vm.spec) };
+    let spec = VmSpec {
+        disk_bytes: vm.spec.disk_bytes.max(disk_bytes.checked_next_multiple_of(UNIT_BYTES)),
+        ..VmSpec::clone(&vm.spec)
+    };
     spec.check()?;
     check_disk_resize(tx.state, &vm, spec.disk_bytes)?;
     vm.spec = Arc::new(spec);
@@ -93,7 +97,7 @@ pub(super) fn begin_in_place(
 fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<Vm, Refusal> {
     let same = saved.identity.and_then(|identity| state.vms.get(identity.id).filter(|vm| vm.identity() == identity));
     let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
-    match (same, named) {
+    match (same.filter(|vm| vm.actual != ActualState::Deleting), named) {
         (Some(vm), _) if vm.volume.is_missing() => Ok(Vm::clone(vm)),
         (Some(vm), _) | (None, Some(vm)) if replace => Ok(Vm::clone(vm)),
         (_, Some(vm)) => Err(Refusal::exists(format!(

@@ -1,5 +1,6 @@
 //! The numbered operations of the cluster: those that are running, and the outcomes of the last ones.
 
+use crate::machine::context::Context;
 use crate::machine::transaction::Moment;
 use crate::support::keyword_enum::words;
 use crate::{NodeId, OperationId, OperationKind, Vm, VmId};
@@ -54,8 +55,8 @@ pub struct Operations {
     last_id: u64,
     /// In the order of their ends.
     ended: Vector<OperationId>,
-    /// When each operation that a client drives expires, in cluster time.
-    deadlines: OrdMap<OperationId, u64>,
+    /// For each operation that a client drives, the node that serves the client and the expiry in cluster time.
+    deadlines: OrdMap<OperationId, (NodeId, u64)>,
 }
 
 impl Operations {
@@ -72,17 +73,16 @@ impl Operations {
         self.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, record)| &**record)
     }
 
-    /// When the next operation expires, in cluster time. Any entry from then on ends it.
-    pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines.values().copied().min()
+    pub(super) fn driven_through(&self, node: NodeId) -> Vec<OperationId> {
+        self.deadlines.iter().filter(|(_, (server, _))| *server == node).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn expired(&self, now: HybridTime) -> Vec<OperationId> {
-        self.deadlines.iter().filter(|(_, due_ms)| **due_ms <= now.millis()).map(|(id, _)| *id).collect()
+        self.deadlines.iter().filter(|(_, (_, due_ms))| *due_ms <= now.millis()).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn renew(&mut self, id: OperationId, now: HybridTime) {
-        self.deadlines.insert(id, now.millis().saturating_add(CLIENT_TIMEOUT_MS));
+    pub(super) fn renew(&mut self, id: OperationId, cx: &Context) {
+        self.deadlines.insert(id, (cx.node, cx.now.millis().saturating_add(CLIENT_TIMEOUT_MS)));
     }
 
     /// Numbers the VM's new operations, and records the outcomes of its ended ones. Returns true if there were any.

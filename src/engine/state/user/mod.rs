@@ -78,6 +78,7 @@ impl State {
             AccessTarget::Secret(id) => Some(&self.secrets.get(id)?.owner),
             AccessTarget::Hook(id) => Some(&self.hooks.get(id)?.owner),
             AccessTarget::Workspace(id) => Some(&self.workspaces.get(id)?.owner),
+            AccessTarget::Operation(id) => self.owner_of(AccessTarget::Vm(self.operations.get(id)?.vm)),
             AccessTarget::Cluster => None,
         }
     }

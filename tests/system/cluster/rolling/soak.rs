@@ -68,14 +68,20 @@ fn upgrade_from(rules: u8) {
     if rules < ENTRY_FORMAT {
         assert_rollback_is_refused(&mut nodes[2], &previous);
     }
-    check_states(&lab, &nodes);
 
     for (node, job) in nodes.iter().zip(&jobs) {
         assert_eq!(guest_identities(node), identities);
         check_users(node, &acknowledged);
         check_survivors(node, job);
     }
-    nodes.iter().for_each(|node| kill_guest(node, NAMES[node.index]));
+    // Releases word a placement's reason differently, and a node keeps the text that it stored. A start replaces it.
+    for node in &nodes {
+        let name = NAMES[node.index];
+        kill_guest(node, name);
+        node.blixard(&["start", name]);
+        kill_guest(node, name);
+    }
+    check_states(&lab, &nodes);
     nodes.iter_mut().for_each(Node::stop);
 }
 

@@ -1,0 +1,92 @@
+//! `/operations`: long-running work on VMs and their disks.
+
+pub(crate) mod driven;
+mod render;
+
+use super::access::privacy::Readers;
+use super::core::qid::kind;
+use super::core::streams;
+use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta};
+use super::core::verbs::{Verb, VerbAction};
+use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb};
+
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "list",
+        content: FileContent::Live(render::list),
+        readers: Readers::USERS,
+        help: "one line per running or recently ended operation",
+    },
+    FileDef {
+        number: 2,
+        name: "json",
+        content: FileContent::Live(render::all_json),
+        readers: Readers::USERS,
+        help: "the same as a JSON array",
+    },
+];
+
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "ctl",
+        content: FileContent::Ctl(VERBS),
+        readers: Readers::ANYONE,
+        help: "control verbs; read it to list them",
+    },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Live(render::status),
+        readers: Readers::USERS,
+        help: "its kind, VM, state and error, as `key value` lines",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(render::json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
+    },
+    FileDef {
+        number: 4,
+        name: "wait",
+        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        readers: Readers::ANYONE,
+        help: "blocks until it has ended, then gives done or failed",
+    },
+];
+
+pub(super) static KIND: KindTable = KindTable {
+    number: kind::OPERATIONS,
+    name: "operations",
+    parent: None,
+    files: FILES,
+    object_files: OBJECT_FILES,
+    subdirectories: &[],
+    numbered: true,
+    find: |_, _| None,
+    object: |state, id| {
+        let record = state.operations.get(OperationId(id))?;
+        Some(ObjectMeta {
+            name: None,
+            owner: state.owner_of(AccessTarget::Operation(record.id)).map(str::to_owned),
+            changed: record.ended.unwrap_or(record.started),
+            changed_seq: record.changed_seq,
+        })
+    },
+    after: |state, after| Box::new(state.operations.after(OperationId(after)).map(|record| (record.id.0, None))),
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    entity: ObjectKind::Operation,
+    delete: |_, _| None,
+};
+
+static VERBS: &[Verb] = &[Verb {
+    name: "cancel",
+    attributes: &[],
+    help: "end it with nothing changed; fails once it has taken a step that cannot be undone",
+    action: VerbAction::Command(|request, _| {
+        Ok(Command::Operation { operation: OperationId(request.object), verb: OperationVerb::Cancel })
+    }),
+}];

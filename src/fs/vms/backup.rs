@@ -1,0 +1,69 @@
+//! `vms/ID/backup` and `vms/restore`: the requests that start the operations of a backup program.
+
+use super::{attrs, publish};
+use crate::core::table::RequestContext;
+use crate::core::verbs::{Attributes, Verb, VerbAction};
+use crate::operations::driven;
+use blixard_engine_state::operation::SavedVm;
+use blixard_engine_state::{Command, OperationRequest, VmId};
+use blixard_fs_tree::{Handle, OpenMode};
+use blixard_text::attrs::parse_words;
+use blixard_text::{Refusal, size, yes_no};
+use std::sync::Arc;
+
+static BACKUP_VERBS: &[Verb] = &[Verb {
+    name: "start",
+    attributes: &[],
+    help: "take a temporary snapshot; read its name here, copy its chunks, then write finish",
+    action: VerbAction::Command(|request, _| {
+        Ok(Command::OperationNew(OperationRequest::Backup { vm: VmId(request.object) }))
+    }),
+}];
+
+static RESTORE_VERBS: &[Verb] = &[
+    Verb {
+        name: "fill",
+        attributes: &["identity", "name", "instance-id", "disk", "replace"],
+        help: "reserve the saved VM, whose disk is missing; read its number here, write its files, then write finish",
+        action: VerbAction::Command(fill),
+    },
+    Verb {
+        name: "create",
+        attributes: &["spec", "name", "instance-id", "owner"],
+        help: "the same for a new VM, which is deleted if the file is closed first",
+        action: VerbAction::Command(create),
+    },
+];
+
+pub(super) fn open_backup(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(driven::open(request, BACKUP_VERBS))
+}
+
+pub(super) fn open_restore(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(driven::open(request, RESTORE_VERBS))
+}
+
+fn saved_vm(attributes: &Attributes<'_>) -> Result<SavedVm, Refusal> {
+    let text = |key| attributes.text(key).map(str::to_owned);
+    let identity = attributes.parsed("identity", str::parse)?;
+    Ok(SavedVm { identity, name: text("name"), owner: text("owner"), instance_id: text("instance-id") })
+}
+
+fn fill(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    Ok(Command::OperationNew(OperationRequest::RestoreDisk {
+        saved: saved_vm(attributes)?,
+        disk_bytes: attributes.parsed("disk", size::parse)?.unwrap_or_default(),
+        replace: attributes.parsed("replace", yes_no::parse)?.unwrap_or_default(),
+    }))
+}
+
+fn create(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let words = parse_words(attributes.text("spec").unwrap_or_default())?;
+    match publish::checked(request, attrs::new(request, &words, OpenMode::default())?)? {
+        Command::VmNew { spec, name: None, key: None } => Ok(Command::OperationNew(OperationRequest::RestoreVm {
+            saved: saved_vm(attributes)?,
+            spec: Box::new(spec),
+        })),
+        _ => Err(Refusal::invalid("invalid spec=: it takes the attributes of vms/new, except for name= and id=")),
+    }
+}
