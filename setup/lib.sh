@@ -126,7 +126,7 @@ need_rust() {
 
 # build dev|test|release: builds blixard and blixard-guest, and prints their directory.
 build() {
-    local profile=$1 directory minutes=12
+    local profile=$1 directory minutes="6 to 12"
     case $profile in
         # Apart from those of the tests, because a running node starts its helpers from its own file.
         dev) directory=$TARGET/run/debug ;;

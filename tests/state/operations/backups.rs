@@ -27,7 +27,7 @@ fn a_backup_is_exempt_from_the_limit_and_the_quota_and_excludes_a_second_one() {
     let mut cluster = running();
     (0..SNAPSHOTS_MAX).for_each(|_| drop(take(&mut cluster)));
     let usage = cluster.state.usage_of("root");
-    let quota = QuotaChanges::from([(QuotaResource::Disk, Some(usage.disk_bytes))]);
+    let quota = QuotaChanges([(QuotaResource::Disk, Some(usage.disk_bytes))].into());
     cluster.submit_ok(
         user("root"),
         Command::UserChange { name: "root".to_owned(), role: None, uid: None, within: None, quota },

@@ -86,9 +86,9 @@ pub(super) fn begin_in_place(
     vm.spec = Arc::new(spec);
     tx.state.check_user_quota(&vm.owner, vm.usage().minus(charged))?;
 
-    place_disk(tx, &mut vm)?;
     vm.operations.last.disk_write = None;
     vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: false }));
+    place_disk(tx, &mut vm)?;
     store_vm(tx, vm, EventKind::Restoring);
     Ok(id)
 }
@@ -133,8 +133,7 @@ pub(super) fn finish(state: &State, vm: &mut Vm, restore: &Restore) -> Result<Vm
         state.vms.check_name(name, Some(vm.id))?;
         vm.name = Some(name.into());
     }
-    vm.stop(0)?;
-    vm.error = None;
+    vm.volume_is_back("restored");
     vm.operations.end(OperationKind::Restore, Ok(()));
     Ok(VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Ok(()))))
 }

@@ -103,7 +103,9 @@ pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransiti
     let placed =
         place(tx.state, &written, None).or_else(|_no_capacity| place(tx.state, &written.as_disk_only(), None))?;
     vm.place_stopped(placed.node, "its disk was written there");
-    (vm.desired, vm.actual) = (DesiredState::Stopped, ActualState::Stopped);
+    if !vm.operations.has(OperationKind::Restore) {
+        (vm.desired, vm.actual) = (DesiredState::Stopped, ActualState::Stopped);
+    }
     Ok(VmTransition::Changed(EventKind::Stopped))
 }
 

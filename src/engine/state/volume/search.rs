@@ -167,8 +167,15 @@ fn adopt(vm: &mut Vm, node: NodeId, found: &FoundVolume, at: Moment) {
         vm.spec = Arc::new(grown);
     }
     vm.place_stopped(node, "its disk was found there");
-    let advice = "its disk was found: make sure that it is not running in another cluster, then start it";
-    vm.error = (vm.actual == ActualState::Failed).then(|| advice.into());
+    vm.volume_is_back("found");
+}
+
+impl Vm {
+    /// Clears the error. A VM that should run stays `failed`, because only a user knows that starting it is safe.
+    pub(crate) fn volume_is_back(&mut self, how: &str) {
+        let advice = format!("its disk was {how}: make sure that it is not running in another cluster, then start it");
+        self.error = (self.actual == ActualState::Failed).then(|| advice.into());
+    }
 }
 
 fn make_blank(vm: &mut Vm) -> EventKind {

@@ -11,6 +11,7 @@ mod disks;
 mod exec;
 mod failover;
 pub(super) mod migration;
+mod recovery;
 mod root_disks;
 mod shared_storage;
 mod vm_backup;

@@ -71,7 +71,7 @@ fn chunk_path(dir: &Path, hash: &str) -> PathBuf {
     dir.join("chunks").join(&hash[..2]).join(hash)
 }
 
-/// Kills the daemon when a restore has sent the disk up to this chunk, and deletes the incomplete VM.
+/// Kills the daemon when a restore has sent the disk up to this chunk. Its next run deletes the incomplete VM.
 fn crash_during_restore(node: &mut Node, dir: &str, chunk: &Path) {
     let contents = std::fs::read(chunk).unwrap();
     let supply = |pipe: OwnedFd| assert_eq!(rustix::io::write(pipe, &contents), Ok(contents.len()));
@@ -79,21 +79,19 @@ fn crash_during_restore(node: &mut Node, dir: &str, chunk: &Path) {
     let mut restore = node.command(&["restore-vm", dir]).stderr(Stdio::piped()).spawn().unwrap();
     // The first read verifies the backup.
     supply(await_reader(&mut restore, chunk));
-    let first_vm = || Some(node.read("vms/list").lines().nth(1)?.split_whitespace().next()?.to_owned());
-    let id = wait_for_some("the new VM", first_vm);
+    let first_vm = |node: &Node| Some(node.read("vms/list").lines().nth(1)?.split_whitespace().next()?.to_owned());
+    let id = wait_for_some("the new VM", || first_vm(node));
     let pipe = await_reader(&mut restore, chunk);
     node.kill();
     supply(pipe);
     let output = restore.wait_with_output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("incomplete VM {id} remains")), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("incomplete VM {id} may remain")), "{output:?}");
     std::fs::remove_file(chunk).unwrap();
     std::fs::write(chunk, &contents).unwrap();
 
     node.start(&[]);
-    node.settled_state(&id);
-    assert_eq!(node.value(&format!("vms/{id}/status"), "disk-write").as_deref(), Some("failed"));
     assert!(!node.path("vms/web").exists(), "the incomplete VM has no name");
-    node.blixard(&["rm", &format!("vms/{id}")]);
+    wait_for("the deletion", || first_vm(node).is_none());
     wait_for("the removal of the partial disk", || !node.data().join("vms").join(&id).exists());
 }
 
@@ -151,9 +149,14 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     wait_for("a leader", || alpha.write("vms/web/ctl", "set priority=1\n").is_ok());
     let (mut backup, _pipe) = stalled_backup(beta, dir, &chunk);
     assert!(fails(alpha, &["backup", "web", dir]).contains("another backup is writing"));
+    let elsewhere = lab.dir().join("elsewhere");
+    assert!(fails(alpha, &["backup", "web", elsewhere.to_str().unwrap()]).contains("it is being backed up"));
+    let operation = format!("operations/{}", beta.value("vms/web/status", "operations").unwrap());
+    assert_eq!(beta.value(&format!("{operation}/status"), "kind").as_deref(), Some("backup"));
     backup.kill().unwrap();
     backup.wait().unwrap();
-    assert!(has_snapshot(beta));
+    assert_eq!(beta.read(&format!("{operation}/wait")), "failed\n");
+    wait_for("the removal of the snapshot", || !has_snapshot(beta));
     assert_eq!(alpha.blixard(&["restore-vm", dir, "--list"]).lines().count(), 1 + 2);
 
     // Damage is refused with its name, and the next backup repairs it.
