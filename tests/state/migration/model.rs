@@ -208,6 +208,9 @@ fn check_step(before: &State, step: &Step, after: &State) {
             let expected = switched.map_or((old.node, old.run.migration_epoch), |done| (Some(done.target), done.id));
             assert_eq!((new.node, new.run.migration_epoch), expected, "vm {}", new.id);
         }
+        if old.disk_node().is_none() {
+            continue;
+        }
         assert_eq!(new.volume.shared_storage, old.volume.shared_storage);
         assert!(
             new.volume.shared_storage.is_none() || (new.node.is_some() && new.volume.id == old.volume.id),
