@@ -135,7 +135,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
-        .optional_line("protect", vm.spec.protect.then_some("yes"))
+        .optional_line("protect", vm.spec.is_protected().then_some("yes"))
         .line("owner", &vm.owner)
         .line("created", rfc3339(vm.created.millis()))
         .line("changed", rfc3339(vm.changed.millis()))

@@ -342,7 +342,7 @@ impl Vm {
 
     /// Refuses to destroy the data of a VM with `protect=yes`.
     pub(super) fn check_unprotected(&self) -> Result<(), Refusal> {
-        if !self.spec.protect {
+        if !self.spec.is_protected() {
             return Ok(());
         }
         Err(Refusal::busy(format!(

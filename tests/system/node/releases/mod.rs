@@ -2,6 +2,7 @@
 
 mod disks;
 mod expected;
+mod operations;
 
 use super::fixture::{Node, images, simulated};
 use crate::support::releases;

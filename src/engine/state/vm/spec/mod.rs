@@ -107,7 +107,7 @@ spec_and_changes! {
         pub cpu_model: Option<String> = None => Option<String>,
         /// The VM cannot be deleted, and its volume cannot be replaced.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-        pub protect: bool = false => Option<bool>,
+        pub protect: Option<bool> = None => Option<bool>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -137,6 +137,10 @@ impl VmSpec {
     /// The memory and CPUs that a start needs.
     pub(crate) fn size(&self) -> Allocation {
         Allocation { memory_bytes: self.memory_bytes, cpus: self.cpus.into(), disk_bytes: 0 }
+    }
+
+    pub fn is_protected(&self) -> bool {
+        self.protect == Some(true)
     }
 
     pub fn pool(&self) -> &str {

@@ -169,8 +169,9 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .default_text("the host's CPU")
     .json_key("cpu_model")
     .at_next_start(),
-    row("protect", settable!(protect, YesNo), "whether deleting the VM and replacing its disk are refused")
-        .since(RULES_VOLUMES),
+    row("protect", settable!(protect, Optional(YesNo)), "whether deleting the VM and replacing its disk are refused")
+        .since(RULES_VOLUMES)
+        .default_text("no"),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

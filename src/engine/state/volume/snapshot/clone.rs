@@ -22,7 +22,7 @@ pub(crate) fn clone_vm(
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let (node, snapshot) = source.snapshot_to_copy(tx.state, snapshot)?;
     // The MAC address, the UUID and the cloud-init instance derive from the new id.
-    let spec = VmSpec { ip: None, publish: Vec::new(), protect: false, ..VmSpec::clone(&source.spec) };
+    let spec = VmSpec { ip: None, publish: Vec::new(), protect: None, ..VmSpec::clone(&source.spec) };
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
     clone.volume.shared_storage = source.volume.shared_storage.clone();
     clone.volume.is_self_contained = source.volume.is_self_contained;
