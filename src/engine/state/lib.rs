@@ -102,7 +102,7 @@ pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
 pub use operation::disk_job::{DiskJob, DiskJobEvent, DiskJobOutcome};
 pub use operation::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
 pub use operation::write::{DiskWrite, DiskWriteStatus};
-pub use operation::{Operation, OperationKind, OperationRequest, OperationVerb, Operations, Work};
+pub use operation::{Operation, OperationKind, OperationRequest, OperationVerb, Operations, VmOperations, Work};
 pub use queue::settings::{QueueChanges, QueueVerb};
 pub use queue::table::{QueueRecord, Queues};
 pub use route::rule::Isolation;

@@ -2,14 +2,10 @@
 //!
 //! Each node announces the highest number that it supports as its entry format. The entry that makes the last node
 //! support a higher number raises the cluster's, and it never falls. A command names the number that it needs
-//! ([`Command::since`]). A decision that changes between releases tests [`State::rules`], so that an old log replays
+//! (`Command::since`). A decision that changes between releases tests [`State::rules`], so that an old log replays
 //! to the decisions that were made when it was written.
 
-use super::archive::emit::switch_history;
-use super::{Command, Event, EventKind, State, Subject};
-use crate::machine::transaction::Transaction;
-use crate::vm::upgrade::adopt_volume_rules;
-use blixard_text::Refusal;
+use super::{Event, EventKind, State};
 
 /// The rules of the first release, and the last ones with positional encodings.
 pub const RULES_POSITIONAL: u8 = 16;
@@ -40,29 +36,4 @@ impl State {
     pub fn rules(&self) -> u8 {
         self.rules.unwrap_or(RULES_POSITIONAL)
     }
-}
-
-/// Raises the rules to the highest number that every node supports.
-pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
-    let supported = tx.state.nodes.iter().map(|node| node.entry_format).min();
-    if let Some(rules) = supported.filter(|rules| *rules > tx.state.rules()) {
-        let had_volumes = tx.moment().has_volumes;
-        tx.state.rules = Some(rules);
-        if tx.moment().has_volumes && !had_volumes {
-            adopt_volume_rules(tx);
-        }
-        switch_history(tx);
-        tx.cx.event(Subject::Cluster, EventKind::RulesRaised(rules));
-    }
-}
-
-/// Refuses a command that needs newer rules. The first entry of a cluster sets them.
-pub(super) fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
-    let (needed, rules) = (command.since(), tx.state.rules());
-    if needed <= rules || matches!(command, Command::Init { .. }) {
-        return Ok(());
-    }
-    Err(Refusal::again(format!(
-        "busy: this command needs rules {needed} and the cluster has rules {rules}: upgrade every node first"
-    )))
 }

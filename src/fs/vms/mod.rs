@@ -59,7 +59,7 @@ static FILES: &[FileDef] = &[
         number: 5,
         name: "restore",
         content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
-        readers: Readers::ANYONE,
+        readers: Readers::USERS,
         help: "holds the restore of a VM's backup while it is open",
     },
 ];
@@ -200,7 +200,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 31,
         name: "backup",
-        content: FileContent::Restricted(backup::open_backup),
+        content: FileContent::Stream(backup::open_backup, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "holds a backup's temporary snapshot while it is open",
     },

@@ -2,12 +2,14 @@
 
 use super::{explained, read};
 use crate::failure::{Failure, at};
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::{attrs, kv};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+
+/// The rules that introduced operations.
+const RULES_MIN: u8 = 24;
 
 pub(super) struct Operation {
     file: ClientFile,
@@ -24,8 +26,7 @@ pub(super) struct Subject {
 /// False until every node has been upgraded to a release with operations.
 pub(super) async fn is_supported(client: &Client) -> Result<bool, Failure> {
     let version = read(client, "version").await?;
-    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok())
-        >= Some(RULES_VOLUMES))
+    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(RULES_MIN))
 }
 
 pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {

@@ -107,6 +107,9 @@ mod tests {
         let manifest = Manifest {
             name: Some("web".to_owned()),
             created: String::new(),
+            identity: None,
+            instance_id: None,
+            owner: None,
             spec: "image=tiny cpus=1 pool=lan ip=10.0.0.2 publish=80:80 publish=81:81 check='exec:a b'".to_owned(),
             image_sha256: None,
             userdata: None,

@@ -9,3 +9,4 @@ pub(crate) mod idempotency;
 mod invariants;
 pub(crate) mod transaction;
 pub mod uncommitted;
+pub(crate) mod upgrade;

@@ -3,10 +3,10 @@
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
 use crate::job::lifecycle::mark_jobs_lost;
 use crate::machine::transaction::Transaction;
+use crate::machine::upgrade::raise_rules;
 use crate::network::attachment::follow_nodes;
 use crate::operation;
 use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
-use crate::rules::raise_rules;
 use crate::scheduler::capacity::capacity_freed;
 use crate::secret::keys::lose_keys_on;
 use crate::vm::constraints::check_labels;

@@ -6,7 +6,7 @@
 use super::apply::change_node;
 use crate::machine::context::Context;
 use crate::machine::transaction::Transaction;
-use crate::rules::raise_rules;
+use crate::machine::upgrade::raise_rules;
 use crate::support::keyword_enum::words;
 use crate::{AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Permission, Reply, Subject, Users};
 use blixard_text::attrs::shown;

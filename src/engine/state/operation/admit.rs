@@ -5,7 +5,6 @@
 
 use super::OperationKind::{self, *};
 use crate::rules::RULES_VOLUMES;
-use crate::volume::search::remedy;
 use crate::{Operation, SnapshotId, State, Vm, VmId, Work};
 use blixard_text::{Code, Refusal};
 
@@ -112,9 +111,25 @@ fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Opti
     Some(format!("images/{} is copying its snapshot", image.name))
 }
 
+pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -> Result<(), Refusal> {
+    let source = match operation.work {
+        Work::Migrate(_) => vm.node,
+        Work::MoveDisk(disk) => Some(disk.from),
+        _ => None,
+    };
+    let reason = if operation.is_irreversible {
+        format!("it is {}, which can no longer be undone; wait for that", operation.work.describe(vm))
+    } else if source.is_some_and(|node| state.nodes.is_draining(node)) {
+        "the drain of its node would move it again; undrain or cordon the node first".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
+}
+
 fn check_present(vm: &Vm) -> Result<(), Refusal> {
     let problem = if vm.volume.is_lost() {
-        format!("has lost its disk: {}", remedy(vm))
+        format!("has lost its disk: {}", vm.missing_disk_remedy())
     } else if vm.node.is_none() || vm.volume.is_missing() {
         "has no disk on a node yet; start it first".to_owned()
     } else {

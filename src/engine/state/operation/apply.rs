@@ -1,8 +1,8 @@
 //! The requests and verbs of operations, and what expiry and the loss of a node do to them.
 
+use super::admit::check_cancellable;
 use super::{SavedVm, backup, disk_job, migration, restore};
 use crate::machine::transaction::Transaction;
-use crate::scheduler::capacity::capacity_freed;
 use crate::support::keyword_enum::words;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
@@ -98,22 +98,6 @@ fn running(state: &State, id: OperationId) -> Option<(Vm, Operation)> {
     Some((Vm::clone(vm), vm.operations.numbered(id)?.clone()))
 }
 
-pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -> Result<(), Refusal> {
-    let source = match operation.work {
-        Work::Migrate(_) => vm.node,
-        Work::MoveDisk(disk) => Some(disk.from),
-        _ => None,
-    };
-    let reason = if operation.is_irreversible {
-        format!("it is {}, which can no longer be undone; wait for that", operation.work.describe(vm))
-    } else if source.is_some_and(|node| state.nodes.is_draining(node)) {
-        "the drain of its node would move it again; undrain or cordon the node first".to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
-}
-
 /// Ends an operation without its node, and undoes its records.
 fn fail(tx: &Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTransition {
     match work {
@@ -185,26 +169,4 @@ pub(crate) fn make_irreversible(tx: &mut Transaction<'_>, mut vm: Vm, id: Operat
     tx.state.vms.annotate(tx.cx, vm);
     tx.cx.touch(ObjectKind::Operation);
     Ok(Reply::Done)
-}
-
-/// Starts and ends the operations that follow from a VM's transition, and records all of them in the table.
-pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
-    match (vm.disk_to_grow(), vm.operations.has(OperationKind::GrowDisk)) {
-        (Some(_), false) => vm.operations.begin(Work::GrowDisk),
-        (None, true) => drop(vm.operations.end(OperationKind::GrowDisk, Ok(()))),
-        _ => {}
-    }
-    backup::follow_snapshot(vm);
-    let at = tx.moment();
-    if tx.state.operations.follow(vm, at) {
-        // A write that ended without a volume leaves a start to the search.
-        if vm.operations.is_empty() {
-            crate::volume::search::repeat(vm, at.seq);
-        }
-        tx.cx.touch_members(ObjectKind::Operation);
-        // A drain, or a start on another node, may have been waiting.
-        capacity_freed(tx);
-    } else if !vm.operations.is_empty() {
-        tx.cx.touch(ObjectKind::Operation);
-    }
 }

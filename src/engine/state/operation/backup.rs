@@ -6,7 +6,7 @@ use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::volume::snapshot::take_temporary;
-use crate::{AccessTarget, EventKind, OperationKind, Permission, SnapshotOrigin, SnapshotPhase, Vm, VmId, Work};
+use crate::{AccessTarget, EventKind, OperationKind, Permission, SnapshotOrigin, Vm, VmId, Work};
 use blixard_text::Refusal;
 
 pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId) -> Result<VmId, Refusal> {
@@ -26,19 +26,4 @@ pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId) -> Result<VmId, Refusal>
 pub(super) fn end(vm: &mut Vm, outcome: Result<(), &str>) -> VmTransition {
     vm.operations.end(OperationKind::Backup, outcome);
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Backup, outcome))
-}
-
-/// Fails a backup whose snapshot has failed, and removes a snapshot whose backup has ended.
-pub(super) fn follow_snapshot(vm: &mut Vm) {
-    let temporary = vm.volume.snapshots.iter().rfind(|snapshot| snapshot.is_temporary);
-    match (temporary, vm.operations.has(OperationKind::Backup)) {
-        (None, true) => {
-            let reason = vm.operations.last.disk_job_error.clone();
-            vm.operations.end(OperationKind::Backup, Err(reason.as_deref().unwrap_or("its snapshot is gone")));
-        }
-        (Some(snapshot), false) if snapshot.phase == SnapshotPhase::Ready && !vm.volume.is_missing() => {
-            vm.queue_removal(snapshot.id);
-        }
-        _ => {}
-    }
 }

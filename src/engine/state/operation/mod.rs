@@ -16,6 +16,7 @@ pub(crate) mod disk_job;
 pub(crate) mod migration;
 mod restore;
 pub(crate) mod table;
+pub(crate) mod track;
 pub(crate) mod write;
 
 pub use admit::admit;

@@ -6,7 +6,7 @@ use super::write::{check_replaceable, place_disk};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::vm::VmTransition;
-use crate::vm::apply::admit_vm;
+use crate::vm::create::admit_vm;
 use crate::vm::lifecycle::store_vm;
 use crate::vm::spec::UNIT_BYTES;
 use crate::{

@@ -1,7 +1,7 @@
-//! Applies the commands of VMs: creation, verbs and reports.
+//! Applies the verbs and reports of VMs.
 
-use super::boot::{check_boot, check_image_change, resolve_boot};
-use super::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use super::boot::{check_boot, check_image_change};
+use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::{FAILURES_MAX, VmTransition};
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -22,49 +22,6 @@ use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 use std::net::IpAddr;
 use std::sync::Arc;
-
-pub(crate) fn create_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
-    let vm = admit_vm(tx, vm_name, spec, tx.user())?;
-    let reply = Reply::Created(vm.id.0);
-    store_vm(tx, vm, EventKind::Created);
-    Ok(reply)
-}
-
-/// Checks a new VM against the rules and its owner's quota, and allocates its id and address. The caller stores it.
-pub(crate) fn admit_vm(
-    tx: &mut Transaction<'_>,
-    vm_name: Option<&str>,
-    spec: &VmSpec,
-    owner: &str,
-) -> Result<Vm, Refusal> {
-    spec.check()?;
-    let shared_storage = tx.state.nodes.shared_storage();
-    check_failover(spec, shared_storage.as_ref())?;
-    if let Some(vm_name) = vm_name {
-        tx.state.vms.check_name(vm_name, None)?;
-    }
-    tx.state.images.check_ready(&spec.image)?;
-    let (spec, boot) = resolve_boot(&tx.state.images, spec)?;
-    check_boot(&tx.state.images, &spec, boot.as_ref())?;
-    // The defaults taken from the image must be within bounds too.
-    spec.check()?;
-    check_failover(&spec, shared_storage.as_ref())?;
-    snapshot::check_schedule(&spec)?;
-    let id = tx.state.vms.next_id()?;
-    check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
-    tx.state.vms.check_ports_free(id, &spec.publish)?;
-    check_service_ports(tx.state, &spec.publish)?;
-    check_publishable(tx.state, &spec)?;
-    let ip = tx.state.ipam.allocate(spec.pool(), id.0, spec.ip, tx.cx.now, tx.cx.seq)?;
-    tx.cx.touch(ObjectKind::Pool);
-    let mut vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, owner, ip, tx.cx.now) };
-    vm.volume.shared_storage = shared_storage.filter(|_| spec.disk_bytes.is_some());
-    if tx.moment().has_volumes && vm.boot.is_some() {
-        vm.instance_id = Some(vm.unique_instance_id(tx.state).into());
-    }
-    tx.state.check_user_quota(&vm.owner, vm.usage())?;
-    Ok(vm)
-}
 
 pub(crate) fn vm_verb(
     tx: &mut Transaction<'_>,
@@ -257,8 +214,8 @@ fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransiti
         return VmTransition::Unchanged;
     }
     vm.abandon_operations("its disk is missing");
-    let event = vm.refuse_start(&format!("{reason}; {}", search::remedy(vm)));
-    search::mark_missing(vm, false, tx.moment());
+    let event = vm.refuse_start(&format!("{reason}; {}", vm.missing_disk_remedy()));
+    vm.mark_missing(false, tx.moment());
     VmTransition::Changed(event)
 }
 

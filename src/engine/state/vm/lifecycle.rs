@@ -6,7 +6,6 @@ use crate::machine::transaction::Transaction;
 use crate::operation::{self, migration};
 use crate::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
-use crate::volume::search;
 use crate::{
     ActualState, Contents, EventKind, HealthState, Node, NodeId, ObjectKind, OperationKind, Reply, Vm, VmSpec,
 };
@@ -62,7 +61,7 @@ pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }
-    operation::apply::track(tx, vm);
+    operation::track::track(tx, vm);
 }
 
 fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
@@ -86,7 +85,7 @@ fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
 fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
     vm.reset_failures_if_stable(tx.cx.now);
     if vm.volume.is_missing() {
-        search::repeat(&mut vm, tx.cx.seq);
+        vm.repeat_search(tx.cx.seq);
         vm.generation = vm.generation.max(1);
         let event = vm.enter_waiting("the nodes are looking for its disk");
         store_vm(tx, vm, event);

@@ -33,6 +33,7 @@ pub(super) mod apply;
 mod boot;
 mod cloud_init;
 pub mod constraints;
+pub(super) mod create;
 mod health;
 pub mod health_check;
 mod identity;
@@ -54,10 +55,9 @@ pub use run::{Retries, Run};
 
 use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::{
-    Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, OperationKind, Subject, VmId, VmSpec, Volume,
+    Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, OperationKind, Subject, VmId, VmOperations,
+    VmSpec, Volume,
 };
-use crate::format::stored_vm::StoredVm;
-use crate::operation::VmOperations;
 use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
@@ -114,7 +114,7 @@ words!(
 
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredVm", into = "StoredVm")]
+#[serde(from = "crate::format::stored_vm::StoredVm", into = "crate::format::stored_vm::StoredVm")]
 pub struct Vm {
     pub id: VmId,
     /// Unique among VMs.

@@ -5,7 +5,6 @@ use crate::event::truncate_message;
 use crate::format::frozen_messages;
 use crate::machine::transaction::Moment;
 use crate::operation::write::UNREPORTED;
-use crate::volume::search::{mark_missing, remedy};
 use crate::{ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, RestartPolicy, Vm};
 use blixard_util::mutants::{Mutant, injected};
 
@@ -84,8 +83,8 @@ impl Vm {
         let cause = format!("its disk was on node '{node_name}', which is permanently gone");
         self.abandon_operations(&cause);
         let advice = if at.has_volumes && self.actual != ActualState::Deleting {
-            mark_missing(self, false, at);
-            remedy(self)
+            self.mark_missing(false, at);
+            self.missing_disk_remedy()
         } else {
             self.volume.id = DiskId { since: at.seq, copy: 0 };
             self.forget_snapshots(&cause);

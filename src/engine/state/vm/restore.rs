@@ -4,7 +4,6 @@ use super::ERROR_BYTES_MAX;
 use super::table::VmCounts;
 use crate::event::truncate_message;
 use crate::machine::transaction::Moment;
-use crate::volume::search::{mark_missing, remedy};
 use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, Vms};
 use blixard_ipam::Ipam;
 use imbl::{OrdMap, OrdSet};
@@ -32,7 +31,7 @@ impl Vms {
             // Even a disk that did not exist may have been created after the backup.
             if !vm.is_diskless() {
                 let may_be_blank = old_node.is_none() && vm.error.is_none();
-                mark_missing(&mut vm, may_be_blank, at);
+                vm.mark_missing(may_be_blank, at);
             }
             if old_node.is_some() || would_autostart(&vm) {
                 let event = detach_from_old_node(&mut vm, old_node.map(|node| node.name.as_str()));
@@ -55,7 +54,11 @@ fn detach_from_old_node(vm: &mut Vm, old_node: Option<&str>) -> EventKind {
     let autostart = would_autostart(vm);
     let location =
         old_node.map_or("it was waiting for capacity".to_owned(), |old_node| format!("it was on node '{old_node}'"));
-    let disk = if vm.volume.is_lost() { format!("; its disk is missing: {}", remedy(vm)) } else { String::new() };
+    let disk = if vm.volume.is_lost() {
+        format!("; its disk is missing: {}", vm.missing_disk_remedy())
+    } else {
+        String::new()
+    };
     let advice =
         if autostart { ": make sure that it is not running in the old cluster, then start or delete it" } else { "" };
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");

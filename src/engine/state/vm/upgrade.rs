@@ -2,7 +2,6 @@
 
 use super::lifecycle::track;
 use crate::machine::transaction::Transaction;
-use crate::volume::search::mark_missing;
 use crate::{Contents, DiskWriteStatus, OperationKind, Vm};
 
 pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
@@ -19,7 +18,7 @@ pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
             // A restore or the loss of its node has left an error. Otherwise the disk was just added.
             let may_be_blank = vm.error.is_none();
             vm.abandon_operations("its disk is missing");
-            mark_missing(&mut vm, may_be_blank, tx.moment());
+            vm.mark_missing(may_be_blank, tx.moment());
         } else if vm.volume.id.since == 0
             && vm.operations.disk_write().is_some_and(|write| write.status == DiskWriteStatus::Done)
         {

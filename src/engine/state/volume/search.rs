@@ -50,39 +50,10 @@ impl Search {
     }
 }
 
-/// What a user can do about a missing volume.
-pub(crate) fn remedy(vm: &Vm) -> String {
-    let copy = match vm.has_local_disk() {
-        true => format!("copy vms/{} into a node's data directory", vm.id),
-        false => "mount its shared storage".to_owned(),
-    };
-    format!("{copy} and start the vm, use 'blixard restore-vm', or write 'blank-disk' to its ctl for an empty disk")
-}
-
-/// Records that no node is known to have the volume of a VM that has no process and no operation.
-pub(crate) fn mark_missing(vm: &mut Vm, may_be_blank: bool, at: Moment) {
-    vm.node = None;
-    let volume = &mut vm.volume;
-    let (wanted, may_be_blank) = match volume.search() {
-        Some(search) => (search.wanted, search.may_be_blank),
-        None => (volume.found_as.take().unwrap_or(volume.id), may_be_blank || volume.contents == Contents::Blank),
-    };
-    let search = Search { round: at.seq, wanted, may_be_blank, answered: Vec::new(), newest: None };
-    volume.contents = Contents::Missing(Arc::new(search));
-    volume.id = volume.id.successor(at.now);
-}
-
 fn search_of(vm: &mut Vm) -> Option<&mut Search> {
     match &mut vm.volume.contents {
         Contents::Missing(search) => Some(Arc::make_mut(search)),
         Contents::Unconfirmed | Contents::Blank | Contents::Present => None,
-    }
-}
-
-/// Asks all nodes again.
-pub(crate) fn repeat(vm: &mut Vm, seq: u64) {
-    if let Some(search) = search_of(vm) {
-        *search = Search { round: seq, answered: Vec::new(), newest: None, ..*search };
     }
 }
 
@@ -135,12 +106,12 @@ fn conclude(tx: &mut Transaction<'_>, mut vm: Vm) {
         }
         _ if vm.actual != ActualState::Waiting => return,
         None if search.may_be_blank => make_blank(&mut vm),
-        None => vm.refuse_start(&format!("its disk is missing: {}; {}", not_found(tx.state), remedy(&vm))),
+        None => vm.refuse_start(&format!("its disk is missing: {}; {}", not_found(tx.state), vm.missing_disk_remedy())),
         Some((node, _)) => vm.refuse_start(&format!(
             "its disk is missing: node '{}' has only an older copy; remove vms/{}/disk.of there to accept it, or {}",
             node.name,
             vm.id,
-            remedy(&vm)
+            vm.missing_disk_remedy()
         )),
     };
     store_vm(tx, vm, event);
@@ -171,6 +142,35 @@ fn adopt(vm: &mut Vm, node: NodeId, found: &FoundVolume, at: Moment) {
 }
 
 impl Vm {
+    /// What a user can do about a missing volume.
+    pub(crate) fn missing_disk_remedy(&self) -> String {
+        let copy = match self.has_local_disk() {
+            true => format!("copy vms/{} into a node's data directory", self.id),
+            false => "mount its shared storage".to_owned(),
+        };
+        format!("{copy} and start the vm, use 'blixard restore-vm', or write 'blank-disk' to its ctl for an empty disk")
+    }
+
+    /// Records that no node is known to have the volume of a VM that has no process and no operation.
+    pub(crate) fn mark_missing(&mut self, may_be_blank: bool, at: Moment) {
+        self.node = None;
+        let volume = &mut self.volume;
+        let (wanted, may_be_blank) = match volume.search() {
+            Some(search) => (search.wanted, search.may_be_blank),
+            None => (volume.found_as.take().unwrap_or(volume.id), may_be_blank || volume.contents == Contents::Blank),
+        };
+        let search = Search { round: at.seq, wanted, may_be_blank, answered: Vec::new(), newest: None };
+        volume.contents = Contents::Missing(Arc::new(search));
+        volume.id = volume.id.successor(at.now);
+    }
+
+    /// Asks all nodes again.
+    pub(crate) fn repeat_search(&mut self, seq: u64) {
+        if let Some(search) = search_of(self) {
+            *search = Search { round: seq, answered: Vec::new(), newest: None, ..*search };
+        }
+    }
+
     /// Clears the error. A VM that should run stays `failed`, because only a user knows that starting it is safe.
     pub(crate) fn volume_is_back(&mut self, how: &str) {
         let advice = format!("its disk was {how}: make sure that it is not running in another cluster, then start it");

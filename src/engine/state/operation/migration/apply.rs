@@ -2,7 +2,7 @@
 
 use crate::machine::transaction::Transaction;
 use crate::operation::admit;
-use crate::operation::apply::check_cancellable;
+use crate::operation::admit::check_cancellable;
 use crate::scheduler::vm_placement::place_migration;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::store_vm;

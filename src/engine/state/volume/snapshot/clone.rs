@@ -3,7 +3,7 @@
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
-use crate::vm::apply::admit_vm;
+use crate::vm::create::admit_vm;
 use crate::vm::lifecycle::store_vm;
 use crate::{
     AccessTarget, Constraints, DiskJob, EventKind, NodeId, OperationKind, Permission, Reply, SnapshotId, State, Vm,
