@@ -5,6 +5,7 @@ use blixard_engine_adapters::process::ProcessAdapter;
 use blixard_engine_adapters::{Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
 use blixard_engine_host::{HostClock, HostParts};
 use blixard_engine_hypervisor::{Hypervisor, Qemu, Simulated};
+use blixard_engine_volumes::{DirDriver, MemoryDriver, VolumeDriver};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ pub const QEMU: &str = "qemu-system-x86_64";
 pub(super) struct HostDrivers {
     pub(super) hypervisor: Arc<dyn Hypervisor>,
     pub(super) host: HostParts,
+    pub(super) volume_driver: Arc<dyn VolumeDriver>,
     /// The available job adapters.
     pub(super) adapters: Vec<Arc<dyn Adapter>>,
     /// The reasons that other adapters are unavailable.
@@ -49,7 +51,14 @@ impl HostDrivers {
                 }
                 let host = HostParts::detect(&tag, &config.dns_upstream).await;
                 let guest_uids = host.guest_uids();
-                HostDrivers { hypervisor, host, adapters, adapters_missing, guest_uids }
+                HostDrivers {
+                    hypervisor,
+                    host,
+                    volume_driver: Arc::new(DirDriver),
+                    adapters,
+                    adapters_missing,
+                    guest_uids,
+                }
             }
             blixard_config::Hypervisor::Simulated => {
                 blixard_util::warn!("the hypervisor is simulated: VMs have no guests, and no job's command is run");
@@ -60,6 +69,7 @@ impl HostDrivers {
                 HostDrivers {
                     hypervisor,
                     host,
+                    volume_driver: Arc::new(MemoryDriver::Saved),
                     adapters: vec![Arc::new(jobs)],
                     adapters_missing: Vec::new(),
                     guest_uids: Some(0..0),

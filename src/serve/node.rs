@@ -122,7 +122,7 @@ impl NodeRuntime<'_> {
             release: env!("CARGO_PKG_VERSION").to_owned(),
         };
         engine.submit(Principal::Agent, vec![reach]).await.map_err(AgentError::Refused)?;
-        let HostDrivers { hypervisor, host, adapters, adapters_missing, guest_uids } =
+        let HostDrivers { hypervisor, host, volume_driver, adapters, adapters_missing, guest_uids } =
             HostDrivers::detect(config, data_dir).await;
         let (identity, members) = (peer_service.identity.clone(), engine.clone());
         let invite = move || {
@@ -157,6 +157,7 @@ impl NodeRuntime<'_> {
             open_remote_disk: disk_fetch::disk_reader(engine, ca::node_identity(data_dir)),
             connect_for_migration: peer_service.migration_connector(engine),
             shared_dir: config.shared_dir.clone(),
+            volume_driver,
             input_store: Some(inputs.clone()),
             key_store: Some(keys.clone()),
             adapters,

@@ -3,24 +3,26 @@
 
 use crate::operator::id_of;
 use crate::world::World;
-use async_trait::async_trait;
 use blixard::engine::agent::OpenRemoteDisk;
-use blixard::engine::host::disks::DiskChunks;
-use blixard::engine::host::{Disks, HostError};
 use blixard::engine::hypervisor::LaunchSpec;
 use blixard::engine::state::{Vm, VmId};
+use blixard::engine::volumes::MemoryDriver;
+use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::text::{Code, Refusal};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The name of the directory that all hosts share.
 pub const SHARED_DIR: &str = "shared";
+/// The block that holds the serial number of the last write.
+const SERIAL_BLOCK: u64 = 0;
+/// How long each step of a disk job takes.
+const STEP_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Storage {
@@ -66,9 +68,9 @@ impl DiskKey {
 /// The disks of all hosts.
 #[derive(Default)]
 pub struct DiskModel {
-    /// The serial number of the last write to each copy, or 0 if none. Every start of a VM counts as a write.
-    last_write: BTreeMap<DiskKey, u64>,
-    /// The same for the authoritative disk, by VM and `DiskId::since`.
+    storages: BTreeMap<Storage, MemoryStorage>,
+    /// The serial number of the last write to the authoritative disk, by VM and `DiskId::since`. Every start of a VM
+    /// counts as a write.
     newest: BTreeMap<(u64, u64), u64>,
     writes: u64,
     /// The number of disks copied to another host.
@@ -76,27 +78,45 @@ pub struct DiskModel {
 }
 
 impl DiskModel {
-    pub fn keys(&self) -> impl Iterator<Item = DiskKey> {
-        self.last_write.keys().copied()
+    pub fn storage(&mut self, storage: Storage) -> MemoryStorage {
+        self.storages.entry(storage).or_default().clone()
     }
 
+    pub fn driver(&mut self, host: usize) -> MemoryDriver {
+        let local = self.storage(Storage::Host(host));
+        MemoryDriver::Resident { local, shared: self.storage(Storage::Shared), delay: STEP_DELAY }
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = DiskKey> {
+        let storages = self.storages.iter();
+        storages.flat_map(|(&storage, held)| held.vms().into_iter().map(move |vm| DiskKey { storage, vm: vm.0 }))
+    }
+
+    /// The serial number of the last write to a copy, or 0 if there was none.
     pub fn read(&self, key: DiskKey) -> Option<u64> {
-        self.last_write.get(&key).copied()
+        let blocks = self.storages.get(&key.storage)?.get(VmId(key.vm))?.view(None).ok()?;
+        Some(blocks.get(&SERIAL_BLOCK).copied().unwrap_or_default())
+    }
+
+    /// Returns the previous contents. The new ones are lost if the copy does not exist.
+    fn replace(&mut self, key: DiskKey, contents: u64) -> Option<u64> {
+        let previous = self.read(key);
+        self.storage(key.storage).write(VmId(key.vm), SERIAL_BLOCK, contents).ok().and(previous)
     }
 
     /// Records a write by a running guest, and returns its serial number.
     pub fn write(&mut self, key: DiskKey) -> u64 {
         self.writes += 1;
-        let previous = self.last_write.insert(key, self.writes);
+        let previous = self.replace(key, self.writes);
         if let Some(newest) = self.newest.values_mut().find(|newest| Some(**newest) == previous) {
             *newest = self.writes;
         }
         self.writes
     }
 
-    /// Stores the contents that a migration has sent. They are lost if the file does not exist.
+    /// Stores the contents that a migration has sent.
     pub fn mirror(&mut self, key: DiskKey, contents: u64) {
-        self.last_write.entry(key).and_modify(|last| *last = contents);
+        self.replace(key, contents);
     }
 
     /// Whether the authoritative copy has the VM's last write.
@@ -109,7 +129,7 @@ impl DiskModel {
     pub fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
         let Some(path) = &machine.disk else { return };
         self.writes += 1;
-        let found = self.last_write.insert(DiskKey::at(host, path), self.writes);
+        let found = self.replace(DiskKey::at(host, path), self.writes);
         let reference = world.reference();
         let Some(vm) = reference.state.vms.get(VmId(machine.vm)) else { return };
         if vm.disk_node() != Some(id_of(host)) {
@@ -124,42 +144,6 @@ impl DiskModel {
                 "vm {vm} starts on node {node} with disk contents {found:?}, but last wrote {newest:?}"
             ));
         }
-    }
-}
-
-/// The disks of one host.
-pub struct HostDisks {
-    pub world: Arc<World>,
-    pub host: usize,
-}
-
-#[async_trait]
-impl Disks for HostDisks {
-    async fn create(&self, path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        self.world.disks().last_write.entry(DiskKey::at(self.host, path)).or_default();
-        Ok(())
-    }
-
-    async fn receive(&self, path: &Path, chunks: DiskChunks, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
-        let chunks: Vec<Bytes> = chunks.try_collect().await?;
-        let Some(number) = chunks.first().and_then(|chunk| chunk.as_ref().try_into().ok()) else { return Ok(false) };
-        let mut disks = self.world.disks();
-        disks.last_write.insert(DiskKey::at(self.host, path), u64::from_le_bytes(number));
-        disks.moved += 1;
-        Ok(true)
-    }
-
-    fn open(&self, _path: &Path) -> Result<Option<Box<dyn Read + Send>>, HostError> {
-        Ok(None)
-    }
-
-    fn exists(&self, path: &Path) -> Result<bool, HostError> {
-        Ok(self.world.disks().last_write.contains_key(&DiskKey::at(self.host, path)))
-    }
-
-    async fn remove(&self, path: &Path) -> Result<(), HostError> {
-        self.world.disks().last_write.remove(&DiskKey::at(self.host, path));
-        Ok(())
     }
 }
 
@@ -179,6 +163,7 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
             if fails || !is_up {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
+            let mut volume = world.disks().storage(Storage::Host(host)).get(vm);
             if world.vms().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
                 let wanted = world.reference().state.vms.get(vm).and_then(|vm| vm.operations.disk_move());
                 if wanted.is_some_and(|disk| disk.from == node) {
@@ -186,10 +171,10 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
                 }
                 // The requester has not yet seen that the move was rolled back. Return a value that no VM has written,
                 // so that starting from it is a violation.
-                return Ok(Some(Bytes::copy_from_slice(&u64::MAX.to_le_bytes())));
+                volume.get_or_insert_default().write(SERIAL_BLOCK, u64::MAX);
             }
-            let contents = world.disks().read(DiskKey { storage: Storage::Host(host), vm: vm.0 });
-            Ok(contents.map(|number| Bytes::copy_from_slice(&number.to_le_bytes())))
+            world.disks().moved += u64::from(volume.is_some());
+            Ok(volume.map(|volume| Bytes::from(volume.encode())))
         };
         stream::once(read).filter_map(|read| std::future::ready(read.transpose())).boxed()
     })

@@ -3,7 +3,7 @@
 
 use crate::adapter::FaultyAdapter;
 use crate::clients::SimClient;
-use crate::disks::{self, HostDisks};
+use crate::disks;
 use crate::eviction::start_archive;
 use crate::hypervisor::SimHypervisor;
 use crate::job_client::JobClient;
@@ -392,7 +392,9 @@ async fn serve(
     engine.submit(Principal::Agent, vec![reach]).await.map_err(|refusal| refusal.to_string())?;
     let machines = SimHypervisor { world: world.clone(), host: index };
     let has_shared_storage = world.config.migration.is_some_and(|config| config.has_shared_storage);
+    let volume_driver = Arc::new(world.disks().driver(index));
     let options = AgentOptions {
+        volume_driver,
         node,
         data_dir: dir.to_owned(),
         images_dir: dir.parent().map(|parent| parent.join("images")).unwrap_or_default(),
@@ -422,8 +424,7 @@ async fn serve(
         adapters_missing: Vec::new(),
     };
     let clock = Arc::new(SimClock { world: world.clone(), host: index });
-    let disks = Arc::new(HostDisks { world: world.clone(), host: index });
-    let host = HostParts { clock, disks, ..HostParts::none(Arc::new(machines.clone())) };
+    let host = HostParts { clock, ..HostParts::none(Arc::new(machines.clone())) };
     let agent = Agent::start(engine.clone(), Arc::new(machines), host, supervisor.clone(), options)
         .await
         .map_err(|error| error.to_string())?;

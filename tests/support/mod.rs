@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "each executable uses a part")]
 
 pub mod boot_counter;
+pub mod failpoint;
 pub mod images;
 pub mod leftovers;
 pub mod namespace;

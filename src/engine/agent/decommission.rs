@@ -1,16 +1,16 @@
 //! Decommissioning of a node that was removed from its cluster. Its VMs and jobs are killed, because they may already
 //! have restarted elsewhere with the same addresses.
 
+use super::AgentError;
 use super::jobs;
-use super::vm::disk::set_aside;
 use super::vm::record::VmRecords;
 use super::vm::resources::{Leftovers, Resource};
 use super::vm::teardown::kill_orphans;
-use super::{AgentError, disk_markers_dir};
 use blixard_engine_adapters::Adapter;
 use blixard_engine_host::HostParts;
 use blixard_engine_host::files::ignore_missing;
 use blixard_engine_hypervisor::Hypervisor;
+use blixard_engine_volumes::{markers_dir, set_directory_aside};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -46,6 +46,9 @@ pub async fn decommission(
     }
     // A VM with the same number in another cluster must not find this data. Move each directory separately, because
     // their parent may be a mount point.
-    records.vms().and_then(|vms| vms.into_iter().try_for_each(|vm| set_aside(&records, vm).map(drop))).map_err(io)?;
-    ignore_missing(std::fs::remove_dir_all(disk_markers_dir(data_dir))).map_err(io)
+    records
+        .vms()
+        .and_then(|vms| vms.into_iter().try_for_each(|vm| set_directory_aside(&records.vm_dir(vm))))
+        .map_err(io)?;
+    ignore_missing(std::fs::remove_dir_all(markers_dir(data_dir))).map_err(io)
 }

@@ -3,6 +3,8 @@
 //! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
 //!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
 //!   The actors of one VM on two nodes carry out its live migration.
+//! - Volumes: decides which copy of a disk is a VM's own, and answers the searches for missing ones.
+//! - Operations: snapshots, clones, writes, transfers and backups of those volumes.
 //! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Inputs: stores, copies and removes job input that is too large for the state.
@@ -38,6 +40,7 @@ pub mod lease;
 mod local;
 mod metrics;
 mod network;
+mod operations;
 mod options;
 mod platform;
 mod report;
@@ -47,6 +50,7 @@ mod snapshot_timer;
 mod stats;
 mod usage;
 mod vm;
+mod volumes;
 
 use blixard_util::supervisor::Supervisor;
 pub use copy_detection::check_origin;
@@ -57,10 +61,10 @@ pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
 pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
+pub use operations::transfer::OpenRemoteDisk;
 pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
 pub use retention::prune_history;
 pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
-pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};
 pub use vm::seed::find_guest_agent;
 
@@ -68,7 +72,6 @@ use blixard_engine::Engine;
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{Capabilities, Hypervisor};
 use blixard_engine_state::node::NO_HYPERVISOR;
-use blixard_engine_state::rules::RULES_MIGRATION;
 use blixard_engine_state::{Command, Principal, State, VmId};
 use blixard_text::{Refusal, hex};
 use blixard_util::supervisor::WeakSupervisor;
@@ -77,17 +80,18 @@ use instances::Instances;
 use jobs::JobRunner;
 use lease::clock_offset::ClockOffset;
 use lease::renew::LeaseHolder;
+use operations::write_disk::DiskWrites;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
-use vm::disk::SharedStorage;
+use tokio::sync::watch;
 use vm::reconciler::ActorSlot;
 use vm::record::VmRecords;
 use vm::seed::GuestAgent;
+use volumes::Volumes;
 
 /// The delay before a failed host operation is retried. The host gives no notification when a busy resource is freed.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -97,11 +101,6 @@ pub fn device_tag(data_dir: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
     let hash = hex(Sha256::digest(data_dir.as_os_str().as_bytes()));
     hash.chars().take(5).collect()
-}
-
-/// The directory of markers that record which VMs' disks have been created.
-fn disk_markers_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("disks")
 }
 
 fn host_cpus() -> u32 {
@@ -124,7 +123,7 @@ struct AgentShared {
     image_faults: Mutex<Vec<String>>,
     guest_agent: GuestAgent,
     records: VmRecords,
-    leftovers: Leftovers,
+    leftovers: Arc<Leftovers>,
     lease: Arc<LeaseHolder>,
     clock_offset: watch::Receiver<Option<ClockOffset>>,
     supervisor: WeakSupervisor,
@@ -134,14 +133,11 @@ struct AgentShared {
     /// The VMs that have, or had, an actor.
     actors: Mutex<HashMap<VmId, ActorSlot>>,
     actors_created: AtomicU64,
-    /// Limits the number of concurrent disk readers.
-    disk_read_slots: Arc<Semaphore>,
-    disk_writes: vm::disk::WriteLocks,
-    layer_locks: vm::disk::layers::LayerLocks,
+    volumes: Arc<Volumes>,
+    disk_writes: DiskWrites,
     instances: Instances,
     usage: usage::UsageHistory,
     migrations: vm::migration::Migrations,
-    shared_storage: Option<SharedStorage>,
 }
 
 /// The pools that may have a bridge of their own.
@@ -180,14 +176,13 @@ impl Agent {
         let lease = lease::start(&engine, &host, &supervisor, &options)?;
         let clock_offset = lease::start_clock_offset(&engine, &lease, &supervisor)?;
         let records = VmRecords::open(&options.data_dir).map_err(io(&options.data_dir.join("vms")))?;
-        let leftovers = Leftovers::open(&options.data_dir).map_err(io(&options.data_dir.join("leftovers")))?;
+        let leftovers =
+            Leftovers::open(&options.data_dir).map(Arc::new).map_err(io(&options.data_dir.join("leftovers")))?;
         let host_boot = host.processes.boot_id()?;
         let capabilities = hypervisor.probe(host.guest_ids(0)).await;
         let images = KernelImages::new(&options.images_dir);
-        let shared_storage = match &options.shared_dir {
-            Some(dir) => Some(SharedStorage::open(dir, &engine.state(), options.node).await.map_err(io(dir))?),
-            None => None,
-        };
+        let volumes = Volumes::open(&engine, &options, &host, leftovers.clone(), lease.clone()).await;
+        let volumes = Arc::new(volumes.map_err(io(options.shared_dir.as_ref().unwrap_or(&options.data_dir)))?);
         let up = Command::NodeUp {
             host_boot,
             hypervisor: if capabilities.can_run_guests() { hypervisor.name() } else { NO_HYPERVISOR }.to_owned(),
@@ -199,8 +194,8 @@ impl Agent {
         };
         // Register images before `NodeUp` restarts this node's VMs, which need them.
         let image_faults = scan_images(&engine, &images, &options).await;
-        let is_upgraded = engine.state().rules() >= RULES_MIGRATION;
-        let platform = is_upgraded.then(|| platform::command(&capabilities, shared_storage.as_ref()));
+        let rules = engine.state().rules();
+        let platform = platform::command(&capabilities, &volumes, rules).await;
         engine
             .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
             .await
@@ -224,22 +219,18 @@ impl Agent {
             jobs,
             actors: Mutex::default(),
             actors_created: AtomicU64::new(0),
-            disk_read_slots: Arc::new(Semaphore::new(vm::disk::DISK_READERS_MAX)),
-            disk_writes: vm::disk::WriteLocks::default(),
-            layer_locks: vm::disk::layers::LayerLocks::default(),
+            disk_writes: DiskWrites::new(volumes.clone(), supervisor.downgrade()),
+            volumes,
             instances: Instances::default(),
             usage: usage::UsageHistory::default(),
             migrations: vm::migration::Migrations::default(),
-            shared_storage,
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
         vm::reconciler::clean_up_orphans(&agent.0).await?;
-        vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.root()))?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
-        if !is_upgraded {
-            platform::report_after_upgrade(&agent.0, &supervisor).map_err(AgentError::Task)?;
-        }
+        volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
+        platform::report_after_upgrade(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
     }
 

@@ -2,11 +2,12 @@
 
 use super::inputs::InputStore;
 use super::lease::expiry::LeaseOptions;
+use super::operations::transfer::OpenRemoteDisk;
 use super::secrets::KeyStore;
-use super::vm::disk::OpenRemoteDisk;
 use blixard_engine_adapters::Adapter;
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::NodeId;
+use blixard_engine_volumes::VolumeDriver;
 use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ pub struct AgentOptions {
     pub images_dir: PathBuf,
     /// The directory for disks that all nodes share.
     pub shared_dir: Option<PathBuf>,
+    pub volume_driver: Arc<dyn VolumeDriver>,
     /// The places of the `blixard-guest` executable for cloud-init seeds. The first that exists is used.
     pub guest_agent: Vec<PathBuf>,
     /// Total memory available to guests. `None` uses the amount that the hypervisor detects.

@@ -1,47 +1,66 @@
-//! Reports this node's platform, which the log accepts only once the cluster has the rules for live migration.
+//! Reports this node's platform. The log accepts each part of it only once the cluster has the rules for that part.
 
 use super::AgentShared;
-use super::vm::disk::SharedStorage;
 use super::vm::reconciler::wake_all;
+use super::volumes::Volumes;
 use blixard_engine_hypervisor::Capabilities;
-use blixard_engine_state::rules::RULES_MIGRATION;
+use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{Command, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-pub(super) fn command(capabilities: &Capabilities, shared_storage: Option<&SharedStorage>) -> Command {
-    Command::NodePlatform(Platform {
+/// The report that these rules accept, if any.
+pub(super) async fn command(capabilities: &Capabilities, volumes: &Volumes, rules: u8) -> Option<Command> {
+    let platform = Platform {
         accelerator: capabilities.accelerator.clone(),
         machine_types: capabilities.machine_types.clone(),
         cpu_models: capabilities.cpu_models.clone(),
-        shared_storage: shared_storage.map(SharedStorage::id),
-        shared_bytes: None,
-    })
+        shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
+        shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
+    };
+    (rules >= RULES_MIGRATION).then_some(Command::NodePlatform(platform))
 }
 
-/// Starts a task that reports the platform at the end of a rolling upgrade.
-pub(super) fn report_after_upgrade(shared: &Arc<AgentShared>, supervisor: &Supervisor) -> Result<(), String> {
+/// Storage that is not available keeps its last known size.
+async fn shared_bytes(volumes: &Volumes) -> Option<u64> {
+    let measured = volumes.shared_storage.as_ref()?.size_bytes().await;
+    measured.ok().filter(|bytes| *bytes > 0).or(volumes.engine.state().nodes.get(volumes.node)?.platform.shared_bytes)
+}
+
+/// Starts a task that reports the platform at the end of a rolling upgrade from these rules.
+pub(super) fn report_after_upgrade(
+    shared: &Arc<AgentShared>,
+    supervisor: &Supervisor,
+    rules: u8,
+) -> Result<(), String> {
+    if rules >= RULES_VOLUMES {
+        return Ok(());
+    }
     let weak = Arc::downgrade(shared);
     supervisor.start("platform", RestartPolicy::ACTOR, move |stop: CancellationToken| {
         let shared = weak.upgrade();
         async move {
             let Some(shared) = shared else { return Ok(()) };
-            stop.run_until_cancelled(run(&shared)).await.unwrap_or(Ok(()))
+            stop.run_until_cancelled(run(&shared, rules)).await.unwrap_or(Ok(()))
         }
     })
 }
 
-async fn run(shared: &AgentShared) -> Result<(), String> {
+async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
     let mut changes = shared.engine.coalesced_changes();
-    changes.mark_seen();
-    while shared.engine.state().rules() < RULES_MIGRATION {
-        changes.changed().await?;
+    while rules < RULES_VOLUMES {
         changes.mark_seen();
+        if shared.engine.state().rules() == rules {
+            changes.changed().await?;
+            continue;
+        }
+        rules = shared.engine.state().rules();
+        if let Some(report) = command(&shared.capabilities, &shared.volumes, rules).await {
+            shared.report(report).await.map_err(|refusal| refusal.message)?;
+            // The actors have held back the hardware of their VMs too.
+            wake_all(shared);
+        }
     }
-    let report = command(&shared.capabilities, shared.shared_storage.as_ref());
-    shared.report(report).await.map_err(|refusal| refusal.message)?;
-    // The actors have held back the hardware of their VMs too.
-    wake_all(shared);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The host abstraction: processes, cgroups, networking, disks and the clock. Each is behind a trait, so that tests can
+//! The host abstraction: processes, cgroups, networking and the clock. Each is behind a trait, so that tests can
 //! inject failures.
 //!
 //! Every operation is idempotent: creating something that exists, or removing something that does not, is not an error.
@@ -8,7 +8,6 @@
 pub mod cgroups;
 pub mod clock;
 pub mod command;
-pub mod disks;
 pub mod fence;
 pub mod fence_deadline;
 pub mod files;
@@ -24,7 +23,6 @@ pub mod stats;
 
 pub use cgroups::{CgroupLimits, CgroupTree, Cgroups, HostCgroups, NoCgroups};
 pub use clock::{BootClock, HostClock};
-pub use disks::{Disks, NoDisks, QemuImg};
 pub use fence_deadline::DeadlineDir;
 pub use net::{Bridges, Net, Network, ServiceMode, UserNet};
 pub use process::{HostProcesses, Processes};
@@ -54,8 +52,6 @@ pub struct HostParts {
     pub net: Arc<dyn Net>,
     /// How guests get DHCP, DNS, NAT and published ports.
     pub services: ServiceMode,
-    /// Data disks.
-    pub disks: Arc<dyn Disks>,
     /// The clock that leases are measured on.
     pub clock: Arc<dyn BootClock>,
     /// Where the fence deadline file is kept.
@@ -88,7 +84,6 @@ impl HostParts {
     pub async fn detect(tag: &str, dns_upstream: &[SocketAddr]) -> HostParts {
         let mut host = HostParts {
             services: ServiceMode::UserMode,
-            disks: Arc::new(QemuImg),
             deadlines: DeadlineDir::of_host(),
             ..HostParts::none(Arc::new(HostProcesses))
         };
@@ -115,14 +110,12 @@ impl HostParts {
 
     /// A host with no real resources, for simulated VMs and their simulated processes.
     pub fn none(processes: Arc<dyn Processes>) -> HostParts {
-        let (cgroups, net, disks) = (Arc::new(NoCgroups), Arc::new(UserNet), Arc::new(NoDisks));
         let (clock, deadlines, services) = (Arc::new(HostClock), DeadlineDir::Data, ServiceMode::Off);
         HostParts {
             processes,
-            cgroups,
-            net,
+            cgroups: Arc::new(NoCgroups),
+            net: Arc::new(UserNet),
             services,
-            disks,
             clock,
             deadlines,
             guest_uid_base: None,

@@ -81,8 +81,18 @@ pub struct Sandboxed {
 impl Sandbox<'_> {
     /// Runs a program to completion and returns its standard output. Fails if the program fails or times out.
     pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, SandboxError> {
+        self.run_writing(None, program, arguments).await
+    }
+
+    /// Like [`Sandbox::run`], and the program can also write the input with this name.
+    pub async fn run_writing(
+        &self,
+        input: Option<&str>,
+        program: &str,
+        arguments: &[&str],
+    ) -> Result<Vec<u8>, SandboxError> {
         let run = async {
-            let (process, stdout) = self.spawn(program, arguments).await?;
+            let (process, stdout) = start(self.command(input), program, arguments, Stdio::null()).await?;
             let (output, ended) = tokio::join!(read_prefix(Some(stdout), OUTPUT_BYTES_MAX), process.wait());
             ended.map(|()| output)
         };
@@ -107,28 +117,24 @@ impl Sandbox<'_> {
         Ok((process, stdin, stdout))
     }
 
-    async fn spawn_with(
+    /// Like [`Sandbox::spawn`], with this standard input.
+    pub async fn spawn_with(
         &self,
         program: &str,
         arguments: &[&str],
         stdin: Stdio,
     ) -> Result<(Sandboxed, ChildStdout), SandboxError> {
-        let mut command = self.command();
-        command.arg(program).args(arguments).stdin(stdin);
-        let failed = |error| SandboxError::Io { program: program.to_owned(), error };
-        let (mut child, parent) = parent_thread::spawn(command).await.map_err(failed)?;
-        let stdout = child.stdout.take().ok_or_else(|| failed(io::Error::other("it has no standard output")))?;
-        Ok((Sandboxed { program: program.to_owned(), child, _parent: parent }, stdout))
+        start(self.command(None), program, arguments, stdin).await
     }
 
-    fn command(&self) -> Command {
+    fn command(&self, writable_input: Option<&str>) -> Command {
         let mut command = Command::new("setpriv");
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("MALLOC_ARENA_MAX", "2");
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
         command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER_SCRIPT, "sandbox"]);
         for (name, path) in self.inputs {
-            command.args(["ro", name]).arg(path);
+            command.args([if writable_input == Some(name) { "rw" } else { "ro" }, name]).arg(path);
         }
         if let Some((path, _)) = self.output {
             command.args(["rw", "output"]).arg(path);
@@ -145,6 +151,19 @@ impl Sandbox<'_> {
         command.arg("--");
         command
     }
+}
+
+async fn start(
+    mut command: Command,
+    program: &str,
+    arguments: &[&str],
+    stdin: Stdio,
+) -> Result<(Sandboxed, ChildStdout), SandboxError> {
+    command.arg(program).args(arguments).stdin(stdin);
+    let failed = |error| SandboxError::Io { program: program.to_owned(), error };
+    let (mut child, parent) = parent_thread::spawn(command).await.map_err(failed)?;
+    let stdout = child.stdout.take().ok_or_else(|| failed(io::Error::other("it has no standard output")))?;
+    Ok((Sandboxed { program: program.to_owned(), child, _parent: parent }, stdout))
 }
 
 impl Sandboxed {

@@ -5,11 +5,13 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod block;
 mod boot;
 mod migration;
 pub mod qemu;
 pub mod simulated;
 
+pub use block::{BlockControl, BlockSource, LayerMerge, MergeDirection};
 pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
 pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
 pub use qemu::Qemu;
@@ -276,19 +278,6 @@ pub struct DiskStats {
     pub errors: u64,
 }
 
-/// A frozen layer of the writable disk, to be copied into the layer above it and dropped from the chain.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LayerMerge {
-    /// Its position among the frozen layers, from the oldest.
-    pub index: usize,
-    /// The number of frozen layers before the merge.
-    pub frozen_layers: usize,
-    /// The name of the file below it, for the header of the layer above.
-    pub backing_name: Option<String>,
-    /// False if the host lacks the space for the copy. A merge that has already started is still completed.
-    pub has_space: bool,
-}
-
 /// A running VM. Dropping it does not stop the VM.
 #[async_trait]
 pub trait Instance: Send + Sync + 'static {
@@ -327,15 +316,9 @@ pub trait Instance: Send + Sync + 'static {
     async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
         Ok(())
     }
-    /// Freezes the active layer as snapshot `id`, and directs the guest's writes to this empty overlay beside it
-    /// (idempotent). After `Permanent` nothing has changed; after any other error the call must be repeated.
-    async fn add_disk_layer(&self, _id: u64, _overlay: &std::path::Path) -> Result<(), HypervisorError> {
-        Ok(())
-    }
-    /// Merges a layer away, and returns when its file can be deleted (idempotent). The merge goes on if the call is
-    /// cancelled. Errors mean the same as for [`Instance::add_disk_layer`].
-    async fn merge_disk_layer(&self, _merge: &LayerMerge) -> Result<(), HypervisorError> {
-        Ok(())
+    /// None if its disk is simulated.
+    fn block(&self) -> Option<&dyn BlockControl> {
+        None
     }
     /// Sends the guest's memory and the active layer of its disk, at most at `bandwidth` bytes a second until the guest
     /// stops. On success the target has loaded the guest, and here the guest stays stopped until

@@ -3,14 +3,20 @@
 use super::upload::UploadSender;
 use crate::ChunkReader;
 use async_trait::async_trait;
-use blixard_engine_host::disks::chunked::ChunkedDisk;
 use blixard_engine_state::{SnapshotId, VmId};
 use blixard_text::Refusal;
+use blixard_text::chunk_request::ChunkRequest;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// The largest UEFI variable store. OVMF's has 528 KiB.
 pub const UEFI_VARS_BYTES_MAX: u64 = 1 << 20;
+
+/// An open `snapshots/NAME/chunks`.
+#[async_trait]
+pub trait SnapshotChunks: Send {
+    async fn reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>, Refusal>;
+}
 
 /// The disks of the VMs on this host.
 #[async_trait]
@@ -19,8 +25,10 @@ pub trait VmDisks: Send + Sync + 'static {
     async fn export(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Like [`VmDisks::export`], for the disk as of a snapshot. The VM may be running.
     async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal>;
-    /// A copy of the disk as of a snapshot, to be read in chunks.
-    async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<ChunkedDisk, Refusal>;
+    /// The disk, encoded for the node that its VM moves to; None if it was never created.
+    async fn read_for_move(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
+    /// The disk as of a snapshot, to be read in chunks.
+    async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<Box<dyn SnapshotChunks>, Refusal>;
     /// The UEFI variable store; empty if there is none.
     async fn uefi_vars(&self, vm: VmId) -> Result<Vec<u8>, Refusal>;
     /// Replaces the UEFI variable store of a stopped VM.

@@ -4,7 +4,6 @@ use super::StatLines;
 use super::port_check::PortCheck;
 use super::usage::VmUsageRow;
 use super::vm_disks::VmDisks;
-use crate::ChunkReader;
 use blixard_engine_hypervisor::Console;
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
@@ -17,8 +16,6 @@ pub trait LocalVms {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>>;
-    /// A VM's disk, encoded for transfer to another node; `None` if it is not on this host.
-    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Export and write-back of disks; None if this host stores none.
     fn disks(&self) -> Option<&dyn VmDisks> {
         None

@@ -6,12 +6,11 @@ use super::render::snapshot;
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_engine_host::disks::chunked::ChunkedDisk;
+use blixard_engine::local::vm_disks::SnapshotChunks;
 use blixard_engine_state::{SnapshotId, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::chunk_request::{ChunkRequest, USAGE};
 use blixard_text::{Refusal, attrs};
-use blixard_util::blocking;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -23,8 +22,8 @@ struct ChunksHandle {
 
 struct Exchange {
     snapshot: SnapshotId,
-    /// Copied for the first request, so that an open alone costs nothing.
-    disk: Option<Arc<ChunkedDisk>>,
+    /// Opened for the first request, so that an open alone costs nothing.
+    disk: Option<Box<dyn SnapshotChunks>>,
     /// A request that has no reply yet.
     request: Option<ChunkRequest>,
     /// The unread part of the reply.
@@ -44,23 +43,21 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 impl Exchange {
     async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
         if let Some(request) = self.request {
-            let disk = self.disk(open).await?;
-            let reply = blocking::run(move || disk.reply(request)).await.map_err(Refusal::fault)?;
-            let reply = reply.map_err(|error| Refusal::fault(format!("the snapshot cannot be read: {error}")))?;
-            (self.request, self.reply) = (None, reply.into());
+            self.reply = self.disk(open).await?.reply(request).await?.into();
+            self.request = None;
         }
         Ok(self.reply.split_to(count.min(self.reply.len())))
     }
 
-    async fn disk(&mut self, open: &OpenContext) -> Result<Arc<ChunkedDisk>, Refusal> {
-        if let Some(disk) = &self.disk {
-            return Ok(disk.clone());
+    async fn disk(&mut self, open: &OpenContext) -> Result<&mut Box<dyn SnapshotChunks>, Refusal> {
+        if let Some(disk) = self.disk.take() {
+            return Ok(self.disk.insert(disk));
         }
         // The node that forwarded the request may have seen the snapshot become ready before this one.
         open.server.engine().sync().await?;
         let disks = open.server.host().disks().ok_or_else(|| Refusal::fault("this node stores no disks"))?;
         let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot).await?;
-        Ok(self.disk.insert(Arc::new(disk)).clone())
+        Ok(self.disk.insert(disk))
     }
 }
 

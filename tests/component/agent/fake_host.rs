@@ -1,17 +1,15 @@
 //! Fake host and hypervisor with fault injection on every call. Tracks the resources that it has allocated.
 
 use async_trait::async_trait;
-use blixard::engine::host::disks::DiskChunks;
-use blixard::engine::host::{Cgroups, DeadlineDir, Disks, HostClock, HostError, HostParts, Net, Network, Processes};
+use blixard::engine::host::{Cgroups, DeadlineDir, HostClock, HostError, HostParts, Net, Network, Processes};
 use blixard::engine::hypervisor::{
     Capabilities, Console, Hypervisor, HypervisorError, Instance, LaunchSpec, Simulated, SpawnCallback, VcpuState,
     VmExit, VmProcessId,
 };
+use blixard::engine::state::VmId;
+use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::guest::client::GuestClient;
-use bytes::Bytes;
-use futures::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -46,7 +44,6 @@ struct FakeHostState {
     taps: BTreeSet<u64>,
     cgroups: BTreeSet<u64>,
     bridges: BTreeSet<u64>,
-    disks: BTreeSet<PathBuf>,
     launches: BTreeMap<(u64, u64), usize>,
     paused: BTreeSet<u32>,
     violations: Vec<String>,
@@ -57,6 +54,7 @@ struct FakeHostState {
 pub struct FakeHost {
     shared: Arc<Mutex<FakeHostState>>,
     pub simulated: Simulated,
+    pub disks: MemoryStorage,
 }
 
 impl FakeHost {
@@ -94,13 +92,13 @@ impl FakeHost {
 
     /// The number of disks that the VM has.
     pub fn disk_count(&self, vm: u64) -> usize {
-        self.shared().disks.iter().filter(|path| path.parent().and_then(dir_number) == Some(vm)).count()
+        self.disks.get(VmId(vm)).iter().count()
     }
 
     /// The number of resources held by all VMs.
     pub fn resource_count(&self) -> usize {
         let shared = self.shared();
-        shared.taps.len() + shared.cgroups.len() + shared.disks.len() + self.simulated.run_dirs().len()
+        shared.taps.len() + shared.cgroups.len() + self.disks.vms().len() + self.simulated.run_dirs().len()
     }
 
     /// The run directories of the VM's processes.
@@ -133,9 +131,8 @@ impl FakeHost {
         HostParts {
             processes: host.clone(),
             cgroups: host.clone(),
-            net: host.clone(),
+            net: host,
             services: blixard::engine::host::ServiceMode::Off,
-            disks: host,
             clock: Arc::new(HostClock),
             deadlines: DeadlineDir::Data,
             guest_uid_base: None,
@@ -154,7 +151,7 @@ impl FakeHost {
     }
 
     /// Runs `effect`, subject to the fault that the rule chooses for this call.
-    async fn call<T, E>(
+    pub async fn call<T, E>(
         &self,
         name: &str,
         error: impl Fn(String) -> E,
@@ -280,38 +277,6 @@ impl Net for FakeHost {
     }
     fn describe(&self) -> String {
         "fake".to_owned()
-    }
-}
-
-#[async_trait]
-impl Disks for FakeHost {
-    fn exists(&self, path: &Path) -> Result<bool, HostError> {
-        Ok(self.shared().disks.contains(path))
-    }
-
-    async fn create(&self, path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        self.call("make disk", HostError, (), async {
-            self.shared().disks.insert(path.to_owned());
-            Ok(())
-        })
-        .await
-    }
-    async fn receive(&self, path: &Path, chunks: DiskChunks, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
-        self.call("receive disk", HostError, false, async {
-            let _all: Vec<Bytes> = chunks.try_collect().await?;
-            Ok(self.shared().disks.insert(path.to_owned()))
-        })
-        .await
-    }
-    fn open(&self, _path: &Path) -> Result<Option<Box<dyn Read + Send>>, HostError> {
-        Ok(None)
-    }
-    async fn remove(&self, path: &Path) -> Result<(), HostError> {
-        self.call("remove disk", HostError, (), async {
-            self.shared().disks.remove(path);
-            Ok(())
-        })
-        .await
     }
 }
 

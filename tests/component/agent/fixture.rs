@@ -120,6 +120,7 @@ impl Fixture {
             open_remote_disk: Arc::new(|_node, _vm| futures::stream::empty().boxed()),
             connect_for_migration: Arc::new(|_node| Box::pin(async { Err("there is no other node".to_owned()) })),
             shared_dir: None,
+            volume_driver: Arc::new(self.host.clone()),
             input_store: None,
             key_store: None,
             adapters: vec![Arc::new(FaultyAdapter {

@@ -4,6 +4,7 @@
 //! wall clock.
 
 mod fake_host;
+mod fake_volumes;
 mod fixture;
 mod grace;
 mod jobs;

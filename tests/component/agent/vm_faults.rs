@@ -525,7 +525,7 @@ async fn vm_is_not_released_before_its_process_exits() {
 
 /// As after an undone `forget`: the node still has the only copy of the disk.
 #[tokio::test(start_paused = true)]
-async fn deleting_an_unassigned_vm_removes_its_local_files() {
+async fn deleting_an_unassigned_vm_sets_its_local_disk_aside() {
     let fixture = Fixture::new().await;
     let vm = fixture.new_vm(spec()).await;
     assert_eq!(fixture.vm(vm).node, None);
@@ -536,4 +536,5 @@ async fn deleting_an_unassigned_vm_removes_its_local_files() {
     fixture.wait_until_deleted(vm).await;
     advance(Duration::from_secs(1)).await;
     fixture.assert_clean(vm, "an unassigned vm");
+    assert!(dir.with_extension("removed-1").join("disk.qcow2").exists());
 }

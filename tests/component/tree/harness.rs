@@ -77,10 +77,6 @@ impl LocalVms for FakeHost {
         Box::pin(async move { Ok(console) })
     }
 
-    fn vm_disk(&self, _vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
-        Ok(None)
-    }
-
     fn vm_usage(&self, _vm: VmId) -> Vec<VmUsageRow> {
         vec![VmUsageRow::new(10_000, Some(1_505), [Some(4_096), Some(0), Some(512), None, None])]
     }

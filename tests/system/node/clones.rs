@@ -55,7 +55,7 @@ fn copies_of_a_snapshot_have_its_bytes_also_after_a_daemon_crash() {
     wait_for("the revert", || reverted.exists() || node.value("vms/web/status", "disk-job").is_none());
     node.kill();
     node.start();
-    assert_eq!(run(&node, "cat vms/web/wait >/dev/null; ls $F/data/vms/1"), files);
+    wait_for("the cleanup", || run(&node, "cat vms/web/wait >/dev/null; ls $F/data/vms/1") == files);
     run(&node, "cp vms/web/disk $F/copy; same copy one; cp vms/web/snapshots/two/disk $F/copy; same copy two");
 
     node.delete(1);

@@ -11,7 +11,7 @@ use std::time::Duration;
 const RESERVE_BYTES: u64 = 64 << 20;
 
 /// A tmpfs on a node's data directory.
-struct SmallDisk(PathBuf);
+pub(super) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Appends to a file until not a byte is free, as a guest does to its disk.
@@ -54,7 +54,7 @@ impl Drop for SmallDisk {
 }
 
 /// The node comes last, so that it is dropped first.
-fn node_on_tmpfs(hypervisor: &str, mib: u64) -> (SmallDisk, Node) {
+pub(super) fn node_on_tmpfs(hypervisor: &str, mib: u64) -> (SmallDisk, Node) {
     let mut node = Node::unstarted(&["--hypervisor", hypervisor, "--images", images().to_str().unwrap()]);
     std::fs::create_dir(node.data()).unwrap();
     let options = format!("size={mib}m,mode=700");

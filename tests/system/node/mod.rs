@@ -47,3 +47,4 @@ mod tls;
 pub mod top;
 mod transcripts;
 mod users;
+mod volumes;

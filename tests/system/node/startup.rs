@@ -142,10 +142,11 @@ fn disk_newer_than_the_log_is_kept() {
     std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7")).unwrap();
     run();
     assert_eq!(std::fs::read_to_string(&disk).unwrap(), "what it had last");
-    // An incoming copy that was never committed is discarded.
+    // An incoming copy that was never committed is neither used nor deleted.
     std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7 coming")).unwrap();
-    run();
-    assert!(!disk.exists());
+    node.write(&ctl, "start\n").unwrap();
+    assert_eq!(node.wait(id), "failed");
+    assert!(disk.exists());
 }
 
 /// The new VM has the same id as the disk's owner, but no disk itself.

@@ -84,8 +84,8 @@ fn scan_disk(shared: &AgentShared) -> Finding {
 
 /// A node without its shared storage still votes and runs other guests, so it is only degraded.
 async fn scan_shared_storage(shared: &AgentShared) -> Finding {
-    let usable = shared.shared_storage.as_ref()?.check_usable(shared.host.guest_uid_base.is_some()).await;
-    Some((HealthState::Degraded, usable.err()?))
+    let usable = shared.volumes.shared_storage.as_ref()?.check_usable(shared.host.guest_uid_base.is_some()).await;
+    Some((HealthState::Degraded, usable.err()?.to_string()))
 }
 
 /// A node without its archive still votes and runs guests, so it is only degraded.

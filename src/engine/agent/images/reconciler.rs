@@ -7,9 +7,9 @@ use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
 use crate::report::report;
-use crate::vm::disk::layers;
 use blixard_engine_state::image::{ImageSource, ImportStatus};
 use blixard_engine_state::{Command, Image, ObjectKind, State};
+use blixard_engine_volumes::dir;
 use blixard_util::blocking;
 use blixard_util::task::{TaskKind, TaskSet};
 use std::collections::{BTreeMap, BTreeSet};
@@ -148,7 +148,7 @@ impl ImageStore {
     fn bases_of_disks(&self, shared_bases: Result<BTreeSet<String>, String>) -> io::Result<BTreeSet<String>> {
         let mut bases = shared_bases.map_err(io::Error::other)?;
         // A missing directory may be on a file system that is not mounted.
-        bases.extend(self.vms_dir.metadata().and_then(|_| layers::bases(&self.vms_dir))?);
+        bases.extend(self.vms_dir.metadata().and_then(|_| dir::bases(&self.vms_dir))?);
         Ok(bases)
     }
 

@@ -5,10 +5,10 @@
 use super::error::storage_error;
 use super::store::ImageStore;
 use blixard_engine::storage::blobs::StagedBlob;
-use blixard_engine_host::disks::format::{self, DetectedFormat};
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
 use blixard_engine_state::DiskFormat;
 use blixard_engine_state::image::IMAGE_BYTES_MAX;
+use blixard_engine_volumes::dir::format::{self, DetectedFormat};
 use blixard_text::Refusal;
 use blixard_util::blocking;
 use bytes::BytesMut;

@@ -2,11 +2,12 @@
 
 use super::compare::{Expected, Kind, Owner};
 use crate::network;
-use crate::vm::disk::{DISK, layers, shared_name};
+use crate::volumes::{ready_snapshots, shared_name};
 use blixard_engine_adapters::SIMULATED;
 use blixard_engine_host::net::{Names, inventory};
 use blixard_engine_hypervisor::qemu::CONTROL_SOCKETS;
-use blixard_engine_state::{ActualState, JobId, JobState, NodeId, State, Vm, VmId};
+use blixard_engine_state::{ActualState, Contents, JobId, JobState, NodeId, State, Vm, VmId};
+use blixard_engine_volumes::dir::layer_name;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -65,7 +66,8 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         expected.allow_owner(&kinds, Owner::Vm(id));
     }
     // While the state does not know where a disk is, every node keeps its copy.
-    if is_here || (vm.has_local_disk() && vm.disk_node().is_none_or(|holder| holder == node)) {
+    let is_sought = vm.volume.contents != Contents::Blank;
+    if is_here || (vm.has_local_disk() && vm.disk_node().map_or(is_sought, |holder| holder == node)) {
         // Run directories are kept for their console logs, and the socket files in them stay too.
         expected.allow_owner(&[Kind::Disk, Kind::Socket, Kind::Directory], Owner::Vm(id));
     }
@@ -76,9 +78,8 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     if matches!(vm.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
     } else if host.has_qemu && has_disk(vm, host.markers.contains(&marker)) {
-        expected.require(Kind::Disk, format!("{disk_dir}/{DISK}"), &reason);
-        for snapshot in layers::ready_snapshots(vm) {
-            expected.require(Kind::Disk, format!("{disk_dir}/{}", layers::layer_name(snapshot)), &reason);
+        for snapshot in ready_snapshots(vm).map(Some).chain([None]) {
+            expected.require(Kind::Disk, format!("{disk_dir}/{}", layer_name(snapshot)), &reason);
         }
     }
     if is_running(vm) {
@@ -95,7 +96,12 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
 }
 
 /// Must the disk of this VM, which is on this node and not in transition, exist?
-fn has_disk(vm: &Vm, was_created: bool) -> bool {
+fn has_disk(vm: &Vm, has_marker: bool) -> bool {
+    let was_created = match vm.volume.contents {
+        Contents::Present => true,
+        Contents::Unconfirmed => has_marker,
+        Contents::Blank | Contents::Missing(_) => false,
+    };
     let is_at_rest = vm.operations.disk_move().is_none() && !vm.is_disk_being_written();
     vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || was_created)
 }

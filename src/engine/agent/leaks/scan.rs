@@ -5,13 +5,13 @@
 
 use super::compare::{Found, Inventory, Kind, Owner};
 use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS, SHARED};
-use crate::vm::disk::layers::{bases, is_layer};
-use crate::vm::disk::{DISK, shared_bases};
-use crate::{AgentShared, disk_markers_dir};
+use crate::AgentShared;
 use blixard_engine_adapters::process::{SHIMS_CGROUP, cgroup_of};
 use blixard_engine_adapters::vm::pool::is_warm_dir;
 use blixard_engine_host::ServiceMode;
 use blixard_engine_host::net::{Names, inventory};
+use blixard_engine_volumes::dir::{bases, is_layer};
+use blixard_engine_volumes::markers_dir;
 use blixard_util::blocking;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -97,9 +97,11 @@ async fn processes(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
 
 async fn disks(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
     let mut found = files.run(FileScanner::disks).await?;
-    if let Some(storage) = &shared.shared_storage {
+    if let Some(storage) = &shared.volumes.shared_storage {
         let cluster = shared.engine.state().cluster().unwrap_or_default().to_owned();
-        found.extend(storage.access(move |root| Ok(shared_disks(root, &cluster))).await??);
+        found.extend(
+            storage.access(move |root| Ok(shared_disks(root, &cluster))).await.map_err(|error| error.to_string())??,
+        );
     }
     Ok(found)
 }
@@ -107,10 +109,13 @@ async fn disks(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
 /// The disks on shared storage and their markers, except for those of a cluster with another name.
 fn shared_disks(root: &Path, cluster: &str) -> Listing {
     let with_owner = |(name, _): (String, FileType)| {
+        if name.rsplit_once(".removed-").is_some_and(|(aside, _)| aside.ends_with(&format!("-{cluster}"))) {
+            return Some((Owner::Unknown, name));
+        }
         let (vm, created) = name.strip_suffix(cluster)?.strip_suffix('-')?.split_once('-')?;
         Some((Owner::SharedDisk(vm.parse().ok()?, created.parse().ok()?), name))
     };
-    let markers = entries(&disk_markers_dir(root))?.into_iter().filter_map(with_owner);
+    let markers = entries(&markers_dir(root))?.into_iter().filter_map(with_owner);
     let mut found: Vec<_> = markers.map(|(owner, vm)| Found::new(format!("{SHARED}/disks/{vm}"), owner)).collect();
     for (owner, vm) in entries(&root.join("vms"))?.into_iter().filter_map(with_owner) {
         let names = layer_names(&root.join("vms").join(&vm))?;
@@ -120,11 +125,12 @@ fn shared_disks(root: &Path, cluster: &str) -> Listing {
 }
 
 fn layer_names(dir: &Path) -> Result<Vec<String>, String> {
-    Ok(entries(dir)?.into_iter().map(|(name, _)| name).filter(|name| name == DISK || is_layer(name)).collect())
+    Ok(entries(dir)?.into_iter().map(|(name, _)| name).filter(|name| is_layer(name)).collect())
 }
 
 async fn blobs(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
-    let used: BTreeSet<_> = shared_bases(shared).await?.iter().map(|base| format!("{IMAGE_BLOBS}/{base}")).collect();
+    let bases = shared.volumes.shared_bases().await.map_err(|error| error.to_string())?;
+    let used: BTreeSet<_> = bases.iter().map(|base| format!("{IMAGE_BLOBS}/{base}")).collect();
     let mut found = files.run(FileScanner::blobs).await?;
     found.iter_mut().filter(|blob| used.contains(&blob.name)).for_each(|blob| blob.owner = Owner::InUse);
     Ok(found)
@@ -188,7 +194,7 @@ impl FileScanner {
 
     /// Disks, and the markers of their creation.
     fn disks(&self) -> Listing {
-        let markers = entries(&disk_markers_dir(&self.data))?;
+        let markers = entries(&markers_dir(&self.data))?;
         let mut found: Vec<_> = markers.iter().map(|(vm, _)| Found::new(format!("disks/{vm}"), vm_owner(vm))).collect();
         for vm in self.vm_dirs()? {
             for name in layer_names(&self.data.join("vms").join(&vm))? {

@@ -27,6 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Renewals per lease length, so that two can be lost.
 const RENEWALS_PER_LEASE: u32 = 3;
+/// Work that depends on the lease ends when this fraction of it is left, so that its processes have time to die.
+const STOP_MARGIN_DIVISOR: u64 = 8;
 /// The delay after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const NS_PER_MS: u64 = 1_000_000;
@@ -101,6 +103,28 @@ impl LeaseHolder {
     pub(crate) async fn wait_until_held(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.term.subscribe().wait_for(|term| self.has_time_left(*term)).await;
+    }
+
+    /// Runs `work` for as long as the lease is held without a break. None if it is not, or not any more.
+    pub(crate) async fn while_held<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        // A node that has just started is about to get its lease.
+        tokio::time::timeout(Duration::from_millis(self.length_ms), self.wait_until_held()).await.ok()?;
+        let epoch = self.lease_epoch();
+        let usable_ms = || {
+            let left_ms = self.term.borrow().expires_ns.saturating_sub(self.clock.now_ns()) / NS_PER_MS;
+            left_ms.saturating_sub(self.length_ms / STOP_MARGIN_DIVISOR)
+        };
+        let mut work = std::pin::pin!(work);
+        // Timers stand still while the host is suspended, so the clock is read before each step.
+        let mut guarded = std::future::poll_fn(|context| match usable_ms() > 0 && self.lease_epoch() == epoch {
+            true => work.as_mut().poll(context).map(Some),
+            false => std::task::Poll::Ready(None),
+        });
+        loop {
+            if let Ok(result) = tokio::time::timeout(Duration::from_millis(usable_ms()), &mut guarded).await {
+                return result;
+            }
+        }
     }
 
     /// The fence for a VM whose start was decided in this lease epoch.

@@ -1,8 +1,6 @@
 //! [`LocalVms`] for the VMs that this agent runs.
 
-use crate::vm::disk;
 use crate::{Agent, stats};
-use blixard_engine::ChunkReader;
 use blixard_engine::local::usage::VmUsageRow;
 use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::local::{LocalVms, PortCheck, StatLines};
@@ -31,10 +29,6 @@ impl LocalVms for Agent {
                 other => Refusal::fault(other.to_string()),
             })
         })
-    }
-
-    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
-        disk::read_for_move(&self.0, vm)
     }
 
     fn disks(&self) -> Option<&dyn VmDisks> {

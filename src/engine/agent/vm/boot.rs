@@ -1,20 +1,13 @@
 //! What a VM boots from on this host: its kernel or disk image, its CD-ROM, and its pinned machine type.
 
-use super::directory::DiskDir;
 use crate::AgentShared;
+use crate::volumes::Volumes;
 use blixard_engine::storage::blobs;
-use blixard_engine_host::disks::Backing;
 use blixard_engine_hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, LaunchSpec};
 use blixard_engine_state::{DiskFormat, DiskImage, Firmware, State, Vm};
-use blixard_util::atomic_file;
-use std::io;
-use std::path::{Path, PathBuf};
+use blixard_engine_volumes::Companion;
+use std::path::PathBuf;
 use std::sync::Arc;
-
-/// The UEFI variable store, beside the disk.
-pub(super) const UEFI_VARS: &str = "efivars.fd";
-/// The versioned machine type of the VM's first start, beside the disk.
-pub(super) const MACHINE_TYPE: &str = "machine-type";
 
 /// The image that a start uses.
 pub(crate) enum BootSource {
@@ -32,15 +25,6 @@ impl BootSource {
         }
     }
 
-    /// The image that a new root disk is an overlay of.
-    pub(crate) fn backing(&self) -> Option<Backing> {
-        let BootSource::Disk(image, _) = self else { return None };
-        // QEMU ignores this name; the blob sweep and an operator's tools read it. It is relative so that the data
-        // directory can move.
-        let name = format!("../../blobs/{}", image.sha256);
-        (image.format != DiskFormat::Iso).then(|| Backing { name, format: image.format.to_string() })
-    }
-
     /// How the hypervisor boots the VM, with the image attached.
     pub(crate) async fn resolve(&self, shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
         match self {
@@ -55,8 +39,9 @@ impl BootSource {
                     DiskFormat::Iso => ImageFormat::Iso,
                 };
                 let image = Some(BootImage { path: image_path(shared, image), format });
-                let dir = DiskDir::locate(shared, vm).map_err(HypervisorError::Transient)?;
-                let uefi_vars = (*firmware == Firmware::Uefi).then(|| dir.path.join(UEFI_VARS));
+                let volume =
+                    shared.volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+                let uefi_vars = (*firmware == Firmware::Uefi).then(|| volume.companion_path(Companion::UefiVars));
                 Ok(Boot::Firmware { firmware: FirmwareBoot { image, uefi_vars } })
             }
         }
@@ -64,7 +49,7 @@ impl BootSource {
 }
 
 /// The file of an imported image on this host.
-pub(super) fn image_path(shared: &AgentShared, image: &DiskImage) -> PathBuf {
+fn image_path(shared: &AgentShared, image: &DiskImage) -> PathBuf {
     blobs::path(&shared.options.data_dir, &image.sha256)
 }
 
@@ -77,34 +62,25 @@ pub(super) fn cdrom_path(shared: &AgentShared, state: &State, vm: &Vm) -> Result
     }
 }
 
-/// Makes the backing chain match the disk. A disk that was written back is self-contained: the image must not show
-/// through its holes.
-pub(super) fn match_backing(shared: &AgentShared, machine: &mut LaunchSpec) -> Result<(), HypervisorError> {
-    let Some(disk) = machine.layers.first().or(machine.disk.as_ref()) else { return Ok(()) };
-    let is_overlay = shared.host.disks.is_overlay(disk).map_err(|error| HypervisorError::Transient(error.0))?;
-    let is_backing = |image: &BootImage| image.format != ImageFormat::Iso;
-    match &mut machine.boot {
-        Boot::Firmware { firmware } if firmware.image.as_ref().is_some_and(is_backing) => {
-            firmware.image.take_if(|_| !is_overlay);
-            Ok(())
+/// Enters the VM's volume and its machine type. `newest` is the hypervisor's newest machine type.
+pub(super) async fn attach_volume(
+    volumes: &Volumes,
+    vm: &Vm,
+    newest: Option<String>,
+    machine: &mut LaunchSpec,
+) -> Result<(), HypervisorError> {
+    if !vm.is_diskless() {
+        let source = volumes.activate(vm, machine.is_incoming).await?;
+        machine.disk = Some(source.active);
+        machine.layers = source.frozen;
+        if let Boot::Firmware { firmware } = &mut machine.boot {
+            firmware.image.take_if(|image| image.format != ImageFormat::Iso && !source.uses_image);
         }
-        _ if is_overlay => Err(HypervisorError::Permanent(format!(
-            "the disk {} names a backing file, and the VM has no disk image: flatten it with qemu-img convert",
-            disk.display()
-        ))),
-        _ => Ok(()),
     }
-}
-
-/// The machine type of the VM's first start, so that a QEMU upgrade does not change its virtual hardware.
-pub(super) fn pin_machine_type(shared: &AgentShared, dir: &Path) -> io::Result<Option<String>> {
-    let Some(newest) = shared.hypervisor.machine_type() else { return Ok(None) };
-    let path = dir.join(MACHINE_TYPE);
-    match std::fs::read_to_string(&path) {
-        Ok(pinned) if !pinned.trim().is_empty() => return Ok(Some(pinned.trim().to_owned())),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Some(newest) = newest.filter(|_| !machine.is_incoming) {
+        let failed = |error| format!("cannot create its machine-type file: {error}; fix that, then start the vm");
+        let pinned = volumes.pin_machine_type(vm, newest).await;
+        machine.machine_type = Some(pinned.map_err(failed).map_err(HypervisorError::Transient)?);
     }
-    atomic_file::replace(&path, 0o644, format!("{newest}\n").as_bytes())?;
-    Ok(Some(newest))
+    Ok(())
 }

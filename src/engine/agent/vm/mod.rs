@@ -4,7 +4,6 @@ pub(super) mod actor;
 mod boot;
 mod decide;
 mod directory;
-pub(super) mod disk;
 pub(super) mod migration;
 pub(super) mod reconciler;
 pub(super) mod record;

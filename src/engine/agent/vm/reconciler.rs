@@ -2,17 +2,16 @@
 //! that previous runs left.
 
 use super::actor::VmActor;
-use super::disk::{DISK, creation_marker, is_superseded, set_aside};
 use super::record::is_corrupt;
 use super::resources::Resource;
 use super::teardown::{kill_orphans, release, remove};
 use crate::condition::Condition;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
-use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
 use blixard_util::supervisor::RestartPolicy;
+use futures::FutureExt;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -117,6 +116,7 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
             match change {
                 (before, Some(vm)) => {
                     wake(shared, vm)?;
+                    shared.disk_writes.take_over(before.map(AsRef::as_ref), vm).map_err(|error| error.to_string())?;
                     let this_node = Some(shared.options.node);
                     let nodes = |vm: &Vm| [vm.node, vm.disk_node(), vm.migration_target()];
                     let has_moved = |before: &Arc<Vm>| nodes(before).contains(&this_node) && nodes(before) != nodes(vm);
@@ -231,7 +231,11 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
                 // one.
                 let mut actors = actors(&shared);
                 let state = shared.engine.state();
-                if stop.is_cancelled() || !state.vms.get(id).is_some_and(|vm| needs_actor(&shared, vm)) {
+                // A change during a cleanup may have made a disk obsolete that the cleanup has kept.
+                let has_changed = changed.notified().now_or_never().is_some();
+                let has_work =
+                    |vm: &Arc<Vm>| needs_actor(&shared, vm) || has_changed && vm.node != Some(shared.options.node);
+                if stop.is_cancelled() || !state.vms.get(id).map_or(has_changed, has_work) {
                     actors.remove(&id);
                     return Ok(());
                 }
@@ -307,24 +311,12 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     }
     // Processes that survive are listed as leftovers.
     kill_orphans(&*shared.hypervisor, &shared.host, &shared.leftovers, &vms_dir, &known).await?;
-    // Future VMs will be given these numbers.
-    let unknown = |vm: &u64| state.vms.get(VmId(*vm)).is_none() && !state.vms.ever_existed(VmId(*vm));
-    for vm in shared.records.vms().map_err(failed)?.into_iter().filter(unknown) {
-        if shared.records.vm_dir(vm).join(DISK).exists() {
-            remove_if_exists(&creation_marker(shared, vm)).map_err(failed)?;
-            let aside = set_aside(&shared.records, vm).map_err(failed)?;
-            blixard_util::warn!(vm, aside = %aside.display(),
-                "found the disk of a vm that is not in the log; moved it aside");
-        }
-    }
-    let is_garbage = |vm: &u64| match state.vms.get(VmId(*vm)) {
-        // Keep the only copy of a disk.
-        Some(vm) => vm.node != Some(shared.options.node) && (vm.is_diskless() || is_superseded(shared, vm)),
-        None => state.vms.ever_existed(VmId(*vm)),
-    };
-    for vm in shared.records.vms().map_err(failed)?.into_iter().filter(is_garbage) {
-        if let Err(reason) = remove(shared, vm).await {
-            blixard_util::warn!(vm, reason, "cleanup of a deleted or moved vm failed");
+    for vm in shared.records.vms().map_err(failed)? {
+        shared.volumes.recover(VmId(vm)).await;
+        if !is_local(vm)
+            && let Err(error) = remove(shared, vm).await
+        {
+            blixard_util::warn!(vm, %error, "cleanup of a deleted or moved vm failed");
             // An actor waits for a process that could not be killed, and then removes the rest.
             recorded.insert(vm);
         }

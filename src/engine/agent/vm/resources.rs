@@ -3,7 +3,7 @@
 //! A resource is plain data, so one that could not be released can be saved, shown and retried, even by a later run of
 //! the daemon. Release is idempotent.
 
-use blixard_engine_host::files::ignore_missing;
+use super::directory::remove_directory;
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::VmProcessId;
 use blixard_util::atomic_file;
@@ -30,6 +30,7 @@ pub enum Resource {
     Cgroup(u64),
     /// The VM's tap.
     Tap(u64),
+    /// Only in the lists of older releases. It is dropped, because the log decides anew at startup.
     Disk(PathBuf),
     /// A pool's bridge.
     Bridge(u64),
@@ -73,12 +74,12 @@ impl Resource {
         match self {
             Resource::Directory(path) => {
                 let dir = path.clone();
-                let removed = blocking::run(move || std::fs::remove_dir_all(dir)).await.map_err(HostError)?;
-                ignore_missing(removed).map_err(|error| HostError::io(path.display(), error))
+                let removed = blocking::run(move || remove_directory(&dir)).await.map_err(HostError)?;
+                removed.map_err(|error| HostError::io(path.display(), error))
             }
             Resource::Cgroup(vm) => host.cgroups.remove(*vm),
             Resource::Tap(vm) => host.net.remove_tap(*vm).await,
-            Resource::Disk(path) => host.disks.remove(path).await,
+            Resource::Disk(_) => Ok(()),
             Resource::Bridge(pool) => host.net.remove_bridge(*pool).await,
             Resource::Process { pid, start_ticks, boot_id, .. } => {
                 host.processes.kill(*pid, *start_ticks, boot_id).await
@@ -209,7 +210,7 @@ impl Leftovers {
     }
 
     /// The processes of a VM that could not be killed.
-    pub(super) fn processes_of(&self, id: u64) -> Vec<Resource> {
+    pub(crate) fn processes_of(&self, id: u64) -> Vec<Resource> {
         let of_vm = |r: &&Resource| matches!(r, Resource::Process { vm, .. } if *vm == id);
         self.lock().iter().map(|(r, _)| r).filter(of_vm).cloned().collect()
     }

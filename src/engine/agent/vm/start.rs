@@ -2,7 +2,6 @@
 
 use super::boot::{self, BootSource};
 use super::directory::claim_vm_dir;
-use super::disk;
 use super::record::VmRecord;
 use super::resources::{Resource, StartGuard};
 use super::seed::Seed;
@@ -96,7 +95,7 @@ async fn acquire(
     write_record(shared, &machine, None).map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
     create_tap(shared, network.as_ref(), &mut machine, guard).await?;
-    disk::prepare(shared, &vm, &mut machine).await?;
+    boot::attach_volume(&shared.volumes, &vm, shared.hypervisor.machine_type(), &mut machine).await?;
     if let Some(seed) = seed {
         let path = seed.write(&machine, &shared.guest_agent).await.map_err(io_failed("its cloud-init seed"))?;
         machine.seed = Some(path);
@@ -144,7 +143,7 @@ pub(super) fn plan(
         migration_epoch: vm.run.migration_epoch,
         cdrom: boot::cdrom_path(shared, state, vm)?,
         seed: None,
-        disk: vm.spec.disk_bytes.map(|_| disk::path(shared, vm)).transpose().map_err(HypervisorError::Permanent)?,
+        disk: None,
         layers: Vec::new(),
         nic,
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
@@ -171,7 +170,9 @@ async fn create_run_dir(
     guard: &mut StartGuard<'_>,
 ) -> Result<(), HypervisorError> {
     let failed = |path: &std::path::Path| io_failed(path.display().to_string());
-    claim_vm_dir(shared, machine.vm).await.map_err(failed(&shared.records.vm_dir(machine.vm)))?;
+    claim_vm_dir(&shared.records, &shared.leftovers, machine.vm)
+        .await
+        .map_err(failed(&shared.records.vm_dir(machine.vm)))?;
     // Keep only the previous generation's directory: its console log may explain the restart.
     let (same, earlier): (Vec<_>, Vec<_>) =
         shared.records.run_dirs(machine.vm).into_iter().partition(|dir| *dir == machine.run_dir);

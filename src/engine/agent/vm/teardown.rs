@@ -1,15 +1,14 @@
 //! The inverse of a start: kills a VM's processes, releases its resources and removes its files.
 
-use super::disk::{self, DISK, creation_marker};
 use super::resources::{Leftovers, Resource};
 use super::seed;
 use crate::AgentShared;
 use crate::condition::Condition;
 use blixard_engine_host::HostParts;
-use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::qemu::disk_links;
 use blixard_engine_hypervisor::{Hypervisor, HypervisorError, VmProcessId};
-use blixard_engine_state::{ActualState, VmId};
+use blixard_engine_state::VmId;
+use blixard_engine_volumes::VolumeError;
 use std::path::{Path, PathBuf};
 
 /// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
@@ -114,33 +113,24 @@ pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
     cgroup && tap
 }
 
-/// Removes all of a VM's processes, resources and files. Anything that cannot be removed is listed as a leftover.
-///
-/// A shared disk is removed only if the VM is being deleted, and only by its node.
-pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemoveError {
+    /// The text is a [`Condition`].
+    #[error("{0}")]
+    Process(String),
+    #[error("its disk could not be removed; retrying: {0}")]
+    Volume(#[from] VolumeError),
+    #[error("some of its resources could not be removed; retrying, and its node's status lists the leftovers")]
+    Leftovers,
+}
+
+/// Removes the processes and resources of a VM that was deleted or is elsewhere, and its files if the log allows that.
+pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), RemoveError> {
     // Kill first: the disk and the address are in use while the VM runs.
-    kill_processes(shared, vm, None, SearchScope::Known).await?;
-    let released = release(shared, vm).await;
-    let of_vm = shared.records.vm_dir(vm);
-    let current = shared.engine.state().vms.get(VmId(vm)).cloned();
-    if let Some(vm) = &current {
-        if vm.volume.shared_storage.is_some()
-            && vm.actual == ActualState::Deleting
-            && vm.node == Some(shared.options.node)
-        {
-            let removed = disk::remove_shared(shared, vm).await;
-            removed.map_err(|reason| format!("its disk could not be removed; retrying: {reason}"))?;
-        }
-        let preserved = disk::preserve_foreign_disk(shared, vm);
-        preserved
-            .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;
+    kill_processes(shared, vm, None, SearchScope::Known).await.map_err(RemoveError::Process)?;
+    let mut is_released = release(shared, vm).await;
+    if shared.volumes.dispose(VmId(vm)).await? {
+        is_released &= shared.leftovers.release(&Resource::Directory(shared.records.vm_dir(vm)), &shared.host).await;
     }
-    let disk = shared.leftovers.release(&Resource::Disk(of_vm.join(DISK)), &shared.host).await;
-    let dir = shared.leftovers.release(&Resource::Directory(of_vm), &shared.host).await;
-    remove_if_exists(&creation_marker(shared, vm))
-        .map_err(|error| format!("cannot remove the disk's creation marker: {error}"))?;
-    if released && disk && dir {
-        return Ok(());
-    }
-    Err("some of its resources could not be removed; retrying, and its node's status lists the leftovers".to_owned())
+    if is_released { Ok(()) } else { Err(RemoveError::Leftovers) }
 }

@@ -2,16 +2,16 @@
 
 use super::boot_failure::BootWatch;
 use super::console::SerialConsole;
-use super::disk_chain;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
 use super::migration::{self, INCOMING_STATE};
 use super::qmp::{Monitor, QmpEvent};
 use super::stderr;
+use super::{disk_chain, disk_merge};
 use crate::migration::incomplete_error;
 use crate::{
-    Console, DiskStats, HypervisorError, Instance, LayerMerge, MigrationChannels, ProgressCallback, VcpuState, VmExit,
-    VmProcessId, VmStats,
+    BlockControl, Console, DiskStats, HypervisorError, Instance, LayerMerge, MigrationChannels, ProgressCallback,
+    VcpuState, VmExit, VmProcessId, VmStats,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
@@ -255,6 +255,25 @@ async fn watch_exit(
 }
 
 #[async_trait]
+impl BlockControl for QemuInstance {
+    async fn add_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
+        disk_chain::add_layer(&self.monitor, &self.run_dir, id, overlay).await
+    }
+
+    async fn advance_merge(&self, merge: &LayerMerge) -> Result<bool, HypervisorError> {
+        disk_merge::advance(&self.monitor, merge).await
+    }
+
+    async fn await_merge(&self) -> Result<(), HypervisorError> {
+        disk_merge::wait(&self.monitor).await
+    }
+
+    async fn end_merge(&self) -> Result<(), HypervisorError> {
+        disk_merge::end(&self.monitor, &self.run_dir).await
+    }
+}
+
+#[async_trait]
 impl Instance for QemuInstance {
     fn record(&self) -> VmProcessId {
         self.record.clone()
@@ -370,12 +389,8 @@ impl Instance for QemuInstance {
         disk_chain::grow(&self.monitor, bytes).await
     }
 
-    async fn add_disk_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
-        disk_chain::add_layer(&self.monitor, &self.run_dir, id, overlay).await
-    }
-
-    async fn merge_disk_layer(&self, merge: &LayerMerge) -> Result<(), HypervisorError> {
-        disk_chain::merge_layer(&self.monitor, &self.run_dir, merge).await
+    fn block(&self) -> Option<&dyn BlockControl> {
+        Some(self)
     }
 
     async fn send_migration(

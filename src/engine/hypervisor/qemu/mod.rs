@@ -15,6 +15,7 @@ mod catalog;
 mod console;
 mod disk_chain;
 pub mod disk_links;
+mod disk_merge;
 mod drives;
 mod fence;
 mod file_watch;

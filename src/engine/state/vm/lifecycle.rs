@@ -57,7 +57,7 @@ pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         return;
     }
     // Its node has created or relabelled the volume before the launch.
-    if vm.run.pid.is_some() && !vm.is_diskless() {
+    if vm.run.pid.is_some() && vm.effective_spec().disk_bytes.is_some() {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }

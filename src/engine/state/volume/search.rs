@@ -20,7 +20,7 @@ pub struct Search {
     /// The entry that last asked the nodes.
     pub round: u64,
     /// The volume's last known id. An older copy lacks writes, and is not adopted.
-    wanted: DiskId,
+    pub wanted: DiskId,
     /// It had not been created, as far as the log knows. If no node has it, a start creates it.
     pub(super) may_be_blank: bool,
     answered: Vec<NodeId>,

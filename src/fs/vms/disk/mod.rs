@@ -78,7 +78,8 @@ fn size_bound(vm: &Vm) -> u64 {
 async fn reader(open: &OpenContext, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     match open.server.host().disks() {
         Some(disks) if !is_node(&open.caller) => disks.export(id).await,
-        _ => open.server.host().vm_disk(id),
+        Some(disks) => disks.read_for_move(id).await,
+        None => Ok(None),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
 use crate::support::boot_counter;
+use crate::support::failpoint::Failpoint;
 use crate::support::wait::wait_for;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -90,6 +91,65 @@ fn a_shared_disk_survives_migration_and_failover_and_is_deleted_with_its_vm() {
     ["web", "copy"].into_iter().for_each(|vm| delete(&nodes[0], vm));
     assert!(["vms", "disks"].iter().all(|name| entries(&shared.join(name)).is_empty()));
     assert_no_leaks(&nodes);
+}
+
+#[test]
+fn a_node_with_the_storage_finishes_the_revert_of_one_that_was_cut_off() {
+    let lab = Lab::new(3);
+    let (mut nodes, shared) = cluster(&lab, 3);
+    let [alpha, beta, gamma] = &mut nodes[..] else { panic!() };
+    // Alpha reaches the storage through a link, which can be taken away like a mount.
+    let mount = lab.dir().join("mount");
+    std::os::unix::fs::symlink(&shared, &mount).unwrap();
+    let config = fs::read_to_string(alpha.flags.last().unwrap().trim_start_matches("--config=")).unwrap();
+    fs::write(lab.dir().join("alpha.toml"), config.replace("/shared", "/mount")).unwrap();
+    alpha.flags = vec![format!("--config={}", lab.dir().join("alpha.toml").display())];
+    alpha.stop();
+    alpha.start(&[]);
+    alpha.new_object("vms/new", "name=web image=counter memory=32M disk=8M node=beta ha=restart").unwrap();
+    ctl(alpha, "web", "start", "running");
+    await_boot(alpha, "web", 1);
+    ctl(alpha, "web", "snapshot name=first", "running");
+    ctl(alpha, "web", "restart", "running");
+    await_boot(alpha, "web", 2);
+
+    let mut on_beta = Failpoint::set(beta.data(), "disk-job-irreversible");
+    let mut on_alpha = Failpoint::set(alpha.data(), "disk-job-irreversible");
+    alpha.write("nodes/gamma/ctl", "cordon\n").unwrap();
+    alpha.write("vms/web/ctl", "set node=\nrevert name=first\n").unwrap();
+    wait_for("the revert on beta", || on_beta.is_reached());
+    lab.partition(&[beta.index]);
+    wait_for("the revert on alpha", || on_alpha.is_reached());
+    assert!(beta.log_text().contains("interrupted: this node could not renew its lease"));
+
+    alpha.write("nodes/gamma/ctl", "uncordon\n").unwrap();
+    fs::remove_file(mount).unwrap();
+    drop((on_alpha, on_beta));
+    wait_for("the start on gamma", || gamma.value("vms/web/status", "node").as_deref() == Some("gamma"));
+    await_boot(gamma, "web", 2);
+    delete(gamma, "web");
+}
+
+#[test]
+fn a_write_to_a_missing_shared_disk_keeps_its_remains() {
+    let lab = Lab::new(1);
+    let (nodes, shared) = cluster(&lab, 1);
+    let alpha = &nodes[0];
+    alpha.new_object("vms/new", "name=huge image=counter memory=32M disk=16T").unwrap();
+    assert!(alpha.write("vms/huge/ctl", "start\n").is_err(), "the node has reported the size of the storage");
+    alpha.new_object("vms/new", "name=web image=counter memory=32M disk=8M restart=never").unwrap();
+    ctl(alpha, "web", "start", "running");
+    await_boot(alpha, "web", 1);
+    ctl(alpha, "web", "snapshot name=first\nkill", "stopped");
+    let saved = fs::read(alpha.path("vms/web/disk")).unwrap();
+    let dir = entries(&shared.join("vms")).remove(0);
+    fs::remove_file(dir.join("disk.qcow2")).unwrap();
+    ctl(alpha, "web", "start", "failed");
+    fs::write(alpha.path("vms/web/disk"), saved).unwrap();
+    ctl(alpha, "web", "start", "running");
+    await_boot(alpha, "web", 2);
+    delete(alpha, "web");
+    assert!(alpha.read("nodes/alpha/leaks").contains(".removed-1/layer-"));
 }
 
 mod soak {
@@ -191,9 +251,9 @@ mod soak {
 
         let dir = entries(&shared.join("vms")).remove(0);
         fs::rename(&dir, &aside).unwrap();
-        ctl(alpha, "web", "start", "failed");
         assert!(alpha.read("nodes/alpha/leaks").contains("disk.qcow2 missing"));
-        fs::remove_dir_all(&dir).and_then(|()| fs::rename(&aside, &dir)).unwrap();
+        ctl(alpha, "web", "start", "failed");
+        fs::rename(&aside, &dir).unwrap();
 
         let backup = lab.dir().join("backup");
         fs::write(&backup, fs::read(alpha.path("backup")).unwrap()).unwrap();

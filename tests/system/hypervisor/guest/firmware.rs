@@ -4,7 +4,7 @@ use super::qemu;
 use crate::hypervisor::Fixture;
 use crate::support::boot_counter;
 use crate::support::wait::with_timeout;
-use blixard::engine::host::disks::{Backing, Disks, QemuImg};
+use blixard::engine::host::command::run;
 use blixard::engine::hypervisor::{
     Boot, BootImage, FirmwareBoot, Hypervisor, ImageFormat, Instance, LaunchSpec, VcpuState, VmExit,
 };
@@ -26,11 +26,9 @@ pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format
     let machine = fixture.machine(1);
     let disk = machine.run_dir.with_file_name("disk.qcow2");
     // QEMU must open the image that it is given, regardless of the backing file in the header.
-    let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
-    match format {
-        ImageFormat::Iso => QemuImg.create(&disk, 8 << 20, machine.run_as).await.unwrap(),
-        _ => QemuImg.create_overlay(&disk, 8 << 20, &backing, machine.run_as).await.unwrap(),
-    }
+    let backing: &[&str] = if format == ImageFormat::Iso { &[] } else { &["-u", "-b", "missing", "-F", "raw"] };
+    run("qemu-img", &[&["create", "-f", "qcow2"], backing, &[disk.to_str().unwrap(), "8M"]].concat()).await.unwrap();
+    std::os::unix::fs::chown(&disk, machine.run_as.map(|(uid, _)| uid), None).unwrap();
     let uefi_vars = (firmware == Firmware::Uefi).then(|| disk.with_file_name("efivars.fd"));
     let firmware = FirmwareBoot { image: Some(BootImage { path: image.to_owned(), format }), uefi_vars };
     LaunchSpec { boot: Boot::Firmware { firmware }, disk: Some(disk), nic: None, ..machine }

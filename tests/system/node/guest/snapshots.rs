@@ -1,6 +1,7 @@
 //! Snapshots of a guest that keeps running, while the daemon and QEMU are killed.
 
 use crate::node::fixture::{Node, kill_and_wait};
+use crate::support::failpoint::Failpoint;
 use crate::support::wait::wait_for;
 
 /// Runs a script in the tree. `put N X` writes a letter to block N in the guest, and `get` reads all of them.
@@ -46,15 +47,54 @@ fn a_running_guest_is_snapshotted_merged_and_reverted_across_crashes() {
     // What was merged into the active layer is on disk without a flush by the guest.
     kill_and_wait(pid);
     node.wait_line("vms/1/events", "failed");
-    let missing = "layer=$(ls -v $D/layer-*.qcow2 | head -1); mv $layer $D/away; ctl start; mv $D/away $layer";
+    let missing =
+        "layer=$(ls -v $D/layer-*.qcow2 | head -1); mv $layer $D/away; ctl start; ctl start; mv $D/away $layer";
     run(&node, missing);
     assert!(node.value("vms/web/status", "error").unwrap().contains("is missing"));
-    run(&node, "cp vms/web/disk $D/copy; qemu-img convert -O raw $D/copy $D/raw");
+    run(&node, "ctl start; ctl kill; cp vms/web/disk $D/copy; qemu-img convert -O raw $D/copy $D/raw");
     assert_eq!(run(&node, r"tr -d '\0' <$D/raw; rm $D/copy $D/raw"), "cbde");
 
     run(&node, "ctl start; ctl revert name=one; cat vms/web/ready");
     assert_eq!(run(&node, "get"), "a");
     assert_eq!(run(&node, "put 4 f; merge one; ctl pause; merge three; ctl resume; get"), "af");
     assert_eq!(run(&node, "ctl kill; cd $D; echo disk.* layer-* */disk*"), "disk.of disk.qcow2 layer-* */disk*");
+    node.delete(1);
+}
+
+#[test]
+fn no_write_is_lost_when_a_merge_of_the_active_layer_is_interrupted() {
+    let mut node = Node::qemu();
+    assert_eq!(node.new_vm("name=web image=tiny memory=128M disk=64M restart=never").unwrap(), 1);
+    run(&node, "ctl start; cat vms/web/ready; blixard exec web -- dd if=/dev/urandom of=/dev/vda bs=1M seek=1 count=1");
+    // The guest writes a counter to its disk, and then to its console.
+    let counter = "n=0; while n=$((n + 1)); do
+        printf $n | dd of=/dev/vda bs=64k conv=sync,fsync && echo wrote $n. >/dev/console; done";
+    let acknowledged = |node: &Node| -> u64 {
+        let log = node.read("vms/web/log");
+        log.rsplit("wrote ").find_map(|rest| rest.split_once('.')?.0.parse().ok()).unwrap_or_default()
+    };
+    run(
+        &node,
+        &format!("blixard exec web -- sh -c 'sync; setsid sh -c \"$0\" </dev/null >/dev/null 2>&1 &' '{counter}'"),
+    );
+    for (step, kills_qemu) in [("merge-copied", false), ("merge-joined", false), ("merge-joined", true)] {
+        let before = acknowledged(&node);
+        run(&node, "ctl snapshot name=one");
+        wait_for("the guest's writes", || acknowledged(&node) > before + 2);
+        let pid = qemu_pid(&node);
+        let mut failpoint = Failpoint::set(&node.data(), step);
+        run(&node, "rmdir vms/web/snapshots/one");
+        wait_for(step, || failpoint.is_reached());
+        run(&node, "ls $D/layer-*.damaged; blixard exec web -- sleep 0.5");
+        node.kill();
+        drop(failpoint);
+        if kills_qemu {
+            kill_and_wait(pid);
+        }
+        node.start();
+        run(&node, "settle");
+    }
+    let stored = run(&node, r"qemu-img convert $D/disk.qcow2 $D/raw; head -c 512 $D/raw | tr -d '\0'");
+    assert!(stored.parse::<u64>().unwrap() >= acknowledged(&node), "{stored}");
     node.delete(1);
 }

@@ -84,7 +84,7 @@ impl VmActor {
                     blixard_util::info!(vm = %self.id, generation = machine.generation, "adopted");
                     self.take_ownership(machine, instance).await;
                     if machine.is_incoming {
-                        self.confirm_disk()?;
+                        self.confirm_disk().await?;
                     }
                     self.clear_condition().await?;
                     return Ok(None);

@@ -3,14 +3,12 @@
 use super::VmActor;
 use super::owned::OwnedVm;
 use crate::HOST_RETRY_DELAY;
-use crate::vm::disk::is_superseded;
 use crate::vm::record::VmRecord;
-use crate::vm::teardown::{SearchScope, kill_processes, release, release_resources, remove, remove_record};
+use crate::vm::teardown::{RemoveError, SearchScope, kill_processes, release_resources, remove, remove_record};
 use blixard_engine_hypervisor::{VmExit, VmProcessId};
 use blixard_engine_state::{Vm, VmReport};
 use blixard_text::duration;
 use blixard_util::mutants::{Mutant, injected};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -67,15 +65,15 @@ impl VmActor {
 
     /// Deletes the VM. Removal is reported only when nothing of it is left, because that frees its address for reuse.
     pub(super) async fn remove(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
-        let Err(message) = remove(&self.shared, self.id.0).await else {
+        let Err(error) = remove(&self.shared, self.id.0).await else {
             return self.report(vm.generation, VmReport::Removed).await;
         };
-        self.set_error(message).await?;
+        self.set_error(error.to_string()).await?;
         stop.run_until_cancelled(self.wait_for_host()).await;
         Ok(())
     }
 
-    /// Cleans up a VM that was deleted or moved to another node. Only a disk that no other node has is kept.
+    /// Cleans up a VM that was deleted or moved to another node.
     pub(super) async fn abandon(&mut self, stop: &CancellationToken) -> Result<(), String> {
         if let Some(owned) = self.owned.take() {
             self.shared.instances.remove(self.id);
@@ -84,16 +82,11 @@ impl VmActor {
             }
             self.log_if_elsewhere();
         }
-        let state = self.shared.engine.state();
-        // Keep the only copy of a disk, even if the cluster considers this node permanently gone.
-        let keep_disk =
-            |vm: &Arc<Vm>| !vm.is_diskless() && !is_superseded(&self.shared, vm) && !injected(Mutant::DiskLeft);
-        let keep_disk = state.vms.get(self.id).is_some_and(keep_disk);
-        drop(state);
-        if keep_disk {
-            release(&self.shared, self.id.0).await;
-        } else if let Err(reason) = remove(&self.shared, self.id.0).await {
-            blixard_util::warn!(vm = %self.id, reason, "cleanup of a deleted or moved vm failed");
+        match remove(&self.shared, self.id.0).await {
+            // The supervisor retries this. The rest is listed as leftovers.
+            Err(error @ RemoveError::Volume(_)) => return Err(error.to_string()),
+            Err(error) => blixard_util::warn!(vm = %self.id, %error, "cleanup of a deleted or moved vm failed"),
+            Ok(()) => {}
         }
         Ok(())
     }

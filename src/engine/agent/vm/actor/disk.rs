@@ -2,7 +2,7 @@
 
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
-use crate::vm::disk;
+use crate::operations::transfer;
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::{ActualState, DiskMove, Vm, VmReport};
 use blixard_util::backoff::Backoff;
@@ -28,12 +28,14 @@ impl VmActor {
         // The VM may have been restarted meanwhile.
         let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
-        self.confirm_disk()
+        self.confirm_disk().await
     }
 
     /// Marks a disk that has arrived as valid, if the log has confirmed it.
-    pub(super) fn confirm_disk(&self) -> Result<(), String> {
-        disk::confirm(&self.shared, self.id).map_err(|error| format!("cannot confirm the disk marker: {error}"))
+    pub(super) async fn confirm_disk(&self) -> Result<(), String> {
+        transfer::confirm(&self.shared.volumes, self.id)
+            .await
+            .map_err(|error| format!("cannot confirm the disk marker: {error}"))
     }
 
     /// Grows the root disk. After a failure it pauses, and the actor decides again.
@@ -57,8 +59,9 @@ impl VmActor {
 
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
         let mut backoff = FETCH_BACKOFF;
-        while let Err(reason) = disk::fetch(&self.shared, vm, disk_move).await {
-            blixard_util::info!(vm = %self.id, from = %disk_move.from, reason, "disk fetch failed; retrying");
+        let open = &self.shared.options.open_remote_disk;
+        while let Err(reason) = transfer::fetch(&self.shared.volumes, vm, disk_move, open).await {
+            blixard_util::info!(vm = %self.id, from = %disk_move.from, %reason, "disk fetch failed; retrying");
             let delay = backoff.next_delay();
             if delay >= Duration::from_secs(1) {
                 let reason = format!(

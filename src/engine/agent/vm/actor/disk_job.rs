@@ -1,49 +1,66 @@
-//! An actor's step for taking, removing or reverting to a snapshot.
+//! An actor's step for a disk job.
 
-use super::{VmActor, or_pending};
+use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, or_pending};
+use crate::operations::disk_job::JobRun;
 use crate::vm::decide::VmStep;
-use crate::vm::disk::layers::run_job;
-use blixard_engine_state::{DiskJob, Vm, VmReport};
+use blixard_engine_state::{ActualState, DiskJob, Operation, Vm, VmReport};
+use blixard_engine_volumes::{LiveDisk, VolumeError};
 use futures::FutureExt;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 impl VmActor {
-    /// Does the job and reports its outcome. A copy yields to any other step, such as a stop, and is resumed later.
+    /// Takes the job to its next report. It yields to any other step, such as a stop, and is resumed later.
     pub(super) async fn run_disk_job(&mut self, vm: &Vm, job: DiskJob, stop: &CancellationToken) -> Result<(), String> {
-        if let Some(operation) = vm
-            .operations
-            .get(job.kind())
-            .filter(|operation| !operation.is_irreversible)
-            .and_then(|operation| operation.id)
-        {
-            return self.report(vm.generation, VmReport::Irreversible { operation }).await;
-        }
-        let (shared, instance) = (self.shared.clone(), self.owned.as_ref().map(|owned| owned.instance.clone()));
-        let mut running = run_job(&shared, vm, job, instance.as_deref()).boxed();
-        // Taking a snapshot is quick, and must get as far as thawing the guest.
-        let mut result = if matches!(job, DiskJob::Take(_)) { Some((&mut running).await) } else { None };
-        let result = loop {
-            if let Some(result) = result.take() {
-                break result;
-            }
-            let Some(current) = shared.engine.state().vms.get(self.id).cloned() else { return Ok(()) };
-            if stop.is_cancelled() || self.decide(&current) != VmStep::DiskJob(job) {
-                return Ok(());
-            }
+        let Some(operation) = vm.operations.get(job.kind()) else { return Ok(()) };
+        let volumes = self.shared.volumes.clone();
+        let instance = self.owned.as_ref().map(|owned| owned.instance.clone());
+        let live = instance.as_deref().map(|instance| LiveDisk { instance });
+        let interrupt = CancellationToken::new();
+        let run = JobRun { volumes: &volumes, vm, job, operation, live, interrupt: &interrupt };
+        let mut running = run.run().boxed();
+        let mut result = None;
+        while result.is_none() {
+            let Some(current) = self.still_at(job, operation).filter(|_| !stop.is_cancelled()) else {
+                interrupt.cancel();
+                result = tokio::time::timeout(HYPERVISOR_TIMEOUT, &mut running).await.ok().filter(Result::is_ok);
+                break;
+            };
             self.wait(&current, stop, (&mut running).map(|ended| result = Some(ended))).await?;
-        };
+        }
+        drop(running);
         match result {
-            Ok(outcome) => {
-                let generation = shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
-                let operation = vm.operations.get(job.kind()).and_then(|operation| operation.id);
-                return self.report(generation, VmReport::DiskJob { job, outcome, operation }).await;
-            }
-            Err(reason) => blixard_util::warn!(vm = %self.id, %job, reason, "the disk job was interrupted; retrying"),
+            _ if stop.is_cancelled() => return Ok(()),
+            Some(Ok(report)) => self.report(vm.generation, report).await?,
+            Some(Err(error)) => return self.await_disk_job_retry(job, operation, error, stop).await,
+            None => {}
         }
-        tokio::select! {
-            exit = or_pending(instance.as_ref().map(|instance| instance.exited())) => self.set_exited(exit),
-            _is_stopping = self.wait_to_retry(stop) => {}
-        }
+        volumes.tidy(self.id).await;
         Ok(())
+    }
+
+    /// The VM, if its next step is still this job. The same job may have been cancelled and requested again.
+    fn still_at(&mut self, job: DiskJob, operation: &Operation) -> Option<Arc<Vm>> {
+        let vm = self.shared.volumes.vm(self.id).ok()?;
+        let is_same = operation.id.is_none_or(|id| vm.operations.numbered(id).is_some());
+        (is_same && self.decide(&vm) == VmStep::DiskJob(job)).then_some(vm)
+    }
+
+    async fn await_disk_job_retry(
+        &mut self,
+        job: DiskJob,
+        operation: &Operation,
+        error: VolumeError,
+        stop: &CancellationToken,
+    ) -> Result<(), String> {
+        blixard_util::warn!(vm = %self.id, %job, %error, "the disk job was interrupted; retrying");
+        let Some(vm) = self.still_at(job, operation) else { return Ok(()) };
+        // The start waits for the job, which another node may be able to do.
+        if vm.actual == ActualState::Starting && error.is_unreachable() && operation.id.is_some() {
+            return self.report(vm.generation, VmReport::Failed { message: error.to_string(), may_retry: true }).await;
+        }
+        // Each wait starts the timer of a failed VM's next start anew.
+        let delay = vm.retries.due_ms.is_none().then(|| tokio::time::sleep(VM_RETRY_DELAY));
+        self.wait(&vm, stop, or_pending(delay)).await
     }
 }

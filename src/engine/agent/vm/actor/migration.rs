@@ -103,7 +103,7 @@ impl VmActor {
             blixard_util::warn!(vm = %self.id, %error, "cannot resume the migrated guest; retrying");
         }
         self.take_ownership(&arrival.machine, instance).await;
-        self.confirm_disk()
+        self.confirm_disk().await
     }
 
     /// Fails a migration that a failed predecessor of this actor had begun. One of a previous run of the daemon was

@@ -2,7 +2,7 @@
 
 use super::wire::{ChannelKind, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message};
 use crate::AgentShared;
-use crate::vm::disk;
+use crate::operations::transfer::receive_frozen;
 use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
@@ -116,7 +116,7 @@ impl Receiver<'_> {
             let frame = read_frame(&mut channel, FRAME_TIMEOUT).await.map_err(HostError)?;
             Ok((!frame.is_empty()).then(|| (Bytes::from(frame), channel)))
         });
-        disk::receive_frozen(self.shared, &self.vm, self.id, chunks.boxed()).await
+        receive_frozen(&self.shared.volumes, &self.vm, self.id, chunks.boxed()).await.map_err(|error| error.to_string())
     }
 
     async fn launch(&self, offer: Offer, seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {

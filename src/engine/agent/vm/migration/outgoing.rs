@@ -3,7 +3,7 @@
 use super::registry::Inbox;
 use super::wire::{ChannelKind, Offer, SendOutcome, write_frame, write_message};
 use crate::AgentShared;
-use crate::vm::disk;
+use crate::operations::transfer::send_frozen;
 use crate::vm::seed::Seed;
 use blixard_engine_hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
 use blixard_engine_state::{
@@ -119,9 +119,10 @@ impl Sender<'_> {
 
     async fn send_files(&mut self, channel: &mut Channel) -> Result<(), String> {
         let total_bytes: u64 = self.vm.volume.snapshots.iter().map(|snapshot| snapshot.stored_bytes).sum();
-        let mut chunks = disk::send_frozen(self.shared, self.vm).await?;
+        let unreadable = |error| format!("its disk cannot be read: {error}");
+        let mut chunks = send_frozen(&self.shared.volumes, self.vm).await.map_err(unreadable)?;
         let (started, mut sent_bytes) = (Instant::now(), 0_u64);
-        while let Some(chunk) = chunks.try_next().await.map_err(|error| error.0)? {
+        while let Some(chunk) = chunks.try_next().await.map_err(unreadable)? {
             if !chunk.is_empty() {
                 write_frame(channel, &chunk).await?;
             }

@@ -16,11 +16,11 @@ const BUFFER_BYTES_MIN: u64 = 128 << 10;
 const BUFFER_BYTES_MAX: u64 = 4 << 20;
 /// A mirror first scans the layer for allocated clusters. QEMU 10.0 loses the guest's writes to the part that it has
 /// already scanned; 7.2 does not. From this major version on, the guest is stopped for the scan.
-const LOSSY_SCAN_SINCE_VERSION: u64 = 8;
+pub(in crate::qemu) const LOSSY_SCAN_SINCE_VERSION: u64 = 8;
 /// How long the guest may be stopped for it. The scan reads 128 KiB of tables for each GiB in use.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::qemu) const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// No event reports the end of the scan.
-const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+pub(in crate::qemu) const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The state of a job that has not failed.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

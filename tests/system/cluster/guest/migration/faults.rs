@@ -1,12 +1,12 @@
 //! A fault at each step of a migration between beta and gamma. Afterwards the VM runs on one node, with every write
 //! that it has acknowledged, and the other copy is gone.
 
-use super::failpoint::Failpoint;
 use super::fixture::{ALPHA, BETA, Fixture, GAMMA, Step};
 use super::workload::ticks;
 use crate::cluster::guest::failover::SHORT_LEASE;
 use crate::cluster::lab::{Lab, NAMES};
 use crate::node::fixture::kill_and_wait;
+use crate::support::failpoint::Failpoint;
 use crate::support::wait::wait_for;
 use Fault::{Cancel, CutLink, Isolate, KillDaemon, KillQemu};
 use Party::{Source, Target};

@@ -1,9 +1,9 @@
 //! Three nodes and the VM `web`, which runs the workload. Commands and the workload's connection come from alpha.
 
-use super::failpoint::Failpoint;
 use super::workload::Workload;
 use crate::cluster::lab::{Lab, NAMES, Node, await_voters, cluster_with_config};
 use crate::cluster::processes::{Leftovers, qemu_processes};
+use crate::support::failpoint::Failpoint;
 use crate::support::wait::{Lazy, wait_for};
 use std::path::PathBuf;
 
@@ -116,7 +116,7 @@ impl Fixture {
                 return None;
             }
         };
-        let mut failpoint = Failpoint::set(&self.nodes[node], name);
+        let mut failpoint = Failpoint::set(self.nodes[node].data(), name);
         self.ctl(&format!("migrate node={}", NAMES[target]));
         self.await_step(step, || failpoint.is_reached());
         Some(failpoint)

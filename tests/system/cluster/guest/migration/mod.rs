@@ -1,6 +1,5 @@
 //! Live migration of a real guest that checks its memory and disk.
 
-mod failpoint;
 mod faults;
 mod fixture;
 pub mod workload;

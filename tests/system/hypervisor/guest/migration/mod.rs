@@ -6,7 +6,7 @@ use super::firmware::{self, Firmware, GRUB_ISO, expect_output};
 use super::*;
 use crate::hypervisor::migration::{channels, check_switch_over, migrate};
 use crate::support::boot_counter;
-use blixard::engine::hypervisor::{CpuSpec, FirmwareBoot, ImageFormat, LayerMerge, TransferProgress};
+use blixard::engine::hypervisor::{CpuSpec, FirmwareBoot, ImageFormat, LayerMerge, MergeDirection, TransferProgress};
 use tokio::sync::Notify;
 
 /// In bytes a second. A Linux guest needs about a minute at this rate.
@@ -92,9 +92,14 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
     let (machine, source) = launch_linux(&fixture, &qemu).await;
     sh(&*source, &format!("echo remembered > /note; blkdiscard -l 131072 /dev/vda && {}", write_block(100))).await;
-    source.add_disk_layer(1, &overlay(&machine, "newer", "8M")).await.unwrap();
-    let merge = LayerMerge { index: 1, frozen_layers: 2, backing_name: Some("base".into()), has_space: true };
-    source.merge_disk_layer(&merge).await.unwrap();
+    let block = source.block().unwrap();
+    block.add_layer(1, &overlay(&machine, "newer", "8M")).await.unwrap();
+    let merge =
+        LayerMerge { index: 1, frozen_layers: 2, backing_name: Some("base".into()), direction: MergeDirection::Up };
+    while !block.advance_merge(&merge).await.unwrap() {
+        block.await_merge().await.unwrap();
+    }
+    block.end_merge().await.unwrap();
     source.grow_disk(16 << 20).await.unwrap();
 
     let (_, abandoned) = launch_target(&fixture, &qemu, &machine, 2, "16M").await;

@@ -1,0 +1,26 @@
+//! Creates the volume of a clone from another VM's snapshot on this node.
+//!
+//! The state keeps the snapshot until the outcome is reported, so a copy that is interrupted at any point starts over.
+//! It destroys nothing, and so can be cancelled to the end.
+
+use crate::volumes::Volumes;
+use blixard_engine_state::{SnapshotId, Vm, VmId};
+use blixard_engine_volumes::{Companion, Labelled, Origin, Result, VolumeRef};
+
+pub(super) async fn run(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, source: VmId, at: SnapshotId) -> Result<()> {
+    let _slot = volumes.reader_slot().await;
+    let (source_vm, _pinned) = volumes.pin(source, Some(at)).await?;
+    let source = volumes.reach(&source_vm).await?;
+    volumes.own_created(&source_vm, &source).await?;
+
+    // Nothing says that an unlabelled disk is an earlier attempt.
+    if volume.shared.is_none() && volume.marks().await?.0 == Labelled::No {
+        volumes.driver.set_aside(volume).await?;
+    }
+    volumes.claim(vm, volume, &volumes.inspect(volume).await?).await?;
+    volume.set_companion(Companion::MachineType, source.companion(Companion::MachineType).await?).await?;
+    volumes.driver.create(volume, Origin::Snapshot(&source, at)).await?;
+    // The pin does not hold back a merge on another node.
+    volumes.confirm_assigned(&source).await?;
+    volume.mark_created().await
+}

@@ -1,0 +1,104 @@
+//! Disk jobs: taking, removing and reverting to a snapshot, which share their steps, and the dispatch of a clone.
+
+use super::clone;
+use crate::volumes::Volumes;
+use blixard_engine_state::{DiskJob, DiskJobOutcome, Operation, Vm, VmReport};
+use blixard_engine_volumes::{Change, Data, LiveDisk, Progress, Result, VolumeError, VolumeRef};
+use blixard_text::Refusal;
+use blixard_util::failpoint;
+use futures::FutureExt;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) struct JobRun<'a> {
+    pub(crate) volumes: &'a Volumes,
+    pub(crate) vm: &'a Vm,
+    pub(crate) job: DiskJob,
+    pub(crate) operation: &'a Operation,
+    pub(crate) live: Option<LiveDisk<'a>>,
+    /// Ends the run, but not within a step that holds up the guest.
+    pub(crate) interrupt: &'a CancellationToken,
+}
+
+impl JobRun<'_> {
+    /// Returns the outcome, or the request to go on. After an error the job must run again.
+    pub(crate) async fn run(&self) -> Result<VmReport> {
+        let _writer = self.interruptible(self.volumes.lock(self.vm.id).map(Ok)).await?;
+        let volume = self.interruptible(self.volumes.reach(self.vm)).await?;
+        let advance = self.advance(&volume).boxed();
+        // No other node takes over a guest that runs without a fence, and its I/O must not wait for a lease.
+        let stays = self.live.is_some() && !self.vm.run.fenced;
+        match if stays { advance.await } else { self.volumes.as_writer(&volume, advance).await } {
+            Err(error) if !error.is_unfinished() => {
+                // Storage that was unmounted during the job looks like missing files.
+                volume.reach().await?;
+                Ok(self.outcome(DiskJobOutcome::Failed(error.to_string())))
+            }
+            result => result,
+        }
+    }
+
+    async fn advance(&self, volume: &VolumeRef) -> Result<VmReport> {
+        let JobRun { volumes, vm, operation, .. } = *self;
+        let done = || self.outcome(DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false });
+        let change = match self.job {
+            DiskJob::Take(id) => Change::Snapshot(id),
+            // The records of a lost disk can be removed.
+            DiskJob::Remove(_) if matches!(volumes.driver.inspect(volume).await, Ok(Data::Absent)) => return Ok(done()),
+            // Older rules would offer the snapshot again after a failure.
+            DiskJob::Remove(id) => Change::Remove { id, may_damage: operation.id.is_some() },
+            DiskJob::Revert(id) => Change::Revert(id),
+            DiskJob::CloneFrom { vm: source, snapshot } => {
+                return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(|()| done());
+            }
+        };
+        volumes.own_created(vm, volume).await.map_err(|error| match error {
+            VolumeError::Io(_) if operation.is_irreversible => VolumeError::unfinished(error),
+            other => other,
+        })?;
+        if !operation.is_irreversible {
+            self.interruptible(self.prepare(volume, change)).await?;
+            if let Some(operation) = operation.id {
+                return Ok(VmReport::Irreversible { operation });
+            }
+        }
+        self.apply(volume, change).await
+    }
+
+    async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
+        let driver = &self.volumes.driver;
+        if let Change::Remove { may_damage, .. } = change {
+            self.volumes.begin_merge(self.vm.id).await;
+            // Under older rules the merge may be running already, and have used the space that it needs.
+            if !may_damage && self.live.is_some() {
+                driver.copy(volume, change, self.live).await?;
+            }
+        }
+        driver.prepare(volume, change).await?;
+        failpoint::reach(&volume.data_dir, "disk-job-prepared").await;
+        Ok(())
+    }
+
+    async fn apply(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {
+        if matches!(change, Change::Revert(_)) && self.live.is_some() {
+            return Err(VolumeError::unfinished(Refusal::busy("the guest is still running")));
+        }
+        self.interruptible(failpoint::reach(&volume.data_dir, "disk-job-irreversible").map(Ok)).await?;
+        loop {
+            match self.volumes.driver.apply(volume, change, self.live).await? {
+                Progress::Copying => self.interruptible(self.volumes.driver.copy(volume, change, self.live)).await?,
+                Progress::Done { stored_bytes, was_frozen } => {
+                    return Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen }));
+                }
+            }
+        }
+    }
+
+    async fn interruptible<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let interrupted = || VolumeError::unfinished(Refusal::again("interrupted by another step"));
+        self.interrupt.run_until_cancelled(work).await.ok_or_else(interrupted)?
+    }
+
+    fn outcome(&self, outcome: DiskJobOutcome) -> VmReport {
+        VmReport::DiskJob { job: self.job, outcome, operation: self.operation.id }
+    }
+}

@@ -1,0 +1,70 @@
+//! Copies a local volume to another node, in a move or a live migration. The copy is labelled as incoming, and is valid
+//! only once the log confirms it.
+
+use crate::volumes::{Volumes, damaged_snapshots};
+use blixard_engine_state::{Contents, DiskMove, NodeId, Vm, VmId};
+use blixard_engine_volumes::{Chunks, Data, Label, Labelled, Result, Transfer, VolumeError, VolumeRef, read_chunks};
+use blixard_text::Refusal;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use std::sync::Arc;
+
+/// Streams a VM's whole disk from the node that has it. The daemon's wiring supplies it.
+pub type OpenRemoteDisk =
+    Arc<dyn Fn(NodeId, VmId) -> BoxStream<'static, std::result::Result<Bytes, Refusal>> + Send + Sync>;
+
+/// Fetches the volume of a stopped VM.
+pub(crate) async fn fetch(volumes: &Volumes, vm: &Vm, disk_move: DiskMove, open: &OpenRemoteDisk) -> Result<()> {
+    let _writer = volumes.lock(vm.id).await;
+    let volume = volumes.reach(vm).await?;
+    let label = Label::incoming(vm, disk_move.copy);
+    let copy = volumes.inspect(&volume).await?;
+    // A previous run fetched it but did not report it.
+    if copy.label == Labelled::As(label) && matches!(copy.data, Data::Whole(_)) {
+        return volume.mark_created().await;
+    }
+    let mut chunks = open(disk_move.from, vm.id).map_err(VolumeError::Refused);
+    // An older copy here stays until the source has shown that it has the volume.
+    let first = chunks.try_next().await?;
+    let vm = volumes.vm(vm.id)?;
+    if first.is_none() && vm.volume.contents == Contents::Present {
+        return Err(VolumeError::Missing("the other node does not have the disk".to_owned()));
+    }
+    volumes.clear_for(&volume, label).await?;
+    let Some(first) = first else { return Ok(()) };
+    store(volumes, &vm, &volume, Transfer::Move, stream::iter([Ok(first)]).chain(chunks).boxed()).await
+}
+
+/// Streams a running VM's volume without the data that the hypervisor mirrors.
+pub(crate) async fn send_frozen(volumes: &Volumes, vm: &Vm) -> Result<Chunks<'static>> {
+    let volume = volumes.reach(vm).await?;
+    volumes.own_created(vm, &volume).await?;
+    volumes.driver.send(&volume, Transfer::Migration).await.map(read_chunks)
+}
+
+pub(crate) async fn receive_frozen(volumes: &Volumes, vm: &Vm, copy: u64, chunks: Chunks<'_>) -> Result<()> {
+    let _writer = volumes.lock(vm.id).await;
+    let volume = volumes.reach(vm).await?;
+    volumes.clear_for(&volume, Label::incoming(vm, copy)).await?;
+    store(volumes, vm, &volume, Transfer::Migration, chunks).await
+}
+
+async fn store(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, transfer: Transfer, chunks: Chunks<'_>) -> Result<()> {
+    volumes.driver.receive(volume, transfer, &damaged_snapshots(vm), chunks).await?;
+    match volumes.driver.inspect(volume).await? {
+        Data::Whole(_) => volume.mark_created().await,
+        Data::Incomplete(reason) => Err(VolumeError::Missing(reason)),
+        Data::Absent => Err(VolumeError::Missing("the disk has not arrived".to_owned())),
+    }
+}
+
+/// Clears the label's incoming flag, once the log has confirmed this node's copy.
+pub(crate) async fn confirm(volumes: &Volumes, id: VmId) -> Result<()> {
+    let Some(vm) = volumes.vm(id).ok().filter(|vm| vm.has_local_disk()) else { return Ok(()) };
+    let volume = volumes.locate(&vm)?;
+    if volume.marks().await?.0 == Labelled::As(Label::incoming(&vm, vm.volume.id.copy)) {
+        volume.set_label(Label::of(&vm)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! The volumes that this node can reach. A [`VolumeDriver`] stores them; this module decides from the log which copy
+//! is a VM's own, and when one may be created, read or deleted.
+
+mod activate;
+mod dispose;
+mod ownership;
+mod read;
+pub(crate) mod search;
+
+pub(crate) use ownership::{Holding, LocalCopy};
+
+use crate::AgentOptions;
+use crate::lease::renew::LeaseHolder;
+use crate::report::report;
+use crate::vm::resources::{Leftovers, Resource};
+use blixard_engine::Engine;
+use blixard_engine::storage::blobs;
+use blixard_engine_host::HostParts;
+use blixard_engine_state::{Command, NodeId, SnapshotId, SnapshotPhase, State, Vm, VmId, VmReport};
+use blixard_engine_volumes::{
+    Label, Labelled, Layout, Result, SharedStorage, VmLocks, VolumeDriver, VolumeError, VolumeRef, dir,
+};
+use blixard_text::Refusal;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::{Mutex, OwnedMutexGuard, RwLock, Semaphore};
+
+pub(crate) struct Volumes {
+    pub(crate) engine: Engine,
+    pub(crate) node: NodeId,
+    pub(crate) driver: Arc<dyn VolumeDriver>,
+    pub(crate) shared_storage: Option<Arc<SharedStorage>>,
+    data_dir: PathBuf,
+    host: HostParts,
+    leftovers: Arc<Leftovers>,
+    lease: Arc<LeaseHolder>,
+    reader_slots: Arc<Semaphore>,
+    io_locks: VmLocks<Mutex<()>>,
+    /// Gives a volume to one writer at a time. The log alone does not: a task cleans up after its last report.
+    writer_locks: VmLocks<Mutex<()>>,
+    /// Counts the merges that have begun. Readers of snapshots hold it.
+    merge_counts: VmLocks<RwLock<u64>>,
+}
+
+/// The name of a VM's volume on shared storage. Other clusters use the same numbers, and so does one that was restored
+/// from an older backup. A restore keeps all parts of the name.
+pub(crate) fn shared_name(state: &State, vm: &Vm) -> String {
+    format!("{}-{}", vm.identity(), state.cluster().unwrap_or_default())
+}
+
+pub(crate) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = SnapshotId> {
+    vm.volume.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id)
+}
+
+pub(crate) fn damaged_snapshots(vm: &Vm) -> Vec<SnapshotId> {
+    let snapshots = vm.volume.snapshots.iter();
+    snapshots.filter(|one| one.phase == SnapshotPhase::Damaged || one.was_damaged).map(|one| one.id).collect()
+}
+
+impl Volumes {
+    /// Fails if the shared directory is not usable, and the cluster knows no shared storage yet.
+    pub(crate) async fn open(
+        engine: &Engine,
+        options: &AgentOptions,
+        host: &HostParts,
+        leftovers: Arc<Leftovers>,
+        lease: Arc<LeaseHolder>,
+    ) -> io::Result<Volumes> {
+        let shared_storage = match &options.shared_dir {
+            Some(dir) => Some(Arc::new(SharedStorage::open(dir, &engine.state(), options.node).await?)),
+            None => None,
+        };
+        Ok(Volumes {
+            engine: engine.clone(),
+            node: options.node,
+            driver: options.volume_driver.clone(),
+            shared_storage,
+            data_dir: options.data_dir.clone(),
+            host: host.clone(),
+            leftovers,
+            lease,
+            reader_slots: Arc::new(Semaphore::new(read::READERS_MAX)),
+            io_locks: VmLocks::default(),
+            writer_locks: VmLocks::default(),
+            merge_counts: VmLocks::default(),
+        })
+    }
+
+    pub(crate) fn vm(&self, id: VmId) -> Result<Arc<Vm>> {
+        Ok(self.engine.state().vms.get(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?)
+    }
+
+    pub(crate) async fn report(&self, vm: &Vm, what: VmReport) -> Result<()> {
+        Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.generation, report: what }]).await?)
+    }
+
+    pub(crate) async fn lock(&self, vm: VmId) -> OwnedMutexGuard<()> {
+        self.writer_locks.of(vm).lock_owned().await
+    }
+
+    /// The place in the data directory for this VM number.
+    fn local(&self, vm: VmId) -> VolumeRef {
+        let owner = self.host.guest_ids(vm.0);
+        VolumeRef {
+            vm,
+            data_dir: self.data_dir.clone(),
+            shared: None,
+            owner,
+            image: None,
+            io_lock: self.io_locks.of(vm),
+        }
+    }
+
+    /// Does no I/O. Use [`Volumes::reach`] before touching the volume.
+    pub(crate) fn locate(&self, vm: &Vm) -> Result<VolumeRef> {
+        let mut volume = self.local(vm.id);
+        volume.image = vm.boot.as_ref().map(|image| (image.clone(), blobs::path(&self.data_dir, &image.sha256)));
+        if let Some(id) = &vm.volume.shared_storage {
+            let storage = self.shared_storage.clone().filter(|storage| storage.id() == *id);
+            let storage = storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))?;
+            volume.shared = Some((storage, shared_name(&self.engine.state(), vm)));
+        }
+        Ok(volume)
+    }
+
+    /// Fails if the volume is on shared storage that is not available.
+    pub(crate) async fn reach(&self, vm: &Vm) -> Result<VolumeRef> {
+        let volume = self.locate(vm)?;
+        volume.reach().await?;
+        // The directory may be a leftover from when the VM last left this node.
+        self.leftovers.claim(&Resource::Directory(volume.directory())).await;
+        Ok(volume)
+    }
+
+    /// A VM and the place of its volume, for a user's request.
+    pub(crate) async fn for_request(&self, id: VmId) -> Result<(Arc<Vm>, VolumeRef)> {
+        // The node that forwarded the request may be ahead of this one.
+        if !self.vm(id).is_ok_and(|vm| vm.disk_node() == Some(self.node)) {
+            self.engine.sync().await?;
+        }
+        let volume = self.reach(&*self.vm(id)?).await?;
+        self.confirm_assigned(&volume).await?;
+        Ok((self.vm(id)?, volume))
+    }
+
+    /// Only the VM's node may change a shared volume, or rely on its layers staying unchanged.
+    pub(crate) async fn confirm_assigned(&self, volume: &VolumeRef) -> Result<()> {
+        if volume.shared.is_some() {
+            self.engine.sync().await?;
+        }
+        self.check_assigned(volume)
+    }
+
+    fn check_assigned(&self, volume: &VolumeRef) -> Result<()> {
+        if volume.shared.is_none() || self.vm(volume.vm)?.node == Some(self.node) {
+            return Ok(());
+        }
+        Err(Refusal::again(format!("interrupted: vm {} has moved to another node; try again", volume.vm)).into())
+    }
+
+    /// Runs work that changes a volume. If another node may take over, the work ends before this node's lease does.
+    pub(crate) async fn as_writer<T>(&self, volume: &VolumeRef, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let confirmed = async {
+            self.confirm_assigned(volume).await.map_err(VolumeError::unfinished)?;
+            work.await
+        };
+        if volume.shared.is_none() || self.engine.state().nodes.iter().len() == 1 {
+            return confirmed.await;
+        }
+        let lost = || VolumeError::unfinished(Refusal::again("interrupted: this node could not renew its lease"));
+        self.lease.while_held(confirmed).await.ok_or_else(lost)?
+    }
+
+    pub(crate) async fn inspect(&self, volume: &VolumeRef) -> Result<LocalCopy> {
+        let (label, was_created) = volume.marks().await?;
+        Ok(LocalCopy { label, was_created, data: self.driver.inspect(volume).await? })
+    }
+
+    /// Checks that the volume is the VM's own and whole, and readies it for use. None if it was never created.
+    pub(crate) async fn own(&self, vm: &Vm, volume: &VolumeRef) -> Result<Option<Layout>> {
+        if let Some(process) = self.leftovers.processes_of(vm.id.0).first() {
+            let message = format!("the disk of vm {} is busy: {process} cannot be killed, and may write to it", vm.id);
+            return Err(Refusal::busy(message).into());
+        }
+        let copy = self.inspect(volume).await?;
+        match copy.holding(vm, volume) {
+            Holding::Own(layout) => self.adopt(vm, volume, &copy).await.map(|()| Some(layout)),
+            Holding::NotCreated => Ok(None),
+            Holding::Gone(reason) => Err(VolumeError::Missing(reason)),
+            // Permission to read this VM's disk must not expose another VM's.
+            Holding::Foreign(reason) => Err(VolumeError::Refused(Refusal::busy(format!(
+                "vm {} is busy: {reason}; put the right disk there, or start the vm, which moves this one aside",
+                vm.id
+            )))),
+        }
+    }
+
+    /// Like [`Volumes::own`], for a volume that must exist.
+    pub(crate) async fn own_created(&self, vm: &Vm, volume: &VolumeRef) -> Result<Layout> {
+        let layout = self.own(vm, volume).await?;
+        layout.ok_or_else(|| VolumeError::Missing("its disk is created at the first start".to_owned()))
+    }
+
+    /// Takes over a copy that a search has found, or that an operator has put in place.
+    async fn adopt(&self, vm: &Vm, volume: &VolumeRef, copy: &LocalCopy) -> Result<()> {
+        if vm.disk_node() != Some(self.node) {
+            return Ok(());
+        }
+        self.driver.adopt(volume, ready_snapshots(vm).collect()).await?;
+        // `vm` may be out of date, so a label never goes back here.
+        let is_current = matches!(copy.label, Labelled::As(label) if label.disk >= vm.volume.id && !label.is_incoming);
+        if is_current || volume.shared.is_some() { Ok(()) } else { volume.set_label(Label::of(vm)).await }
+    }
+
+    /// The blobs under the volumes on shared storage.
+    pub(crate) async fn shared_bases(&self) -> Result<BTreeSet<String>> {
+        let Some(storage) = &self.shared_storage else { return Ok(BTreeSet::new()) };
+        storage.access(|root| dir::bases(&root.join("vms"))).await
+    }
+}

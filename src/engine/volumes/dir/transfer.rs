@@ -1,0 +1,80 @@
+//! The layers in a [transfer](crate::transfer). The files are sent unchanged, because the other node has the image too.
+//!
+//! A frozen layer is [`MARKER`], its id, its length, its UEFI variables as a companion, and the qcow2 file. The active
+//! layer is the rest of a move's stream.
+
+use super::chain::Backing;
+use super::create::{empty_layer, publish};
+use super::files::{Files, create_private, virtual_bytes};
+use super::space::{RESERVE_BYTES, check_space, stored_bytes, write_sparse};
+use crate::directory::write_small;
+use crate::transfer::{Decoder, Summary, encode_small};
+use crate::{Chunks, Reader, Result, Transfer, VolumeRef};
+use blixard_engine_state::SnapshotId;
+use std::fs::File;
+use std::io::{Cursor, Read};
+
+/// Neither the start of a qcow2 file nor the length of a companion file.
+const MARKER: &[u8] = b"LAYR";
+
+/// It blocks. The state allows no disk job during a transfer.
+pub(super) fn send(files: &Files, transfer: Transfer) -> Result<Reader> {
+    let summary = Summary {
+        stored_bytes: files.layers()?.iter().map(|layer| stored_bytes(layer)).sum(),
+        disk_bytes: virtual_bytes(&files.active())?,
+        uses_image: files.uses_image()?,
+    };
+    let mut encoded: Reader = Box::new(Cursor::new(summary.encode(transfer)));
+    for id in files.ids()? {
+        let layer = File::open(files.layer(id))?;
+        let length = layer.metadata()?.len();
+        let header =
+            [MARKER, &id.0.to_be_bytes(), &length.to_be_bytes(), &encode_small(&files.uefi_vars(id))?].concat();
+        encoded = Box::new(encoded.chain(Cursor::new(header)).chain(layer.take(length)));
+    }
+    let encoded = encoded.chain(Cursor::new(transfer.encode_companions(&files.volume)?));
+    Ok(match transfer {
+        Transfer::Move => Box::new(encoded.chain(File::open(files.active())?)),
+        Transfer::Migration => Box::new(encoded),
+    })
+}
+
+pub(super) async fn receive(files: &Files, transfer: Transfer, damaged: &[SnapshotId], data: Chunks<'_>) -> Result<()> {
+    let mut decoder = Decoder::new(data);
+    let summary = decoder.summary(transfer).await?;
+    files.volume.io(VolumeRef::create_directory).await?;
+    if let Some(summary) = summary {
+        files.run(move |files| check_space(&files.directory, summary.stored_bytes, RESERVE_BYTES)).await?;
+    }
+    let mut newest = None;
+    while decoder.peek(MARKER.len()).await?.starts_with(MARKER) {
+        newest = Some(receive_layer(files, damaged, &mut decoder).await?);
+    }
+    decoder.store_companions(&files.volume, transfer).await?;
+    let Some(summary) = summary else {
+        let file = files.run(|files| create_private(&files.partial(), files.volume.owner)).await?;
+        write_sparse(file, decoder.rest()).await?;
+        return publish(files, files.active()).await;
+    };
+    // The sender expects its stream to be read to the end.
+    decoder.peek(1).await?;
+    let image = files.image().filter(|_| summary.uses_image).map(|(_, backing)| backing);
+    empty_layer(files, files.active(), summary.disk_bytes, newest.or(image)).await
+}
+
+async fn receive_layer(files: &Files, damaged: &[SnapshotId], decoder: &mut Decoder<'_>) -> Result<Backing> {
+    decoder.take(MARKER.len()).await?;
+    let id = SnapshotId(decoder.number().await?);
+    let length = decoder.number().await?;
+    let uefi_vars = decoder.small_file().await?;
+    let is_damaged = damaged.contains(&id);
+    let create = move |files: &Files| {
+        write_small(&files.uefi_vars(id), &uefi_vars)?;
+        if is_damaged {
+            files.mark(&files.damage_mark(id))?;
+        }
+        create_private(&files.layer(id), files.volume.owner)
+    };
+    write_sparse(files.run(create).await?, decoder.part(length)).await?;
+    Ok(Backing::layer(&files.layer(id)))
+}

@@ -1,0 +1,88 @@
+//! Atomic replacement of a volume with an uploaded qcow2 file.
+//!
+//! The upload file exists before the log admits the write, and until it has become the volume or the failure has been
+//! reported. Once it is complete and checked, it has a second, prepared name. The files thus show the outcome after a
+//! crash, also to another node.
+
+use super::files::{Files, create_private, is_same_file};
+use super::format::qcow2_check;
+use super::qcow2::{Header, check_upload_header};
+use super::space::write_sparse;
+use crate::directory::{UPLOAD, names_in, remove_matching, sync};
+use crate::{Chunks, Progress, Result, VolumeError};
+use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_state::OperationId;
+use blixard_text::{Code, Refusal, size};
+use futures::StreamExt;
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+/// On shared storage each node has its own file, because a node may not know that the VM has left it.
+fn upload_path(files: &Files) -> PathBuf {
+    match &files.volume.shared {
+        Some((storage, _)) => files.directory.join(format!("{UPLOAD}-{}", storage.node())),
+        None => files.directory.join(UPLOAD),
+    }
+}
+
+fn checked_path(files: &Files, id: Option<OperationId>) -> PathBuf {
+    files.prepared("write", id.map_or(0, |id| id.0))
+}
+
+/// It blocks.
+pub(super) fn prepare(files: &Files) -> Result<()> {
+    files.volume.create_directory()?;
+    create_private(&upload_path(files), files.volume.owner)?;
+    files.sync()?;
+    files.directory.parent().map_or(Ok(()), sync)
+}
+
+pub(super) async fn receive(files: &Files, id: Option<OperationId>, disk_bytes: u64, data: Chunks<'_>) -> Result<()> {
+    // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.
+    let mut bytes_left = disk_bytes + disk_bytes / 32 + (16 << 20);
+    let too_long =
+        move || Refusal::new(Code::TooLong, format!("the file is too long for a disk of {}", size::print(disk_bytes)));
+    let limited = data.map(move |chunk| {
+        let chunk = chunk?;
+        bytes_left = bytes_left.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
+        Ok(chunk)
+    });
+    let file = files.run(|files| Ok(File::options().write(true).open(upload_path(files))?)).await?;
+    write_sparse(file, limited.boxed()).await?;
+    let check = move |files: &Files| {
+        let upload = upload_path(files);
+        check_upload_header(Header::read(&upload)?, disk_bytes)?;
+        let checked = qcow2_check::check(&File::open(&upload)?);
+        checked.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
+        fs::hard_link(upload, checked_path(files, id))?;
+        files.sync()
+    };
+    files.run(check).await
+}
+
+/// It blocks.
+pub(super) fn apply(files: &Files, id: Option<OperationId>, keeps_old: bool) -> Result<Progress> {
+    match install(files, id, keeps_old).map_err(VolumeError::unfinished)? {
+        true => Ok(Progress::done(0)),
+        false => Err(VolumeError::upload_interrupted()),
+    }
+}
+
+/// Returns whether the upload has become the volume, now or earlier.
+fn install(files: &Files, id: Option<OperationId>, keeps_old: bool) -> Result<bool> {
+    // A write that began under older rules gets its id with the upgrade.
+    let unnumbered = checked_path(files, None);
+    let checked = if unnumbered.try_exists()? { unnumbered } else { checked_path(files, id) };
+    let is_installed = |name: &String| is_same_file(&files.directory.join(name), &files.active());
+    if !checked.try_exists()? {
+        let has_no_other = names_in(&files.directory)?.iter().filter(|name| name.starts_with(UPLOAD)).all(is_installed);
+        return Ok(has_no_other && files.active().try_exists()?);
+    }
+    if keeps_old && !is_same_file(&checked, &files.active()) {
+        files.set_aside()?;
+    }
+    files.install(&checked, &files.active())?;
+    remove_matching(&files.directory, |name| name.starts_with(UPLOAD))?;
+    remove_if_exists(&checked)?;
+    Ok(true)
+}

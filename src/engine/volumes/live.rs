@@ -1,0 +1,34 @@
+//! The running VM that has a volume open.
+
+use blixard_engine_hypervisor::{BlockControl, HypervisorError, Instance, VcpuState};
+use futures::FutureExt;
+use std::time::Duration;
+
+/// How long a guest's file systems stay frozen at most. The guest enforces it.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+pub struct LiveDisk<'a> {
+    pub instance: &'a dyn Instance,
+}
+
+impl<'a> LiveDisk<'a> {
+    pub(crate) fn block(self) -> Result<&'a dyn BlockControl, HypervisorError> {
+        self.instance.block().ok_or_else(|| HypervisorError::Permanent("the VM's disk is simulated".to_owned()))
+    }
+
+    /// Returns whether the guest's file systems were frozen throughout `work`. A snapshot without a freeze is still
+    /// consistent, as after a crash.
+    pub(crate) async fn while_frozen<E>(self, work: impl Future<Output = Result<(), E>>) -> Result<bool, E> {
+        let is_running = matches!(self.instance.vcpu_state().await, Ok(VcpuState::Running));
+        let guest = self.instance.guest().now_or_never().and_then(Result::ok).filter(|_| is_running);
+        let Some(guest) = guest else { return work.await.map(|()| false) };
+        let frozen = guest.freeze(FREEZE_TIMEOUT).await;
+        let done = work.await;
+        let was_frozen = frozen.and(guest.thaw().await).unwrap_or_else(|error| {
+            blixard_util::info!(%error, "the guest's file systems were not frozen for a snapshot");
+            false
+        });
+        done.map(|()| was_frozen)
+    }
+}
