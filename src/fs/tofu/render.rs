@@ -61,6 +61,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("error", lost_key.map(|id| format!("no node has the cluster key {id}")))
         .line("users", or_dash(joined(&spec.users)))
         .line("require-lock", yes_no::print(spec.require_lock))
+        .optional_line("protect", spec.protect.then_some("yes"))
         .line("lock-lease", if spec.lock_lease_ms == 0 { "none".into() } else { duration::print(spec.lock_lease_ms) })
         .line("keep-versions", spec.keep_versions)
         .line("keep-age", duration::print(spec.keep_age_ms))

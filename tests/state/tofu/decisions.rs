@@ -128,7 +128,6 @@ fn a_rollback_replaces_only_the_version_that_it_expects() {
         ("retry", vec![next(), back(Some(2))], back(Some(2)), Ok(Unchanged)),
         ("overtaken", vec![next()], back(Some(1)), Err(Stale)),
         ("locked", vec![next(), lock("1")], back(Some(2)), Err(Busy)),
-        ("lock required", vec![next(), require_lock()], back(Some(2)), Ok(Created(3))),
         ("other lineage", vec![Accept(Lineage), write(None, FOREIGN)], back(Some(2)), Ok(Created(3))),
         ("deleted", vec![DeleteState], back(None), Ok(Created(2))),
         ("deleted meanwhile", vec![DeleteState], back(Some(1)), Err(Stale)),
@@ -166,4 +165,12 @@ fn a_lock_is_taken_over_only_after_its_lease() {
     cluster.pass_ms(60_000);
     assert_eq!(cluster.tofu("ann", lock("1")), Err(Stale));
     assert_eq!(cluster.lock_id(), Some("2"));
+}
+
+#[test]
+fn a_required_lock_refuses_clear_and_rollback() {
+    let mut cluster = with_state(WorkspaceChanges::default());
+    cluster.run(&[require_lock()]);
+    assert_eq!(cluster.tofu("ann", DeleteState), Err(Busy));
+    assert_eq!(cluster.tofu("ann", rollback(1, Some(1), NEXT)), Err(Busy));
 }

@@ -162,13 +162,14 @@ fn run(
             let replaces = if is_expected { model.current().map(|_| model.written) } else { Some(0) };
             let outcome = match model.holder {
                 Some(_) => Err(Code::Busy),
+                None if model.require_lock => Err(Code::Busy),
                 None if model.current() == Some(content) => Ok(Reply::Unchanged),
                 None if is_expected => Ok(model.add(None, content)),
                 None => Err(Code::Stale),
             };
             (rollback(1, replaces, content), outcome)
         }
-        Step::Delete if model.holder.is_some() => (TofuVerb::DeleteState, Err(Code::Busy)),
+        Step::Delete if model.holder.is_some() || model.require_lock => (TofuVerb::DeleteState, Err(Code::Busy)),
         Step::Delete => (TofuVerb::DeleteState, changed(model.delete())),
         Step::Wait(ms) => {
             cluster.pass_ms(ms);

@@ -19,6 +19,7 @@ use super::{
     AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
     QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
+use crate::TofuVerb;
 use blixard_ipam::PoolSettings;
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -450,6 +451,7 @@ impl Command {
                 RULES_SHARING
             }
             Command::UserChange { .. } => RULES_POSITIONAL,
+            Command::Tofu { verb: TofuVerb::Create(changes) | TofuVerb::Set(changes), .. } => changes.since(),
             Command::Tofu { .. } => RULES_HISTORY,
             Command::Token { .. } => RULES_MONITORING,
             Command::OperationNew(_) | Command::Operation { .. } => RULES_VOLUMES,

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::archive::ArchiveRecord;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_SNAPSHOTS;
+use crate::rules::{RULES_SNAPSHOTS, RULES_VOLUMES};
 use crate::secret::WrappedKey;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
@@ -21,6 +21,7 @@ const EXPIRED_PER_ENTRY_MAX: usize = 16;
 
 pub(crate) fn tofu_verb(tx: &mut Transaction<'_>, name: &str, verb: &TofuVerb) -> Result<Reply, Refusal> {
     let (user, now) = (tx.user(), tx.cx.now);
+    let rules = tx.state.rules();
     match verb {
         TofuVerb::Create(changes) => create(tx, name, changes),
         TofuVerb::Set(changes) => set(tx, name, changes),
@@ -35,6 +36,8 @@ pub(crate) fn tofu_verb(tx: &mut Transaction<'_>, name: &str, verb: &TofuVerb) -
         TofuVerb::Accept(accepted) => change(tx, name, |workspace| Ok(accept(workspace, *accepted, user))),
         TofuVerb::DeleteState => change(tx, name, |workspace| {
             workspace.lock.check_free()?;
+            check_unprotected(workspace)?;
+            check_lock_optional(workspace, rules)?;
             let event = workspace.versions.current().map(|_| TofuEvent::StateDeleted { user: user.into() });
             workspace.versions.replace_current(now);
             Ok(event)
@@ -139,10 +142,27 @@ fn changed_spec(
 fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<Reply, Refusal> {
     let workspace = tx.state.workspace_for(tx.user(), name, WorkspaceAccess::Manage)?.clone();
     workspace.lock.check_free()?;
+    check_unprotected(&workspace)?;
     workspace.blobs().for_each(|blob| tx.cx.archive(ArchiveRecord::DropBlob(blob)));
     tx.state.workspaces.remove(workspace.id);
     emit(tx, &workspace, EventKind::Removed);
     Ok(Reply::Done)
+}
+
+fn check_unprotected(workspace: &Workspace) -> Result<(), Refusal> {
+    if !workspace.spec.protect {
+        return Ok(());
+    }
+    let name = &workspace.name;
+    Err(Refusal::busy(format!("workspace '{name}' is protected (busy): write 'set protect=no' to its ctl first")))
+}
+
+/// `clear` and `rollback` name no lock, so `require-lock=yes` refuses them.
+fn check_lock_optional(workspace: &Workspace, rules: u8) -> Result<(), Refusal> {
+    if !workspace.spec.require_lock || rules < RULES_VOLUMES {
+        return Ok(());
+    }
+    Err(Refusal::busy("the workspace is busy for changes without a lock: write 'set require-lock=no' to its ctl first"))
 }
 
 /// Applies a writer's change, which returns its events. One without events is a retry.
@@ -200,6 +220,9 @@ fn drop_upload(tx: &mut Transaction<'_>, workspace: &mut Workspace, number: u64)
 
 fn write_state(tx: &mut Transaction<'_>, name: &str, write: &StateWrite) -> Result<Reply, Refusal> {
     let mut workspace = writable(tx, name)?;
+    if matches!(write.intent, WriteIntent::Rollback { .. }) {
+        check_lock_optional(&workspace, tx.state.rules())?;
+    }
     let reply = match workspace.decide_write(tx.user(), &write.intent, &write.summary)? {
         WriteEffect::NewVersion => add_version(tx, &mut workspace, write)?,
         WriteEffect::Unchanged => {

@@ -2,7 +2,9 @@
 
 use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word, YesNo};
 use crate::attr_table::{Attribute, Given, Storage, Table, bind, row, spec_and_changes};
+use crate::rules::{RULES_HISTORY, RULES_VOLUMES};
 use blixard_text::{Refusal, duration};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -27,6 +29,8 @@ spec_and_changes! {
         pub keep_versions: u32 = 100 => Option<u32>,
         /// Counted from when a version was replaced, so that a mistake can be undone however old the state was.
         pub keep_age_ms: u64 = 90 * DAY_MS => Option<u64>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub protect: bool = false => Option<bool>,
     }
 
     /// The attributes that `tofu/new` or `set` was given.
@@ -67,6 +71,8 @@ const ROWS: &[Attribute<WorkspaceSpec, WorkspaceChanges>] = &[
         .json_key("keep_versions"),
     row("keep-age", settable!(keep_age_ms, Duration(KEEP_AGE_MS)), "how long a version is kept after it is replaced")
         .json_key("keep_age_ms"),
+    row("protect", settable!(protect, YesNo), "whether deleting the workspace and clearing its state are refused")
+        .since(RULES_VOLUMES),
 ];
 
 impl WorkspaceSpec {
@@ -89,6 +95,11 @@ impl WorkspaceSpec {
 }
 
 impl WorkspaceChanges {
+    /// The oldest rules that have all the given attributes.
+    pub(crate) fn since(&self) -> u8 {
+        WorkspaceSpec::ATTRIBUTES.given_since(self, RULES_HISTORY)
+    }
+
     /// Whether they change nothing but which versions are kept.
     pub(super) fn is_retention_only(&self) -> bool {
         WorkspaceChanges { keep_versions: None, keep_age_ms: None, ..self.clone() } == WorkspaceChanges::default()
@@ -180,7 +191,7 @@ mod tests {
 
     #[test]
     fn every_field_has_a_row_that_sets_prints_and_resets_it() {
-        let line = "users=ann,bob require-lock=yes lock-lease=1h keep-versions=5 keep-age=7d";
+        let line = "users=ann,bob require-lock=yes lock-lease=1h keep-versions=5 keep-age=7d protect=yes";
         let spec = changed(&WorkspaceSpec::default(), &line.replace("ann,bob", "bob,ann,bob")).unwrap();
         assert!(spec.fields_at_default().is_empty());
         assert_eq!(spec.to_string(), line);
