@@ -59,6 +59,8 @@ const HEAD_BYTES_MAX: usize = 1024;
 /// The largest backup that can be restored, without job input and the history database. The restoring process holds it
 /// in memory.
 pub const BACKUP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// SQLite's limit with pages of 4 KiB.
+const DATABASE_BYTES_MAX: u64 = 1 << 44;
 
 /// A backup's header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -303,6 +305,9 @@ fn read_sections(
 /// Reads the history database that follows the signature, and its hash.
 fn read_database(from: &mut impl Read, into: impl Write) -> Result<DatabaseHeader, BackupError> {
     let (seq, bytes) = (u64::from_be_bytes(read_array(from)?), u64::from_be_bytes(read_array(from)?));
+    if bytes > DATABASE_BYTES_MAX {
+        return Err(BackupError::Damaged("its history database has an impossible length".to_owned()));
+    }
     let found = copy_hashing(from.by_ref().take(bytes), into)?;
     let sha256 = read_array(from)?;
     if found != (bytes, sha256) {
@@ -336,18 +341,48 @@ fn read_parts(from: &mut impl Read, mut visit: impl FnMut(Bytes) -> io::Result<(
     if hash.finalize().as_slice() == expected { Ok(()) } else { Err(altered()) }
 }
 
-fn read_state(from: impl Read) -> Result<(BackupHeader, State), BackupError> {
-    let mut bytes = Vec::new();
-    from.take(BACKUP_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > BACKUP_BYTES_MAX {
-        return Err(BackupError::TooLong(BACKUP_BYTES_MAX));
+/// A reader that keeps the bytes that pass through it.
+struct RecordingReader<R> {
+    inner: R,
+    bytes: Vec<u8>,
+}
+
+impl<R: Read> Read for RecordingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.bytes.extend(buffer.get(..count).unwrap_or_default());
+        Ok(count)
     }
-    let damaged = |detail: &str| BackupError::Damaged(detail.to_owned());
+}
+
+/// Reads past the header, the compressed state, the hash, and one more byte if there is one.
+fn skip_state(from: &mut impl Read) -> io::Result<()> {
+    let header_bytes = u16::from_be_bytes(read_array(from)?);
+    io::copy(&mut from.take(header_bytes.into()), &mut io::sink())?;
+    io::copy(&mut zstd::Decoder::new(&mut *from)?.single_frame().take(STATE_BYTES_MAX + 1), &mut io::sink())?;
+    io::copy(&mut from.take(HASH_BYTES as u64 + 1), &mut io::sink()).map(drop)
+}
+
+/// Loads the last section. It stops where the input no longer has that form, so junk does not fill the memory.
+fn load_state_section(from: impl Read) -> Result<Vec<u8>, BackupError> {
+    let mut from = RecordingReader { inner: from.take(BACKUP_BYTES_MAX + 1), bytes: Vec::new() };
+    let magic = read_magic(&mut from)?;
     // A file shorter than the signature counts as foreign.
-    if !bytes.starts_with(MAGIC) {
-        let is_backup = bytes.len() >= MAGIC.len() && bytes.starts_with(MAGIC_OF_ANY_VERSION);
+    if magic != MAGIC {
+        let is_backup = magic.len() == MAGIC.len() && magic.starts_with(MAGIC_OF_ANY_VERSION);
         return Err(if is_backup { BackupError::Container } else { BackupError::Foreign });
     }
+    match skip_state(&mut from) {
+        Err(error) if error.raw_os_error().is_some() => Err(error.into()),
+        _ if from.bytes.len() as u64 > BACKUP_BYTES_MAX => Err(BackupError::TooLong(BACKUP_BYTES_MAX)),
+        // The caller's checks name the damage.
+        _ => Ok(from.bytes),
+    }
+}
+
+fn read_state(from: impl Read) -> Result<(BackupHeader, State), BackupError> {
+    let bytes = load_state_section(from)?;
+    let damaged = |detail: &str| BackupError::Damaged(detail.to_owned());
     let (contents, hash) = bytes.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is truncated"))?;
     if Sha256::digest(contents).as_slice() != hash {
         return Err(damaged("its hash does not match its contents: it was truncated or altered"));

@@ -142,3 +142,15 @@ async fn damaged_or_foreign_backups_are_rejected() {
     assert!(matches!(refused, BackupError::Format { .. }), "{refused}");
     assert!(refused.to_string().contains("cluster 'test'"), "{refused}");
 }
+
+#[test]
+fn endless_junk_is_refused_early() {
+    use std::io::Read;
+    for signature in ["", "blxback1", "blxback2", "blxback3"] {
+        for byte in [0, b'y'] {
+            let mut junk = signature.as_bytes().chain(std::io::repeat(byte)).take(1 << 20);
+            assert!(blixard::engine::storage::backup::read(&mut junk).is_err());
+            assert!(junk.limit() > 0, "{signature} {byte}");
+        }
+    }
+}
