@@ -10,6 +10,7 @@ use super::table::RequestContext;
 use super::verbs::Attributes;
 use blixard_engine::Engine;
 use blixard_engine_state::{ActualState, State, VmId};
+use blixard_engine_state::{DesiredState, Vm};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
@@ -246,11 +247,16 @@ pub(crate) fn one_line(
     Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
 
+/// Whether an uncommitted exit ends a wait. A stop does not if its commit will start the VM again.
+fn has_exited(vm: &Vm) -> bool {
+    vm.is_uncommitted() && (vm.actual != ActualState::Stopped || vm.desired == DesiredState::Stopped)
+}
+
 /// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) => (vm.is_settled() || vm.is_uncommitted()).then(|| vm.actual.to_string()),
+        Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.actual.to_string()),
     })
 }
 
@@ -258,7 +264,7 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) if vm.is_uncommitted() => Some(vm.actual.to_string()),
+        Some(vm) if has_exited(vm) => Some(vm.actual.to_string()),
         Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
         Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.actual.to_string()),
     })

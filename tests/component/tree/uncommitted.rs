@@ -27,8 +27,13 @@ async fn blocked_readers_wake_and_the_commit_replaces_the_preview() {
     assert_eq!(cluster.read("vms/1/state").await, "stopped\n");
     assert!(cluster.read("vms/1/status").await.contains("uncommitted"));
 
-    cluster.report(report(VmReport::PoweredOff)).await;
     cluster.write("vms/1/ctl", "start").await.unwrap();
+    for path in ["vms/1/wait", "vms/1/ready"] {
+        let file = cluster.open(&cluster.root(), path, OpenMode { read: true, ..OpenMode::default() }).unwrap();
+        let line = futures::FutureExt::now_or_never(file.handle.read(0, 64).resolve());
+        assert_eq!(line, None, "{path} ignores the later start");
+    }
+    cluster.report(report(VmReport::PoweredOff)).await;
     assert_eq!(cluster.read("vms/1/state").await, "starting\n");
     assert!(!cluster.read("vms/1/status").await.contains("uncommitted"));
 }
