@@ -153,8 +153,11 @@ pub(super) async fn write(
         None => None,
     };
     file.write(0, &data).await.map_err(at(path))?;
-    // Closing a job's `in` file ends its input.
-    drop(file);
+    // Closing a job's `in` file ends its input, and closing these others commits them.
+    match path.rsplit('/').next() {
+        Some("in" | "userdata" | "value" | "data" | "routes") => file.close().await.map_err(at(path))?,
+        _ => drop(file),
+    }
     unknown_node::warn(client, path, &data).await;
     match waits {
         Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,

@@ -93,7 +93,7 @@ pub(super) async fn feed_or_cancel(client: &Client, job: &str, source: InputSour
             cancel_one(client, job).await?;
             Err(failure)
         }
-        fed => fed,
+        Ok(()) => file.close().await.map_err(at(&path)),
     }
 }
 
@@ -111,7 +111,8 @@ pub(crate) async fn write_input(client: &Client, path: &str) -> Result<(), Failu
     if let (Err(Failure::Input(_)), Some(job)) = (&fed, input_of(path)) {
         cancel_one(client, job).await?;
     }
-    fed
+    fed?;
+    file.close().await.map_err(at(path))
 }
 
 async fn feed(file: &ClientFile, path: &str, (mut input, whole): InputSource) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 
 use super::command_files::{CloneHandle, CtlHandle};
 use super::handles::{OpenContext, not_open_for};
+use super::on_close::Aborted;
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
 use super::qid::QidParts;
 use super::replaceable::ReplaceableHandle;
@@ -13,7 +14,7 @@ use crate::access::open_quota::QuotaGuard;
 use crate::forward;
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_fs_tree::{ABORT_OFFSET, Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -32,7 +33,16 @@ pub(super) fn open(server: &Server, caller: &Caller, qid_path: QidPath, mode: Op
         .inspect_err(|refusal| server.record_error_for(caller, refusal))?;
     let (handle, open, error_replay) = (opened.handle, OpenContext::of(&request), Arc::default());
     let grant = ReadGrant::new(&state, caller, file, qid_path);
-    let handle = Arc::new(GuardedHandle { handle, open, grant, qid_path, mode, _quota: quota, error_replay });
+    let handle = Arc::new(GuardedHandle {
+        handle,
+        open,
+        grant,
+        qid_path,
+        mode,
+        _quota: quota,
+        error_replay,
+        aborted: Aborted::default(),
+    });
     Ok(OpenedFile { handle, ..opened })
 }
 
@@ -101,10 +111,12 @@ struct GuardedHandle {
     /// Holds a slot of the user's open file quota until the close.
     _quota: Option<Arc<QuotaGuard>>,
     error_replay: Arc<ErrorReplay>,
+    aborted: Aborted,
 }
 
 impl Handle for GuardedHandle {
     fn abort_upload(&self) {
+        self.aborted.set();
         self.handle.abort_upload();
     }
 
@@ -136,7 +148,16 @@ impl Handle for GuardedHandle {
         if !self.mode.write {
             return Completion::Now(self.open.record_error(Err(not_open_for("writing"))));
         }
+        if offset == ABORT_OFFSET && data.is_empty() {
+            self.abort_upload();
+            return Completion::Now(Ok(0));
+        }
+        if self.aborted.is_set() {
+            let refusal = Refusal::invalid("invalid write: an earlier writer was killed; open the file again");
+            return Completion::Now(self.open.record_error(Err(refusal)));
+        }
         if let Err(refusal) = recheck_write(&self.open.server, &self.open.caller, self.qid_path) {
+            self.handle.abort_upload();
             return Completion::Now(Err(refusal));
         }
         if let Some(refusal) = self.error_replay.replay(&data) {

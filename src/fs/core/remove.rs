@@ -1,6 +1,6 @@
 //! Unlink and rmdir, and the errors for attempts to create or rename files.
 
-use super::qid::QidParts;
+use super::qid::{LINK, QidParts};
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, KindTable, Subdirectory};
@@ -32,6 +32,13 @@ fn removal_command(
     directory: bool,
 ) -> Result<Command, Refusal> {
     let (state, qid_path) = (server.state(), walk(server, caller, dir, name)?);
+    if directory {
+        let parts = QidParts::unpack(qid_path);
+        let target = if parts.file == LINK { QidParts { file: 0, ..parts }.pack() } else { qid_path };
+        server.refused_unlinks().check_rmdir(caller, target)?;
+    } else {
+        server.refused_unlinks().record(caller, dir);
+    }
     let not_permitted = |message: String| Err(Refusal::not_permitted(message));
     match (server.resolve(&state, caller, qid_path)?, directory) {
         (Resolved::Object(..) | Resolved::Link(_), true) => {

@@ -5,8 +5,10 @@
 //! later chunk is rejected. Either way, a text with an error leaves the file as it was.
 
 use super::handles::{OpenContext, submit};
+use super::on_close::Aborted;
 use super::table::ReplaceableFile;
 use super::text_files::TextHandle;
+use blixard_engine_state::Principal;
 use blixard_fs_tree::{Completion, Handle, OpenMode, ends_mid_line, may_continue};
 use blixard_text::{Code, Refusal, attrs};
 use bytes::Bytes;
@@ -51,10 +53,12 @@ impl WritePosition {
 pub(super) struct ReplaceableHandle {
     text: TextHandle,
     writer: Arc<Mutex<Writer>>,
+    aborted: Aborted,
 }
 
 struct Writer {
     open: OpenContext,
+    aborted: Aborted,
     definition: &'static ReplaceableFile,
     position: WritePosition,
     /// The text in progress, if the last write may have been one chunk of it.
@@ -79,12 +83,17 @@ struct Draft {
 impl ReplaceableHandle {
     pub(super) fn new(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> ReplaceableHandle {
         let (open, position) = (text.open.clone(), WritePosition::new(mode));
-        let writer = Writer { open, definition, position, draft: None, failure: None };
-        ReplaceableHandle { text, writer: Arc::new(Mutex::new(writer)) }
+        let aborted = Aborted::default();
+        let writer = Writer { open, aborted: aborted.clone(), definition, position, draft: None, failure: None };
+        ReplaceableHandle { text, writer: Arc::new(Mutex::new(writer)), aborted }
     }
 }
 
 impl Handle for ReplaceableHandle {
+    fn abort_upload(&self) {
+        self.aborted.set();
+    }
+
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         self.text.read(offset, count)
     }
@@ -161,7 +170,12 @@ impl Writer {
 impl Drop for Writer {
     /// A text that stops inside a line at the end of a chunk is probably from a writer that was killed.
     fn drop(&mut self) {
-        if self.draft.as_ref().is_some_and(|draft| draft.is_held) {
+        let Some(draft) = self.draft.take() else { return };
+        if self.aborted.is_set() && draft.committed == Some(self.stored()) {
+            let roll_back = (self.definition.command)(draft.original, false);
+            self.open.server.submit_on_close(Principal::User(self.open.caller.user.clone()), roll_back);
+        }
+        if draft.is_held {
             let message = "invalid text: it stops in the middle of a line at a multiple of 4 KiB, so it looks \
                            incomplete and was not saved; end it with a newline";
             self.open.server.record_error_for(&self.open.caller, &Refusal::invalid(message));

@@ -2,6 +2,7 @@
 
 use super::on_close::OnCloseQueue;
 use super::recent_errors::RecentErrors;
+use super::refused_unlinks::RefusedUnlinks;
 use super::table::Layout;
 use super::text_cache::TextCache;
 use crate::access::open_quota::OpenQuota;
@@ -38,6 +39,7 @@ struct ServerShared {
     text_cache: TextCache,
     sessions: Arc<Sessions>,
     on_close: OnCloseQueue,
+    refused_unlinks: RefusedUnlinks,
     image_store: OnceLock<Arc<ImageStore>>,
     input_store: OnceLock<Arc<InputStore>>,
     key_store: OnceLock<Arc<KeyStore>>,
@@ -84,6 +86,7 @@ impl Server {
             text_cache: TextCache::default(),
             sessions: Arc::default(),
             on_close: OnCloseQueue::default(),
+            refused_unlinks: RefusedUnlinks::default(),
             image_store: OnceLock::new(),
             input_store: OnceLock::new(),
             key_store: OnceLock::new(),
@@ -150,6 +153,10 @@ impl Server {
         let downcast = |extension: &Arc<dyn Extension>| Arc::downcast(extension.clone()).ok();
         let missing = || Refusal::fault(format!("this server has no {}", type_name::<T>()));
         self.extensions().iter().find_map(downcast).ok_or_else(missing)
+    }
+
+    pub(super) fn refused_unlinks(&self) -> &RefusedUnlinks {
+        &self.0.refused_unlinks
     }
 
     pub(super) fn extensions(&self) -> &[Arc<dyn Extension>] {

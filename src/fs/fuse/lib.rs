@@ -22,6 +22,7 @@ mod reply;
 mod seekable;
 mod sizes;
 mod spawn;
+mod writers;
 
 pub use local::LocalTree;
 pub use mountable::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};

@@ -8,7 +8,7 @@ use super::poll::PollableFile;
 use super::program::Program;
 use super::seekable::SeekableStream;
 use super::sizes::{FullReads, MeasuredStream};
-use blixard_fs_tree::{BlockingKind, OpenMode, OpenedFile, Sizing, joins_chunks, takes_document};
+use blixard_fs_tree::{BlockingKind, OpenMode, OpenedFile, Sizing, is_replaced_at_close, joins_chunks, takes_document};
 use fuser::{FopenFlags, OpenFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ pub(super) struct OpenPlan {
     program: Program,
     writes_chunks: bool,
     writes_document: bool,
+    /// The tree must be told if the writer is killed.
+    pub(super) watches_writer: bool,
 }
 
 /// A file that has been opened for the kernel.
@@ -51,7 +53,8 @@ impl OpenPlan {
         let must_not_block = matches!(program, Program::Viewer | Program::Follower | Program::RecursiveCopy);
         mode.nonblock |= blocking.is_some() && (is_walker || must_not_block);
         let (writes_chunks, writes_document) = (mode.write && joins_chunks(&name), mode.write && takes_document(&name));
-        OpenPlan { mode, uid, pid, blocking, sizing, program, writes_chunks, writes_document }
+        let watches_writer = writes_chunks || mode.write && (is_replaced_at_close(&name) || name == "in");
+        OpenPlan { watches_writer, mode, uid, pid, blocking, sizing, program, writes_chunks, writes_document }
     }
 
     /// The kernel serializes the reads and writes of a seekable file, so a blocked read would hold up a write. Programs
@@ -71,7 +74,8 @@ impl OpenPlan {
             let file = OpenFile::Document(Arc::new(Document::new(handle)));
             return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
         }
-        let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH;
+        let mut flags = FopenFlags::FOPEN_DIRECT_IO;
+        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.watches_writer);
         if !stream {
             return KernelFile { file: OpenFile::Finite(handle), flags, measured: None };
         }

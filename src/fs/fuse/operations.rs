@@ -11,7 +11,8 @@ use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
-use blixard_fs_tree::{Completion, CreateKind};
+use super::writers::Writers;
+use blixard_fs_tree::{ABORT_OFFSET, Completion, CreateKind};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use fuser::{
@@ -46,6 +47,7 @@ pub(super) struct FuseFrontend {
     mounted: Arc<dyn Mountable>,
     responder: Responder,
     files: Arc<FileTable>,
+    writers: Arc<Writers>,
     measured: Arc<MeasuredStreams>,
     write_bytes_max: u32,
 }
@@ -58,7 +60,14 @@ impl FuseFrontend {
         write_bytes_max: u32,
     ) -> FuseFrontend {
         let responder = Responder { mounted: mounted.clone(), runtime, blocked };
-        FuseFrontend { mounted, responder, files: Arc::default(), measured: Arc::default(), write_bytes_max }
+        FuseFrontend {
+            mounted,
+            responder,
+            files: Arc::default(),
+            writers: Arc::default(),
+            measured: Arc::default(),
+            write_bytes_max,
+        }
     }
 
     /// Rejects a request that would create or change `name`, with the tree's errno.
@@ -225,12 +234,17 @@ impl Filesystem for FuseFrontend {
             let uid = uid(request);
             let plan = OpenPlan::new(&*self.mounted, uid, request.pid(), inode.0, flags);
             let opened = self.mounted.open(uid, inode.0, plan.mode);
+            let writers = plan.watches_writer.then(|| self.writers.clone());
+            let pid = request.pid();
             let (files, streams, runtime) = (self.files.clone(), self.measured.clone(), self.responder.runtime.clone());
             self.responder.respond(request, RequestKind::Query, opened, reply, move |reply, opened| {
                 let KernelFile { file, flags, measured } = plan.finish(opened, runtime);
                 let Some(fh) = files.insert(uid, file) else { return reply.error(Errno::ENFILE) };
                 if let Some(measured) = measured {
                     streams.insert(inode.0, fh, measured);
+                }
+                if let Some(writers) = writers {
+                    writers.insert(fh, pid);
                 }
                 reply.opened(FileHandle(fh), flags);
             });
@@ -264,12 +278,13 @@ impl Filesystem for FuseFrontend {
         data: &[u8],
         _: WriteFlags,
         flags: OpenFlags,
-        _: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         contain(|| {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
             let kind = if open_mode(flags).nonblock { RequestKind::NonblockingWrite } else { RequestKind::Other };
+            self.writers.record_write(fh.0, owner);
             let written = file.write(offset, Bytes::copy_from_slice(data));
             self.responder.respond(request, kind, written, reply, |reply, length| {
                 reply.written(u32::try_from(length).unwrap_or(u32::MAX));
@@ -320,8 +335,14 @@ impl Filesystem for FuseFrontend {
     }
 
     /// Files that have nothing to report at close are opened with FOPEN_NOFLUSH, which Linux honours from 5.16 on.
-    fn flush(&self, request: &Request, _: INodeNo, fh: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        self.confirm_saved(request, fh, reply);
+    fn flush(&self, request: &Request, _: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        match self.files.get(fh.0).filter(|_| self.writers.is_killed(fh.0, request.pid(), owner)) {
+            Some(file) => contain(|| {
+                let aborted = file.write(ABORT_OFFSET, Bytes::new());
+                self.responder.respond(request, RequestKind::Other, aborted, reply, |reply, _| reply.ok());
+            }),
+            None => self.confirm_saved(request, fh, reply),
+        }
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
@@ -340,6 +361,7 @@ impl Filesystem for FuseFrontend {
     ) {
         contain(|| {
             self.measured.remove(inode.0, fh.0);
+            self.writers.remove(fh.0);
             self.files.close(fh.0);
             reply.ok();
         });

@@ -4,6 +4,7 @@
 
 use super::image;
 use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::on_close::Aborted;
 use crate::core::server::Server;
 use crate::core::table::{BlobFile, RequestContext};
 use crate::forward;
@@ -13,7 +14,6 @@ use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) static DATA: BlobFile = BlobFile { open, size, truncate: Some(truncate) };
 
@@ -48,7 +48,7 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
             Some(_) => store(request.server).and_then(|store| store.start_upload(image)).map(Arc::new),
             None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),
         };
-        return Ok(Arc::new(ImageWriteHandle { open, upload, is_aborted: AtomicBool::new(false) }));
+        return Ok(Arc::new(ImageWriteHandle { open, upload, aborted: Aborted::default() }));
     }
     if size_bytes > 0 && !image.nodes.contains(&request.server.node()) {
         return forward::open_image(request, image, mode);
@@ -83,12 +83,12 @@ impl Handle for ImageReadHandle {
 struct ImageWriteHandle {
     open: OpenContext,
     upload: Result<Arc<Upload>, Refusal>,
-    is_aborted: AtomicBool,
+    aborted: Aborted,
 }
 
 impl Handle for ImageWriteHandle {
     fn abort_upload(&self) {
-        self.is_aborted.store(true, Ordering::SeqCst);
+        self.aborted.set();
     }
 
     fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
@@ -107,7 +107,7 @@ impl Handle for ImageWriteHandle {
 impl Drop for ImageWriteHandle {
     fn drop(&mut self) {
         if let Ok(upload) = &self.upload
-            && !self.is_aborted.load(Ordering::SeqCst)
+            && !self.aborted.is_set()
             && !self.open.server.is_shutting_down()
         {
             upload.close();

@@ -6,6 +6,7 @@
 
 use crate::access::privacy::is_node;
 use crate::core::handles::OpenContext;
+use crate::core::on_close::Aborted;
 use crate::core::table::RequestContext;
 use blixard_engine_agent::{InputRead, read_input};
 use blixard_engine_state::rules::RULES_STORED_INPUT;
@@ -31,12 +32,13 @@ pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         write_order: Mutex::default(),
         unconfirmed_writes: AtomicU64::new(0),
     };
-    Ok(Arc::new(JobInputHandle { file: Arc::new(file), writable: mode.write }))
+    Ok(Arc::new(JobInputHandle { file: Arc::new(file), writable: mode.write, aborted: Aborted::default() }))
 }
 
 struct JobInputHandle {
     file: Arc<InputFile>,
     writable: bool,
+    aborted: Aborted,
 }
 
 struct InputFile {
@@ -134,6 +136,10 @@ impl InputFile {
 }
 
 impl Handle for JobInputHandle {
+    fn abort_upload(&self) {
+        self.aborted.set();
+    }
+
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let file = self.file.clone();
         Completion::Later(Box::pin(async move { file.open.record_error(file.read(offset, count).await) }))
@@ -157,7 +163,7 @@ impl Drop for JobInputHandle {
     fn drop(&mut self) {
         let (file, id) = (&self.file, self.file.job());
         let job = file.open.server.state().jobs.get(id).cloned();
-        let is_end = self.writable && file.unconfirmed_writes.load(Ordering::SeqCst) == 0;
+        let is_end = self.writable && !self.aborted.is_set() && file.unconfirmed_writes.load(Ordering::SeqCst) == 0;
         if is_end && job.is_some_and(|job| job.spec.input != InputMode::None && !job.state.is_final()) {
             file.open.server.submit_on_close(file.user(), Command::JobInput { job: id, bytes: Vec::new(), end: true });
         }

@@ -123,6 +123,17 @@ impl FidTable {
     }
 }
 
+/// The end of a session is not a clunk: the client may have had more to write.
+impl Drop for FidTable {
+    fn drop(&mut self) {
+        for fid in self.table.values() {
+            if let Some(OpenFid::File { handle, .. }) = &fid.open {
+                handle.abort_upload();
+            }
+        }
+    }
+}
+
 fn unknown_fid(number: u32) -> RequestError {
     frontend_error(Code::BadFile, format!("invalid fid: there is no fid {number}"))
 }

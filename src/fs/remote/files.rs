@@ -4,7 +4,7 @@
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{Completion, Handle, OpenMode, OpenedFile, StreamRequest, ends_mid_line};
+use blixard_fs_tree::{Completion, Handle, OpenMode, OpenedFile, StreamRequest, is_replaced_at_close, may_continue};
 use blixard_ninep::client::{ClientFile, OpenPrefetch};
 use blixard_ninep::linux::open;
 use blixard_text::Refusal;
@@ -46,8 +46,8 @@ struct RemoteFile {
     prefetched: Mutex<Prefetched>,
     /// Data has been written through this open.
     written: AtomicBool,
-    /// The last write may have left the server with an incomplete line, which is lost with the connection.
-    mid_line: AtomicBool,
+    /// The last write may have left the server with an incomplete text, which is lost with the connection.
+    mid_text: AtomicBool,
     /// The stream has been read through this open.
     was_read: AtomicBool,
     /// A write reopened the file, and the gap has not been reported to the reader.
@@ -79,7 +79,7 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
     let open_on = |session: Arc<RemoteSession>| open_and_prefetch(&shared, session, inode, mode, stream);
     let (current, version, prefetched) = shared.with_retry(open_on).await?;
     let (current, prefetched) = (Mutex::new(current), Mutex::new(prefetched));
-    let [written, mid_line, was_read, unreported_gap] = [(); 4].map(|()| AtomicBool::new(false));
+    let [written, mid_text, was_read, unreported_gap] = [(); 4].map(|()| AtomicBool::new(false));
     let error_replay = ErrorReplay::default();
     let open = RemoteFile {
         shared,
@@ -90,7 +90,7 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
         current,
         prefetched,
         written,
-        mid_line,
+        mid_text,
         was_read,
         unreported_gap,
         error_replay,
@@ -212,12 +212,18 @@ impl RemoteFile {
         })
     }
 
+    /// Whether the server holds written data that it discards with the connection.
+    fn has_draft(&self) -> bool {
+        let is_replaced = self.shared.inodes.name(self.inode).is_some_and(|name| is_replaced_at_close(&name));
+        self.mid_text.load(Ordering::SeqCst) || is_replaced && self.written.load(Ordering::SeqCst)
+    }
+
     /// Writes without retrying: a write sent on a lost connection may have taken effect.
     async fn write(&self, offset: u64, data: &[u8]) -> Result<usize, Refusal> {
         let write = |session: Arc<RemoteSession>| async move {
             let file = match self.file_on(&session) {
                 Some(file) => file,
-                None if self.mid_line.load(Ordering::SeqCst) => return Err(gap_error().into()),
+                None if self.has_draft() => return Err(gap_error().into()),
                 None => {
                     let loss_reported = self.current().loss_reported;
                     let file = self.reopen(&session, 0).await?;
@@ -228,7 +234,7 @@ impl RemoteFile {
             };
             file.write(offset, data).await?;
             self.written.store(true, Ordering::SeqCst);
-            self.mid_line.store(!self.stream && ends_mid_line(data), Ordering::SeqCst);
+            self.mid_text.store(!self.stream && may_continue(data), Ordering::SeqCst);
             Ok(data.len())
         };
         self.shared.without_retry(write).await

@@ -3,6 +3,7 @@
 //! If the first write is empty, only another empty one commits, so a lost connection cannot leave part of a value.
 
 use crate::core::handles::{OpenContext, not_open_for};
+use crate::core::on_close::Aborted;
 use crate::core::table::RequestContext;
 use blixard_engine_agent::envelope::ValueSealer;
 use blixard_engine_state::secret::{Secret, VALUE_BYTES_MAX, value_too_long};
@@ -22,14 +23,27 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     }
     let secret = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?.clone();
     let open = OpenContext::of(request);
-    let writer = Writer { open, secret, sealer: None, written_bytes: 0, commits_on_close: true, failure: None };
-    Ok(Arc::new(ValueHandle(Arc::new(Mutex::new(writer)))))
+    let aborted = Aborted::default();
+    let writer = Writer {
+        open,
+        aborted: aborted.clone(),
+        secret,
+        sealer: None,
+        written_bytes: 0,
+        commits_on_close: true,
+        failure: None,
+    };
+    Ok(Arc::new(ValueHandle { writer: Arc::new(Mutex::new(writer)), aborted }))
 }
 
-struct ValueHandle(Arc<Mutex<Writer>>);
+struct ValueHandle {
+    writer: Arc<Mutex<Writer>>,
+    aborted: Aborted,
+}
 
 struct Writer {
     open: OpenContext,
+    aborted: Aborted,
     secret: Arc<Secret>,
     /// Present from the first write until the commit.
     sealer: Option<ValueSealer>,
@@ -108,19 +122,23 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         let Some(upload) = self.sealer.as_ref().map(ValueSealer::upload) else { return };
-        let is_complete = self.commits_on_close && self.failure.is_none();
+        let is_complete = self.commits_on_close && self.failure.is_none() && !self.aborted.is_set();
         let verb = if is_complete { SecretVerb::Commit { upload } } else { SecretVerb::Abort { upload } };
         self.open.server.submit_on_close(self.principal(), self.command(verb));
     }
 }
 
 impl Handle for ValueHandle {
+    fn abort_upload(&self) {
+        self.aborted.set();
+    }
+
     fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
         Completion::Now(Err(not_open_for("reading")))
     }
 
     fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        let writer = self.0.clone();
+        let writer = self.writer.clone();
         Completion::Later(Box::pin(async move {
             let mut writer = writer.lock().await;
             let written = writer.write(offset, &data).await;

@@ -197,8 +197,16 @@ pub trait Handle: Send + Sync {
     fn is_confidential(&self) -> bool {
         false
     }
-    /// Marks the data written to an image as incomplete, so that the close fails the import.
+    /// Marks the written data as incomplete, so that the close does not commit it.
     fn abort_upload(&self) {}
+}
+
+/// An empty write at this offset means [`Handle::abort_upload`]. Unlike the call, it passes through 9P.
+pub const ABORT_OFFSET: u64 = 0xB4 << 56;
+
+/// Whether the writable file of this name gets a new value at its close, and cannot tell by itself if that is complete.
+pub fn is_replaced_at_close(name: &str) -> bool {
+    matches!(name, "userdata" | "value" | "data")
 }
 
 /// Whether a write may be one chunk of a longer text. Editors and stdio split their output at multiples of 4 KiB.

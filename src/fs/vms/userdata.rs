@@ -5,6 +5,7 @@
 //! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
 
 use crate::core::handles::{OpenContext, not_open_for, slice};
+use crate::core::on_close::Aborted;
 use crate::core::replaceable::WritePosition;
 use crate::core::server::{Extension, Server};
 use crate::core::table::{BlobFile, RequestContext};
@@ -246,6 +247,7 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
         mode,
         drafts,
         text: Mutex::default(),
+        aborted: Aborted::default(),
         draft,
     }))))
 }
@@ -256,6 +258,7 @@ struct OpenFile {
     open: OpenContext,
     mode: OpenMode,
     drafts: Arc<Drafts>,
+    aborted: Aborted,
     /// The text that the first read found.
     text: Mutex<Option<Bytes>>,
     draft: Mutex<Option<Draft>>,
@@ -291,12 +294,20 @@ impl OpenFile {
 impl Drop for OpenFile {
     fn drop(&mut self) {
         if let Some(draft) = self.draft.get_mut().take() {
+            if self.aborted.is_set() && draft.contents.is_some() {
+                let error = Refusal::invalid("invalid userdata: it was not saved, because its writer was interrupted");
+                return draft.finish(&self.open.server, Err(error));
+            }
             draft.close(&self.open.server, &self.drafts);
         }
     }
 }
 
 impl Handle for UserdataHandle {
+    fn abort_upload(&self) {
+        self.0.aborted.set();
+    }
+
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let file = self.0.clone();
         Completion::Later(Box::pin(async move { file.read(offset, count).await }))

@@ -139,6 +139,15 @@ impl ClientFile {
         }
     }
 
+    /// Closes the file and waits until the server has seen that. It discards some writes if the connection ends first.
+    pub async fn close(self) -> Result<(), ClientError> {
+        let ClientFile { stream_read, mut fid } = self;
+        drop(stream_read);
+        fid.needs_clunk = false;
+        let response = fid.connection.call(Some(REQUEST_TIMEOUT), &Request::Clunk { fid: fid.number }).await?;
+        response.reply().map(drop)
+    }
+
     fn write_request<'d>(&self, offset: u64, data: &'d [u8]) -> Result<Request<'d>, ClientError> {
         let max_bytes = self.write_max();
         if data.len() > max_bytes {

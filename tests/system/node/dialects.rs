@@ -265,7 +265,7 @@ fn commands_and_refusals() {
         });
         let object = format!("vms/{}", number.unwrap().trim());
         assert_eq!(client.stat(Path::new(&object)).name, Path::new(&object).file_name().unwrap().to_str().unwrap());
-        // As in `rm -r`: removing a file fails, but removing the directory deletes the object.
+        // Removing one file fails, but removing the directory deletes the object.
         let remove = |client: &mut Client, path: &str| {
             let mut scratch = BytesMut::new();
             let names: Vec<&str> = path.split('/').collect();

@@ -314,3 +314,62 @@ END
 "#,
     );
 }
+
+#[test]
+fn recursive_removals_delete_nothing() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+mkdir $T/empty
+rmtree() { python3 -c 'import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)' $1; }
+for remove in 'find $dir -delete' 'rsync -r --delete $T/empty/ $dir' 'rm -rf $dir' 'rmtree $dir'; do
+    id=$(blixard new vms name=web image=tiny disk=16M)
+    for verb in start kill 'snapshot name=one'; do echo $verb > vms/web/ctl; cat vms/web/wait; done
+    echo name=kept | tee secrets/new tofu/new
+    for dir in vms/web/ $MOUNT/; do eval "$remove" 2> /dev/null || true; done
+    ls -d vms/web/snapshots/one/status {secrets,tofu}/kept/status images/tiny/status
+    for object in vms/$id {secrets,tofu}/kept; do blixard rm $object; until_true "! test -e $object"; done
+done
+"#,
+    );
+}
+
+#[test]
+fn a_protected_workspace_is_neither_cleared_nor_deleted() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+echo name=prod protect=yes > tofu/new
+fails rmdir tofu/prod
+fails tee tofu/prod/ctl <<< clear
+tail -n 1 err | grep protected
+echo set protect=no require-lock=yes > tofu/prod/ctl
+fails tee tofu/prod/ctl <<< clear
+tail -n 1 err | grep require-lock
+rmdir tofu/prod
+"#,
+    );
+}
+
+#[test]
+fn a_killed_writer_leaves_the_old_value() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+killed() { fails sh -c 'printf "\043!/bin/cut\n%8192s"; kill -KILL $$' > $1; }
+id=$(blixard new vms image=tiny)
+echo name=i$id | tee images/new secrets/new
+killed images/i$id/data
+grep failed images/i$id/wait
+killed secrets/i$id/value
+blixard image import grub$id /usr/lib/grub-rescue/grub-rescue-cdrom.iso
+vm=vms/$(blixard new vms image=grub$id memory=128M disk=16M)
+echo '#!/bin/good' | blixard write $vm/userdata
+killed $vm/userdata
+same "$(cat $vm/userdata)" '#!/bin/good'
+{ echo '#!/bin/new'; fails sh -c 'kill -KILL $$'; } > $vm/userdata
+same "$(cat $vm/userdata)" '#!/bin/new'
+grep 'state.*empty' secrets/i$id/status
+"#,
+    );
+}

@@ -391,3 +391,17 @@ mod slow {
         assert!(!patient.receive(7).unwrap().is_empty());
     }
 }
+
+#[test]
+fn a_disconnected_writer_commits_nothing() {
+    let node = simulated();
+    node.write("images/new", "name=cut").unwrap();
+    let proxy = Proxy::start(node.dir(), "proxy", &node.dial());
+    let mut client = PlainClient::attach(&proxy);
+    client.open(0, 1, "images/cut/data", WRITE);
+    client.write(1, &"x".repeat(4096)).unwrap();
+    drop(client);
+    assert!(node.read("images/cut/wait").starts_with("failed"));
+    let status = node.read("images/cut/status");
+    assert!(status.contains("interrupted"), "{status}");
+}

@@ -67,7 +67,7 @@ $ cp vms/$id/spec vms/new && twin=$(ls vms | grep -x '[0-9]*' | sort -n | tail -
 the same
 $ rmdir vms/$twin && cat vms/$twin/state
 cat: vms/.../state: No such file or directory
-$ rm -rf vms 2>/dev/null; cat vms/$id/state
+$ rm -rf vms/$id 2>/dev/null; cat vms/$id/state
 running
 $ for n in $(seq 100); do cat vms/$id/status > /tmp/status.$n & done; wait; cat /tmp/status.* | wc -c > /tmp/all; echo $(($(wc -c < /tmp/status) * 100)) | cmp - /tmp/all && echo a hundred
 a hundred
@@ -87,5 +87,5 @@ $ echo kill > vms/$id/ctl; cat vms/$id/wait
 stopped
 $ wait $reader; tail -n 1 /tmp/events
 ...stopped...
-$ rmdir vms/$id; cat vms/$id/wait > /dev/null 2>&1; cat vms/$id/state
+$ echo delete > vms/$id/ctl; cat vms/$id/wait > /dev/null 2>&1; cat vms/$id/state
 cat: vms/.../state: No such file or directory

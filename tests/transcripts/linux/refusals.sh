@@ -5,8 +5,6 @@ $ echo start > vms/$id/state
 ...cannot create vms/.../state: Permission denied
 $ echo x > vms/$id/nothing
 ...cannot create vms/.../nothing: Operation not permitted
-$ rm -r vms/$id 2>&1 | grep -vc 'Operation not permitted$'
-0
 $ rm vms/$id/ctl
 rm: cannot remove 'vms/.../ctl': Operation not permitted
 $ rmdir vms/$id
@@ -23,4 +21,6 @@ $ ln -s $id vms/mine
 ln: failed to create symbolic link 'vms/mine': Operation not permitted
 $ echo kill > vms/$id/ctl && cat vms/$id/wait
 stopped
-$ rmdir vms/$id
+$ rm -r vms/$id 2>&1 | grep -vc 'Operation not permitted$'
+0
+$ echo delete > vms/$id/ctl

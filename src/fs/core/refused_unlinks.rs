@@ -1,0 +1,74 @@
+//! Tells a recursive removal from a deliberate rmdir: `find -delete` first tries to unlink the directory's files.
+
+use crate::access::per_user::PerUser;
+use blixard_fs_tree::{Caller, QidPath};
+use blixard_text::{Code, Refusal};
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A removal counts as running until the user has had no unlink refused for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
+/// Together these bound the memory. A depth-first removal needs only the last few directories.
+const DIRECTORIES_MAX: usize = 4_096;
+const USERS_MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct RefusedUnlinks(Mutex<PerUser<Removal, USERS_MAX>>);
+
+#[derive(Default)]
+struct Removal {
+    last_refusal: Option<Instant>,
+    directories: VecDeque<Directory>,
+}
+
+struct Directory {
+    path: QidPath,
+    connection: String,
+    /// A single `rm` does not count, because its error recommends rmdir.
+    is_repeated: bool,
+}
+
+impl Removal {
+    fn is_running(&self) -> bool {
+        self.last_refusal.is_some_and(|at| at.elapsed() < QUIET_PERIOD)
+    }
+
+    fn position(&self, caller: &Caller, path: QidPath) -> Option<usize> {
+        self.directories.iter().rposition(|directory| directory.path == path && directory.connection == caller.from)
+    }
+}
+
+impl RefusedUnlinks {
+    /// Records an unlink in this directory.
+    pub(super) fn record(&self, caller: &Caller, path: QidPath) {
+        let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let removal = users.touch(caller);
+        if !removal.is_running() {
+            removal.directories.clear();
+        }
+        removal.last_refusal = Some(Instant::now());
+        let is_repeated = removal.position(caller, path).and_then(|index| removal.directories.remove(index)).is_some();
+        if removal.directories.len() == DIRECTORIES_MAX {
+            removal.directories.pop_front();
+        }
+        removal.directories.push_back(Directory { path, connection: caller.from.clone(), is_repeated });
+    }
+
+    /// Fails with ENOTEMPTY if the caller has just tried to empty this directory.
+    pub(super) fn check_rmdir(&self, caller: &Caller, path: QidPath) -> Result<(), Refusal> {
+        let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let removal = users.get(caller).filter(|removal| removal.is_running());
+        let directory = removal.and_then(|removal| removal.directories.get(removal.position(caller, path)?));
+        if !directory.is_some_and(|directory| directory.is_repeated) {
+            return Ok(());
+        }
+        let seconds = QUIET_PERIOD.as_secs();
+        let message = format!(
+            "the directory is not empty: a recursive removal deletes nothing, so the object still exists; use \
+             'blixard rm', or rmdir it after {seconds} s"
+        );
+        Err(Refusal::new(Code::NotEmpty, message))
+    }
+}
