@@ -91,7 +91,7 @@ fn a_drain_waits_until_another_node_has_the_last_copy() {
     let mut cluster = uploaded_to_beta();
     let schedule = |cluster: &Cluster| cluster.state.nodes.get(NodeId(2)).unwrap().schedule;
     assert!(cluster.submit_err(user("root"), node_verb(2, NodeVerb::Remove)).1.contains("the only copy"));
-    assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), None);
+    assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), Some(NodeId(3)), "the second copy");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(schedule(&cluster), NodeScheduleState::Draining);
     assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), Some(NodeId(3)), "node 1 has no address");

@@ -41,7 +41,7 @@ impl Checksum {
             Checksum::Sha256(expected) => (expected, blob.sha256.clone()),
             Checksum::Sha512(expected) => {
                 let path = blob.path().to_owned();
-                let hash = blocking::run(move || sha512(&path)).await.map_err(Refusal::fault)?;
+                let hash = blocking::run(move || hash_file::<Sha512>(&path)).await.map_err(Refusal::fault)?;
                 (expected, hash.map_err(storage_error)?)
             }
         };
@@ -52,8 +52,8 @@ impl Checksum {
     }
 }
 
-fn sha512(path: &Path) -> io::Result<String> {
-    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha512::new(), vec![0; 1 << 20]);
+pub(super) fn hash_file<D: Digest>(path: &Path) -> io::Result<String> {
+    let (mut file, mut hasher, mut buffer) = (File::open(path)?, D::new(), vec![0; 1 << 20]);
     loop {
         let count = file.read(&mut buffer)?;
         match buffer.get(..count) {

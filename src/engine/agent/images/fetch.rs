@@ -3,6 +3,7 @@
 
 use super::error::storage_error;
 use super::store::ImageStore;
+use super::verify::is_damaged;
 use crate::condition::Condition;
 use crate::report::report;
 use blixard_engine::storage::blobs::{BlobPin, BlobWriter};
@@ -38,7 +39,13 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
 
 async fn fetch(store: &ImageStore, image: &Image, round: usize) -> Result<BlobPin, Refusal> {
     let _slot = store.fetch_slots.acquire().await;
-    let mut writer = store.blobs.resume(&image.sha256).await.map_err(storage_error)?;
+    // A damaged file stays until a good one replaces it: most of it may be all that is left of its VMs' disks.
+    let writer = match is_damaged(store.blobs.path(&image.sha256)).await {
+        true if image.nodes.is_empty() => return Err(Refusal::fault("the only copy is damaged")),
+        true => store.blobs.writer(),
+        false => store.blobs.resume(&image.sha256).await,
+    };
+    let mut writer = writer.map_err(storage_error)?;
     // Without a peer this only verifies a file that was found in the store.
     if writer.size_bytes() < image.size_bytes && !image.nodes.is_empty() {
         let (node, node_name) = choose_peer(store, image, round)?;

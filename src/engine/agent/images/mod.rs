@@ -20,6 +20,7 @@ mod source;
 mod store;
 mod unpack;
 mod upload;
+pub(crate) mod verify;
 mod watch;
 
 pub use download::parse_url;

@@ -83,8 +83,26 @@ impl Images {
 }
 
 impl State {
-    /// The node that must fetch the image because every node that has it is being drained or is down.
+    /// The node that must fetch the image, so that two nodes that stay have it.
     pub fn image_handover_target(&self, image: &Image) -> Option<NodeId> {
+        self.first_copy_target(image).or_else(|| self.second_copy_target(image))
+    }
+
+    fn second_copy_target(&self, image: &Image) -> Option<NodeId> {
+        let holders = image.nodes.iter().filter_map(|node| self.nodes.get(*node));
+        if image.disk.is_none() || holders.filter(|node| is_staying(node)).count() != 1 {
+            return None;
+        }
+        self.nodes
+            .iter()
+            .filter(|node| node.is_live() && node.schedule == NodeScheduleState::Open && !node.address.is_empty())
+            .filter(|node| !image.nodes.contains(&node.id))
+            .min_by_key(|node| !node.problems.is_empty())
+            .map(|node| node.id)
+    }
+
+    /// The node that must fetch the image because every node that has it is being drained or is down.
+    fn first_copy_target(&self, image: &Image) -> Option<NodeId> {
         let holders = || image.nodes.iter().filter_map(|node| self.nodes.get(*node));
         if image.disk.is_none() || holders().any(is_staying) || !holders().any(Node::is_live) {
             return None;
@@ -99,6 +117,6 @@ impl State {
 
     /// An image of this node that another node must fetch before the drain can finish.
     pub fn image_to_hand_over(&self, node: NodeId) -> Option<&Image> {
-        self.images.iter().find(|image| image.nodes.contains(&node) && self.image_handover_target(image).is_some())
+        self.images.iter().find(|image| image.nodes.contains(&node) && self.first_copy_target(image).is_some())
     }
 }

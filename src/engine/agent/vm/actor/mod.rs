@@ -89,6 +89,7 @@ impl VmActor {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }
+                VmStep::Start if Box::pin(self.verify_images(&state, &vm)).await => {}
                 VmStep::Start => Box::pin(self.start(state, &vm, lease_epoch, &stop)).await?,
                 step => {
                     drop(state);
