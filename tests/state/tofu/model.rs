@@ -206,6 +206,7 @@ proptest! {
     ) {
         let mut cluster = prod(WorkspaceChanges {
             users: None,
+            protect: None,
             require_lock: Some(require_lock),
             lock_lease_ms: Some(LEASE_MS),
             keep_versions: Some(KEEP_VERSIONS as u32),

@@ -198,7 +198,7 @@ fn interrupted_upload_fails_and_its_name_is_reusable() {
     assert_refused(&node, "blixard new vms image=a", "busy importing");
     client.kill().unwrap();
     client.wait().unwrap();
-    assert_failed(&node, "a", "cut off");
+    assert_failed(&node, "a", "interrupted");
     await_empty_store(&node);
     run(&node, "blixard image import a $F/a.raw");
 }
