@@ -835,12 +835,12 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
         cluster.advance(1);
     }
     assert!(
-        cluster.state.queue_status("fast").contains("dead 2\n"),
+        cluster.state.queues.status(&cluster.state.jobs, "fast").contains("dead 2\n"),
         "a job that always times out is a dead letter too"
     );
     cluster.submit_ok(user("root"), queue_verb("fast", QueueVerb::Retry));
     assert_eq!((cluster.job_state(dead), cluster.job_state(slow)), (JobState::Assigned, JobState::Assigned));
-    assert!(cluster.state.queue_status("fast").contains("dead 0\n"));
+    assert!(cluster.state.queues.status(&cluster.state.jobs, "fast").contains("dead 0\n"));
 }
 
 #[test]

@@ -150,7 +150,7 @@ fn a_key_protects_values_only_once_a_second_node_has_it() {
     set(&mut cluster, "root", &old, "token", &[b"x"]).unwrap();
 
     cluster.submit_ok(user("root"), key_verb(KeyVerb::Rotate));
-    assert_eq!(cluster.state.usable_key(), None);
+    assert_eq!(cluster.state.secrets.usable_key(&cluster.state.nodes,), None);
     let new = add_key(&mut cluster);
     let upload = token(&cluster).value.as_ref().unwrap().upload;
     let rewrap = |upload| {
@@ -171,7 +171,11 @@ fn a_restore_keeps_values_and_forgets_who_has_the_keys() {
     let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
     restored.check().unwrap();
     let token = restored.secrets.named("token").unwrap();
-    assert!(token.staged.is_none() && restored.is_key_lost(&key.id()) && restored.usable_key().is_none());
+    assert!(
+        token.staged.is_none()
+            && restored.secrets.is_key_lost(&restored.nodes, &key.id())
+            && restored.secrets.usable_key(&restored.nodes,).is_none()
+    );
     assert_eq!(open(&key, token).unwrap(), b"old");
     assert_eq!(cluster.submit_err(Principal::Agent, secret("token", SecretVerb::Delete)).0, Code::Denied);
 }
@@ -196,7 +200,7 @@ fn the_only_holder_of_a_key_is_not_removed() {
     }
     submit_from(&mut cluster, 2, key_verb(KeyVerb::Held { ids: vec![key.id()] })).unwrap();
     cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Remove));
-    assert!(!cluster.state.is_key_lost(&key.id()));
+    assert!(!cluster.state.secrets.is_key_lost(&cluster.state.nodes, &key.id()));
 }
 
 #[test]
@@ -204,7 +208,7 @@ fn the_only_holder_of_a_key_can_be_forgotten() {
     let (mut cluster, key) = with_one_key_holder();
     expire_lease(&mut cluster, 3);
     cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Forget));
-    assert!(cluster.state.is_key_lost(&key.id()));
+    assert!(cluster.state.secrets.is_key_lost(&cluster.state.nodes, &key.id()));
 }
 
 #[test]

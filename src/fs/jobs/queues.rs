@@ -152,7 +152,7 @@ fn usage(_state: &State) -> String {
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(request.state.queue_status(&queue_name(request)?))
+    Ok(request.state.queues.status(&request.state.jobs, &queue_name(request)?))
 }
 
 /// Maximum number of dead jobs listed. `jobs/list` has them all.

@@ -51,7 +51,8 @@ fn queues(state: &State, now_ms: u64, out: &mut Families<'_>) -> fmt::Result {
     out.gauges("blixard_cluster_queue_dead_jobs", "Jobs of the queue that failed despite retries.", dead)?;
     let paused = queues().map(|(labels, name)| (labels, u64::from(state.queues.is_paused(name))));
     out.gauges("blixard_cluster_queue_paused", "Whether the queue is paused.", paused)?;
-    let wait_ms = |name: &str| state.queue_waiting_since_ms(name).map_or(0, |since| now_ms.saturating_sub(since));
+    let wait_ms =
+        |name: &str| state.queues.waiting_since_ms(&state.jobs, name).map_or(0, |since| now_ms.saturating_sub(since));
     let wait = queues().map(|(labels, name)| (labels, seconds(wait_ms(name))));
     out.gauges("blixard_cluster_queue_wait_seconds", "How long the queue's first job has waited; 0 if none.", wait)
 }

@@ -275,7 +275,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         let reason = format!("{successor} must fetch it first; if it cannot, cordon it so that another node does");
         text = text.line("stays", format!("images/{}: {reason}", image.name));
     }
-    if let Some(job) = request.state.input_to_hand_over(node.id) {
+    if let Some(job) = request.state.jobs.input_to_hand_over(&request.state.nodes, node.id) {
         text = text.line("stays", format!("jobs/{job}: another node must fetch its input first"));
     }
     let jobs = request.state.jobs.count_on(node.id);

@@ -13,14 +13,14 @@ fn key_id(secret: &Secret) -> Option<&str> {
 fn state_name(state: &State, secret: &Secret) -> &'static str {
     match key_id(secret) {
         None => "empty",
-        Some(id) if state.is_key_lost(id) => "locked",
+        Some(id) if state.secrets.is_key_lost(&state.nodes, id) => "locked",
         Some(_) => "ready",
     }
 }
 
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let secret = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?;
-    let lost = key_id(secret).filter(|id| request.state.is_key_lost(id));
+    let lost = key_id(secret).filter(|id| request.state.secrets.is_key_lost(&request.state.nodes, id));
     let text = KeyValues::new()
         .line("id", secret.id)
         .line("name", &secret.name)
@@ -60,16 +60,22 @@ pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let (state, keys) = (request.state, &request.state.secrets.keys);
-    let holders: Vec<&str> =
-        keys.current().into_iter().flat_map(|id| state.key_holders(id)).map(|node| node.name.as_str()).collect();
+    let holders: Vec<&str> = keys
+        .current()
+        .into_iter()
+        .flat_map(|id| state.secrets.key_holders(&state.nodes, id))
+        .map(|node| node.name.as_str())
+        .collect();
     let used_keys = || state.secrets.iter().filter_map(|secret| key_id(secret));
-    let must_move = |id: &&str| Some(*id) != keys.current() && !state.is_key_lost(id);
+    let must_move = |id: &&str| Some(*id) != keys.current() && !state.secrets.is_key_lost(&state.nodes, id);
     let to_move = used_keys().filter(must_move).count();
     let state_keys = state.workspaces.versions().map(|(_, version)| version.data_key.key_id.as_str());
     let states_to_move = state_keys.filter(must_move).count();
-    let rotation = match state.usable_key() {
+    let rotation = match state.secrets.usable_key(&state.nodes) {
         _ if keys.wants_new() => "creating the key".to_owned(),
-        Some(id) if !state.is_key_replicated(id) => "waiting for a second node to fetch the key".to_owned(),
+        Some(id) if !state.secrets.is_key_replicated(&state.nodes, id) => {
+            "waiting for a second node to fetch the key".to_owned()
+        }
         Some(_) if to_move > 0 => format!("moving {to_move} secrets to the key"),
         Some(_) if states_to_move > 0 => format!("moving {states_to_move} OpenTofu states to the key"),
         _ => "none".to_owned(),
@@ -80,7 +86,7 @@ pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal
         .line("keys", keys.ids().count())
         .line("rotation", rotation)
         .line("secrets", state.secrets.iter().count())
-        .line("locked", used_keys().filter(|id| state.is_key_lost(id)).count())
+        .line("locked", used_keys().filter(|id| state.secrets.is_key_lost(&state.nodes, id)).count())
         .optional_line("warning", request.server.key_store().and_then(|store| store.fault()));
     Ok(text.print())
 }

@@ -46,7 +46,9 @@ pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let workspace = workspace(request)?;
     let (spec, current) = (&workspace.spec, workspace.versions.current());
-    let lost_key = current.map(|current| &current.data_key.key_id).filter(|id| request.state.is_key_lost(id));
+    let lost_key = current
+        .map(|current| &current.data_key.key_id)
+        .filter(|id| request.state.secrets.is_key_lost(&request.state.nodes, id));
     let text = KeyValues::new()
         .line("id", workspace.id)
         .line("name", &workspace.name)

@@ -72,11 +72,14 @@ async fn queue_wait_is_that_of_the_first_job_in_order() {
     }
     for first in [2, 3, 1] {
         let state = cluster.engine.state();
-        assert_eq!(state.queue_waiting_since_ms("held"), Some(state.jobs.get(JobId(first)).unwrap().created.millis()));
+        assert_eq!(
+            state.queues.waiting_since_ms(&state.jobs, "held"),
+            Some(state.jobs.get(JobId(first)).unwrap().created.millis())
+        );
         assert!(value(&cluster.read("metrics").await, r#"blixard_cluster_queue_wait_seconds{queue="held"}"#) > 0.0);
         cluster.write(&format!("jobs/{first}/ctl"), "cancel").await.unwrap();
     }
-    assert_eq!(cluster.engine.state().queue_waiting_since_ms("held"), None);
+    assert_eq!(cluster.engine.state().queues.waiting_since_ms(&cluster.engine.state().jobs, "held"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

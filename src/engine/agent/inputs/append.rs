@@ -65,7 +65,7 @@ impl InputStore {
     /// an upload only once.
     fn choose_target(&self, job: JobId, round: usize) -> Result<Option<NodeId>, Refusal> {
         let state = self.engine.state();
-        let mut candidates = state.input_holder_candidates(job);
+        let mut candidates = state.nodes.input_holder_candidates(job);
         candidates.retain(|node| *node != self.node);
         if !candidates.is_empty() && state.nodes.get(self.node).is_some_and(|node| node.address.is_empty()) {
             let message = "other nodes cannot fetch large input from this node, which has no peer address; \

@@ -128,8 +128,9 @@ impl InputStore {
     fn parts_to_repair(&self) -> Vec<(JobId, Vec<HeldPart>)> {
         let (state, mut repairs) = (self.engine.state(), Vec::new());
         for (job, stored) in state.jobs.stored_inputs() {
-            let (candidates, mut hashes) = (state.input_holder_candidates(job), BTreeSet::new());
-            let wanted = stored.parts().filter(|held| state.input_copy_targets(held, &candidates).contains(&self.node));
+            let (candidates, mut hashes) = (state.nodes.input_holder_candidates(job), BTreeSet::new());
+            let wanted =
+                stored.parts().filter(|held| state.nodes.input_copy_targets(held, &candidates).contains(&self.node));
             let distinct = wanted.filter(|held| hashes.insert(held.part.sha256.clone()));
             repairs.push((job, distinct.take(BATCH_MAX).cloned().collect()));
         }
@@ -171,7 +172,7 @@ impl InputStore {
 fn needs_pass(before: &State, now: &State) -> bool {
     let nodes = |state: &State| {
         let live: Vec<NodeId> = state.nodes.iter().filter(|node| node.is_live()).map(|node| node.id).collect();
-        (live, state.input_holder_candidates(JobId(0)))
+        (live, state.nodes.input_holder_candidates(JobId(0)))
     };
     !now.jobs.has_same_stored_inputs(&before.jobs)
         || (now.jobs.stored_inputs().next().is_some() && nodes(before) != nodes(now))

@@ -52,8 +52,8 @@ impl KeyStore {
         let ring = self.ring_with(&id).await?;
         let key = ring.get(&id).cloned();
         let key = key.ok_or_else(|| Refusal::again("busy: the cluster key has just been lost; try again"))?;
-        self.wait_until(REPLICATION_TIMEOUT, |state| state.is_key_replicated(&id)).await;
-        self.engine.state().check_key_replicated(&id).map(|()| key)
+        self.wait_until(REPLICATION_TIMEOUT, |state| state.secrets.is_key_replicated(&state.nodes, &id)).await;
+        self.engine.state().secrets.check_key_replicated(&self.engine.state().nodes, &id).map(|()| key)
     }
 
     /// This node's keys. They include the key `id`, unless no node has it.
@@ -70,8 +70,12 @@ impl KeyStore {
         let refreshed = self.refresh().await;
         let has_key = refreshed.as_ref().is_ok_and(|ring| ring.get(id).is_some());
         let state = self.engine.state();
-        let others: Vec<&str> =
-            state.key_holders(id).filter(|node| node.id != self.node).map(|node| node.name.as_str()).collect();
+        let others: Vec<&str> = state
+            .secrets
+            .key_holders(&state.nodes, id)
+            .filter(|node| node.id != self.node)
+            .map(|node| node.name.as_str())
+            .collect();
         if has_key || others.is_empty() {
             return refreshed;
         }
@@ -91,7 +95,7 @@ impl KeyStore {
 
     /// The id of the usable key, which is created if necessary.
     pub(super) async fn ensure_key(&self) -> Result<String, Refusal> {
-        let usable = || self.engine.state().usable_key().map(str::to_owned);
+        let usable = || self.engine.state().secrets.usable_key(&self.engine.state().nodes).map(str::to_owned);
         if let Some(id) = usable() {
             return Ok(id);
         }
@@ -152,7 +156,7 @@ impl KeyStore {
         let (mut asked, mut has_gained) = (BTreeSet::from([self.node]), false);
         let ids: Vec<&str> = state.secrets.keys.ids().collect();
         for id in &ids {
-            let holders: Vec<_> = state.key_holders(id).filter(|node| node.is_live()).collect();
+            let holders: Vec<_> = state.secrets.key_holders(&state.nodes, id).filter(|node| node.is_live()).collect();
             for holder in holders {
                 if ring.get(id).is_some() || !asked.insert(holder.id) {
                     continue;

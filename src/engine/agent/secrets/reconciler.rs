@@ -78,7 +78,7 @@ impl KeyStore {
             }
             self.rewrap_states(&ring).await?;
         }
-        let is_available = |id: &&str| state.key_holders(id).any(|node| node.is_live());
+        let is_available = |id: &&str| state.secrets.key_holders(&state.nodes, id).any(|node| node.is_live());
         match state.secrets.keys.ids().filter(is_available).find(|id| ring.get(id).is_none()) {
             Some(id) => Err(Refusal::again(format!("the key {id} has not been fetched yet"))),
             None => Ok(()),
@@ -98,7 +98,7 @@ impl KeyStore {
 
 /// The current key and its id, once data may be moved to it.
 fn target_key<'k>(state: &'k State, ring: &'k KeyRing) -> Option<(&'k str, &'k Key)> {
-    let id = state.usable_key().filter(|id| state.is_key_replicated(id))?;
+    let id = state.secrets.usable_key(&state.nodes).filter(|id| state.secrets.is_key_replicated(&state.nodes, id))?;
     Some((id, ring.get(id)?))
 }
 

@@ -6,8 +6,25 @@
 use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
 use crate::machine::context::Context;
 use crate::machine::transaction::Transaction;
-use crate::{ActualState, Job, NodeId, Reply, State, Vm};
+use crate::{ActualState, Job, NodeId, Nodes, Reply, State, Vm};
 use std::sync::Arc;
+
+impl Nodes {
+    fn name_of(&self, id: NodeId) -> Option<Arc<str>> {
+        self.get(id).map(|node| node.name.as_str().into())
+    }
+
+    fn run_outcome(&self, old: &Vm, new: Option<&Vm>) -> RunOutcome {
+        if old.node.and_then(|id| self.get(id)).is_none_or(|node| node.lease.expired) {
+            return RunOutcome::Lost;
+        }
+        match new.map(|vm| (vm.actual, &vm.error)) {
+            Some((ActualState::Failed, error)) => RunOutcome::Failed(error.clone().unwrap_or_default()),
+            Some((ActualState::Starting | ActualState::Waiting, _)) => RunOutcome::Restarted,
+            _ => RunOutcome::Stopped,
+        }
+    }
+}
 
 impl State {
     /// The rows of the runs, attempts and jobs that end because this state, from a backup, becomes `restored`. Runs and
@@ -26,7 +43,7 @@ impl State {
         // The members of an array and the runs of a schedule have the rows. One for the parent would count twice.
         let is_parent = new.array.is_some() || new.runs.is_some();
         let has_ended = new.state.is_final() && !old.is_some_and(|old| old.state.is_final()) && !is_parent;
-        let node = old.filter(|_| has_attempt_ended || has_ended).and_then(|old| self.node_name(old.node?));
+        let node = old.filter(|_| has_attempt_ended || has_ended).and_then(|old| self.nodes.name_of(old.node?));
         let attempt = has_attempt_ended.then(|| AttemptRow { job: new.clone(), node: node.clone(), at: self.now() });
         let job = has_ended.then(|| JobRow { job: new.clone(), node });
         attempt.map(ArchiveRecord::AttemptEnded).into_iter().chain(job.map(ArchiveRecord::JobEnded))
@@ -35,23 +52,8 @@ impl State {
     /// The row of the VM's current run, if it has one. With an outcome, the run ends now.
     fn run_record(&self, vm: &Arc<Vm>, outcome: Option<RunOutcome>) -> Option<ArchiveRecord> {
         let (started, end) = (vm.run.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
-        let node = vm.node.and_then(|id| self.node_name(id));
+        let node = vm.node.and_then(|id| self.nodes.name_of(id));
         Some(ArchiveRecord::VmRun(VmRunRow { vm: vm.clone(), node, started, end }))
-    }
-
-    fn run_outcome(&self, old: &Vm, new: Option<&Vm>) -> RunOutcome {
-        if old.node.and_then(|id| self.nodes.get(id)).is_none_or(|node| node.lease.expired) {
-            return RunOutcome::Lost;
-        }
-        match new.map(|vm| (vm.actual, &vm.error)) {
-            Some((ActualState::Failed, error)) => RunOutcome::Failed(error.clone().unwrap_or_default()),
-            Some((ActualState::Starting | ActualState::Waiting, _)) => RunOutcome::Restarted,
-            _ => RunOutcome::Stopped,
-        }
-    }
-
-    fn node_name(&self, id: NodeId) -> Option<Arc<str>> {
-        self.nodes.get(id).map(|node| node.name.as_str().into())
     }
 }
 
@@ -71,7 +73,7 @@ pub(crate) fn archive_vm_change(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>,
     }
     let state = &*tx.state;
     let ended = old.filter(|_| !is_same_run);
-    let ended = ended.and_then(|old| state.run_record(old, Some(state.run_outcome(old, new.map(|vm| &**vm)))));
+    let ended = ended.and_then(|old| state.run_record(old, Some(state.nodes.run_outcome(old, new.map(|vm| &**vm)))));
     for record in ended.into_iter().chain(new.and_then(|vm| state.run_record(vm, None))) {
         tx.cx.archive(record);
     }

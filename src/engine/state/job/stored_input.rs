@@ -11,7 +11,7 @@
 //! The input does not change before the commit, so a write takes effect whole or not at all.
 
 use super::quota::{allowance, exceeds_quota};
-use crate::{InputPart, Job, JobId, Jobs, Node, NodeId, NodeScheduleState, State};
+use crate::{InputPart, Job, JobId, Jobs, Node, NodeId, NodeScheduleState, Nodes};
 use blixard_text::{Refusal, size};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
@@ -215,10 +215,10 @@ fn can_hold(node: &Node) -> bool {
     is_staying && node.is_live() && !node.address.is_empty()
 }
 
-impl State {
+impl Nodes {
     /// The nodes that can take a copy of a job's input. The order differs between jobs, which spreads the copies.
     pub fn input_holder_candidates(&self, job: JobId) -> Vec<NodeId> {
-        let mut nodes: Vec<NodeId> = self.nodes.iter().filter(|node| can_hold(node)).map(|node| node.id).collect();
+        let mut nodes: Vec<NodeId> = self.iter().filter(|node| can_hold(node)).map(|node| node.id).collect();
         let first = job.0.checked_rem(nodes.len() as u64).unwrap_or(0);
         nodes.rotate_left(usize::try_from(first).unwrap_or(0));
         nodes
@@ -226,21 +226,23 @@ impl State {
 
     /// The `candidates` that must fetch a part because too few of them have it.
     pub fn input_copy_targets(&self, held: &HeldPart, candidates: &[NodeId]) -> Vec<NodeId> {
-        let has_source = held.nodes.iter().filter_map(|id| self.nodes.get(*id)).any(Node::is_live);
+        let has_source = held.nodes.iter().filter_map(|id| self.get(*id)).any(Node::is_live);
         let copies = held.nodes.iter().filter(|id| candidates.contains(id)).count();
         let missing = if has_source { COPIES.saturating_sub(copies) } else { 0 };
         candidates.iter().copied().filter(|id| !held.nodes.contains(id)).take(missing).collect()
     }
+}
 
+impl Jobs {
     /// A job whose input another node must fetch from this one before its drain can finish.
-    pub fn input_to_hand_over(&self, node: NodeId) -> Option<JobId> {
+    pub fn input_to_hand_over(&self, nodes: &Nodes, node: NodeId) -> Option<JobId> {
         let must_wait = |(job, stored): &(JobId, &StoredInput)| {
-            let candidates = self.input_holder_candidates(*job);
+            let candidates = nodes.input_holder_candidates(*job);
             let is_last = |held: &&HeldPart| {
                 held.nodes.contains(&node) && !held.nodes.iter().any(|holder| candidates.contains(holder))
             };
-            stored.parts().filter(is_last).any(|held| !self.input_copy_targets(held, &candidates).is_empty())
+            stored.parts().filter(is_last).any(|held| !nodes.input_copy_targets(held, &candidates).is_empty())
         };
-        self.jobs.stored_inputs().find(must_wait).map(|(job, _)| job)
+        self.stored_inputs().find(must_wait).map(|(job, _)| job)
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps pools consistent with the nodes and VMs: node addresses on overlays, and the limits of a host's bridge.
 
 use crate::machine::transaction::Transaction;
-use crate::{ObjectKind, State, Vm, VmId, VmSpec};
+use crate::{Nodes, ObjectKind, State, Vm, VmId, VmSpec, Vms};
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, Underlay};
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -9,22 +9,24 @@ use std::sync::Arc;
 /// A pool with fewer addresses is host-local by default: its nodes would take too many of them.
 const OVERLAY_ADDRESSES_MIN: u128 = 32;
 
-impl State {
+impl Nodes {
     pub(crate) fn underlay(&self) -> Underlay {
         Underlay {
-            nodes: self.nodes.iter().map(|node| node.id.0).collect(),
-            has_ipv6: self.nodes.iter().any(|node| node.address.contains(':')),
+            nodes: self.iter().map(|node| node.id.0).collect(),
+            has_ipv6: self.iter().any(|node| node.address.contains(':')),
         }
     }
+}
 
-    fn vms_in<'s>(&'s self, pool: &'s Pool) -> impl Iterator<Item = &'s Arc<Vm>> {
-        pool.leases().filter_map(|(_, lease)| self.vms.get(VmId(lease.holder)))
+impl Vms {
+    fn in_pool<'s>(&'s self, pool: &'s Pool) -> impl Iterator<Item = &'s Arc<Vm>> {
+        pool.leases().filter_map(|(_, lease)| self.get(VmId(lease.holder)))
     }
 }
 
 /// Updates the pools after a change of a pool's attachment, of the set of nodes, or of a node's address.
 pub(crate) fn follow_nodes(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
-    let underlay = tx.state.underlay();
+    let underlay = tx.state.nodes.underlay();
     if tx.state.ipam.follow(&underlay, tx.cx.now, tx.cx.seq)? {
         tx.cx.touch(ObjectKind::Pool);
     }
@@ -40,7 +42,7 @@ pub(super) fn is_overlay_by_default(state: &State, pool: &Pool) -> bool {
 /// Refuses a change from `old` to `new` that the pool's VMs cannot follow.
 pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), Refusal> {
     if let Attachment::Bridge(bridge) = new.attachment()
-        && let Some(vm) = state.vms_in(new).find(|vm| !vm.spec.publish.is_empty())
+        && let Some(vm) = state.vms.in_pool(new).find(|vm| !vm.spec.publish.is_empty())
     {
         return Err(Refusal::invalid(format!(
             "invalid bridge={bridge}: vm {} publishes ports, which guests on a host's bridge cannot; clear its \
@@ -59,7 +61,7 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
     } else {
         return Ok(());
     };
-    match state.vms_in(new).find(|vm| vm.is_active()) {
+    match state.vms.in_pool(new).find(|vm| vm.is_active()) {
         Some(vm) => Err(Refusal::busy(format!("the pool '{}' is busy: vm {} runs and {reason}", new.name(), vm.id))),
         None => Ok(()),
     }

@@ -2,7 +2,7 @@
 
 use super::bulk::{QueueBulkOp, start_bulk_op};
 use crate::machine::transaction::Transaction;
-use crate::{EventKind, QueueVerb, Reply, RouteQuery, State, Subject};
+use crate::{EventKind, Jobs, QueueVerb, Queues, Reply, RouteQuery, Routes, Subject};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 
@@ -33,18 +33,20 @@ pub(crate) fn queue_verb(tx: &mut Transaction<'_>, queue_name: &str, verb: &Queu
     Ok(if is_new { Reply::Created(number) } else { Reply::Done })
 }
 
-impl State {
+impl Queues {
     /// The queue's `status` file, in `key value` lines.
-    pub fn queue_status(&self, name: &str) -> String {
-        let dead = self.jobs.count_dead_letters(name);
-        self.queues.ready().status(name).line("dead", dead).print()
+    pub fn status(&self, jobs: &Jobs, name: &str) -> String {
+        let dead = jobs.count_dead_letters(name);
+        self.ready().status(name).line("dead", dead).print()
     }
+}
 
+impl Routes {
     /// Explains in `key value` lines how a job would be routed, and whether its queue would reject it.
-    pub fn explain_route(&self, query: &RouteQuery) -> String {
-        let text = self.routes.explain(query);
-        let refused = self.routes.route(query).into_result().ok().and_then(|route| {
-            self.queues.ready().settings(&route.queue).check_isolation(&route.queue, route.isolation).err()
+    pub fn explain_with_queues(&self, queues: &Queues, query: &RouteQuery) -> String {
+        let text = self.explain(query);
+        let refused = self.route(query).into_result().ok().and_then(|route| {
+            queues.ready().settings(&route.queue).check_isolation(&route.queue, route.isolation).err()
         });
         refused.map_or(text.clone(), |refusal| format!("{text}rejected {}\n", refusal.message))
     }

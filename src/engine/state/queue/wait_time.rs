@@ -1,7 +1,7 @@
 //! How long the first job of a queue has waited. It needs no index of its own, and no scan of the waiting jobs.
 
 use super::{Queue, QueuePosition, fully_aged_at_ms};
-use crate::{JobId, State};
+use crate::{JobId, Jobs, Queues};
 
 impl Queue {
     /// The waiting job that is first in order, whether or not it can start. Takes time linear in the number of users.
@@ -16,11 +16,11 @@ impl Queue {
     }
 }
 
-impl State {
+impl Queues {
     /// The cluster time at which the first of a queue's waiting jobs became ready.
-    pub fn queue_waiting_since_ms(&self, queue: &str) -> Option<u64> {
-        let ((aged_at_ms, _), job) = self.queues.ready().first_waiting(queue)?;
-        let aging_ms = fully_aged_at_ms(0, self.jobs.get(JobId(job))?.spec.priority);
+    pub fn waiting_since_ms(&self, jobs: &Jobs, queue: &str) -> Option<u64> {
+        let ((aged_at_ms, _), job) = self.ready().first_waiting(queue)?;
+        let aging_ms = fully_aged_at_ms(0, jobs.get(JobId(job))?.spec.priority);
         Some(aged_at_ms.saturating_sub(aging_ms))
     }
 }

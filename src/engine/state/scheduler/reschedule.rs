@@ -253,7 +253,7 @@ fn finish_drain(tx: &mut Transaction<'_>, id: NodeId) -> Result<(), Refusal> {
     // Jobs are not moved; the drain waits for them to finish.
     if !tx.state.is_node_empty(id)
         || tx.state.image_to_hand_over(id).is_some()
-        || tx.state.input_to_hand_over(id).is_some()
+        || tx.state.jobs.input_to_hand_over(&tx.state.nodes, id).is_some()
     {
         return Ok(());
     }

@@ -23,7 +23,7 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
             if secret.id != *id {
                 return Err(superseded(name));
             }
-            tx.state.check_key_replicated(&data_key.key_id)?;
+            tx.state.secrets.check_key_replicated(&tx.state.nodes, &data_key.key_id)?;
             let (upload, data_key) = (*upload, data_key.clone());
             secret.staged = Some(SealedValue { upload, data_key, chunks: Vec::new(), bytes: 0 });
             Ok(store(tx, secret, None))
@@ -160,7 +160,7 @@ fn rewrap(tx: &mut Transaction<'_>, name: &str, upload: u64, data_key: &WrappedK
     let Some(value) = secret.value.as_mut().filter(|value| is_current && value.upload == upload) else {
         return Ok(Reply::Unchanged);
     };
-    tx.state.check_key_replicated(&data_key.key_id)?;
+    tx.state.secrets.check_key_replicated(&tx.state.nodes, &data_key.key_id)?;
     value.data_key = data_key.clone();
     Ok(store(tx, secret, Some(EventKind::KeyChanged)))
 }

@@ -1,7 +1,7 @@
 //! The record of the cluster keys: their ids, and the nodes that hold each. The keys themselves never enter the log.
 
 use crate::machine::transaction::Transaction;
-use crate::{EventKind, Node, NodeId, ObjectKind, Reply, State, Subject};
+use crate::{EventKind, Node, NodeId, Nodes, ObjectKind, Reply, Secrets, State, Subject};
 use blixard_text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -74,30 +74,30 @@ impl ClusterKeys {
     }
 }
 
-impl State {
+impl Secrets {
     /// The nodes that have this key.
-    pub fn key_holders(&self, id: &str) -> impl Iterator<Item = &Node> {
-        self.secrets.keys.holders.get(id).into_iter().flatten().filter_map(|node| self.nodes.get(*node))
+    pub fn key_holders<'n>(&self, nodes: &'n Nodes, id: &str) -> impl Iterator<Item = &'n Node> {
+        self.keys.holders.get(id).into_iter().flatten().filter_map(|node| nodes.get(*node))
     }
 
     /// True if no node has the key, as after a restore without it.
-    pub fn is_key_lost(&self, id: &str) -> bool {
-        self.key_holders(id).next().is_none()
+    pub fn is_key_lost(&self, nodes: &Nodes, id: &str) -> bool {
+        self.key_holders(nodes, id).next().is_none()
     }
 
     /// True if the key is on two nodes, or on the only node.
-    pub fn is_key_replicated(&self, id: &str) -> bool {
-        self.key_holders(id).count() >= self.nodes.iter().len().clamp(1, 2)
+    pub fn is_key_replicated(&self, nodes: &Nodes, id: &str) -> bool {
+        self.key_holders(nodes, id).count() >= nodes.iter().len().clamp(1, 2)
     }
 
     /// The key for new values. None if a key must be created first.
-    pub fn usable_key(&self) -> Option<&str> {
-        self.secrets.keys.current().filter(|id| !self.secrets.keys.wants_new && !self.is_key_lost(id))
+    pub fn usable_key(&self, nodes: &Nodes) -> Option<&str> {
+        self.keys.current().filter(|id| !self.keys.wants_new && !self.is_key_lost(nodes, id))
     }
 
     /// Refuses a key whose loss with a single node would lose the values that it protects.
-    pub fn check_key_replicated(&self, id: &str) -> Result<(), Refusal> {
-        if self.is_key_replicated(id) {
+    pub fn check_key_replicated(&self, nodes: &Nodes, id: &str) -> Result<(), Refusal> {
+        if self.is_key_replicated(nodes, id) {
             return Ok(());
         }
         Err(Refusal::again(format!(
@@ -105,10 +105,12 @@ impl State {
              remove those that are gone, and try again"
         )))
     }
+}
 
+impl State {
     /// Refuses to remove the only node that has the key of some secret or OpenTofu state.
     pub(crate) fn check_no_last_key(&self, node: &Node) -> Result<(), Refusal> {
-        let is_only_holder = |id: &str| self.key_holders(id).map(|holder| holder.id).eq([node.id]);
+        let is_only_holder = |id: &str| self.secrets.key_holders(&self.nodes, id).map(|holder| holder.id).eq([node.id]);
         let values = self.secrets.iter().flat_map(|secret| secret.value.iter().chain(&secret.staged));
         let data_keys = self.workspaces.versions().map(|(_, version)| &version.data_key);
         let data_keys = values.map(|value| &value.data_key).chain(data_keys);
@@ -140,7 +142,7 @@ pub(crate) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply
             keys.check_capacity()?;
             keys.wants_new = true;
         }
-        KeyVerb::Add { id } if tx.state.usable_key().is_some() || keys.contains(id) => {}
+        KeyVerb::Add { id } if tx.state.secrets.usable_key(&tx.state.nodes).is_some() || keys.contains(id) => {}
         KeyVerb::Add { id } => {
             keys.check_capacity()?;
             keys.holders.insert(id.clone(), OrdSet::unit(node));
@@ -148,7 +150,12 @@ pub(crate) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply
         }
         KeyVerb::Held { ids } => {
             for id in tx.state.secrets.keys.ids() {
-                let others = tx.state.key_holders(id).map(|holder| holder.id).filter(|holder| *holder != node);
+                let others = tx
+                    .state
+                    .secrets
+                    .key_holders(&tx.state.nodes, id)
+                    .map(|holder| holder.id)
+                    .filter(|holder| *holder != node);
                 let own = ids.iter().any(|held| held == id).then_some(node);
                 keys.holders.insert(id.to_owned(), others.chain(own).collect());
             }

@@ -240,7 +240,7 @@ fn add_version(tx: &mut Transaction<'_>, workspace: &mut Workspace, write: &Stat
     if tx.state.secrets.keys.current() != Some(write.data_key.key_id.as_str()) {
         return Err(Refusal::again("busy: the state was not saved, because the cluster key has changed; try again"));
     }
-    tx.state.check_key_replicated(&write.data_key.key_id)?;
+    tx.state.secrets.check_key_replicated(&tx.state.nodes, &write.data_key.key_id)?;
     let last_index = write.parts.saturating_sub(1);
     let upload = add_part(tx, workspace.uploads.remove(&write.upload), last_index, &write.last_part)?;
     let (number, user) = (workspace.versions.last_number() + 1, Arc::<str>::from(tx.user()));
@@ -277,7 +277,7 @@ fn rewrap(tx: &mut Transaction<'_>, name: &str, number: u64, data_key: &WrappedK
     // A version with the current key may belong to a newer workspace of the same name.
     let needs_key = |version: &&mut Version| is_current && version.data_key.key_id != data_key.key_id;
     let Some(version) = workspace.versions.get_mut(number).filter(needs_key) else { return Ok(Reply::Unchanged) };
-    tx.state.check_key_replicated(&data_key.key_id)?;
+    tx.state.secrets.check_key_replicated(&tx.state.nodes, &data_key.key_id)?;
     version.data_key = data_key.clone();
     // Wakes whoever waits for the end of the rotation.
     let is_moved = workspace.versions.iter().all(|version| version.data_key.key_id == data_key.key_id);

@@ -211,7 +211,7 @@ async fn a_rotation_moves_every_version_to_the_new_key() {
     for serial in 1..=3 {
         cluster.write(STATE, &state(serial, "a", "")).await.unwrap();
     }
-    let old = cluster.engine.state().usable_key().unwrap().to_owned();
+    let old = cluster.engine.state().secrets.usable_key(&cluster.engine.state().nodes).unwrap().to_owned();
     cluster.write("secrets/ctl", "rotate").await.unwrap();
     let is_moved = || cluster.engine.state().workspaces.versions().all(|(_, version)| version.data_key.key_id != old);
     wait_for_async("the rotation", is_moved).await;
