@@ -50,7 +50,9 @@ impl ExplainHandle {
                 super::attrs::EXPLAIN,
             )
             .map_err(|refusal| typography::explain(refusal, attributes))?;
-            text.push_str(&state.routes.explain_with_queues(&state.queues, &job_request.route_query(&self.open.caller.user)));
+            text.push_str(
+                &state.routes.explain_with_queues(&state.queues, &job_request.route_query(&self.open.caller.user)),
+            );
         }
         Ok(text)
     }

@@ -8,7 +8,8 @@ use super::core::qid::kind;
 use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta};
 use super::core::verbs::{Verb, VerbAction};
-use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb};
+use super::vms::backup;
+use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb, Permission};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -24,6 +25,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::Live(render::all_json),
         readers: Readers::USERS,
         help: "the same as a JSON array",
+    },
+    FileDef {
+        number: 3,
+        name: "restore",
+        content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
+        readers: Readers::USERS,
+        help: "holds the restore of a VM's backup while it is open",
     },
 ];
 

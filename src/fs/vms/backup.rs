@@ -1,4 +1,4 @@
-//! `vms/ID/backup` and `vms/restore`: the requests that start the operations of a backup program.
+//! `vms/ID/save` and `operations/restore`: the requests that start the operations of a backup program.
 
 use super::{attrs, publish};
 use crate::core::table::RequestContext;
@@ -39,7 +39,7 @@ pub(super) fn open_backup(request: &RequestContext<'_>, _mode: OpenMode) -> Resu
     Ok(driven::open(request, BACKUP_VERBS))
 }
 
-pub(super) fn open_restore(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+pub(crate) fn open_restore(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(driven::open(request, RESTORE_VERBS))
 }
 

@@ -1,7 +1,7 @@
 //! `/vms`: the virtual machines.
 
 mod attrs;
-mod backup;
+pub(super) mod backup;
 mod chunks;
 mod console;
 mod disk;
@@ -54,13 +54,6 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(events::open_all_vms, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "live events of all VMs; write from=SEQ to resume",
-    },
-    FileDef {
-        number: 5,
-        name: "restore",
-        content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
-        readers: Readers::USERS,
-        help: "holds the restore of a VM's backup while it is open",
     },
 ];
 
@@ -199,7 +192,7 @@ static OBJECT_FILES: &[FileDef] = &[
     },
     FileDef {
         number: 31,
-        name: "backup",
+        name: "save",
         content: FileContent::Stream(backup::open_backup, Some(Permission::Control)),
         readers: Readers::OWNER,
         help: "holds a backup's temporary snapshot while it is open",

@@ -30,14 +30,13 @@ const TABLE: &str = "
 /metrics            r   r   r   r   -
 /vms                l   l   l   l   l
 /vms/new            rw  rw  r   r   -
-/vms/restore        rw  rw  r   r   -
 /vms/list           r   r   r   r   -
 /vms/json           r   r   r   r   -
 /vms/events         rw  rw  rw  rw  -
 /vms/1              ld  l   l   l   l
 /vms/1/ctl          rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
-/vms/1/backup       rw  r   r   r   r
+/vms/1/save         rw  r   r   r   r
 /vms/1/exec/new     rw  r   r   r   r
 /vms/1/snapshots/list r r   r   r   r
 /vms/1/disk         rw  0   0   0   0
@@ -49,7 +48,7 @@ const TABLE: &str = "
 /vms/2              ld  l   l   l   -
 /vms/2/ctl          rw  r   r   r   -
 /vms/2/console      rw  r   r   r   -
-/vms/2/backup       rw  r   r   r   -
+/vms/2/save         rw  r   r   r   -
 /vms/2/exec/new     rw  r   r   r   -
 /vms/2/snapshots/list r r   r   r   -
 /vms/2/disk         rw  0   0   0   -
@@ -60,7 +59,7 @@ const TABLE: &str = "
 /vms/3              ld  ld  l   l   -
 /vms/3/ctl          rw  rw  r   r   -
 /vms/3/console      rw  rw  r   r   -
-/vms/3/backup       rw  rw  r   r   -
+/vms/3/save         rw  rw  r   r   -
 /vms/3/exec/new     rw  rw  r   r   -
 /vms/3/snapshots/list r r   r   r   -
 /vms/3/disk         rw  rw  0   0   -
@@ -72,7 +71,7 @@ const TABLE: &str = "
 /vms/4              ld  l   l   l   ld
 /vms/4/ctl          rw  r   r   r   rw
 /vms/4/console      rw  r   r   r   rw
-/vms/4/backup       rw  r   r   r   rw
+/vms/4/save         rw  r   r   r   rw
 /vms/4/exec/new     rw  r   r   r   rw
 /vms/4/snapshots/list r r   r   r   r
 /vms/4/disk         rw  0   0   0   rw
@@ -108,6 +107,7 @@ const TABLE: &str = "
 /secrets/events     rw  rw  rw  rw  -
 /secrets/*          r   r   r   r   -
 /operations         l   l   l   l   -
+/operations/restore rw  rw  r   r   -
 /operations/*       r   r   r   r   -
 /hooks              l   l   l   l   -
 /hooks/new          rw  rw  r   r   -

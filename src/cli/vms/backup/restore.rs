@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const RESTORE_FILE: &str = "vms/restore";
+const RESTORE_FILE: &str = "operations/restore";
 /// An empty disk image for VMs whose own is missing. A restored disk is complete, and never reads from its image.
 const STAND_IN_IMAGE: &str = "restored-disk";
 /// How long a failed restore waits for its VM to be deleted.

@@ -99,7 +99,7 @@ async fn save_disk(
 ) -> Result<String, Failure> {
     let vm = VmJson::when(client, id, VmJson::is_idle).await?;
     let (operation, snapshot) = if operation::is_supported(client).await? {
-        let (operation, subject) = Operation::start(client, &format!("vms/{id}/backup"), "start", &[]).await?;
+        let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &[]).await?;
         (Some(operation), subject.snapshot.unwrap_or_default())
     } else {
         (None, take_plain_snapshot(client, id, &vm).await?)

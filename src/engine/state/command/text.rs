@@ -269,13 +269,13 @@ impl fmt::Display for VmVerb {
 impl fmt::Display for OperationRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let saved = match self {
-            OperationRequest::Backup { vm } => return write!(f, "vms/{vm}/backup start"),
+            OperationRequest::Backup { vm } => return write!(f, "vms/{vm}/save start"),
             OperationRequest::RestoreDisk { saved, replace, .. } => {
-                write!(f, "vms/restore fill replace={}", blixard_text::yes_no::print(*replace))?;
+                write!(f, "operations/restore fill replace={}", blixard_text::yes_no::print(*replace))?;
                 saved
             }
             OperationRequest::RestoreVm { saved, spec } => {
-                write!(f, "vms/restore create image={}", quote(&spec.image))?;
+                write!(f, "operations/restore create image={}", quote(&spec.image))?;
                 saved
             }
         };

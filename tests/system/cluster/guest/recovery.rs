@@ -50,8 +50,9 @@ fn boot(node: &Node, vm: &str, count: u16) {
 /// Creates a VM that belongs to `owner`.
 fn create(node: &Node, name: &str, owner: &str) {
     let spec = format!("image=counter memory=64M disk={DISK_MIB}M");
-    let script =
-        format!("exec 3<> vms/restore; echo \"create name={name} owner={owner} spec='{spec}'\" >&3; echo finish >&3");
+    let script = format!(
+        "exec 3<> operations/restore; echo \"create name={name} owner={owner} spec='{spec}'\" >&3; echo finish >&3"
+    );
     assert!(Command::new("sh").args(["-ec", &script]).current_dir(node.path("")).status().unwrap().success());
 }
 
