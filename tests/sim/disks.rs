@@ -5,7 +5,7 @@ use crate::operator::id_of;
 use crate::world::World;
 use blixard::engine::agent::OpenRemoteDisk;
 use blixard::engine::hypervisor::LaunchSpec;
-use blixard::engine::state::{Vm, VmId};
+use blixard::engine::state::{SnapshotId, Vm, VmId};
 use blixard::engine::volumes::MemoryDriver;
 use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::text::{Code, Refusal};
@@ -21,6 +21,8 @@ use std::time::Duration;
 pub const SHARED_DIR: &str = "shared";
 /// The block that holds the serial number of the last write.
 const SERIAL_BLOCK: u64 = 0;
+/// Each write also changes one of this many other blocks, so that the layers of a disk differ.
+const DATA_BLOCKS: u64 = 16;
 /// How long each step of a disk job takes.
 const STEP_DELAY: Duration = Duration::from_millis(500);
 
@@ -72,7 +74,11 @@ pub struct DiskModel {
     /// The serial number of the last write to the authoritative disk, by VM and `DiskId::since`. Every start of a VM
     /// counts as a write.
     newest: BTreeMap<(u64, u64), u64>,
-    writes: u64,
+    pub writes: u64,
+    /// The blocks of a disk after each write.
+    blocks: BTreeMap<u64, BTreeMap<u64, u64>>,
+    /// The storage that has no space left, and until when.
+    full: Option<(Storage, u64)>,
     /// The number of disks copied to another host.
     pub moved: u64,
 }
@@ -94,21 +100,61 @@ impl DiskModel {
 
     /// The serial number of the last write to a copy, or 0 if there was none.
     pub fn read(&self, key: DiskKey) -> Option<u64> {
-        let blocks = self.storages.get(&key.storage)?.get(VmId(key.vm))?.view(None).ok()?;
-        Some(blocks.get(&SERIAL_BLOCK).copied().unwrap_or_default())
+        self.read_at(key, None)
+    }
+
+    /// None if it does not exist, or if any block differs from what that write had left.
+    pub fn read_at(&self, key: DiskKey, at: Option<SnapshotId>) -> Option<u64> {
+        let blocks = self.storages.get(&key.storage)?.get(VmId(key.vm))?.view(at).ok()?;
+        let serial = blocks.get(&SERIAL_BLOCK).copied().unwrap_or_default();
+        self.blocks.get(&serial).map_or(blocks.is_empty(), |written| *written == blocks).then_some(serial)
     }
 
     /// Returns the previous contents. The new ones are lost if the copy does not exist.
-    fn replace(&mut self, key: DiskKey, contents: u64) -> Option<u64> {
+    fn replace(&mut self, key: DiskKey, serial: u64) -> Option<u64> {
         let previous = self.read(key);
-        self.storage(key.storage).write(VmId(key.vm), SERIAL_BLOCK, contents).ok().and(previous)
+        let before = previous.and_then(|previous| self.blocks.get(&previous)).cloned().unwrap_or_default();
+        let storage = self.storage(key.storage);
+        let after = self.blocks.entry(serial).or_insert_with(|| {
+            before.clone().into_iter().chain([(SERIAL_BLOCK, serial), (1 + serial % DATA_BLOCKS, serial)]).collect()
+        });
+        // A simulated guest cannot pause, so only the agents meet a full storage.
+        storage.set_capacity(None);
+        for block in (0..=DATA_BLOCKS).filter(|block| before.get(block) != after.get(block)) {
+            let _absent = storage.write(VmId(key.vm), block, after.get(&block).copied().unwrap_or_default());
+        }
+        storage.set_capacity(self.full.filter(|(full, _)| *full == key.storage).map(|_| 0));
+        previous
+    }
+
+    /// Leaves no space on one storage until this time.
+    pub fn fill(&mut self, storage: Storage, until_ms: u64) {
+        self.free_space(u64::MAX);
+        self.storage(storage).set_capacity(Some(0));
+        self.full = Some((storage, until_ms));
+    }
+
+    pub fn free_space(&mut self, now_ms: u64) {
+        if let Some((storage, _)) = self.full.take_if(|(_, until_ms)| *until_ms <= now_ms) {
+            self.storage(storage).set_capacity(None);
+        }
+    }
+
+    pub fn newest(&self, vm: &Vm) -> Option<u64> {
+        self.newest.get(&(vm.id.0, vm.volume.id.since)).copied()
+    }
+
+    /// Records that the VM's disk must now be as it was after this write.
+    pub fn expect(&mut self, vm: &Vm, serial: u64) {
+        self.newest.insert((vm.id.0, vm.volume.id.since), serial);
     }
 
     /// Records a write by a running guest, and returns its serial number.
     pub fn write(&mut self, key: DiskKey) -> u64 {
         self.writes += 1;
         let previous = self.replace(key, self.writes);
-        if let Some(newest) = self.newest.values_mut().find(|newest| Some(**newest) == previous) {
+        let mut of_vm = self.newest.range_mut((key.vm, 0)..=(key.vm, u64::MAX));
+        if let Some((_, newest)) = of_vm.find(|(_, newest)| Some(**newest) == previous) {
             *newest = self.writes;
         }
         self.writes
@@ -121,8 +167,7 @@ impl DiskModel {
 
     /// Whether the authoritative copy has the VM's last write.
     pub fn is_current(&self, vm: &Vm) -> bool {
-        let newest = self.newest.get(&(vm.id.0, vm.volume.id.since));
-        DiskKey::of(vm).zip(newest).is_none_or(|(key, newest)| self.read(key) == Some(*newest))
+        DiskKey::of(vm).zip(self.newest(vm)).is_none_or(|(key, newest)| self.read(key) == Some(newest))
     }
 
     /// Records that a VM process starts and writes to its disk.

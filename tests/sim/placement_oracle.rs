@@ -84,8 +84,10 @@ impl PlacementOracle {
                 let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
                 sum = (sum.0 + memory, sum.1 + cpus);
             }
-            if vm.operations.reserved() == Some(node) {
-                sum = (sum.0 + vm.spec.memory_bytes, sum.1 + u64::from(vm.spec.cpus));
+            if let Some(relocation) = vm.operations.relocation().filter(|relocation| relocation.target == node) {
+                let requested = (vm.spec.memory_bytes, u64::from(vm.spec.cpus));
+                let (memory, cpus) = relocation.size.map_or(requested, |size| (size.memory_bytes, size.cpus));
+                sum = (sum.0 + memory, sum.1 + cpus);
             }
         }
         sum
@@ -111,9 +113,11 @@ impl PlacementOracle {
                     vm.operations.reserved()
                 ));
             }
-            if vm.generation > old.map_or(0, |old| old.generation) {
+            // A clone gets its first generation without a start.
+            if vm.generation > old.map_or(u64::from(vm.volume.is_unfinished_clone), |old| old.generation) {
                 self.placed += 1;
-                self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
+                self.started_with
+                    .insert(vm.id, (vm.effective_spec().memory_bytes, u64::from(vm.effective_spec().cpus)));
                 nodes.extend(vm.node);
                 // A user restart keeps the VM on its node, and so does any restart during a disk job.
                 let in_disk_job = old

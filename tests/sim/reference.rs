@@ -4,6 +4,7 @@
 use crate::attempts::token_in;
 use crate::eviction::ArchivedJobs;
 use crate::job_oracle::JobOracle;
+use crate::migration::snapshots::SnapshotOracle;
 use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
 use crate::schedule_oracle::ScheduleOracle;
@@ -41,6 +42,7 @@ pub struct Reference {
     /// For each node: what it last reported as due, since when, and how many times.
     due_reports: BTreeMap<NodeId, (Due, u64, u64)>,
     pub placements: PlacementOracle,
+    pub snapshots: SnapshotOracle,
     pub jobs: JobOracle,
     pub queues: QueueOracle,
     pub schedules: ScheduleOracle,
@@ -130,7 +132,9 @@ impl Reference {
         if seq.is_multiple_of(COMPARE_INTERVAL) {
             self.states.insert(seq, self.state.clone());
         }
-        for violations in self.placements.check_entry(&whole_before, &self.whole, entry) {
+        let wrong_snapshots = self.snapshots.check_entry(&mut world.disks(), &whole_before, &self.whole);
+        for violations in self.placements.check_entry(&whole_before, &self.whole, entry).iter().chain(&wrong_snapshots)
+        {
             world.violation(format!("entry {seq}: {violations}"));
         }
         for violations in self.check_jobs(world, &whole_before, entry, &outcome) {

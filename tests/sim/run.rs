@@ -49,6 +49,8 @@ pub struct Counts {
     pub moves: u64,
     /// Disks that were moved to another host.
     pub disks: u64,
+    /// The reverts, clones and removals of snapshots whose results were checked.
+    pub disk_jobs: u64,
     pub migrations: MigrationCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
@@ -95,6 +97,7 @@ impl Counts {
         self.placed += more.placed;
         self.moves += more.moves;
         self.disks += more.disks;
+        self.disk_jobs += more.disk_jobs;
         self.migrations.add(more.migrations);
         self.fenced += more.fenced;
         self.joined += more.joined;
@@ -565,6 +568,7 @@ pub fn run(seed: u64, dir: &Path, with_migration: bool, printed: bool) -> Report
             placed: reference.placements.placed,
             moves: reference.placements.moves,
             disks: world.disks().moved,
+            disk_jobs: reference.snapshots.checked,
             migrations: reference.placements.migrations,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),
@@ -604,6 +608,7 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
             return Ok(());
         }
     }
+    world.disks().free_space(u64::MAX);
     simulation.heal();
     operator.finish(world);
     simulation.settle(&mut operator)?;

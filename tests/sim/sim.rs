@@ -267,6 +267,7 @@ fn print_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
     );
     if scenario == Scenario::Migration {
         println!("migrations: {}", summary.counts.migrations);
+        println!("reverts, clones and removals of snapshots: {}", summary.counts.disk_jobs);
     }
     println!("{} seeds reached the search limit of the linearizability checker", summary.undecided.len());
     for seed in &summary.undecided {

@@ -20,6 +20,12 @@ pub async fn act(client: &mut SimClient) {
         73..83 => client.send_vm_verb().await,
         83..91 => client.send_node_verb().await,
         91..99 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
+        99..107 => send(client, "snapshot", |vm| vm.disk_node().is_some() && vm.volume.snapshots.len() < 3).await,
+        107..111 => send_for_snapshot(client, "revert name").await,
+        111..116 => send_for_snapshot(client, "remove-snapshot name").await,
+        116..118 => send_for_snapshot(client, "clone snapshot").await,
+        118..120 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
+        120..121 => abandon_backup(client).await,
         _ => {}
     }
 }
@@ -29,4 +35,18 @@ async fn send(client: &SimClient, verb: &str, filter: impl Fn(&Vm) -> bool) {
     let ids = client.vm_ids(filter);
     let Some(id) = client.world.random().pick(&ids).copied() else { return };
     client.write_vm_ctl(id, verb).await;
+}
+
+async fn send_for_snapshot(client: &SimClient, words: &str) {
+    let state = client.world.reference().state.clone();
+    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|one| (vm.id.0, one.name.clone())));
+    let snapshots: Vec<_> = snapshots.collect();
+    let Some((id, name)) = client.world.random().pick(&snapshots) else { return };
+    let _refused = client.tree.write(&format!("vms/{id}/ctl"), &format!("{words}={name}")).await;
+}
+
+async fn abandon_backup(client: &SimClient) {
+    let ids = client.vm_ids(|vm| vm.disk_node().is_some());
+    let Some(id) = client.world.random().pick(&ids) else { return };
+    let _refused = client.tree.write(&format!("vms/{id}/save"), "start").await;
 }

@@ -1,12 +1,13 @@
-//! Faults aimed at the steps of a migration. A switch-over takes milliseconds, so faults at random times rarely hit it.
+//! Faults aimed at the steps of migrations and disk jobs. Those are brief, so faults at random times rarely hit them.
 
+use crate::disks::DiskKey;
 use crate::faults::{FaultKind, FaultSchedule};
 use crate::operator::root;
 use crate::run::Simulation;
 use crate::vm_processes::Stage;
 use crate::world::World;
-use blixard::engine::state::{Command, Conditions, NodeId, VmId, VmVerb};
-use std::collections::BTreeMap;
+use blixard::engine::state::{Command, Conditions, NodeId, OperationId, OperationVerb, VmId, VmVerb};
+use std::collections::{BTreeMap, BTreeSet};
 
 const NODE_FAULTS: &[FaultKind] = &[
     FaultKind::Crash,
@@ -23,22 +24,53 @@ const NODE_FAULTS: &[FaultKind] = &[
 /// The source and the target of a migration, each with the stage of its process.
 type Parties = [(usize, Option<Stage>); 2];
 
-/// The pending migrations as they were last seen, by VM and id.
 #[derive(Default)]
-pub struct MigrationFaults(BTreeMap<(VmId, u64), Parties>);
+pub struct MigrationFaults {
+    /// The pending migrations as they were last seen, by VM and id.
+    migrations: BTreeMap<(VmId, u64), Parties>,
+    /// The disk jobs that were seen, and whether they were irreversible then.
+    job_steps: BTreeSet<(OperationId, bool)>,
+}
 
 impl MigrationFaults {
     /// May inject a fault into each migration that has advanced or was decided since the last call.
     pub fn step(&mut self, simulation: &mut Simulation, schedule: &mut FaultSchedule) {
         let world = simulation.world.clone();
         let Some(config) = world.config.migration else { return };
-        for (key, parties) in std::mem::replace(&mut self.0, pending(&world)) {
-            let current = self.0.get(&key);
+        for (key, parties) in std::mem::replace(&mut self.migrations, pending(&world)) {
+            let current = self.migrations.get(&key);
             // Both copies are complete, so only the log keeps them from running.
             let is_switching = matches!(current, Some([(_, Some(Stage::Sent)), (_, Some(Stage::Received))]));
             let percent = config.fault_percent * if is_switching { 4 } else { 1 };
             if current != Some(&parties) && world.random().percent(percent) {
                 inject(simulation, schedule, key.0, parties);
+            }
+        }
+        self.step_disk_jobs(simulation, schedule, 2 * config.fault_percent);
+    }
+
+    fn step_disk_jobs(&mut self, simulation: &mut Simulation, schedule: &mut FaultSchedule, percent: u64) {
+        let world = simulation.world.clone();
+        world.disks().free_space(world.now());
+        let vms: Vec<_> = world.reference().state.vms.iter().filter(|vm| !vm.operations.is_empty()).cloned().collect();
+        for vm in vms {
+            let Some(job) = vm.operations.disk_job().and_then(|job| vm.operations.get(job.kind())) else { continue };
+            let (Some(operation), Some(node), Some(disk)) = (job.id, vm.node, DiskKey::of(&vm)) else { continue };
+            if !self.job_steps.insert((operation, job.is_irreversible)) || !world.random().percent(percent) {
+                continue;
+            }
+            let choice = world.random().below(100);
+            match choice {
+                0..35 => {
+                    world.fault(format_args!("{} is full", disk.storage));
+                    world.disks().fill(disk.storage, world.now() + 3_000);
+                }
+                35..55 => {
+                    world.fault(format_args!("operation {operation} is cancelled"));
+                    simulation
+                        .submit_detached(root(), vec![Command::Operation { operation, verb: OperationVerb::Cancel }]);
+                }
+                _ => inject(simulation, schedule, vm.id, [(node.0 as usize - 1, None); 2]),
             }
         }
     }

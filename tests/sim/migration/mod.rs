@@ -6,6 +6,7 @@ pub mod connections;
 pub mod faults;
 pub mod guest;
 pub mod settle;
+pub mod snapshots;
 pub mod transfer;
 
 use crate::random::Random;

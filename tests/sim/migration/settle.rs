@@ -20,8 +20,8 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
         return Some(format!("a copy of the disk of vm {} remains on {}", key.vm, key.storage));
     }
     state.vms.iter().find_map(|vm| {
-        if vm.operations.migration().is_some() {
-            return Some(format!("vm {} is still migrating: {:?}", vm.id, vm.operations.migration()));
+        if !vm.operations.is_empty() {
+            return Some(format!("vm {} is still busy: {:?}", vm.id, vm.operations));
         }
         if !world.disks().is_current(vm) {
             return Some(format!("the disk of vm {} lacks its last write", vm.id));
