@@ -30,6 +30,7 @@ pub(super) fn readdir(
     visit: Visitor<'_>,
 ) -> Result<(), Refusal> {
     let (state, layout, parts) = (server.state(), server.layout(), QidParts::unpack(dir));
+    server.refused_unlinks().record_listing(caller, dir);
     match server.resolve(&state, caller, dir)? {
         Resolved::Root => {
             let entries = files(layout.files, parts).chain(kinds(layout, None, OBJECT_COOKIE_BASE));

@@ -1,4 +1,5 @@
 //! Tells a recursive removal from a deliberate rmdir: `find -delete` first tries to unlink the directory's files.
+//! A tool that tries rmdir first has already failed to remove the parent, or the parent's files.
 
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::{Caller, QidPath};
@@ -27,12 +28,18 @@ struct Directory {
     path: QidPath,
     connection: String,
     /// A single `rm` does not count, because its error recommends rmdir.
-    is_repeated: bool,
+    is_being_emptied: bool,
+    /// The last attempt was an rmdir. That counts once the caller goes on to list the directory.
+    is_rmdir: bool,
 }
 
 impl Removal {
     fn is_running(&self) -> bool {
         self.last_refusal.is_some_and(|at| at.elapsed() < QUIET_PERIOD)
+    }
+
+    fn find(&self, caller: &Caller, path: QidPath) -> Option<&Directory> {
+        if self.is_running() { self.directories.get(self.position(caller, path)?) } else { None }
     }
 
     fn position(&self, caller: &Caller, path: QidPath) -> Option<usize> {
@@ -42,26 +49,46 @@ impl Removal {
 
 impl RefusedUnlinks {
     /// Records an unlink in this directory.
-    pub(super) fn record(&self, caller: &Caller, path: QidPath) {
+    pub(super) fn record_unlink(&self, caller: &Caller, path: QidPath) {
+        self.record(caller, path, false);
+    }
+
+    /// Records the rmdir of a directory of objects, such as `vms`.
+    pub(super) fn record_rmdir(&self, caller: &Caller, path: QidPath) {
+        self.record(caller, path, true);
+    }
+
+    pub(super) fn record_listing(&self, caller: &Caller, path: QidPath) {
+        let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let follows_rmdir =
+            users.get(caller).and_then(|removal| removal.find(caller, path)).is_some_and(|found| found.is_rmdir);
+        drop(users);
+        if follows_rmdir {
+            self.record(caller, path, false);
+        }
+    }
+
+    fn record(&self, caller: &Caller, path: QidPath, is_rmdir: bool) {
         let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let removal = users.touch(caller);
         if !removal.is_running() {
             removal.directories.clear();
         }
         removal.last_refusal = Some(Instant::now());
-        let is_repeated = removal.position(caller, path).and_then(|index| removal.directories.remove(index)).is_some();
+        let earlier = removal.position(caller, path).and_then(|index| removal.directories.remove(index));
+        // An rmdir after a single unlink starts over, so that two unrelated mistakes block nothing.
+        let is_being_emptied = earlier.is_some_and(|earlier| earlier.is_being_emptied || !is_rmdir);
         if removal.directories.len() == DIRECTORIES_MAX {
             removal.directories.pop_front();
         }
-        removal.directories.push_back(Directory { path, connection: caller.from.clone(), is_repeated });
+        removal.directories.push_back(Directory { path, connection: caller.from.clone(), is_being_emptied, is_rmdir });
     }
 
     /// Fails with ENOTEMPTY if the caller has just tried to empty this directory.
-    pub(super) fn check_rmdir(&self, caller: &Caller, path: QidPath) -> Result<(), Refusal> {
+    pub(super) fn check_not_emptying(&self, caller: &Caller, path: QidPath) -> Result<(), Refusal> {
         let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let removal = users.get(caller).filter(|removal| removal.is_running());
-        let directory = removal.and_then(|removal| removal.directories.get(removal.position(caller, path)?));
-        if !directory.is_some_and(|directory| directory.is_repeated) {
+        let directory = users.get(caller).and_then(|removal| removal.find(caller, path));
+        if !directory.is_some_and(|directory| directory.is_being_emptied) {
             return Ok(());
         }
         let seconds = QUIET_PERIOD.as_secs();

@@ -32,15 +32,21 @@ fn removal_command(
     directory: bool,
 ) -> Result<Command, Refusal> {
     let (state, qid_path) = (server.state(), walk(server, caller, dir, name)?);
-    if directory {
-        let parts = QidParts::unpack(qid_path);
-        let target = if parts.file == LINK { QidParts { file: 0, ..parts }.pack() } else { qid_path };
-        server.refused_unlinks().check_rmdir(caller, target)?;
-    } else {
-        server.refused_unlinks().record(caller, dir);
+    let resolved = server.resolve(&state, caller, qid_path)?;
+    let refused = server.refused_unlinks();
+    match (&resolved, directory) {
+        (Resolved::File(..) | Resolved::KindFile(..), false) => refused.record_unlink(caller, dir),
+        (Resolved::KindDir(_) | Resolved::Subdirectory(_, _, None), true) => refused.record_rmdir(caller, qid_path),
+        (Resolved::Object(..) | Resolved::Link(_) | Resolved::Subdirectory(..), true) => {
+            let parts = QidParts::unpack(qid_path);
+            let target = if parts.file == LINK { QidParts { file: 0, ..parts }.pack() } else { qid_path };
+            refused.check_not_emptying(caller, target)?;
+            refused.check_not_emptying(caller, dir)?;
+        }
+        _ => {}
     }
     let not_permitted = |message: String| Err(Refusal::not_permitted(message));
-    match (server.resolve(&state, caller, qid_path)?, directory) {
+    match (resolved, directory) {
         (Resolved::Object(..) | Resolved::Link(_), true) => {
             let parts = QidParts::unpack(qid_path);
             let kind = server.layout().kind(parts.kind).ok_or_else(gone)?;

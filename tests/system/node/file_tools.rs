@@ -322,7 +322,9 @@ fn recursive_removals_delete_nothing() {
         r#"
 mkdir $T/empty
 rmtree() { python3 -c 'import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)' $1; }
-for remove in 'find $dir -delete' 'rsync -r --delete $T/empty/ $dir' 'rm -rf $dir' 'rmtree $dir'; do
+# Like Plan 9's rm -r, it descends only if the removal fails. Of an object itself, that would be a deliberate rmdir.
+eager() { unlink $1 || rmdir $1 || for entry in $1/*; do [ -L $entry ] || [ ! -e $entry ] || eager $entry; done; }
+for remove in 'eager vms; eager secrets; eager tofu' 'find $dir -delete' 'rsync -r --delete $T/empty/ $dir' 'rm -rf $dir' 'rmtree $dir'; do
     id=$(blixard new vms name=web image=tiny disk=16M)
     for verb in start kill 'snapshot name=one'; do echo $verb > vms/web/ctl; cat vms/web/wait; done
     echo name=kept | tee secrets/new tofu/new
