@@ -155,7 +155,7 @@ pub(super) async fn write(
     file.write(0, &data).await.map_err(at(path))?;
     // Closing a job's `in` file ends its input, and closing these others commits them.
     match path.rsplit('/').next() {
-        Some("in" | "userdata" | "value" | "data" | "routes") => file.close().await.map_err(at(path))?,
+        Some("in" | "userdata" | "value" | "data" | "disk" | "routes") => file.close().await.map_err(at(path))?,
         _ => drop(file),
     }
     unknown_node::warn(client, path, &data).await;

@@ -49,6 +49,7 @@ impl Server {
         let extensions: Vec<Arc<dyn Extension>> = vec![
             Arc::new(ExecSessions::new()),
             Arc::new(Drafts::default()),
+            Arc::new(vms::disk::write::FinalSizes::default()),
             Arc::new(ExplainCache::default()),
             Arc::new(LogIndexCache::default()),
             Arc::new(history::QuerySlots::default()),

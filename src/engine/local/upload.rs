@@ -2,13 +2,17 @@
 //! the reason.
 
 use blixard_text::Refusal;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 
 /// `interrupted` is the error of a write after the receiver was dropped without a reason.
 pub fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, UploadReceiver<T>) {
-    let ((sender, receiver), failure) = (mpsc::channel(writes_max), UploadFailure::default());
-    (UploadSender { queue: sender, failure: failure.clone(), interrupted }, UploadReceiver { queue: receiver, failure })
+    let (sender, receiver) = mpsc::channel(writes_max);
+    let failure = UploadFailure::default();
+    let is_finished = Arc::<AtomicBool>::default();
+    let receiver = UploadReceiver { queue: receiver, failure: failure.clone(), is_finished: is_finished.clone() };
+    (UploadSender { queue: sender, failure, is_finished, interrupted }, receiver)
 }
 
 /// The writing end. Dropping it ends the data.
@@ -16,10 +20,16 @@ pub fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, 
 pub struct UploadSender<T> {
     queue: mpsc::Sender<T>,
     failure: UploadFailure,
+    is_finished: Arc<AtomicBool>,
     interrupted: Refusal,
 }
 
 impl<T> UploadSender<T> {
+    /// Marks the data as complete. Without this, its end is an interruption.
+    pub fn finish(&self) {
+        self.is_finished.store(true, Ordering::SeqCst);
+    }
+
     /// Queues a write.
     ///
     /// # Errors
@@ -33,12 +43,19 @@ impl<T> UploadSender<T> {
 pub struct UploadReceiver<T> {
     queue: mpsc::Receiver<T>,
     failure: UploadFailure,
+    is_finished: Arc<AtomicBool>,
 }
 
 impl<T> UploadReceiver<T> {
     /// The next write; None at the end.
-    pub async fn next(&mut self) -> Option<T> {
-        self.queue.recv().await
+    ///
+    /// # Errors
+    /// The sender was dropped before it had finished.
+    pub async fn next(&mut self) -> Result<Option<T>, Refusal> {
+        match self.queue.recv().await {
+            None if !self.is_finished.load(Ordering::SeqCst) => Err(Refusal::again("the upload was interrupted")),
+            next => Ok(next),
+        }
     }
 
     pub fn failure(&self) -> UploadFailure {
@@ -66,7 +83,7 @@ mod tests {
         for (reason, expected) in [(None, Refusal::again("gone")), (Some("full"), Refusal::no_space("full"))] {
             let (sender, mut receiver) = channel(1, Refusal::again("gone"));
             sender.write(1).await.unwrap();
-            assert_eq!(receiver.next().await, Some(1));
+            assert_eq!(receiver.next().await, Ok(Some(1)));
             if let Some(reason) = reason {
                 receiver.failure().set(Refusal::no_space(reason));
             }

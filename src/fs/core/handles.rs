@@ -35,6 +35,10 @@ impl OpenContext {
         RequestContext { server: &self.server, state, caller: &self.caller, object: self.object, member: self.member }
     }
 
+    pub(crate) fn principal(&self) -> Principal {
+        Principal::User(self.caller.user.clone())
+    }
+
     /// Passes a result through, recording any error in the caller's `/err`.
     pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
         result.inspect_err(|refusal| self.server.record_error_for(&self.caller, refusal))
@@ -70,8 +74,7 @@ impl Handle for FixedText {
 /// Submits the commands of a write as one transaction. With several lines, an error names the failing one.
 pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
-    let by = Principal::User(open.caller.user.clone());
-    let outcome = open.server.engine().submit(by, commands).await;
+    let outcome = open.server.engine().submit(open.principal(), commands).await;
     open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))
 }
 

@@ -5,6 +5,7 @@
 //! remaining modules are the handles of open files, and their parts.
 
 mod command_files;
+pub(super) mod commit;
 mod dispatch;
 pub(super) mod events;
 pub(super) mod evicted;
@@ -12,7 +13,7 @@ pub(super) mod exclusive;
 pub(super) mod handles;
 pub(super) mod listing;
 pub(super) mod log_index;
-pub(crate) mod on_close;
+mod on_close;
 mod open;
 pub(super) mod permissions;
 pub(super) mod qid;

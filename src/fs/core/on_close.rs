@@ -7,7 +7,7 @@ use blixard_text::Code;
 use blixard_util::backoff::Backoff;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -18,20 +18,6 @@ const QUEUE_MAX: usize = 65_536;
 const BATCH_MAX: usize = 64;
 /// The delays after transient failures. No single event ends them all: the cause may be a lost quorum or a full disk.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
-
-/// Set when the writer of an open file is killed or disconnected. The close then keeps the old value.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Aborted(Arc<AtomicBool>);
-
-impl Aborted {
-    pub(crate) fn set(&self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct OnCloseQueue {

@@ -2,10 +2,9 @@
 
 use super::command_files::{CloneHandle, CtlHandle};
 use super::handles::{OpenContext, not_open_for};
-use super::on_close::Aborted;
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
 use super::qid::QidParts;
-use super::replaceable::ReplaceableHandle;
+use super::replaceable;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef, RequestContext};
@@ -33,28 +32,21 @@ pub(super) fn open(server: &Server, caller: &Caller, qid_path: QidPath, mode: Op
         .inspect_err(|refusal| server.record_error_for(caller, refusal))?;
     let (handle, open, error_replay) = (opened.handle, OpenContext::of(&request), Arc::default());
     let grant = ReadGrant::new(&state, caller, file, qid_path);
-    let handle = Arc::new(GuardedHandle {
-        handle,
-        open,
-        grant,
-        qid_path,
-        mode,
-        _quota: quota,
-        error_replay,
-        aborted: Aborted::default(),
-    });
+    let handle = Arc::new(GuardedHandle { handle, open, grant, qid_path, mode, _quota: quota, error_replay });
     Ok(OpenedFile { handle, ..opened })
 }
 
-/// Only a blob has a size to change. For other files this just checks the permission, so that `O_TRUNC` works.
+/// Only uploads have a size to change. For other files this just checks the permission, so that `O_TRUNC` works.
 pub(super) fn truncate(server: &Server, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal> {
     let state = server.state();
     let (Resolved::KindFile(_, file) | Resolved::File(file, _)) = server.resolve(&state, caller, qid_path)? else {
         return Err(Refusal::new(Code::IsDirectory, "invalid truncation: this is a directory"));
     };
     check_write(server, &state, caller, file, qid_path)?;
-    if let FileContent::Blob(BlobFile { truncate: Some(truncate), .. }) = file.content {
-        truncate(&RequestContext::new(server, &state, caller, QidParts::unpack(qid_path)), size);
+    let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
+    match file.content {
+        FileContent::Blob(BlobFile { truncate: Some(truncate), .. }) => truncate(&request, size),
+        _ => server.extensions().iter().for_each(|extension| extension.truncated(request.object, file.name, size)),
     }
     Ok(())
 }
@@ -79,7 +71,7 @@ fn open_unguarded(
         FileContent::Blob(blob) => (blob.open)(request, mode)?,
         FileContent::WriteOnly(open) => open(request, mode)?,
         FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
-        FileContent::Replaceable(definition) => Arc::new(ReplaceableHandle::new(text(), definition, mode)),
+        FileContent::Replaceable(definition) => replaceable::open(text(), definition, mode),
         FileContent::New(clone_file) => Arc::new(CloneHandle::new(OpenContext::of(request), clone_file, mode)),
         FileContent::Stream(stream, _)
         | FileContent::AdminOnly(stream, _)
@@ -111,12 +103,10 @@ struct GuardedHandle {
     /// Holds a slot of the user's open file quota until the close.
     _quota: Option<Arc<QuotaGuard>>,
     error_replay: Arc<ErrorReplay>,
-    aborted: Aborted,
 }
 
 impl Handle for GuardedHandle {
     fn abort_upload(&self) {
-        self.aborted.set();
         self.handle.abort_upload();
     }
 
@@ -151,10 +141,6 @@ impl Handle for GuardedHandle {
         if offset == ABORT_OFFSET && data.is_empty() {
             self.abort_upload();
             return Completion::Now(Ok(0));
-        }
-        if self.aborted.is_set() {
-            let refusal = Refusal::invalid("invalid write: an earlier writer was killed; open the file again");
-            return Completion::Now(self.open.record_error(Err(refusal)));
         }
         if let Err(refusal) = recheck_write(&self.open.server, &self.open.caller, self.qid_path) {
             self.handle.abort_upload();

@@ -4,16 +4,14 @@
 //! until the rest arrives. One that ends with a line may be the whole text, so it is committed, and rolled back if a
 //! later chunk is rejected. Either way, a text with an error leaves the file as it was.
 
-use super::handles::{OpenContext, submit};
-use super::on_close::Aborted;
+use super::commit::{self, EmptyWrite, End, Progress, Sink, WriteError};
+use super::handles::OpenContext;
 use super::table::ReplaceableFile;
 use super::text_files::TextHandle;
-use blixard_engine_state::Principal;
-use blixard_fs_tree::{Completion, Handle, OpenMode, ends_mid_line, may_continue};
+use blixard_fs_tree::{Handle, OpenMode, ends_mid_line, may_continue};
 use blixard_text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::Arc;
-use tokio::sync::Mutex;
 
 /// Decides by its offset whether a write replaces the text or appends to it. Offsets count, because 9P2000 clients send
 /// `>>` as a write at the file's size, with no flag.
@@ -50,21 +48,12 @@ impl WritePosition {
     }
 }
 
-pub(super) struct ReplaceableHandle {
-    text: TextHandle,
-    writer: Arc<Mutex<Writer>>,
-    aborted: Aborted,
-}
-
-struct Writer {
+struct TextSink {
     open: OpenContext,
-    aborted: Aborted,
     definition: &'static ReplaceableFile,
     position: WritePosition,
     /// The text in progress, if the last write may have been one chunk of it.
     draft: Option<Draft>,
-    /// The error that ended a text of several chunks. Its remaining chunks must not pass for a text of their own.
-    failure: Option<Refusal>,
 }
 
 /// A text that arrives in one or more writes.
@@ -80,72 +69,69 @@ struct Draft {
     committed: Option<String>,
 }
 
-impl ReplaceableHandle {
-    pub(super) fn new(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> ReplaceableHandle {
-        let (open, position) = (text.open.clone(), WritePosition::new(mode));
-        let aborted = Aborted::default();
-        let writer = Writer { open, aborted: aborted.clone(), definition, position, draft: None, failure: None };
-        ReplaceableHandle { text, writer: Arc::new(Mutex::new(writer)), aborted }
-    }
+pub(super) fn open(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> Arc<dyn Handle> {
+    let sink = TextSink { open: text.open.clone(), definition, position: WritePosition::new(mode), draft: None };
+    commit::open(text.open.clone(), sink, move |offset, count| text.read(offset, count))
 }
 
-impl Handle for ReplaceableHandle {
-    fn abort_upload(&self) {
-        self.aborted.set();
-    }
+impl Sink for TextSink {
+    const EMPTY_WRITE: EmptyWrite = EmptyWrite::Passed;
 
-    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        self.text.read(offset, count)
-    }
-
-    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        let writer = self.writer.clone();
-        Completion::Later(Box::pin(async move { writer.lock().await.write(offset, &data).await.map(|()| data.len()) }))
-    }
-}
-
-impl Writer {
-    fn stored(&self) -> String {
-        (self.definition.text)(&self.open.server.state())
-    }
-
-    async fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        if let Some(failure) = &self.failure {
-            return Err(failure.clone());
-        }
+    async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
         let original = self.stored();
-        let append = self.open.record_error(self.position.appends(offset, original.len()))?;
+        let append = self.position.appends(offset, original.len()).map_err(WriteError::Resumable)?;
         let is_first = self.draft.is_none();
         let mut draft =
             self.draft.take().unwrap_or(Draft { append, bytes: Vec::new(), is_held: false, original, committed: None });
-        let added = self.add(&mut draft, data).await;
-        match &added {
-            Ok(()) => self.draft = may_continue(data).then_some(draft),
-            Err(_) if is_first && !may_continue(data) => {}
-            Err(refusal) => {
-                self.failure = Some(refusal.clone()).filter(|refusal| !is_first || refusal.code != Code::Again);
-                self.roll_back(draft).await;
-            }
-        }
+        let added = self.add(&mut draft, &data).await;
         // A write that timed out may have taken effect, so the next one must not replace it.
         if added.as_ref().err().is_none_or(|refusal| refusal.code == Code::TimedOut) {
             self.position.advance(offset, data.len());
         }
-        added
+        let Err(refusal) = added else {
+            self.draft = may_continue(&data).then_some(draft);
+            return Ok(Progress::Accepted);
+        };
+        if is_first && (!may_continue(&data) || refusal.code == Code::Again) {
+            return Err(WriteError::Resumable(refusal));
+        }
+        self.roll_back(draft).await;
+        // The remaining chunks must not pass for a text of their own.
+        Err(WriteError::Fatal(refusal))
+    }
+
+    fn cancelled(&self) -> Option<Refusal> {
+        None
+    }
+
+    fn close(&mut self, end: End) -> Result<(), Refusal> {
+        let Some(draft) = self.draft.take() else { return Ok(()) };
+        if end == End::Aborted && draft.committed == Some(self.stored()) {
+            self.open.server.submit_on_close(self.open.principal(), (self.definition.command)(draft.original, false));
+        }
+        let message = "invalid text: it stops in the middle of a line at a multiple of 4 KiB, so it looks incomplete \
+                       and was not saved; end it with a newline";
+        if draft.is_held { Err(Refusal::invalid(message)) } else { Ok(()) }
+    }
+}
+
+impl TextSink {
+    fn stored(&self) -> String {
+        (self.definition.text)(&self.open.server.state())
     }
 
     async fn add(&self, draft: &mut Draft, data: &[u8]) -> Result<(), Refusal> {
         draft.bytes.extend_from_slice(data);
         if draft.bytes.len() > attrs::TEXT_BYTES_MAX {
             let message = format!("the text is too long: the limit is {} bytes", attrs::TEXT_BYTES_MAX);
-            return self.open.record_error(Err(Refusal::new(Code::TooLong, message)));
+            return Err(Refusal::new(Code::TooLong, message));
         }
         draft.is_held = ends_mid_line(data);
         if draft.is_held {
             return Ok(());
         }
-        let text = self.open.record_error(attrs::utf8(&draft.bytes).and_then(self.definition.normalize))?;
-        self.commit(text, draft.append).await?;
+        let text = attrs::utf8(&draft.bytes).and_then(self.definition.normalize)?;
+        self.submit(text, draft.append).await?;
         draft.committed = Some(self.stored());
         if draft.append {
             draft.bytes.clear();
@@ -153,32 +139,17 @@ impl Writer {
         Ok(())
     }
 
-    async fn commit(&self, text: String, append: bool) -> Result<(), Refusal> {
-        submit(&self.open, vec![(1, (self.definition.command)(text, append))]).await.map(drop)
+    async fn submit(&self, text: String, append: bool) -> Result<(), Refusal> {
+        let command = (self.definition.command)(text, append);
+        self.open.server.engine().submit(self.open.principal(), vec![command]).await.map(drop)
     }
 
     /// Undoes the committed chunks of a rejected text, unless another writer has changed the file since.
     async fn roll_back(&self, draft: Draft) {
         if draft.committed == Some(self.stored())
-            && let Err(refusal) = self.commit(draft.original, false).await
+            && let Err(refusal) = self.submit(draft.original, false).await
         {
             blixard_util::warn!(%refusal, "cannot roll back the first part of a rejected text");
-        }
-    }
-}
-
-impl Drop for Writer {
-    /// A text that stops inside a line at the end of a chunk is probably from a writer that was killed.
-    fn drop(&mut self) {
-        let Some(draft) = self.draft.take() else { return };
-        if self.aborted.is_set() && draft.committed == Some(self.stored()) {
-            let roll_back = (self.definition.command)(draft.original, false);
-            self.open.server.submit_on_close(Principal::User(self.open.caller.user.clone()), roll_back);
-        }
-        if draft.is_held {
-            let message = "invalid text: it stops in the middle of a line at a multiple of 4 KiB, so it looks \
-                           incomplete and was not saved; end it with a newline";
-            self.open.server.record_error_for(&self.open.caller, &Refusal::invalid(message));
         }
     }
 }

@@ -61,6 +61,9 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// Drops the data of a deleted user, so that a new user with the same name does not see it.
     fn forget_user(&self, _user: &str) {}
+
+    /// A file of this object, other than a blob, was given a size with ftruncate(2).
+    fn truncated(&self, _object: u64, _file: &str, _bytes: u64) {}
 }
 
 impl Server {

@@ -11,7 +11,7 @@ use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
 use blixard_engine_state::rules::RULES_STORED_INPUT;
 use blixard_engine_state::{Image, Node, NodeId, NodeRole, VmId};
-use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
+use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
 use blixard_text::{Code, Refusal};
@@ -248,8 +248,9 @@ impl ForwardedFile {
         data.map_err(|error| self.refusal(&error))
     }
 
-    async fn write(&self, data: Bytes) -> Result<usize, Refusal> {
-        self.remote().await?.write(0, &data).await.map_err(|error| self.refusal(&error))?;
+    async fn write(&self, offset: u64, data: Bytes) -> Result<usize, Refusal> {
+        let offset = if offset == ABORT_OFFSET { offset } else { 0 };
+        self.remote().await?.write(offset, &data).await.map_err(|error| self.refusal(&error))?;
         Ok(data.len())
     }
 }
@@ -288,10 +289,10 @@ impl Handle for ForwardedStream {
         }))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         let forwarded = self.0.clone();
         Completion::Later(Box::pin(async move {
-            let written = forwarded.write(data).await;
+            let written = forwarded.write(offset, data).await;
             forwarded.open.record_error(written)
         }))
     }

@@ -3,8 +3,8 @@
 //! It is seekable, because cp(1) seeks over the holes of a sparse file and other nodes resume a fetch at an offset.
 
 use super::image;
+use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::{OpenContext, not_open_for};
-use crate::core::on_close::Aborted;
 use crate::core::server::Server;
 use crate::core::table::{BlobFile, RequestContext};
 use crate::forward;
@@ -45,10 +45,10 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
     if mode.write {
         // The mode bits allow the open. Any error is deferred to the write, where every client reports it.
         let upload = match image.import {
-            Some(_) => store(request.server).and_then(|store| store.start_upload(image)).map(Arc::new),
+            Some(_) => store(request.server).and_then(|store| store.start_upload(image)),
             None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),
         };
-        return Ok(Arc::new(ImageWriteHandle { open, upload, aborted: Aborted::default() }));
+        return Ok(commit::open(open, ImageSink(upload), commit::write_only));
     }
     if size_bytes > 0 && !image.nodes.contains(&request.server.node()) {
         return forward::open_image(request, image, mode);
@@ -80,37 +80,23 @@ impl Handle for ImageReadHandle {
     }
 }
 
-struct ImageWriteHandle {
-    open: OpenContext,
-    upload: Result<Arc<Upload>, Refusal>,
-    aborted: Aborted,
-}
+/// The import checks the offsets and the size.
+struct ImageSink(Result<Upload, Refusal>);
 
-impl Handle for ImageWriteHandle {
-    fn abort_upload(&self) {
-        self.aborted.set();
+impl Sink for ImageSink {
+    async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        self.0.as_ref().map_err(Refusal::clone)?.write(offset, data).await?;
+        Ok(Progress::Accepted)
     }
 
-    fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
-        Completion::Now(Err(not_open_for("reading alone")))
+    fn cancelled(&self) -> Option<Refusal> {
+        None
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        let (open, upload, count) = (self.open.clone(), self.upload.clone(), data.len());
-        Completion::Later(Box::pin(async move {
-            let written = async { upload?.write(offset, data).await };
-            open.record_error(written.await).map(|()| count)
-        }))
-    }
-}
-
-impl Drop for ImageWriteHandle {
-    fn drop(&mut self) {
-        if let Ok(upload) = &self.upload
-            && !self.aborted.is_set()
-            && !self.open.server.is_shutting_down()
-        {
-            upload.close();
+    fn close(&mut self, end: End) -> Result<(), Refusal> {
+        if let (Ok(upload), End::Closed { .. }) = (&self.0, end) {
+            upload.finish();
         }
+        Ok(())
     }
 }

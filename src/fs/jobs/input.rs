@@ -5,19 +5,16 @@
 //! full, moves the tail to the content store.
 
 use crate::access::privacy::is_node;
+use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
-use crate::core::on_close::Aborted;
 use crate::core::table::RequestContext;
 use blixard_engine_agent::{InputRead, read_input};
 use blixard_engine_state::rules::RULES_STORED_INPUT;
-use blixard_engine_state::{
-    Command, Conditions, InputMode, InputStep, JobId, JobVerb, Principal, State, TAIL_BYTES_MAX,
-};
+use blixard_engine_state::{Command, Conditions, InputMode, InputStep, JobId, JobVerb, State, TAIL_BYTES_MAX};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 
 /// The largest write that is one log entry.
@@ -26,29 +23,22 @@ const LOGGED_WRITE_BYTES_MAX: usize = 128 << 10;
 const STORED_WRITE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let file = InputFile {
-        open: OpenContext::of(request),
-        cursor: Mutex::default(),
-        write_order: Mutex::default(),
-        unconfirmed_writes: AtomicU64::new(0),
-    };
-    Ok(Arc::new(JobInputHandle { file: Arc::new(file), writable: mode.write, aborted: Aborted::default() }))
+    let file = Arc::new(InputFile { open: OpenContext::of(request), cursor: Mutex::default() });
+    let sink = InputSink { file: file.clone(), writable: mode.write };
+    Ok(commit::open(OpenContext::of(request), sink, move |offset, count| {
+        let file = file.clone();
+        Completion::Later(Box::pin(async move { file.open.record_error(file.read(offset, count).await) }))
+    }))
 }
 
-struct JobInputHandle {
+struct InputSink {
     file: Arc<InputFile>,
     writable: bool,
-    aborted: Aborted,
 }
 
 struct InputFile {
     open: OpenContext,
     cursor: Mutex<ReadCursor>,
-    /// Keeps pipelined writes in order.
-    write_order: Mutex<()>,
-    /// Writes through this open that failed or whose outcome is unknown. If there are any, the close does not end the
-    /// input, because partial input would pass for complete.
-    unconfirmed_writes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -61,10 +51,6 @@ struct ReadCursor {
 impl InputFile {
     fn job(&self) -> JobId {
         JobId(self.open.object)
-    }
-
-    fn user(&self) -> Principal {
-        Principal::User(self.open.caller.user.clone())
     }
 
     async fn read(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
@@ -89,7 +75,8 @@ impl InputFile {
     }
 
     async fn write(&self, data: &[u8]) -> Result<(), Refusal> {
-        let (server, job, _turn) = (&self.open.server, self.job(), self.write_order.lock().await);
+        let server = &self.open.server;
+        let job = self.job();
         let fits_tail =
             |state: &State| state.jobs.input(job).is_none_or(|tail| tail.len() + data.len() as u64 <= TAIL_BYTES_MAX);
         let (has_rules, fits_tail) = (server.state().rules() >= RULES_STORED_INPUT, fits_tail(&server.state()));
@@ -124,48 +111,36 @@ impl InputFile {
 
     async fn write_to_log(&self, data: &[u8]) -> Result<(), Refusal> {
         let command = Command::JobInput { job: self.job(), bytes: data.to_vec(), end: false };
-        self.open.server.engine().submit(self.user(), vec![command]).await.map(drop)
+        self.open.server.engine().submit(self.open.principal(), vec![command]).await.map(drop)
     }
 
     /// Submits the command before the writer learns of the failure, or else in the background.
     async fn stop_job(&self, command: Command) {
-        if self.open.server.engine().submit(self.user(), vec![command.clone()]).await.is_err() {
-            self.open.server.submit_on_close(self.user(), command);
+        if self.open.server.engine().submit(self.open.principal(), vec![command.clone()]).await.is_err() {
+            self.open.server.submit_on_close(self.open.principal(), command);
         }
     }
 }
 
-impl Handle for JobInputHandle {
-    fn abort_upload(&self) {
-        self.aborted.set();
+impl Sink for InputSink {
+    async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        self.file.write(&data).await.map(|()| Progress::Accepted).map_err(WriteError::Resumable)
     }
 
-    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        let file = self.file.clone();
-        Completion::Later(Box::pin(async move { file.open.record_error(file.read(offset, count).await) }))
+    fn cancelled(&self) -> Option<Refusal> {
+        None
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
+    /// Writes have no offsets, so nothing shows that a failed one was repeated. The input then stays open.
+    fn close(&mut self, end: End) -> Result<(), Refusal> {
+        let open = &self.file.open;
+        let job = self.file.job();
+        let state = open.server.state();
+        let takes_input =
+            state.jobs.get(job).is_some_and(|job| job.spec.input != InputMode::None && !job.state.is_final());
+        if self.writable && takes_input && matches!(end, End::Closed { was_resumed: false }) {
+            open.server.submit_on_close(open.principal(), Command::JobInput { job, bytes: Vec::new(), end: true });
         }
-        let file = self.file.clone();
-        file.unconfirmed_writes.fetch_add(1, Ordering::SeqCst);
-        Completion::Later(Box::pin(async move {
-            file.open.record_error(file.write(&data).await)?;
-            file.unconfirmed_writes.fetch_sub(1, Ordering::SeqCst);
-            Ok(data.len())
-        }))
-    }
-}
-
-impl Drop for JobInputHandle {
-    fn drop(&mut self) {
-        let (file, id) = (&self.file, self.file.job());
-        let job = file.open.server.state().jobs.get(id).cloned();
-        let is_end = self.writable && !self.aborted.is_set() && file.unconfirmed_writes.load(Ordering::SeqCst) == 0;
-        if is_end && job.is_some_and(|job| job.spec.input != InputMode::None && !job.state.is_final()) {
-            file.open.server.submit_on_close(file.user(), Command::JobInput { job: id, bytes: Vec::new(), end: true });
-        }
+        Ok(())
     }
 }

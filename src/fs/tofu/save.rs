@@ -4,8 +4,8 @@ use super::document::Summary;
 use super::lookup::command;
 use crate::core::handles::OpenContext;
 use blixard_engine_agent::StateKey;
+use blixard_engine_state::Command;
 use blixard_engine_state::tofu::{StateSummary, StateWrite, TofuVerb, WorkspaceAccess, WriteIntent};
-use blixard_engine_state::{Command, Principal};
 use blixard_text::Refusal;
 use blixard_util::blocking;
 use futures::stream::{FuturesOrdered, TryStreamExt};
@@ -106,11 +106,7 @@ impl<'u> Upload<'u> {
     }
 
     async fn submit(&self, verb: TofuVerb) -> Result<(), Refusal> {
-        self.open.server.engine().submit(self.principal(), vec![command(self.workspace, verb)]).await.map(drop)
-    }
-
-    fn principal(&self) -> Principal {
-        Principal::User(self.open.caller.user.clone())
+        self.open.server.engine().submit(self.open.principal(), vec![command(self.workspace, verb)]).await.map(drop)
     }
 }
 
@@ -118,7 +114,7 @@ impl Drop for Upload<'_> {
     fn drop(&mut self) {
         if self.needs_abort {
             let abort = command(self.workspace, TofuVerb::Abort { upload: self.number });
-            self.open.server.submit_on_close(self.principal(), abort);
+            self.open.server.submit_on_close(self.open.principal(), abort);
         }
     }
 }

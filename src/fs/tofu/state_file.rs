@@ -3,7 +3,8 @@
 use super::load::{Loaded, load};
 use super::lookup::workspace;
 use super::versions::version;
-use super::writer::Writer;
+use super::writer::StateSink;
+use crate::core::commit;
 use crate::core::handles::{OpenContext, slice};
 use crate::core::table::{BlobFile, RequestContext};
 use blixard_engine_state::tofu::Version;
@@ -11,7 +12,7 @@ use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::OnceCell;
 
 pub(super) static CURRENT: BlobFile = BlobFile { open, size, truncate: Some(|_, _| {}) };
 pub(super) static STORED: BlobFile = BlobFile { open, size, truncate: None };
@@ -33,18 +34,16 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
         return Err(Refusal::invalid("invalid open: a state cannot be appended to; replace it with > instead of >>"));
     }
     let (open, name) = (OpenContext::of(request), workspace(request)?.name.clone());
-    let writer = Mutex::new(Writer::new(open.clone(), name.clone()));
-    Ok(Arc::new(StateHandle(Arc::new(OpenState { open, name, loaded: OnceCell::new(), writer }))))
+    let sink = StateSink::new(open.clone(), name.clone());
+    let file = Arc::new(OpenState { open: open.clone(), name, loaded: OnceCell::new() });
+    Ok(commit::open(open, sink, move |offset, count| file.read(offset, count)))
 }
-
-struct StateHandle(Arc<OpenState>);
 
 struct OpenState {
     open: OpenContext,
     name: Arc<str>,
     /// The state at the first read.
     loaded: OnceCell<Loaded>,
-    writer: Mutex<Writer>,
 }
 
 impl OpenState {
@@ -60,29 +59,15 @@ impl OpenState {
             None => Ok(Loaded::default()),
         }
     }
-}
 
-impl Handle for StateHandle {
-    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        if let Some(loaded) = self.0.loaded.get() {
+    fn read(self: &Arc<Self>, offset: u64, count: usize) -> Completion<Bytes> {
+        if let Some(loaded) = self.loaded.get() {
             return Completion::Now(Ok(slice(&loaded.document, offset, count)));
         }
-        let file = self.0.clone();
+        let file = self.clone();
         Completion::Later(Box::pin(async move {
             let loaded = file.loaded.get_or_try_init(|| file.load()).await;
             file.open.record_error(loaded).map(|loaded| slice(&loaded.document, offset, count))
         }))
-    }
-
-    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        let file = self.0.clone();
-        Completion::Later(Box::pin(async move {
-            let written = file.writer.lock().await.write(offset, &data).await;
-            file.open.record_error(written).map(|()| data.len())
-        }))
-    }
-
-    fn is_confidential(&self) -> bool {
-        true
     }
 }

@@ -7,102 +7,86 @@
 use super::document::EndFinder;
 use super::memory::Reservation;
 use super::save::{Packed, Upload};
+use crate::core::commit::{EmptyWrite, Offsets, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::verbs::Attributes;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use blixard_engine_state::tofu::{STATE_BYTES_MAX, WriteIntent, state_too_long};
 use blixard_text::{Refusal, attrs};
+use bytes::Bytes;
 use std::sync::Arc;
 
 const OPTIONS: [&str; 2] = ["lock", "md5"];
 
-pub(super) struct Writer {
+pub(super) struct StateSink {
     open: OpenContext,
     workspace: Arc<str>,
-    phase: Phase,
-}
-
-enum Phase {
-    Receiving(Draft),
-    Saved,
-    /// The error for all further writes.
-    Failed(Refusal),
+    /// None once the state is saved, or has failed.
+    draft: Option<Draft>,
 }
 
 #[derive(Default)]
 struct Draft {
-    /// Counts the options too.
-    written_bytes: u64,
+    options_bytes: u64,
     lock: Option<String>,
     md5: Option<[u8; 16]>,
     document: Vec<u8>,
-    ends_at_empty_write: bool,
+    has_ended: bool,
     end: EndFinder,
     reservation: Reservation,
 }
 
-impl Writer {
-    pub(super) fn new(open: OpenContext, workspace: Arc<str>) -> Writer {
-        Writer { open, workspace, phase: Phase::Receiving(Draft::default()) }
+impl StateSink {
+    pub(super) fn new(open: OpenContext, workspace: Arc<str>) -> StateSink {
+        StateSink { open, workspace, draft: Some(Draft::default()) }
+    }
+}
+
+impl Sink for StateSink {
+    const OFFSETS: Offsets = Offsets::Contiguous("state");
+    const EMPTY_WRITE: EmptyWrite = EmptyWrite::Delimits;
+    const IS_CONFIDENTIAL: bool = true;
+
+    fn check_size(&self, bytes: u64) -> Result<(), Refusal> {
+        let is_over = |draft: &Draft| bytes > STATE_BYTES_MAX as u64 + draft.options_bytes;
+        if self.draft.as_ref().is_some_and(is_over) { Err(state_too_long()) } else { Ok(()) }
     }
 
-    pub(super) async fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        let draft = match &mut self.phase {
-            Phase::Failed(refusal) => return Err(refusal.clone()),
+    async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        let refuse = |message: &str| Err(WriteError::Resumable(Refusal::invalid(message)));
+        let draft = match &mut self.draft {
             // The final newline can fall into a write of its own.
-            Phase::Saved if data.trim_ascii().is_empty() => return Ok(()),
-            Phase::Saved => return Err(Refusal::invalid("invalid data after the state, which has been saved")),
-            Phase::Receiving(draft) if data.is_empty() && !draft.ends_at_empty_write => return draft.confirm(),
-            Phase::Receiving(draft) => std::mem::take(draft),
+            None if data.trim_ascii().is_empty() => return Ok(Progress::Accepted),
+            None => return refuse("invalid data after the state, which has been saved"),
+            Some(_) if data.is_empty() => {
+                return refuse("invalid state: it ends before its closing brace; nothing was saved");
+            }
+            Some(draft) => draft,
         };
-        // This error stays if the write is cancelled.
-        self.phase =
-            Phase::Failed(Refusal::invalid("invalid write: an earlier one was interrupted; open the file again"));
-        let next = self.receive(draft, offset, data).await;
-        let outcome = next.as_ref().map(drop).map_err(Refusal::clone);
-        self.phase = next.unwrap_or_else(Phase::Failed);
-        outcome
+        let chunk = if offset == 0 { draft.take_options(&data)? } else { &data };
+        draft.reservation.cover(&self.open, draft.document.len() + chunk.len()).await?;
+        draft.document.extend_from_slice(chunk);
+        draft.has_ended = draft.has_ended || draft.end.ends_in(chunk);
+        Ok(if draft.has_ended { Progress::Complete } else { Progress::Accepted })
     }
 
-    async fn receive(&self, mut draft: Draft, offset: u64, data: &[u8]) -> Result<Phase, Refusal> {
-        // Some clients send every write with offset 0.
-        if offset != 0 && offset != draft.written_bytes {
-            return Err(Refusal::invalid(format!("invalid offset {offset}: write a state in order, from its start")));
-        }
-        let chunk = if draft.written_bytes == 0 { draft.take_options(data)? } else { data };
-        let size = draft.document.len() + chunk.len();
-        if size > STATE_BYTES_MAX {
-            return Err(state_too_long());
-        }
-        draft.reservation.cover(&self.open, size).await?;
-        draft.document.extend_from_slice(chunk);
-        draft.written_bytes += data.len() as u64;
-        let is_complete = if draft.ends_at_empty_write { data.is_empty() } else { draft.end.ends_in(chunk) };
-        if !is_complete {
-            return Ok(Phase::Receiving(draft));
-        }
+    async fn commit(&mut self) -> Result<(), WriteError> {
+        let Some(draft) = self.draft.take() else { return Ok(()) };
         let state = Packed::of(draft.document).await?;
         if draft.md5.is_some_and(|md5| md5 != state.summary.md5) {
-            return Err(Refusal::invalid(
-                "invalid state: it does not match the MD5 that came with it; nothing was saved",
-            ));
+            let message = "invalid state: it does not match the MD5 that came with it; nothing was saved";
+            return Err(Refusal::invalid(message).into());
         }
-        Upload::new(&self.open, &self.workspace)?.save(&state, WriteIntent::Update { lock: draft.lock }).await?;
-        Ok(Phase::Saved)
+        Ok(Upload::new(&self.open, &self.workspace)?.save(&state, WriteIntent::Update { lock: draft.lock }).await?)
+    }
+
+    fn discard(&mut self) {
+        self.draft = None;
     }
 }
 
 impl Draft {
-    /// Handles an empty write that does not end the state. After the error, the rest may still be written.
-    fn confirm(&mut self) -> Result<(), Refusal> {
-        if self.written_bytes > 0 {
-            return Err(Refusal::invalid("invalid state: it ends before its closing brace; nothing was saved"));
-        }
-        self.ends_at_empty_write = true;
-        Ok(())
-    }
-
     /// Parses the options at the start of the first write, if there are any, and returns the rest.
     fn take_options<'d>(&mut self, data: &'d [u8]) -> Result<&'d [u8], Refusal> {
         let starts_with = |key: &&str| data.strip_prefix(key.as_bytes()).is_some_and(|rest| rest.starts_with(b"="));
@@ -113,6 +97,7 @@ impl Draft {
         let (line, rest) = end
             .map(|end| data.split_at(end + 1))
             .ok_or_else(|| Refusal::invalid("invalid options: end their line with a newline, in the same write"))?;
+        self.options_bytes = line.len() as u64;
         for line in attrs::parse_lines(line)? {
             let options = Attributes::new(&line.attrs, &OPTIONS, "state")?;
             self.lock = options.text("lock").filter(|id| !id.is_empty()).map(str::to_owned);

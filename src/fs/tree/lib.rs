@@ -206,7 +206,7 @@ pub const ABORT_OFFSET: u64 = 0xB4 << 56;
 
 /// Whether the writable file of this name gets a new value at its close, and cannot tell by itself if that is complete.
 pub fn is_replaced_at_close(name: &str) -> bool {
-    matches!(name, "userdata" | "value" | "data")
+    matches!(name, "userdata" | "value" | "data" | "disk")
 }
 
 /// Whether a write may be one chunk of a longer text. Editors and stdio split their output at multiples of 4 KiB.

@@ -3,6 +3,7 @@
 //! A store's header has its length. The write that completes it replaces the file, and so can report a failure.
 
 use super::render;
+use crate::core::commit::{self, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
@@ -20,21 +21,22 @@ const HEADER_BYTES: usize = 44;
 const LENGTH_OFFSET: usize = 32;
 const SIGNATURE: &[u8] = b"_FVH";
 
-struct EfivarsHandle {
+struct EfivarsSink {
     open: OpenContext,
-    /// The rest of the store, once a read has loaded it.
-    unread: Arc<Mutex<Option<Bytes>>>,
-    written: Arc<Mutex<Vec<u8>>>,
+    written: Vec<u8>,
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     render::vm(request)?;
-    Ok(match forward::open_at_disk(request, "efivars", mode)? {
-        Some(forwarded) => forwarded,
-        None => {
-            Arc::new(EfivarsHandle { open: OpenContext::of(request), unread: Arc::default(), written: Arc::default() })
-        }
-    })
+    if let Some(forwarded) = forward::open_at_disk(request, "efivars", mode)? {
+        return Ok(forwarded);
+    }
+    let open = OpenContext::of(request);
+    let sink = EfivarsSink { open: open.clone(), written: Vec::new() };
+    let unread = Arc::default();
+    Ok(commit::open(open.clone(), sink, move |_, count| {
+        Completion::Later(Box::pin(read(open.clone(), Arc::clone(&unread), count)))
+    }))
 }
 
 /// Whether these bytes are a whole store. Fails if they cannot become one.
@@ -76,34 +78,32 @@ async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
     }
 }
 
-impl Handle for EfivarsHandle {
-    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        let (open, unread) = (self.open.clone(), self.unread.clone());
-        Completion::Later(Box::pin(async move {
-            let mut unread = unread.lock().await;
-            if unread.is_none()
-                && let Some(disks) = open.server.host().disks()
-            {
-                *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)).await)?.into());
-            }
-            Ok(unread.as_mut().map(|rest| rest.split_to(count.min(rest.len()))).unwrap_or_default())
-        }))
+/// `unread` is the rest of the store, once a read has loaded it.
+async fn read(open: OpenContext, unread: Arc<Mutex<Option<Bytes>>>, count: usize) -> Result<Bytes, Refusal> {
+    let mut unread = unread.lock().await;
+    if unread.is_none()
+        && let Some(disks) = open.server.host().disks()
+    {
+        *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)).await)?.into());
+    }
+    Ok(unread.as_mut().map(|rest| rest.split_to(count.min(rest.len()))).unwrap_or_default())
+}
+
+/// After an error the writer can start again, because only a header passes for the start of a store.
+impl Sink for EfivarsSink {
+    async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        check_has_firmware(&self.open)?;
+        self.written.extend_from_slice(&data);
+        let checked = is_complete(&self.written).inspect_err(|_| self.written.clear());
+        Ok(if checked.map_err(WriteError::Resumable)? { Progress::Complete } else { Progress::Accepted })
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        let (open, written) = (self.open.clone(), self.written.clone());
-        Completion::Later(Box::pin(async move {
-            open.record_error(check_has_firmware(&open))?;
-            let mut written = written.lock().await;
-            // Only a valid start of a store is put back, which bounds the buffer.
-            let mut store = std::mem::take(&mut *written);
-            store.extend_from_slice(&data);
-            match open.record_error(is_complete(&store))? {
-                true => open.record_error(replace(&open, &store).await)?,
-                false => *written = store,
-            }
-            Ok(data.len())
-        }))
+    async fn commit(&mut self) -> Result<(), WriteError> {
+        replace(&self.open, &std::mem::take(&mut self.written)).await.map_err(WriteError::Resumable)
+    }
+
+    fn cancelled(&self) -> Option<Refusal> {
+        None
     }
 }
 

@@ -4,7 +4,7 @@ mod attrs;
 pub(super) mod backup;
 mod chunks;
 mod console;
-mod disk;
+pub(super) mod disk;
 mod efivars;
 pub(super) mod exec;
 mod following;

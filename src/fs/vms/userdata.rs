@@ -4,8 +4,8 @@
 //! lock from its open until its commit, and readers, later writers and `start` queue for the same lock. If the close
 //! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
 
+use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::{OpenContext, not_open_for, slice};
-use crate::core::on_close::Aborted;
 use crate::core::replaceable::WritePosition;
 use crate::core::server::{Extension, Server};
 use crate::core::table::{BlobFile, RequestContext};
@@ -146,8 +146,6 @@ struct Draft {
     length: Option<Arc<usize>>,
     /// The new contents. None if the file was neither truncated nor written.
     contents: Option<Vec<u8>>,
-    /// The error of a write. The contents are incomplete after it, so later writes fail too.
-    write_error: Option<Refusal>,
 }
 
 impl Draft {
@@ -160,25 +158,11 @@ impl Draft {
         let contents = mode.truncate.then(Vec::new);
         let length = mode.truncate.then(|| drafts.publish_length(vm, 0));
         let (caller, position) = (request.caller.clone(), WritePosition::new(mode));
-        Draft { vm, caller, lock, position, length, contents, write_error: None }
+        Draft { vm, caller, lock, position, length, contents }
     }
 
     async fn acquire_lock(&mut self) -> Result<(), Refusal> {
         timeout(LOCK_TIMEOUT, &mut self.lock).await.map_err(|_| still_open(self.vm))
-    }
-
-    async fn write(&mut self, server: &Server, drafts: &Drafts, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        if let Some(error) = &self.write_error {
-            return Err(error.clone());
-        }
-        // This error stays if the write is cancelled.
-        self.write_error = Some(still_open(self.vm));
-        let written = self.add(server, offset, data).await;
-        self.write_error = written.clone().err();
-        self.position.advance(offset, data.len());
-        let contents = self.contents.as_ref().filter(|_| written.is_ok());
-        self.length = contents.map(|contents| drafts.publish_length(self.vm, contents.len()));
-        written
     }
 
     async fn add(&mut self, server: &Server, offset: u64, data: &[u8]) -> Result<(), Refusal> {
@@ -199,9 +183,6 @@ impl Draft {
 
     /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
     fn close(mut self, server: &Server, drafts: &Drafts) {
-        if self.write_error.is_some() || server.is_shutting_down() {
-            return;
-        }
         match self.contents.as_deref().map(userdata::normalize) {
             None => {}
             Some(Err(error)) => self.finish(server, Err(error)),
@@ -241,31 +222,53 @@ impl Draft {
 
 fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let drafts = request.server.extension::<Drafts>()?;
-    let draft = Mutex::new(mode.write.then(|| Draft::new(request, &drafts, mode)));
-    Ok(Arc::new(UserdataHandle(Arc::new(OpenFile {
-        open: OpenContext::of(request),
-        mode,
-        drafts,
-        text: Mutex::default(),
-        aborted: Aborted::default(),
-        draft,
-    }))))
+    let open = OpenContext::of(request);
+    let draft = mode.write.then(|| Draft::new(request, &drafts, mode));
+    let sink = UserdataSink { server: open.server.clone(), drafts: drafts.clone(), draft };
+    let reader = Arc::new(Reader { open: open.clone(), mode, drafts, text: Mutex::default() });
+    Ok(commit::open(open, sink, move |offset, count| Completion::Later(Box::pin(reader.clone().read(offset, count)))))
 }
 
-struct UserdataHandle(Arc<OpenFile>);
+struct UserdataSink {
+    server: Server,
+    drafts: Arc<Drafts>,
+    draft: Option<Draft>,
+}
 
-struct OpenFile {
+impl Sink for UserdataSink {
+    async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        let draft = self.draft.as_mut().ok_or_else(|| not_open_for("writing"))?;
+        draft.add(&self.server, offset, &data).await.inspect_err(|_| draft.length = None)?;
+        draft.position.advance(offset, data.len());
+        draft.length = draft.contents.as_ref().map(|contents| self.drafts.publish_length(draft.vm, contents.len()));
+        Ok(Progress::Accepted)
+    }
+
+    fn cancelled(&self) -> Option<Refusal> {
+        self.draft.as_ref().map(|draft| still_open(draft.vm))
+    }
+
+    /// A draft has no length after a failed write. Its writer has seen that error, so the next start does not.
+    fn close(&mut self, end: End) -> Result<(), Refusal> {
+        match (self.draft.take().filter(|draft| draft.length.is_some()), end) {
+            (Some(draft), End::Closed { .. }) => draft.close(&self.server, &self.drafts),
+            (Some(draft), End::Aborted) => draft.finish(&self.server, Err(commit::not_saved("userdata"))),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+struct Reader {
     open: OpenContext,
     mode: OpenMode,
     drafts: Arc<Drafts>,
-    aborted: Aborted,
     /// The text that the first read found.
     text: Mutex<Option<Bytes>>,
-    draft: Mutex<Option<Draft>>,
 }
 
-impl OpenFile {
-    async fn read(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+impl Reader {
+    async fn read(self: Arc<Self>, offset: u64, count: usize) -> Result<Bytes, Refusal> {
         let mut text = self.text.lock().await;
         let text = match &mut *text {
             Some(text) => text,
@@ -281,43 +284,5 @@ impl OpenFile {
             drop(timeout(LOCK_TIMEOUT, lock.lock()).await);
         }
         Ok(Bytes::copy_from_slice(stored(&server.state(), vm)?.as_bytes()))
-    }
-
-    async fn write(&self, offset: u64, data: &[u8]) -> Result<usize, Refusal> {
-        let mut draft = self.draft.lock().await;
-        let draft = draft.as_mut().ok_or_else(|| not_open_for("writing"))?;
-        let written = draft.write(&self.open.server, &self.drafts, offset, data).await;
-        self.open.record_error(written).map(|()| data.len())
-    }
-}
-
-impl Drop for OpenFile {
-    fn drop(&mut self) {
-        if let Some(draft) = self.draft.get_mut().take() {
-            if self.aborted.is_set() && draft.contents.is_some() {
-                let error = Refusal::invalid("invalid userdata: it was not saved, because its writer was interrupted");
-                return draft.finish(&self.open.server, Err(error));
-            }
-            draft.close(&self.open.server, &self.drafts);
-        }
-    }
-}
-
-impl Handle for UserdataHandle {
-    fn abort_upload(&self) {
-        self.0.aborted.set();
-    }
-
-    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        let file = self.0.clone();
-        Completion::Later(Box::pin(async move { file.read(offset, count).await }))
-    }
-
-    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
-        }
-        let file = self.0.clone();
-        Completion::Later(Box::pin(async move { file.write(offset, &data).await }))
     }
 }

@@ -209,3 +209,15 @@ async fn plain_http_is_refused_off_loopback() {
     let bound = Server::bind(tree, "0.0.0.0:0".parse().unwrap(), ServerOptions::default()).await;
     assert!(bound.err().unwrap().to_string().contains("loopback only"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_that_breaks_off_leaves_the_old_value() {
+    let http = Fixture::new(Limits::default()).await;
+    http.cluster.write("jobs/routes", "# old\n").await.unwrap();
+    for rest in ["Content-Length: 7\r\n\r\n# new\n", "Transfer-Encoding: chunked\r\n\r\n6\r\n# new\n\r\n"] {
+        let mut stream = http.send(&(head("POST /tree/jobs/routes", &http.token) + rest)).await;
+        stream.shutdown().await.unwrap();
+        assert_eq!(status(&read_to_close(&mut stream).await), "400");
+        assert_eq!(http.cluster.read("jobs/routes").await, "# old\n");
+    }
+}

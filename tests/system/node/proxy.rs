@@ -405,3 +405,38 @@ fn a_disconnected_writer_commits_nothing() {
     let status = node.read("images/cut/status");
     assert!(status.contains("interrupted"), "{status}");
 }
+
+#[test]
+fn a_disconnected_writer_ends_no_input_and_leaves_the_old_routes() {
+    let node = simulated();
+    node.write("jobs/new", "cmd=cat in=open").unwrap();
+    node.write("jobs/routes", "# old\n").unwrap();
+    let proxy = Proxy::start(node.dir(), "proxy", &node.dial());
+    let mut client = PlainClient::attach(&proxy);
+    for (fid, path) in [(1, "jobs/1/in"), (2, "jobs/routes")] {
+        client.open(0, fid, path, WRITE);
+        client.write(fid, &format!("# {}\n", "x".repeat(61)).repeat(64)).unwrap();
+    }
+    assert_ne!(node.read("jobs/routes"), "# old\n");
+    drop(client);
+    wait_for("the rollback", || node.read("jobs/routes") == "# old\n");
+    node.write("jobs/1/in", &"x".repeat(4096)).unwrap();
+    wait_for("the end of the input", || node.value("jobs/1/status", "input").as_deref() == Some("8K"));
+}
+
+#[test]
+fn a_recursive_removal_over_9p_deletes_nothing() {
+    let node = simulated();
+    node.write("tofu/new", "name=prod").unwrap();
+    let remove = |name: &str, paths: &[&str]| {
+        let proxy = Proxy::start(node.dir(), name, &node.dial());
+        let mut client = PlainClient::attach(&proxy);
+        let mut remove = |path| client.walk(0, 1, path).and_then(|_| client.call(Request::Remove { fid: 1 }));
+        paths.iter().for_each(|path| assert!(remove(*path).is_err(), "{path}"));
+        remove("tofu/prod")
+    };
+    for (name, before) in [("a", &["tofu/prod/ctl", "tofu/prod/state"][..]), ("b", &["tofu/new", "tofu/list"])] {
+        assert!(remove(name, before).unwrap_err().contains("not empty"), "{before:?}");
+    }
+    remove("deliberate", &["tofu"]).unwrap();
+}

@@ -6,16 +6,14 @@ use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Writes that wait for the disk, of at most 1 MiB each. They let the client send while the node hashes.
 const QUEUED_WRITES_MAX: usize = 8;
 
-/// State shared by both ends of an upload.
+/// State shared with the stream of writes.
 #[derive(Debug, Default)]
 struct UploadStatus {
-    /// The writer closed the file. Without this, the end of the queue is an interruption.
-    closed: AtomicBool,
     /// The size that was set with ftruncate(2), which is how cp(1) ends a file with a hole.
     truncated_to: AtomicU64,
 }
@@ -24,7 +22,6 @@ struct UploadStatus {
 #[derive(Debug)]
 pub struct Upload {
     queue: UploadSender<Chunk>,
-    status: Arc<UploadStatus>,
 }
 
 /// The reading end of an upload.
@@ -38,8 +35,8 @@ pub(super) struct UploadInput {
 pub(super) fn channel() -> (Upload, UploadInput) {
     let cancelled = Refusal::busy("busy: the import was cancelled or taken over; see the image's status");
     let ((queue, receiver), status) = (upload::channel(QUEUED_WRITES_MAX, cancelled), Arc::<UploadStatus>::default());
-    let input = UploadInput { failure: receiver.failure(), queue: Some(receiver), status: status.clone() };
-    (Upload { queue, status }, input)
+    let input = UploadInput { failure: receiver.failure(), queue: Some(receiver), status };
+    (Upload { queue }, input)
 }
 
 impl Upload {
@@ -52,8 +49,8 @@ impl Upload {
     }
 
     /// Marks the upload as complete. It ends when this is dropped.
-    pub fn close(&self) {
-        self.status.closed.store(true, Ordering::SeqCst);
+    pub fn finish(&self) {
+        self.queue.finish();
     }
 }
 
@@ -61,11 +58,9 @@ impl UploadInput {
     /// The writes, in order. None after the first call.
     pub(super) fn take(&mut self) -> Option<BoxStream<'static, Result<Chunk, Refusal>>> {
         let (queue, status) = (self.queue.take()?, self.status.clone());
-        let writes = stream::unfold(queue, |mut queue| async move { Some((Ok(queue.next().await?), queue)) });
+        let writes =
+            stream::try_unfold(queue, |mut queue| async move { Ok(queue.next().await?.map(|chunk| (chunk, queue))) });
         let end = stream::once(async move {
-            if !status.closed.load(Ordering::SeqCst) {
-                return Err(Refusal::again("the upload was interrupted"));
-            }
             Ok(Chunk { offset: status.truncated_to.load(Ordering::SeqCst), data: Bytes::new() })
         });
         Some(writes.chain(end).boxed())

@@ -112,7 +112,7 @@ async fn run(volumes: &Volumes, id: VmId, pending: Option<PendingWrite>) {
             return;
         }
     };
-    // The writer may have given up. Its upload then ends empty.
+    // The writer may have given up. Its upload then ends as interrupted.
     let _ = started.send(Ok(()));
     let outcome = write(volumes, &volume, &mut data).await.map_err(write_refusal);
     if let Err(refusal) = &outcome {
@@ -148,7 +148,7 @@ async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<
     let (vm, operation) = current(volumes, volume.vm)?;
     let chunks = stream::try_unfold(data, |data| async move {
         let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
-        let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)?;
+        let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)??;
         Ok(chunk.map(|chunk| (chunk, data)))
     })
     .boxed();

@@ -2,7 +2,7 @@
 //! can write one back. The node that the VM moves to reads the transfer form.
 
 pub(super) mod snapshot;
-mod write;
+pub(crate) mod write;
 
 use crate::access::privacy::is_node;
 use crate::core::handles::{OpenContext, not_open_for};

@@ -1,59 +1,129 @@
 //! Writing `vms/ID/disk`: the data replaces the disk when the file is closed.
 
-use crate::core::handles::{OpenContext, not_open_for, submit};
+use crate::core::commit::{self, End, Offsets, Progress, Sink, WriteError};
+use crate::core::handles::{OpenContext, submit};
+use crate::core::server::Extension;
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine::local::vm_disks::DiskUpload;
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::{Command, Conditions, DiskWriteStatus, VmId, VmVerb};
 use blixard_engine_volumes::dir::qcow2::{HEADER_BYTES, Header, check_upload_header};
-use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_fs_tree::{ABORT_OFFSET, Handle, OpenMode, gone};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
-use std::sync::Arc;
-use tokio::sync::Mutex;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tokio::sync::oneshot;
 
 static OUTCOME: TaskKind = TaskKind::new("disk-write-outcome");
 
 /// Maximum size of one write to another node: well within a 9P message.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 
-struct DiskWriter {
+struct DiskSink {
     open: OpenContext,
-    progress: Arc<Mutex<UploadProgress>>,
+    is_append: bool,
+    /// None until the first write. A close before that changes nothing.
+    upload: Option<Upload>,
 }
 
-enum UploadProgress {
-    /// No data has been written. A close now changes nothing.
-    Opened,
-    Writing {
-        sink: UploadSink,
-        bytes: u64,
-    },
-    /// The upload has ended. Nothing may be appended after a gap.
-    Failed(Refusal),
+/// Dropping it aborts the upload.
+struct Upload {
+    target: Arc<Target>,
+    written_bytes: u64,
+    final_size: Arc<AtomicU64>,
+    /// Takes the length of the hole at the end.
+    finish: oneshot::Sender<u64>,
+}
+
+/// The size that each VM's upload was given after its last write, which is how cp(1) ends a file with a hole.
+#[derive(Default)]
+pub(crate) struct FinalSizes(Mutex<HashMap<u64, Weak<AtomicU64>>>);
+
+impl FinalSizes {
+    fn watch(&self, vm: u64, size: &Arc<AtomicU64>) {
+        let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        sizes.retain(|_, size| size.strong_count() > 0);
+        sizes.insert(vm, Arc::downgrade(size));
+    }
+}
+
+impl Extension for FinalSizes {
+    fn truncated(&self, vm: u64, file: &str, bytes: u64) {
+        let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(size) = sizes.get(&vm).filter(|_| file == "disk").and_then(Weak::upgrade) {
+            size.fetch_max(bytes, Ordering::SeqCst);
+        }
+    }
 }
 
 /// Where the data goes. Dropping it ends the upload.
-enum UploadSink {
+enum Target {
     Local(DiskUpload),
     Forwarded(Arc<dyn Handle>),
 }
 
 /// Opens the file for writing.
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Arc<dyn Handle> {
-    // The mode bits allow the open, so the refusal is for the write.
-    let progress = match mode.append {
-        true => UploadProgress::Failed(Refusal::invalid("invalid append: a disk is replaced as a whole; use > or cp")),
-        false => UploadProgress::Opened,
-    };
-    Arc::new(DiskWriter { open: OpenContext::of(request), progress: Arc::new(Mutex::new(progress)) })
+    let sink = DiskSink { open: OpenContext::of(request), is_append: mode.append, upload: None };
+    commit::open(OpenContext::of(request), sink, commit::write_only)
 }
 
-impl UploadSink {
+impl Sink for DiskSink {
+    const OFFSETS: Offsets = Offsets::Sparse("disk");
+
+    async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        // The mode bits allow the open, so the refusal is for the write.
+        if self.is_append {
+            return Err(Refusal::invalid("invalid append: a disk is replaced as a whole; use > or cp").into());
+        }
+        let mut upload = match self.upload.take() {
+            Some(upload) => upload,
+            None => Upload::start(&self.open, &data).await?,
+        };
+        upload.target.write_zeros(offset.saturating_sub(upload.written_bytes)).await?;
+        upload.written_bytes = offset.saturating_add(data.len() as u64);
+        upload.target.write(data).await?;
+        // A size that was set in advance must not pad a file that is cut short.
+        upload.final_size.store(0, Ordering::SeqCst);
+        if offset == 0 {
+            self.open.server.extension::<FinalSizes>()?.watch(self.open.object, &upload.final_size);
+            OUTCOME.spawn(record_outcome(self.open.clone())).detach();
+        }
+        self.upload = Some(upload);
+        Ok(Progress::Accepted)
+    }
+
+    fn cancelled(&self) -> Option<Refusal> {
+        Some(Refusal::again("interrupted: a write was cancelled; copy the disk again"))
+    }
+
+    fn discard(&mut self) {
+        self.upload = None;
+    }
+
+    fn close(&mut self, end: End) -> Result<(), Refusal> {
+        let (Some(upload), End::Closed { .. }) = (self.upload.take(), end) else { return Ok(()) };
+        let hole = upload.final_size.load(Ordering::SeqCst).saturating_sub(upload.written_bytes);
+        upload.finish.send(hole).map_err(|_| commit::not_saved("disk"))
+    }
+}
+
+impl Upload {
+    async fn start(open: &OpenContext, first: &[u8]) -> Result<Upload, Refusal> {
+        let target = Arc::new(Target::open(open, first).await?);
+        let (finish, finished) = oneshot::channel();
+        OUTCOME.spawn(target.clone().end(finished)).detach();
+        Ok(Upload { target, written_bytes: 0, final_size: Arc::default(), finish })
+    }
+}
+
+impl Target {
     /// Starts an upload on the node that has the disk. `first` is the first data.
-    async fn open(open: &OpenContext, first: &[u8]) -> Result<UploadSink, Refusal> {
+    async fn open(open: &OpenContext, first: &[u8]) -> Result<Target, Refusal> {
         let id = VmId(open.object);
         // Another node may have forwarded this write right after it changed the VM.
         open.server.engine().sync().await?;
@@ -70,8 +140,8 @@ impl UploadSink {
         let mode = OpenMode { write: true, ..OpenMode::default() };
         let forwarded = forward::open_disk(&open.request(&open.server.state()), mode)?;
         match (forwarded, open.server.host().disks()) {
-            (Some(file), _) => Ok(UploadSink::Forwarded(file)),
-            (None, Some(disks)) => disks.start_write(id).await.map(UploadSink::Local),
+            (Some(file), _) => Ok(Target::Forwarded(file)),
+            (None, Some(disks)) => disks.start_write(id).await.map(Target::Local),
             (None, None) => Err(Refusal::fault("this node stores no disks")),
         }
     }
@@ -89,46 +159,28 @@ impl UploadSink {
 
     async fn write(&self, mut data: Bytes) -> Result<(), Refusal> {
         let file = match self {
-            UploadSink::Local(upload) => return upload.write(data).await,
-            UploadSink::Forwarded(file) => file,
+            Target::Local(upload) => return upload.write(data).await,
+            Target::Forwarded(file) => file,
         };
         while !data.is_empty() {
-            match file.write(0, data.split_to(data.len().min(CHUNK_BYTES_MAX))) {
-                Completion::Now(written) => written?,
-                Completion::Later(writing) => writing.await?,
-            };
+            file.write(0, data.split_to(data.len().min(CHUNK_BYTES_MAX))).resolve().await?;
         }
         Ok(())
     }
-}
 
-async fn append(
-    open: &OpenContext,
-    progress: UploadProgress,
-    offset: u64,
-    data: Bytes,
-) -> Result<UploadProgress, Refusal> {
-    let (sink, bytes) = match progress {
-        UploadProgress::Failed(refusal) => return Err(refusal),
-        UploadProgress::Opened => (None, 0),
-        UploadProgress::Writing { sink, bytes } => (Some(sink), bytes),
-    };
-    // Frontends that treat the file as a stream always pass offset 0.
-    let start = if offset == 0 { bytes } else { offset };
-    if start < bytes || start > 0 && sink.is_none() {
-        return Err(Refusal::invalid("invalid offset: a disk is written in order, from its first byte"));
+    /// Does the part of the close that has to wait.
+    async fn end(self: Arc<Self>, finished: oneshot::Receiver<u64>) {
+        let is_whole = match finished.await {
+            Ok(hole) => self.write_zeros(hole).await.is_ok(),
+            Err(_aborted) => false,
+        };
+        match &*self {
+            Target::Local(upload) if is_whole => upload.finish(),
+            // This fails if the connection is lost, which aborts the upload too.
+            Target::Forwarded(file) if !is_whole => drop(file.write(ABORT_OFFSET, Bytes::new()).resolve().await),
+            Target::Local(_) | Target::Forwarded(_) => {}
+        }
     }
-    let end = start.saturating_add(data.len() as u64);
-    let sink = match sink {
-        Some(sink) => sink,
-        None => UploadSink::open(open, &data).await?,
-    };
-    sink.write_zeros(start - bytes).await?;
-    sink.write(data).await?;
-    if bytes == 0 {
-        OUTCOME.spawn(record_outcome(open.clone())).detach();
-    }
-    Ok(UploadProgress::Writing { sink, bytes: end })
 }
 
 /// Puts a failure into the writer's `err` on this node. It ends with the write, and a VM has one write at a time.
@@ -148,28 +200,5 @@ async fn record_outcome(open: OpenContext) {
             Some(write) if write.status == DiskWriteStatus::Writing && changes.changed().await.is_ok() => {}
             _ => return,
         }
-    }
-}
-
-impl Handle for DiskWriter {
-    fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
-        Completion::Now(Err(not_open_for("reading")))
-    }
-
-    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
-        }
-        let (open, progress, length) = (self.open.clone(), self.progress.clone(), data.len());
-        Completion::Later(Box::pin(async move {
-            let mut progress = progress.lock().await;
-            // If this future is dropped, an unknown part of the data has been sent.
-            let cancelled =
-                UploadProgress::Failed(Refusal::again("interrupted: a write was cancelled; copy the disk again"));
-            let appended = append(&open, std::mem::replace(&mut *progress, cancelled), offset, data).await;
-            let written = appended.as_ref().map(|_| length).map_err(Refusal::clone);
-            *progress = appended.unwrap_or_else(UploadProgress::Failed);
-            open.record_error(written)
-        }))
     }
 }
