@@ -242,6 +242,7 @@ impl NodeRuntime<'_> {
             sandbox_ids,
             read_peer,
             disks,
+            agent.image_verifier(),
         );
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);
         let reconciler = store.clone();

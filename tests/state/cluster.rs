@@ -76,6 +76,10 @@ impl Cluster {
 
     /// One node that is up, the image `tiny`, the admin root, the operators ann and bob, the viewer eve.
     pub fn new() -> Cluster {
+        Cluster::under_rules(blixard::engine::state::ENTRY_FORMAT)
+    }
+
+    pub fn under_rules(rules: u8) -> Cluster {
         let mut cluster = Cluster::empty();
         let text = str::to_owned;
         let init = Command::Init {
@@ -83,7 +87,7 @@ impl Cluster {
             node: text("alpha"),
             admin: text("root"),
             admin_uid: 0,
-            rules: Some(blixard::engine::state::ENTRY_FORMAT),
+            rules: Some(rules),
         };
         cluster.submit_ok(Principal::Agent, init);
         cluster.submit_ok(Principal::Agent, node_up("boot-1"));

@@ -95,8 +95,12 @@ fn a_drain_waits_until_another_node_has_the_last_copy() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(schedule(&cluster), NodeScheduleState::Draining);
     assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), Some(NodeId(3)), "node 1 has no address");
-    submit_from(&mut cluster, 3, Command::ImageCopy { name: NAME.to_owned(), sha256: "a".repeat(64), present: true })
-        .unwrap();
+    submit_from(
+        &mut cluster,
+        3,
+        Command::ImageCopy { name: NAME.to_owned(), sha256: "a".repeat(64), present: true, damaged: false },
+    )
+    .unwrap();
     assert_eq!(schedule(&cluster), NodeScheduleState::Drained);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Remove));
     assert_eq!(debian(&cluster.state).state_name(), "ready");

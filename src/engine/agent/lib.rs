@@ -59,7 +59,7 @@ pub use error::AgentError;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
-pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
+pub use images::{ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
 pub use operations::transfer::OpenRemoteDisk;
 pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
@@ -75,7 +75,7 @@ use blixard_engine_state::node::NO_HYPERVISOR;
 use blixard_engine_state::{Command, Principal, State, VmId};
 use blixard_text::{Refusal, hex};
 use blixard_util::supervisor::WeakSupervisor;
-use images::{KernelImages, scan_images};
+use images::{KernelImages, Registration, scan_images};
 use instances::Instances;
 use jobs::JobRunner;
 use lease::clock_offset::ClockOffset;
@@ -232,6 +232,24 @@ impl Agent {
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
         platform::report_after_upgrade(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
+    }
+
+    /// Keeps the log in line with the images directory until `stop`. Problems appear in the node's `status`.
+    pub async fn watch_images(self, stop: tokio_util::sync::CancellationToken) -> Result<(), String> {
+        let AgentShared { engine, images, options, image_faults, guest_agent, .. } = &*self.0;
+        let registration = Registration {
+            engine,
+            images,
+            options,
+            faults: image_faults,
+            after_scan: &|| Box::pin(guest_agent.check()),
+        };
+        stop.run_until_cancelled(registration.run()).await;
+        Ok(())
+    }
+
+    pub fn image_verifier(&self) -> Arc<ImageVerifier> {
+        self.0.volumes.images.clone()
     }
 
     /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep

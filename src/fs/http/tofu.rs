@@ -48,7 +48,7 @@ pub(super) async fn serve(access: Access, limits: Limits, request: Request) -> R
     let served = match (method.as_str(), is_lock) {
         ("GET" | "HEAD", false) => workspace.get().await,
         ("POST" | "PUT", false) => workspace.put(request).await,
-        ("DELETE", false) => workspace.delete().await,
+        ("DELETE", false) => workspace.delete(request).await,
         ("LOCK", _) | ("POST" | "PUT", true) => workspace.lock(request.into_body()).await,
         ("UNLOCK", _) | ("DELETE", true) => workspace.unlock(request.into_body()).await,
         _ => return Ok(unknown_method(is_lock)),
@@ -114,9 +114,8 @@ impl Workspace<'_> {
     }
 
     async fn put(&self, request: Request) -> Result<Response, HttpError> {
-        let Query(WriteQuery { lock }) = Query::<WriteQuery>::try_from_uri(request.uri())
-            .map_err(|_| Refusal::invalid("invalid query: give the lock's id once, as ?ID=LOCK"))?;
-        let options = write_options(&lock, request.headers().get(CONTENT_MD5))?;
+        let lock = named_lock(&request)?;
+        let options = write_options(&lock, request.headers().get(CONTENT_MD5));
         let state = self.open("state", WRITE).await?;
         let mut body = BodyReader::new(request.into_body(), self.limits.state_bytes_max, self.limits.state_timeout)?;
         // After an empty write only another one saves the state, so a body that breaks off saves nothing.
@@ -128,8 +127,9 @@ impl Workspace<'_> {
         self.outcome(self.write(&*state, Bytes::new()).await, &lock).await
     }
 
-    async fn delete(&self) -> Result<Response, HttpError> {
-        self.outcome(self.control("clear".to_owned()).await, "").await
+    async fn delete(&self, request: Request) -> Result<Response, HttpError> {
+        let lock = named_lock(&request)?;
+        self.outcome(self.control(format!("clear lock={}", quote(&lock))).await, &lock).await
     }
 
     async fn lock(&self, body: Body) -> Result<Response, HttpError> {
@@ -211,11 +211,18 @@ fn lock_id(info: &[u8]) -> Option<String> {
     Some(serde_json::from_slice::<serde_json::Value>(info).ok()?.get("ID")?.as_str()?.to_owned())
 }
 
-/// The line that precedes a state. It is always sent, so that a body cannot supply its own.
-fn write_options(lock: &str, md5: Option<&HeaderValue>) -> Result<String, Refusal> {
+/// The id in `?ID=`, or an empty one.
+fn named_lock(request: &Request) -> Result<String, Refusal> {
+    let Query(WriteQuery { lock }) = Query::<WriteQuery>::try_from_uri(request.uri())
+        .map_err(|_| Refusal::invalid("invalid query: give the lock's id once, as ?ID=LOCK"))?;
     if lock.contains(char::is_control) {
-        return Err(Refusal::invalid(format!("invalid lock id '{}': it has a control character", shown(lock))));
+        return Err(Refusal::invalid(format!("invalid lock id '{}': it has a control character", shown(&lock))));
     }
+    Ok(lock)
+}
+
+/// The line that precedes a state. It is always sent, so that a body cannot supply its own.
+fn write_options(lock: &str, md5: Option<&HeaderValue>) -> String {
     let md5 = md5.map(|value| format!(" md5={}", quote(&String::from_utf8_lossy(value.as_bytes()))));
-    Ok(format!("lock={}{}\n", quote(lock), md5.unwrap_or_default()))
+    format!("lock={}{}\n", quote(lock), md5.unwrap_or_default())
 }

@@ -159,6 +159,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
             "other-files",
             Some(node_names(request.state, image.mismatched.keys())).filter(|names| !names.is_empty()),
         )
+        .optional_line("damaged", (!image.damaged.is_empty()).then(|| node_names(request.state, image.damaged.iter())))
         .line("created", rfc3339(image.created.millis()))
         .line("changed", rfc3339(image.changed.millis()))
         .line("state", image.state_name())

@@ -10,6 +10,7 @@ use crate::core::table::RequestContext;
 use crate::core::verbs::{Attributes, DeferredCommand, Verb, VerbAction};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::tofu::{TofuVerb, WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteIntent};
 use blixard_engine_state::{Command, State};
 use blixard_fs_tree::OpenMode;
@@ -49,15 +50,15 @@ pub(super) static VERBS: &[Verb] = &[
     },
     Verb {
         name: "rollback",
-        attributes: &["serial"],
-        help: "save the version with this serial again, under the next serial",
+        attributes: &["serial", "lock"],
+        help: "save the version with this serial again, under the next serial; lock= names the lock that you hold",
         action: VerbAction::Deferred(rollback),
     },
     Verb {
         name: "clear",
-        attributes: &[],
-        help: "leave the workspace without a state; its history is kept",
-        action: VerbAction::Command(|request, _| on_workspace(request, TofuVerb::DeleteState)),
+        attributes: &["lock"],
+        help: "leave the workspace without a state; its history is kept; lock= names the lock that you hold",
+        action: VerbAction::Command(clear),
     },
     Verb {
         name: "delete",
@@ -127,15 +128,33 @@ fn accept(given: &Attributes<'_>) -> Result<TofuVerb, Refusal> {
     change.map(TofuVerb::Accept).ok_or_else(|| Refusal::invalid("invalid accept: give change=lineage or change=serial"))
 }
 
+/// Under older rules the id is ignored, and any lock refuses the change.
+fn held_lock(request: &RequestContext<'_>, given: &Attributes<'_>) -> Option<String> {
+    given.text("lock").filter(|id| !id.is_empty() && request.state.rules() >= RULES_VOLUMES).map(str::to_owned)
+}
+
+fn clear(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<Command, Refusal> {
+    on_workspace(
+        request,
+        held_lock(request, given).map_or(TofuVerb::DeleteState, |lock| TofuVerb::DeleteLocked { lock }),
+    )
+}
+
 fn rollback(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<DeferredCommand, Refusal> {
     let missing = || Refusal::invalid("invalid rollback: give serial=N, with a serial from history/list");
     let serial = given.text("serial").ok_or_else(missing)?.to_owned();
     let (open, name) = (OpenContext::of(request), workspace(request)?.name.clone());
-    Ok(Box::pin(async move { stage_rollback(&open, &name, &serial).await }))
+    let lock = held_lock(request, given);
+    Ok(Box::pin(async move { stage_rollback(&open, &name, &serial, lock).await }))
 }
 
 /// OpenTofu refuses a serial that goes back, so the copy gets one above all that are in the history.
-async fn stage_rollback(open: &OpenContext, name: &str, serial: &str) -> Result<Command, Refusal> {
+async fn stage_rollback(
+    open: &OpenContext,
+    name: &str,
+    serial: &str,
+    lock: Option<String>,
+) -> Result<Command, Refusal> {
     open.server.engine().sync().await?;
     let workspace =
         open.server.engine().state().workspace_for(&open.caller.user, name, WorkspaceAccess::Write)?.clone();
@@ -149,7 +168,8 @@ async fn stage_rollback(open: &OpenContext, name: &str, serial: &str) -> Result<
     let loaded = load(open, name, old).await?;
     let document = loaded.document.clone();
     let copy = blocking::run(move || renumber(&document, next)).await.map_err(Refusal::fault)??;
-    let intent = WriteIntent::Rollback { of: old.number, replaces: versions.current().map(|current| current.number) };
+    let intent =
+        WriteIntent::Rollback { of: old.number, replaces: versions.current().map(|current| current.number), lock };
     let state = Packed::of(copy).await?;
     Upload::new(open, name)?.stage(&state, intent).await
 }

@@ -1,12 +1,12 @@
 //! The decisions about locks and writes, row by row.
 
-use super::{Content, lock, prod, rollback, unlock, update, write};
+use super::{Content, lock, prod, prod_in, rollback, state_write, unlock, update, write};
 use crate::cluster::Cluster;
 use blixard::engine::state::Reply;
 use blixard::engine::state::Reply::{Created, Done, Unchanged};
 use blixard::engine::state::TofuVerb::{self, Accept, DeleteState, ForceUnlock};
 use blixard::engine::state::tofu::AcceptedChange::{Lineage, Serial};
-use blixard::engine::state::tofu::{LOCK_INFO_BYTES_MAX, STATE_BYTES_MAX, WorkspaceChanges, WriteEffect};
+use blixard::engine::state::tofu::{LOCK_INFO_BYTES_MAX, STATE_BYTES_MAX, WorkspaceChanges, WriteEffect, WriteIntent};
 use blixard::text::Code::{self, Busy, Invalid, Stale, TooLong};
 
 const CURRENT: Content = ("a", 5, 'x');
@@ -173,4 +173,29 @@ fn a_required_lock_refuses_clear_and_rollback() {
     cluster.run(&[require_lock()]);
     assert_eq!(cluster.tofu("ann", DeleteState), Err(Busy));
     assert_eq!(cluster.tofu("ann", rollback(1, Some(1), NEXT)), Err(Busy));
+}
+
+fn clear_and_rollback(lock: &str) -> [TofuVerb; 2] {
+    let intent = WriteIntent::Rollback { of: 1, replaces: None, lock: Some(lock.to_owned()) };
+    [TofuVerb::DeleteLocked { lock: lock.to_owned() }, TofuVerb::Write(Box::new(state_write(intent, NEXT)))]
+}
+
+#[test]
+fn only_the_holder_clears_and_rolls_back() {
+    let mut cluster = with_state(WorkspaceChanges::default());
+    cluster.run(&[require_lock(), lock("1")]);
+    for (user, id) in [("ann", "2"), ("bob", "1")] {
+        assert_eq!(clear_and_rollback(id).map(|verb| cluster.tofu(user, verb)), [Err(Stale), Err(Stale)]);
+    }
+    assert_eq!(clear_and_rollback("1").map(|verb| cluster.tofu("ann", verb)), [Ok(Done), Ok(Created(2))]);
+    assert_eq!(cluster.lock_id(), Some("1"));
+}
+
+#[test]
+fn rules_23_clear_and_roll_back_without_a_required_lock() {
+    let mut cluster = prod_in(Cluster::under_rules(23), WorkspaceChanges::default());
+    cluster.run(&[write(None, CURRENT), require_lock()]);
+    assert_eq!(cluster.tofu("ann", rollback(1, Some(1), NEXT)), Ok(Created(2)));
+    assert_eq!(cluster.tofu("ann", DeleteState), Ok(Done));
+    assert_eq!(clear_and_rollback("1").map(|verb| super::tofu(verb).since()), [24, 24]);
 }

@@ -60,7 +60,7 @@ fn write(lock: Option<&str>, content: Content) -> TofuVerb {
 }
 
 fn rollback(of: u64, replaces: Option<u64>, content: Content) -> TofuVerb {
-    TofuVerb::Write(Box::new(state_write(WriteIntent::Rollback { of, replaces }, content)))
+    TofuVerb::Write(Box::new(state_write(WriteIntent::Rollback { of, replaces, lock: None }, content)))
 }
 
 fn append(upload: u64, index: u32, part: &'static str) -> TofuVerb {
@@ -79,7 +79,10 @@ fn with_users(users: &[&str]) -> WorkspaceChanges {
 
 /// A cluster with ann's empty workspace `prod`, which bob may use too.
 fn prod(changes: WorkspaceChanges) -> Cluster {
-    let mut cluster = Cluster::new();
+    prod_in(Cluster::new(), changes)
+}
+
+fn prod_in(mut cluster: Cluster, changes: WorkspaceChanges) -> Cluster {
     cluster.submit_ok(Principal::Agent, key_verb(KeyVerb::Add { id: KEY.to_owned() }));
     cluster.run(&[TofuVerb::Create(with_users(&["bob"])), TofuVerb::Set(changes)]);
     cluster

@@ -90,12 +90,14 @@ fn an_image_has_two_copies_and_a_damaged_one_is_replaced_but_never_deleted() {
     damage(alpha);
     assert_eq!(run("start"), "running\n");
     assert!(std::fs::read(blob(alpha)).unwrap() == std::fs::read(GRUB).unwrap());
+    assert_eq!(alpha.value("images/grub/status", "damaged"), None);
 
     assert_eq!(run("kill"), "stopped\n");
     damage(alpha);
     damage(beta);
     alpha.write("vms/web/ctl", "start").unwrap();
     wait_for("the error", || alpha.value("vms/web/status", "error").is_some_and(|error| error.contains("damaged")));
+    assert_eq!(alpha.value("images/grub/status", "damaged").as_deref(), Some("alpha"));
     assert!(blob(alpha).exists() && blob(beta).exists());
 }
 

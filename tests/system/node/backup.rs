@@ -130,3 +130,13 @@ fn failed_restore_leaves_nothing() {
     assert_eq!(node.value("vms/runs/status", "name").unwrap(), "runs", "the existing data is unchanged");
     node.stop();
 }
+
+#[test]
+fn endless_junk_is_refused_within_little_memory() {
+    for check in ["$0 restore --check /dev/zero", "yes | $0 restore --check /dev/stdin"] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("ulimit -d 524288; {check}"), env!("CARGO_BIN_EXE_blixard")]);
+        let output = shell.output().unwrap();
+        assert!(output.status.code() == Some(1) && output_text(&output).contains("not a"), "{output:?}");
+    }
+}

@@ -3,7 +3,6 @@
 
 use super::error::storage_error;
 use super::store::ImageStore;
-use super::verify::is_damaged;
 use crate::condition::Condition;
 use crate::report::report;
 use blixard_engine::storage::blobs::{BlobPin, BlobWriter};
@@ -22,7 +21,12 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
         let Some(image) = store.engine.state().images.named(name).cloned() else { return };
         match fetch(store, &image, round).await {
             Ok(_pin) => {
-                let copy = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: true };
+                let copy = Command::ImageCopy {
+                    name: name.to_owned(),
+                    sha256: sha256.to_owned(),
+                    present: true,
+                    damaged: false,
+                };
                 if let Err(refusal) = report(&store.engine, &[copy]).await {
                     blixard_util::info!(image = name, %refusal, "the image changed while it was fetched");
                 }
@@ -40,7 +44,7 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
 async fn fetch(store: &ImageStore, image: &Image, round: usize) -> Result<BlobPin, Refusal> {
     let _slot = store.fetch_slots.acquire().await;
     // A damaged file stays until a good one replaces it: most of it may be all that is left of its VMs' disks.
-    let writer = match is_damaged(store.blobs.path(&image.sha256)).await {
+    let writer = match store.verifier.is_damaged(&image.sha256).await {
         true if image.nodes.is_empty() => return Err(Refusal::fault("the only copy is damaged")),
         true => store.blobs.writer(),
         false => store.blobs.resume(&image.sha256).await,

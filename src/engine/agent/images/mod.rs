@@ -20,11 +20,12 @@ mod source;
 mod store;
 mod unpack;
 mod upload;
-pub(crate) mod verify;
+mod verify;
 mod watch;
 
 pub use download::parse_url;
 pub(super) use kernel::KernelImages;
-pub(super) use registration::scan_images;
+pub(super) use registration::{Registration, scan_images};
 pub use store::{ImageStore, ImportProgress, PeerReader};
 pub use upload::Upload;
+pub use verify::ImageVerifier;

@@ -109,7 +109,9 @@ impl ImageStore {
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
             false => {
-                state.image_handover_target(image) == Some(self.node) || vms().any(|vm| vm.uses_image(&image.name))
+                image.damaged.contains(&self.node)
+                    || state.image_handover_target(image) == Some(self.node)
+                    || vms().any(|vm| vm.uses_image(&image.name))
             }
         };
         let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
@@ -156,7 +158,12 @@ impl ImageStore {
         let state = self.engine.state();
         let here = state.images.iter().filter(|image| image.disk.is_some() && image.nodes.contains(&self.node));
         here.filter(|image| self.blobs.path(&image.sha256).try_exists().is_ok_and(|exists| !exists))
-            .map(|image| Command::ImageCopy { name: image.name.clone(), sha256: image.sha256.clone(), present: false })
+            .map(|image| Command::ImageCopy {
+                name: image.name.clone(),
+                sha256: image.sha256.clone(),
+                present: false,
+                damaged: false,
+            })
             .collect()
     }
 }

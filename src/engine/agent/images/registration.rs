@@ -3,49 +3,52 @@
 use super::kernel::{KernelImages, ScannedImage};
 use super::watch::ImagesWatch;
 use crate::report::report_with_retry;
-use crate::{Agent, AgentOptions, AgentShared, HOST_RETRY_DELAY};
+use crate::{AgentOptions, HOST_RETRY_DELAY};
 use blixard_engine::Engine;
 use blixard_engine_state::{Command, NodeId};
 use blixard_text::Code;
-use std::sync::Arc;
+use futures::future::BoxFuture;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// The images directory is rescanned once it has not changed for this long.
 const IMAGES_DEBOUNCE: Duration = Duration::from_secs(2);
 /// The longest that continuous changes can postpone a rescan.
 const IMAGES_DEBOUNCE_MAX: Duration = Duration::from_secs(60);
 
-impl Agent {
-    /// Watches the images directory until `stop`, registering new or changed images and unregistering removed ones.
-    ///
-    /// Never fails: problems appear in the node's `status`.
-    pub async fn watch_images(self, stop: CancellationToken) -> Result<(), String> {
-        let watching = async {
-            loop {
-                let Err(reason) = self.watch_images_dir().await;
-                self.rescan_images().await;
-                // The directory may still be created, or reappear.
-                let fault = format!("changes to the images directory are detected late: {reason}");
-                self.0.image_faults().push(fault);
-                tokio::time::sleep(HOST_RETRY_DELAY).await;
-            }
-        };
-        tokio::select! {
-            () = watching => {}
-            () = stop.cancelled() => {}
+pub(crate) struct Registration<'a> {
+    pub(crate) engine: &'a Engine,
+    pub(crate) images: &'a KernelImages,
+    pub(crate) options: &'a AgentOptions,
+    /// The problems that the last scan found.
+    pub(crate) faults: &'a Mutex<Vec<String>>,
+    pub(crate) after_scan: &'a (dyn Fn() -> BoxFuture<'a, ()> + Sync),
+}
+
+impl Registration<'_> {
+    /// Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            let Err(reason) = self.watch_images_dir().await;
+            self.rescan_images().await;
+            // The directory may still be created, or reappear.
+            self.faults().push(format!("changes to the images directory are detected late: {reason}"));
+            tokio::time::sleep(HOST_RETRY_DELAY).await;
         }
-        Ok(())
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Vec<String>> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn watch_images_dir(&self) -> Result<std::convert::Infallible, String> {
         let watch = Arc::new(ImagesWatch::new().map_err(|error| error.to_string())?);
         loop {
-            self.0.images.watch(&watch).await?;
+            self.images.watch(&watch).await?;
             // Also scan on the first pass: images may have changed since the scan at startup.
             self.rescan_images().await;
             // A fault can clear without an inotify event, for example when a disk returns or a file becomes readable.
-            let has_faults = !self.0.image_faults().is_empty();
+            let has_faults = !self.faults().is_empty();
             tokio::select! {
                 event = watch.next_event() => event.map_err(|error| error.to_string())?,
                 () = tokio::time::sleep(HOST_RETRY_DELAY), if has_faults => continue,
@@ -56,16 +59,15 @@ impl Agent {
                 && let Ok(event) = tokio::time::timeout(IMAGES_DEBOUNCE, watch.next_event()).await
             {
                 event.map_err(|error| error.to_string())?;
-                self.0.images.watch(&watch).await?;
+                self.images.watch(&watch).await?;
             }
         }
     }
 
     async fn rescan_images(&self) {
-        let AgentShared { images, engine, options, .. } = &*self.0;
-        let faults = scan_images(engine, images, options).await;
-        *self.0.image_faults() = faults;
-        self.0.guest_agent.check().await;
+        let faults = scan_images(self.engine, self.images, self.options).await;
+        *self.faults() = faults;
+        (self.after_scan)().await;
     }
 }
 

@@ -1,6 +1,7 @@
 //! The imported images of this node: their blobs, and the uploads and imports in progress.
 
 use super::upload::{self, Upload, UploadInput};
+use super::verify::ImageVerifier;
 use blixard_engine::Engine;
 use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::storage::blobs::Blobs;
@@ -58,6 +59,7 @@ pub struct ImageStore {
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
     pub(super) disks: Arc<dyn VmDisks>,
+    pub(super) verifier: Arc<ImageVerifier>,
     pub(super) import_slots: Semaphore,
     pub(super) fetch_slots: Semaphore,
     pub(super) wake: Notify,
@@ -77,6 +79,7 @@ impl ImageStore {
         sandbox_ids: Option<(u32, u32)>,
         read_peer: PeerReader,
         disks: Arc<dyn VmDisks>,
+        verifier: Arc<ImageVerifier>,
     ) -> io::Result<ImageStore> {
         Ok(ImageStore {
             engine,
@@ -86,6 +89,7 @@ impl ImageStore {
             sandbox_ids,
             read_peer,
             disks,
+            verifier,
             import_slots: Semaphore::new(IMPORTS_MAX),
             fetch_slots: Semaphore::new(FETCHES_MAX),
             wake: Notify::new(),

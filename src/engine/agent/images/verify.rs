@@ -1,6 +1,12 @@
 //! Verifies stored images. A file is hashed once in the life of the process, and again whenever it has changed.
 
 use super::checksum::hash_file;
+use crate::report::report;
+use blixard_engine::Engine;
+use blixard_engine::storage::blobs;
+use blixard_engine_state::rules::RULES_VOLUMES;
+use blixard_engine_state::{Command, Vm};
+use blixard_text::Refusal;
 use blixard_util::blocking;
 use sha2::Sha256;
 use std::collections::BTreeMap;
@@ -12,8 +18,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// Beyond this many files, all results are forgotten.
 const FILES_MAX: usize = 4_096;
 
-/// Each file has its own lock, so that VMs that start together share one pass over it.
-static VERDICTS: Mutex<BTreeMap<PathBuf, Arc<Mutex<Option<Verdict>>>>> = Mutex::new(BTreeMap::new());
+/// The image store's hash cache. The agent creates it, because it starts VMs before the store is open.
+pub struct ImageVerifier {
+    engine: Engine,
+    data_dir: PathBuf,
+    /// Each file has its own lock, so that VMs that start together share one pass over it.
+    verdicts: Mutex<BTreeMap<String, Arc<Mutex<Option<Verdict>>>>>,
+}
 
 #[derive(Clone, Copy)]
 struct Verdict {
@@ -22,21 +33,51 @@ struct Verdict {
     is_damaged: bool,
 }
 
-/// Whether a blob's hash differs from its name. False if it cannot be read, which its reader reports.
-pub(crate) async fn is_damaged(blob: PathBuf) -> bool {
-    matches!(blocking::run(move || check(&blob)).await, Ok(Ok(true)))
+impl ImageVerifier {
+    pub(crate) fn new(engine: &Engine, data_dir: &Path) -> ImageVerifier {
+        ImageVerifier { engine: engine.clone(), data_dir: data_dir.to_owned(), verdicts: Mutex::default() }
+    }
+
+    /// Like [`ImageVerifier::verify`], for all imported images that a VM needs to start.
+    pub(crate) async fn verify_all(&self, vm: &Vm) -> Result<bool, Refusal> {
+        let mut are_intact = true;
+        for name in vm.images() {
+            let disk = self.engine.state().images.named(name).and_then(|image| image.disk.clone());
+            if let Some(disk) = disk {
+                are_intact &= self.verify(name, &disk.sha256).await?;
+            }
+        }
+        Ok(are_intact)
+    }
+
+    /// Returns false after reporting this node's copy as damaged, which makes the store fetch another.
+    pub(crate) async fn verify(&self, name: &str, sha256: &str) -> Result<bool, Refusal> {
+        if !self.is_damaged(sha256).await {
+            return Ok(true);
+        }
+        blixard_util::error!(image = name, "this node's copy of the image is damaged");
+        let damaged = self.engine.state().rules() >= RULES_VOLUMES;
+        let lost = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: false, damaged };
+        report(&self.engine, &[lost]).await.map(|()| false)
+    }
+
+    /// Whether a blob's hash differs from its name. False if it cannot be read, which its reader reports.
+    pub(super) async fn is_damaged(&self, sha256: &str) -> bool {
+        let blob = blobs::path(&self.data_dir, sha256);
+        let slot = {
+            let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
+            if verdicts.len() > FILES_MAX {
+                verdicts.clear();
+            }
+            verdicts.entry(sha256.to_owned()).or_default().clone()
+        };
+        matches!(blocking::run(move || check(&blob, &slot)).await, Ok(Ok(true)))
+    }
 }
 
-fn check(blob: &Path) -> io::Result<bool> {
+fn check(blob: &Path, slot: &Mutex<Option<Verdict>>) -> io::Result<bool> {
     let metadata = blob.metadata()?;
     let version = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
-    let slot = {
-        let mut verdicts = VERDICTS.lock().unwrap_or_else(PoisonError::into_inner);
-        if verdicts.len() > FILES_MAX {
-            verdicts.clear();
-        }
-        verdicts.entry(blob.to_owned()).or_default().clone()
-    };
     let mut verdict = slot.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = verdict.filter(|known| known.version == version) {
         return Ok(known.is_damaged);

@@ -10,6 +10,7 @@ pub(crate) mod search;
 pub(crate) use ownership::{Holding, LocalCopy};
 
 use crate::AgentOptions;
+use crate::images::ImageVerifier;
 use crate::lease::renew::LeaseHolder;
 use crate::report::report;
 use crate::vm::resources::{Leftovers, Resource};
@@ -32,6 +33,7 @@ pub(crate) struct Volumes {
     pub(crate) node: NodeId,
     pub(crate) driver: Arc<dyn VolumeDriver>,
     pub(crate) shared_storage: Option<Arc<SharedStorage>>,
+    pub(crate) images: Arc<ImageVerifier>,
     data_dir: PathBuf,
     host: HostParts,
     leftovers: Arc<Leftovers>,
@@ -77,6 +79,7 @@ impl Volumes {
             node: options.node,
             driver: options.volume_driver.clone(),
             shared_storage,
+            images: Arc::new(ImageVerifier::new(engine, &options.data_dir)),
             data_dir: options.data_dir.clone(),
             host: host.clone(),
             leftovers,

@@ -19,7 +19,6 @@ use super::{
     AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
     QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
-use crate::TofuVerb;
 use blixard_ipam::PoolSettings;
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -301,6 +300,9 @@ pub enum Command {
         /// The hash of the copy.
         sha256: String,
         present: bool,
+        /// The copy is lost because its file no longer has that hash.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        damaged: bool,
     },
     /// Changes the part of a job's input that is in the content store.
     JobInputStore { job: JobId, step: InputStep },
@@ -451,8 +453,8 @@ impl Command {
                 RULES_SHARING
             }
             Command::UserChange { .. } => RULES_POSITIONAL,
-            Command::Tofu { verb: TofuVerb::Create(changes) | TofuVerb::Set(changes), .. } => changes.since(),
-            Command::Tofu { .. } => RULES_HISTORY,
+            Command::Tofu { verb, .. } => verb.since(),
+            Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
             Command::Token { .. } => RULES_MONITORING,
             Command::OperationNew(_) | Command::Operation { .. } => RULES_VOLUMES,
             Command::NodePlatform(platform) if platform.shared_bytes.is_some() => RULES_VOLUMES,

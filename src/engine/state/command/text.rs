@@ -50,8 +50,9 @@ impl fmt::Display for Command {
             Command::ImageReport { name, attempt, report } => {
                 write!(f, "images/{name} report attempt={attempt} {report}")
             }
-            Command::ImageCopy { name, sha256, present } => {
-                write!(f, "images/{name} copy sha256={sha256} present={}", yes_no::print(*present))
+            Command::ImageCopy { name, sha256, present, damaged } => {
+                let damaged = if *damaged { " damaged=yes" } else { "" };
+                write!(f, "images/{name} copy sha256={sha256} present={}{damaged}", yes_no::print(*present))
             }
             Command::ImageForget { name } => write!(f, "images/{} delete", quote(name)),
             Command::PoolNew { name, network, gateway, reserved, settings } => {

@@ -43,6 +43,7 @@ pub(crate) fn register_image(
         changed_seq: tx.cx.seq,
         disk: None,
         import: None,
+        damaged: OrdSet::new(),
     };
     let (event, reply) =
         if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
@@ -142,6 +143,7 @@ fn empty_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Image, Refu
         changed_seq: tx.cx.seq,
         disk: None,
         import: None,
+        damaged: OrdSet::new(),
     })
 }
 
@@ -233,6 +235,7 @@ fn finish_import(
     }
     (image.sha256, image.size_bytes, image.disk) = (disk.sha256.clone(), size_bytes, Some(disk.clone()));
     image.nodes = OrdSet::unit(tx.cx.node);
+    image.damaged.clear();
     image.set_status(ImportStatus::Ready);
     tx.state.images.store(tx.cx, image, EventKind::Ready);
     capacity_freed(tx);
@@ -255,6 +258,7 @@ pub(crate) fn record_image_copy(
     image_name: &str,
     sha256: &str,
     present: bool,
+    damaged: bool,
 ) -> Result<Reply, Refusal> {
     let mut image = tx.state.images.existing(image_name)?;
     if image.disk.as_ref().is_none_or(|disk| disk.sha256 != sha256) {
@@ -265,9 +269,11 @@ pub(crate) fn record_image_copy(
     }
     if present {
         image.nodes.insert(tx.cx.node);
+        image.damaged.remove(&tx.cx.node);
         image.set_status(ImportStatus::Ready);
     } else {
         image = image.without_copies(|node| node == tx.cx.node);
+        image.damaged.extend(damaged.then_some(tx.cx.node));
     }
     tx.state.images.store(tx.cx, image, EventKind::Set);
     capacity_freed(tx);

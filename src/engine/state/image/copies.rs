@@ -13,7 +13,8 @@ impl Image {
     /// Forgets the nodes for which `is_gone` holds, with their copies and the import that one of them was doing.
     pub(super) fn without_copies(&self, is_gone: impl Fn(NodeId) -> bool) -> Image {
         let nodes = self.nodes.iter().copied().filter(|node| !is_gone(*node)).collect();
-        let mut image = Image { nodes, ..self.clone() };
+        let damaged = self.damaged.iter().copied().filter(|node| !is_gone(*node)).collect();
+        let mut image = Image { nodes, damaged, ..self.clone() };
         match &self.import {
             Some(import) if import.is_active() && is_gone(import.node) => {
                 image.fail("the node that was importing it is no longer in the cluster; import it again");

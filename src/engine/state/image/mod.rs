@@ -46,6 +46,9 @@ pub struct Image {
     /// The latest import. None for a kernel image.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub import: Option<Import>,
+    /// The nodes whose copy failed verification and has not been replaced yet.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub damaged: OrdSet<NodeId>,
 }
 
 words!(

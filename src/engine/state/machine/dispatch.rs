@@ -230,7 +230,9 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::ImageImport { name, request } => import_image(tx, name, request),
         Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
         Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),
-        Command::ImageCopy { name, sha256, present } => record_image_copy(tx, name, sha256, *present),
+        Command::ImageCopy { name, sha256, present, damaged } => {
+            record_image_copy(tx, name, sha256, *present, *damaged)
+        }
 
         Command::Secret { name, verb } => secret_verb(tx, name, verb),
         Command::ClusterKey { verb } => key_verb(tx, verb),

@@ -361,6 +361,7 @@ mod tests {
             mismatched: OrdMap::new(),
             disk: None,
             import: None,
+            damaged: imbl::OrdSet::new(),
             created: HybridTime(0),
             changed: HybridTime(0),
             changed_seq: 1,

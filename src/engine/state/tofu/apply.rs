@@ -12,6 +12,7 @@ use crate::secret::WrappedKey;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};
+use blixard_util::clock::HybridTime;
 use bytes::Bytes;
 use imbl::OrdMap;
 use std::sync::Arc;
@@ -36,11 +37,13 @@ pub(crate) fn tofu_verb(tx: &mut Transaction<'_>, name: &str, verb: &TofuVerb) -
         TofuVerb::Accept(accepted) => change(tx, name, |workspace| Ok(accept(workspace, *accepted, user))),
         TofuVerb::DeleteState => change(tx, name, |workspace| {
             workspace.lock.check_free()?;
-            check_unprotected(workspace)?;
             check_lock_optional(workspace, rules)?;
-            let event = workspace.versions.current().map(|_| TofuEvent::StateDeleted { user: user.into() });
-            workspace.versions.replace_current(now);
-            Ok(event)
+            delete_state(workspace, user, now)
+        }),
+        TofuVerb::DeleteLocked { lock } => change(tx, name, |workspace| {
+            workspace.lock.check_held(lock, user)?;
+            workspace.lock.renew(now);
+            delete_state(workspace, user, now)
         }),
         TofuVerb::Append { upload, index, part } => append(tx, name, (*upload, *index), part),
         TofuVerb::Abort { upload } => {
@@ -149,6 +152,13 @@ fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<Reply, Refusal> {
     Ok(Reply::Done)
 }
 
+fn delete_state(workspace: &mut Workspace, user: &str, now: HybridTime) -> Result<Option<TofuEvent>, Refusal> {
+    check_unprotected(workspace)?;
+    let event = workspace.versions.current().map(|_| TofuEvent::StateDeleted { user: user.into() });
+    workspace.versions.replace_current(now);
+    Ok(event)
+}
+
 fn check_unprotected(workspace: &Workspace) -> Result<(), Refusal> {
     if !workspace.spec.protect {
         return Ok(());
@@ -157,12 +167,12 @@ fn check_unprotected(workspace: &Workspace) -> Result<(), Refusal> {
     Err(Refusal::busy(format!("workspace '{name}' is protected (busy): write 'set protect=no' to its ctl first")))
 }
 
-/// `clear` and `rollback` name no lock, so `require-lock=yes` refuses them.
+/// `require-lock=yes` refuses a `clear` or `rollback` that names no lock.
 fn check_lock_optional(workspace: &Workspace, rules: u8) -> Result<(), Refusal> {
     if !workspace.spec.require_lock || rules < RULES_VOLUMES {
         return Ok(());
     }
-    Err(Refusal::busy("the workspace is busy for changes without a lock: write 'set require-lock=no' to its ctl first"))
+    Err(Refusal::busy("the workspace is busy: it has require-lock=yes; lock it, and give the id as lock= or ?ID="))
 }
 
 /// Applies a writer's change, which returns its events. One without events is a retry.
@@ -220,7 +230,7 @@ fn drop_upload(tx: &mut Transaction<'_>, workspace: &mut Workspace, number: u64)
 
 fn write_state(tx: &mut Transaction<'_>, name: &str, write: &StateWrite) -> Result<Reply, Refusal> {
     let mut workspace = writable(tx, name)?;
-    if matches!(write.intent, WriteIntent::Rollback { .. }) {
+    if matches!(write.intent, WriteIntent::Rollback { lock: None, .. }) {
         check_lock_optional(&workspace, tx.state.rules())?;
     }
     let reply = match workspace.decide_write(tx.user(), &write.intent, &write.summary)? {

@@ -1,9 +1,11 @@
 //! The commands of workspaces, and their text in the audit trail.
 
 use super::{StateSummary, WorkspaceChanges};
+use crate::rules::{RULES_HISTORY, RULES_VOLUMES};
 use crate::secret::WrappedKey;
 use crate::support::keyword_enum::words;
 use blixard_text::attrs::quote;
+use blixard_util::added;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -50,6 +52,10 @@ pub enum TofuVerb {
     Damaged {
         version: u64,
     },
+    /// `DeleteState` by the holder of this lock.
+    DeleteLocked {
+        lock: String,
+    },
 }
 
 words!(
@@ -81,10 +87,27 @@ pub enum WriteIntent {
     /// A client's new state, with the id of the lock that it holds.
     Update { lock: Option<String> },
     /// The content of version `of`. `replaces` is the current version as the submitter saw it.
-    Rollback { of: u64, replaces: Option<u64> },
+    Rollback {
+        of: u64,
+        replaces: Option<u64>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        lock: Option<String>,
+    },
 }
 
 impl TofuVerb {
+    /// The oldest rules that have it.
+    pub(crate) fn since(&self) -> u8 {
+        match self {
+            TofuVerb::Create(changes) | TofuVerb::Set(changes) => changes.since(),
+            TofuVerb::Write(write) if matches!(write.intent, WriteIntent::Rollback { lock: Some(_), .. }) => {
+                RULES_VOLUMES
+            }
+            TofuVerb::DeleteLocked { .. } => RULES_VOLUMES,
+            _ => RULES_HISTORY,
+        }
+    }
+
     /// Whether users may submit it on a full disk.
     pub(crate) fn frees_resources(&self) -> bool {
         matches!(self, TofuVerb::Remove | TofuVerb::Unlock { .. } | TofuVerb::ForceUnlock | TofuVerb::Abort { .. })
@@ -114,6 +137,7 @@ impl fmt::Display for TofuVerb {
                 write!(f, " serial={} lineage={}", write.summary.serial, quote(&write.summary.lineage))
             }
             TofuVerb::DeleteState => f.write_str("state delete"),
+            TofuVerb::DeleteLocked { lock } => write!(f, "state delete lock={}", quote(lock)),
             TofuVerb::Rewrap { version, data_key } => write!(f, "rewrap version={version} key={}", data_key.key_id),
             TofuVerb::Damaged { version } => write!(f, "damaged version={version}"),
         }

@@ -24,9 +24,11 @@ impl Workspace {
         match intent {
             // The client lost the answer, and then its lock. Its state has been saved all the same.
             WriteIntent::Update { lock: Some(_) } if is_current && self.lock.holder().is_none() => {}
-            WriteIntent::Update { lock: Some(id) } => self.lock.check_held(id, user)?,
+            WriteIntent::Update { lock: Some(id) } | WriteIntent::Rollback { lock: Some(id), .. } => {
+                self.lock.check_held(id, user)?
+            }
             WriteIntent::Update { lock: None } => self.check_unlocked_write()?,
-            WriteIntent::Rollback { .. } => self.lock.check_free()?,
+            WriteIntent::Rollback { lock: None, .. } => self.lock.check_free()?,
         }
         if is_current {
             return Ok(WriteEffect::Unchanged);

@@ -105,6 +105,15 @@ async fn each_request_gets_its_status_and_a_refused_one_changes_nothing() {
         ("POST /tree/tofu/prod/state", with_body(&two[..30]), "400", "closing brace"),
         (ctl, with_body("set require-lock=yes"), "204", ""),
         (put, checked(&two), "423", "require-lock"),
+        ("DELETE /tofu/prod", none(), "423", "require-lock"),
+        ("DELETE /tofu/prod?ID=c", none(), "409", "is not held"),
+        (ctl, with_body("lock lock=c"), "204", ""),
+        ("DELETE /tofu/prod?ID=b", none(), "409", ""),
+        ("DELETE /tofu/prod?ID=c%0Adelete", none(), "400", "control character"),
+        (ctl, with_body("rollback serial=2 lock=c"), "204", ""),
+        ("DELETE /tofu/prod?ID=c", none(), "200", ""),
+        ("GET /tofu/prod", none(), "204", ""),
+        ("POST /tofu/prod?ID=c", checked(&one), "200", ""),
     ];
     for (line, rest, expected, text) in steps {
         let (before, response) = (contents(&tofu).await, http.exchange(line, rest).await);

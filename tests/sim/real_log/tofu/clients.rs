@@ -114,7 +114,7 @@ impl Client {
             {
                 self.pause(300).await;
                 let next = Document::after(Some(current), &mut self.world().random());
-                let intent = WriteIntent::Rollback { of: 1, replaces: Some(version) };
+                let intent = WriteIntent::Rollback { of: 1, replaces: Some(version), lock: None };
                 let _refused = self.call(Request::Write(intent, next)).await;
             }
         }

@@ -2,32 +2,25 @@
 
 use super::VmActor;
 use crate::condition::Condition;
-use crate::images::verify::is_damaged;
-use crate::report::report;
-use blixard_engine::storage::blobs;
-use blixard_engine_state::{ActualState, Command, State, Vm, VmReport};
+use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
 impl VmActor {
     /// Reports this node's copy of one of the VM's images as absent if it is damaged. Returns true if the step must be
     /// chosen again: after such a report, or because the VM has changed while a file was hashed.
     pub(super) async fn verify_images(&self, state: &State, vm: &Vm) -> bool {
-        for image in vm.images().filter_map(|name| state.images.named(name)).filter(|image| image.disk.is_some()) {
-            if is_damaged(blobs::path(&self.shared.options.data_dir, &image.sha256)).await {
-                blixard_util::error!(image = image.name, "this node's copy of the image is damaged");
-                let lost =
-                    Command::ImageCopy { name: image.name.clone(), sha256: image.sha256.clone(), present: false };
-                if let Err(refusal) = report(&self.shared.engine, &[lost]).await {
-                    blixard_util::warn!(%refusal, "cannot report the damaged image");
-                    tokio::time::sleep(crate::HOST_RETRY_DELAY).await;
-                }
-                return true;
-            }
-            if self.shared.engine.state().vms.get(vm.id).is_none_or(|now| now.changed_seq != vm.changed_seq) {
-                return true;
+        if vm.images().filter_map(|name| state.images.named(name)).all(|image| image.disk.is_none()) {
+            return false;
+        }
+        match self.shared.volumes.images.verify_all(vm).await {
+            Ok(true) => self.shared.engine.state().vms.get(vm.id).is_none_or(|now| now.changed_seq != vm.changed_seq),
+            Ok(false) => true,
+            Err(refusal) => {
+                blixard_util::warn!(%refusal, "cannot report the damaged image");
+                tokio::time::sleep(crate::HOST_RETRY_DELAY).await;
+                true
             }
         }
-        false
     }
 
     /// Waits until this node has the VM's images, or the start is cancelled. The wait has no deadline.

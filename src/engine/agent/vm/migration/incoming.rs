@@ -78,6 +78,8 @@ async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Resu
 impl Receiver<'_> {
     /// Waits for the image store. The source enforces the deadline.
     async fn await_images(&self) -> Result<(), String> {
+        // A damaged copy counts as missing from here on, and a fetch verifies its replacement.
+        self.shared.volumes.images.verify_all(&self.vm).await.map_err(|refusal| refusal.message)?;
         let mut changes = self.shared.engine.coalesced_changes();
         loop {
             changes.mark_seen();
