@@ -68,11 +68,11 @@ fn sh(namespace: &str, script: &str) -> String {
 fn overlay_guest(lab: &Lab, node: &Node) -> Guest {
     let name = NAMES[node.index];
     let spec = format!("name={name} image=tiny memory=128M pool=wide node={name}");
-    let id: u8 = node.new_object("vms/new", &spec).unwrap().parse().unwrap();
+    node.new_object("vms/new", &spec).unwrap();
     node.write(&format!("vms/{name}/ctl"), "start\npause\n").unwrap();
     assert_eq!(node.settled_state(name), "paused");
     let bridges = sh(&lab.namespace(node.index), "ip -brief link show type bridge");
-    let mac = format!("52:54:00:00:00:{id:02x}");
+    let mac = node.value(&format!("vms/{name}/status"), "mac").unwrap();
     let address = node.read(&format!("vms/{name}/ip"));
     Guest::attach(lab, node.index, bridges.split(' ').next().unwrap(), &mac, address.trim())
 }

@@ -172,7 +172,7 @@ impl DiskModel {
 
     /// Records that a VM process starts and writes to its disk.
     pub fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
-        let Some(path) = &machine.disk else { return };
+        let Some(path) = machine.devices.root_file() else { return };
         self.writes += 1;
         let found = self.replace(DiskKey::at(host, path), self.writes);
         let reference = world.reference();

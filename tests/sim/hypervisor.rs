@@ -7,8 +7,8 @@ use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, CpuSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, MigrationChannels,
-    ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, CpuSpec, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable,
+    MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::guest::client::GuestClient;
 use std::path::{Path, PathBuf};
@@ -143,7 +143,7 @@ impl Hypervisor for SimHypervisor {
             }
             // Cancellation point: the process exists but is not recorded yet.
             self.world.yield_randomly().await;
-            if let Err(error) = spawned(&process.record) {
+            if let Err(error) = spawned(process.record.clone()).await {
                 self.kill(process.record.pid);
                 return Err(HypervisorError::Transient(format!("it cannot be written down: {error}")));
             }
@@ -213,7 +213,10 @@ impl Instance for VmHandle {
     fn record(&self) -> VmProcessId {
         self.process.record.clone()
     }
+}
 
+#[async_trait]
+impl Power for VmHandle {
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
         let query = async {
             self.ensure_exists()?;
@@ -282,7 +285,31 @@ impl Instance for VmHandle {
         };
         let _ = self.host.call("discarding", Some(()), end).await;
     }
+}
 
+#[async_trait]
+impl GuestLink for VmHandle {
+    async fn guest_ready(&self) -> Result<(), HypervisorError> {
+        let wait = self.process.ready_at.saturating_sub(self.host.world.now());
+        let mut status = self.process.status.subscribe();
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_millis(wait)) => Ok(()),
+            _ = status.wait_for(|status| status.exit.is_some()) => Err(HypervisorError::Gone),
+        }
+    }
+
+    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
+        Err(HypervisorError::Permanent("a simulated machine has no guest".to_owned()))
+    }
+
+    async fn console(&self) -> Result<Console, HypervisorError> {
+        let (output, input) = (broadcast::channel(1), mpsc::channel(1));
+        Ok(Console { output: output.1, input: input.0 })
+    }
+}
+
+#[async_trait]
+impl Migratable for VmHandle {
     async fn send_migration(
         &self,
         channels: MigrationChannels,
@@ -305,23 +332,5 @@ impl Instance for VmHandle {
     async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
         let receive = transfer::receive(&self.host.world, &self.process, channels);
         transfer::bounded(&self.process, self.host.call("receiving", None, receive)).await
-    }
-
-    async fn guest_ready(&self) -> Result<(), HypervisorError> {
-        let wait = self.process.ready_at.saturating_sub(self.host.world.now());
-        let mut status = self.process.status.subscribe();
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(wait)) => Ok(()),
-            _ = status.wait_for(|status| status.exit.is_some()) => Err(HypervisorError::Gone),
-        }
-    }
-
-    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
-        Err(HypervisorError::Permanent("a simulated machine has no guest".to_owned()))
-    }
-
-    async fn console(&self) -> Result<Console, HypervisorError> {
-        let (output, input) = (broadcast::channel(1), mpsc::channel(1));
-        Ok(Console { output: output.1, input: input.0 })
     }
 }

@@ -303,14 +303,15 @@ impl VmProcesses {
         self.last_pid += 1;
         self.launches += 1;
         let pid = self.last_pid;
-        let addresses = machine.nic.iter().flat_map(|nic| nic.addresses.iter().map(|(address, _)| *address)).collect();
+        let addresses =
+            machine.devices.nic().iter().flat_map(|nic| nic.addresses.iter().map(|(address, _)| *address)).collect();
         let mut random = world.random();
         let process = Arc::new(VmProcess {
             host,
             vm: machine.vm,
             generation: machine.generation,
             migration_epoch: machine.migration_epoch,
-            disk: machine.disk.as_deref().map(|path| DiskKey::at(host, path)),
+            disk: machine.devices.root_file().map(|path| DiskKey::at(host, path)),
             run_dir: machine.run_dir.clone(),
             addresses,
             record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },

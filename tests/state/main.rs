@@ -9,6 +9,7 @@ mod boot;
 mod clones;
 mod cluster;
 mod counts;
+mod devices;
 mod disks;
 mod entries;
 mod eviction;

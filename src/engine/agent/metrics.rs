@@ -103,5 +103,5 @@ pub(super) fn data_disk(shared: &AgentShared) -> std::io::Result<DiskSpace> {
 }
 
 fn tap_name(shared: &AgentShared, vm: VmId) -> std::io::Result<Option<String>> {
-    Ok(shared.records.read(vm.0)?.and_then(|record| record.machine.nic?.tap))
+    Ok(shared.records.read(vm.0)?.and_then(|record| record.machine.devices.tap().map(str::to_owned)))
 }

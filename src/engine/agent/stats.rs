@@ -55,7 +55,7 @@ pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, R
 /// The counters of the VM's tap, if it has one. QEMU's user-mode network has no counters.
 fn tap_stats(shared: &AgentShared, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
     let record = shared.records.read(vm.0).map_err(fault)?;
-    match record.and_then(|record| record.machine.nic?.tap) {
+    match record.and_then(|record| record.machine.devices.tap().map(str::to_owned)) {
         Some(tap) => stats::of_device(&tap).map_err(fault),
         None => Ok(None),
     }

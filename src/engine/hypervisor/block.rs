@@ -2,17 +2,38 @@
 
 use crate::HypervisorError;
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 /// The data of a disk, as a volume driver hands it to the hypervisor.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockSource {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlockSource {
+    Qcow2(Qcow2Chain),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Qcow2Chain {
     /// The layer that takes the guest's writes.
     pub active: PathBuf,
     /// The layers under it, oldest first.
     pub frozen: Vec<PathBuf>,
-    /// The VM's disk image is under the layers.
-    pub uses_image: bool,
+    /// None if the layers are self-contained.
+    pub image: Option<BackingImage>,
+}
+
+/// The immutable file under a disk's layers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackingImage {
+    pub path: PathBuf,
+    /// The format is never probed.
+    pub format: ImageFormat,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ImageFormat {
+    Qcow2,
+    Raw,
 }
 
 /// A frozen layer and the one above it, which are to become one.
@@ -39,13 +60,15 @@ pub enum MergeDirection {
 /// before; after any other error the call must be repeated.
 #[async_trait]
 pub trait BlockControl: Send + Sync {
+    /// Grows the disk to this size. A disk that is already as large is left alone.
+    async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError>;
     /// Freezes the active layer as snapshot `id`, and directs the guest's writes to this empty overlay beside it.
-    async fn add_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError>;
+    async fn add_layer(&self, device: &str, id: u64, overlay: &Path) -> Result<(), HypervisorError>;
     /// Starts or continues a merge. Returns true once the remaining layer has all data. The disk then reads the same
     /// with and without the other one until [`BlockControl::end_merge`], for which the guest's I/O may have to wait.
-    async fn advance_merge(&self, merge: &LayerMerge) -> Result<bool, HypervisorError>;
+    async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError>;
     /// Waits until no merge is copying data.
-    async fn await_merge(&self) -> Result<(), HypervisorError>;
+    async fn await_merge(&self, device: &str) -> Result<(), HypervisorError>;
     /// Closes the dropped layer.
-    async fn end_merge(&self) -> Result<(), HypervisorError>;
+    async fn end_merge(&self, device: &str) -> Result<(), HypervisorError>;
 }

@@ -7,21 +7,23 @@
 
 mod block;
 mod boot;
+mod devices;
+mod instance;
 mod migration;
 pub mod qemu;
 pub mod simulated;
 
-pub use block::{BlockControl, BlockSource, LayerMerge, MergeDirection};
-pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
+pub use block::{BackingImage, BlockControl, BlockSource, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain};
+pub use boot::{Boot, FirmwareBoot, KernelBoot};
+pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};
+pub use instance::{Console, DiskStats, GuestLink, Instance, Migratable, Power, VcpuState, VmStats};
 pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 
 use async_trait::async_trait;
-use blixard_engine_host::stats::ProcessStats;
-use blixard_guest::client::GuestClient;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -43,19 +45,8 @@ pub struct LaunchSpec {
     /// The versioned machine type. None selects the hypervisor's newest.
     #[serde(default)]
     pub machine_type: Option<String>,
-    /// The writable disk (qcow2): the root disk of a disk image, or the data disk of a kernel image.
-    pub disk: Option<PathBuf>,
-    /// The frozen layers under the writable disk at launch (qcow2), oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub layers: Vec<PathBuf>,
-    /// An ISO to attach as a CD-ROM.
-    #[serde(default)]
-    pub cdrom: Option<PathBuf>,
-    /// The cloud-init seed (raw), attached read-only when firmware boots the VM.
-    #[serde(default)]
-    pub seed: Option<PathBuf>,
-    /// The network card, if the VM has one.
-    pub nic: Option<Nic>,
+    #[serde(flatten)]
+    pub devices: Devices,
     /// This generation's private directory for sockets, the pid file and the console log. It must exist, with mode
     /// 0700.
     pub run_dir: PathBuf,
@@ -69,7 +60,7 @@ pub struct LaunchSpec {
     /// None selects the host's default CPU. Such a VM cannot migrate.
     #[serde(default)]
     pub cpu: Option<CpuSpec>,
-    /// The process does not boot the guest, but waits for [`Instance::receive_migration`].
+    /// The process does not boot the guest, but waits for [`Migratable::receive_migration`].
     #[serde(default)]
     pub is_incoming: bool,
     /// Distinguishes the processes that one generation has as it migrates. Opaque to the hypervisor.
@@ -87,28 +78,6 @@ pub struct FenceSpec {
     pub lease_epoch: u64,
 }
 
-/// A VM's network card.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Nic {
-    /// The tap device on the host. None selects QEMU's user-mode networking.
-    pub tap: Option<String>,
-    /// The MAC address, `52:54:00:...`.
-    pub mac: String,
-    /// The guest's addresses with their prefix lengths, in configuration order.
-    pub addresses: Vec<(IpAddr, u8)>,
-    /// Default routes, at most one per address family.
-    pub gateways: Vec<IpAddr>,
-    /// Name servers. Empty without a tap: QEMU's user network announces its own by DHCP.
-    #[serde(default)]
-    pub dns: Vec<IpAddr>,
-    /// DNS search domains.
-    #[serde(default)]
-    pub search: Vec<String>,
-    /// None leaves the guest with 1500.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mtu: Option<u16>,
-}
-
 /// Identifies a VM's process, so that a restarted daemon can find it. The agent stores it on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmProcessId {
@@ -121,13 +90,6 @@ pub struct VmProcessId {
 
 /// How much of a VM's console output is kept: a few thousand lines.
 pub const CONSOLE_LOG_BYTES_MAX: u64 = 1 << 20;
-
-/// Whether a VM's virtual CPUs are running.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VcpuState {
-    Running,
-    Paused,
-}
 
 /// Why a VM stopped. It is persisted before the process is discarded, because only the process could report it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,16 +150,12 @@ impl Capabilities {
 }
 
 /// A callback that persists the record of a newly spawned process.
-pub type SpawnCallback<'a> = &'a (dyn for<'r> Fn(&'r VmProcessId) -> std::io::Result<()> + Send + Sync + 'a);
+pub type SpawnCallback<'a> = &'a (dyn Fn(VmProcessId) -> BoxFuture<'static, std::io::Result<()>> + Send + Sync + 'a);
 
 fn record_write_error(error: &std::io::Error) -> HypervisorError {
     HypervisorError::Transient(format!(
         "cannot record the VM's process: {error}; make sure that the data directory is writable, then start the VM"
     ))
-}
-
-fn migration_unsupported() -> HypervisorError {
-    HypervisorError::Permanent("this hypervisor does not support live migration".to_owned())
 }
 
 /// Launches VMs and adopts running ones.
@@ -257,119 +215,4 @@ pub trait Hypervisor: Send + Sync + 'static {
         vms_dir: &std::path::Path,
         known: &[PathBuf],
     ) -> Result<Vec<(VmProcessId, PathBuf)>, HypervisorError>;
-}
-
-/// A VM's resource usage since it started. A field is None if the hypervisor cannot report it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct VmStats {
-    pub process: Option<ProcessStats>,
-    /// The sum over all disks.
-    pub disks: Option<DiskStats>,
-}
-
-/// Disk I/O counters.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiskStats {
-    pub reads: u64,
-    pub read_bytes: u64,
-    pub writes: u64,
-    pub written_bytes: u64,
-    /// Operations that failed in the guest, mostly because the host ran out of space.
-    pub errors: u64,
-}
-
-/// A running VM. Dropping it does not stop the VM.
-#[async_trait]
-pub trait Instance: Send + Sync + 'static {
-    /// Identifies the VM's process.
-    fn record(&self) -> VmProcessId;
-    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError>;
-    /// Stops the CPUs (idempotent).
-    async fn pause(&self) -> Result<(), HypervisorError>;
-    /// Resumes the CPUs (idempotent).
-    async fn resume(&self) -> Result<(), HypervisorError>;
-    /// Asks the guest to power off, through the guest agent or ACPI. Does not wait for the shutdown.
-    async fn power_down(&self) -> Result<(), HypervisorError>;
-    /// Kills the process (idempotent). Returns once the signal is sent; [`Instance::exited`] waits for the exit.
-    async fn kill(&self) -> Result<(), HypervisorError>;
-    /// Resolves with the reason when the VM has stopped: its process has exited (pidfd), or its guest has powered off
-    /// and the process is waiting to be discarded. May be awaited concurrently and repeatedly.
-    async fn exited(&self) -> VmExit;
-    /// Resolves with the reason if this handle stops working, because one of its tasks or connections has failed. The
-    /// VM is unaffected: drop the handle and adopt the VM again.
-    async fn failed(&self) -> String {
-        std::future::pending().await
-    }
-    /// Terminates the process that remains after the guest has powered off (idempotent). Returns when it has exited, or
-    /// after a timeout.
-    async fn discard(&self);
-    /// Resolves when the guest agent first responds in this generation.
-    async fn guest_ready(&self) -> Result<(), HypervisorError>;
-    /// Resolves with the reset count once it exceeds `seen`. Only resets of a guest whose agent had responded are
-    /// counted, since the VM was launched or adopted.
-    async fn guest_reset(&self, _seen: u32) -> u32 {
-        std::future::pending().await
-    }
-    /// Waits for the guest agent to respond, and returns the connection to it.
-    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
-    /// Grows the writable disk to this size. A disk that is already as large is left alone.
-    async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
-        Ok(())
-    }
-    /// None if its disk is simulated.
-    fn block(&self) -> Option<&dyn BlockControl> {
-        None
-    }
-    /// Sends the guest's memory and the active layer of its disk, at most at `bandwidth` bytes a second until the guest
-    /// stops. On success the target has loaded the guest, and here the guest stays stopped until
-    /// [`Instance::resume`]. Fails if the transfer stalls or does not converge, and may be cancelled at any point.
-    /// Either can leave the guest stopped too.
-    async fn send_migration(
-        &self,
-        _channels: MigrationChannels,
-        _bandwidth: Option<u64>,
-        _progress: ProgressCallback<'_>,
-    ) -> Result<(), HypervisorError> {
-        Err(migration_unsupported())
-    }
-    /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a
-    /// guest that was sent, and after an adoption. It never resumes a guest whose send completed.
-    async fn abort_migration(&self) -> Result<(), HypervisorError> {
-        Ok(())
-    }
-    /// Receives a guest into a process that was launched with `is_incoming`. On success the disk is complete and
-    /// durable, and the guest needs only [`Instance::resume`], also after an adoption.
-    async fn receive_migration(&self, _channels: MigrationChannels) -> Result<(), HypervisorError> {
-        Err(migration_unsupported())
-    }
-    /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).
-    async fn forward_ports(&self, _ports: &[blixard_engine_host::net::Port]) -> Result<(), HypervisorError> {
-        Ok(())
-    }
-    /// Connects or disconnects the network card of a guest that uses user-mode networking (idempotent).
-    async fn set_link(&self, _up: bool) -> Result<(), HypervisorError> {
-        Ok(())
-    }
-    /// The VM's resource usage.
-    async fn stats(&self) -> Result<VmStats, HypervisorError> {
-        Ok(VmStats::default())
-    }
-    /// The VM's process in /proc; None if it is simulated.
-    fn host_pid(&self) -> Option<u32> {
-        None
-    }
-    /// The sum of the counters of the VM's disks; None if the hypervisor has none.
-    async fn disk_stats(&self) -> Result<Option<DiskStats>, HypervisorError> {
-        Ok(None)
-    }
-    /// Attaches to the live serial console. Earlier output is not replayed.
-    async fn console(&self) -> Result<Console, HypervisorError>;
-}
-
-/// An open console. Both channels are bounded; a slow reader loses the oldest output.
-pub struct Console {
-    /// Output from the guest.
-    pub output: tokio::sync::broadcast::Receiver<bytes::Bytes>,
-    /// Input to the guest.
-    pub input: tokio::sync::mpsc::Sender<bytes::Bytes>,
 }

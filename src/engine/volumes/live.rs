@@ -10,6 +10,8 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy)]
 pub struct LiveDisk<'a> {
     pub instance: &'a dyn Instance,
+    /// The name of the disk in that VM.
+    pub device: &'a str,
 }
 
 impl<'a> LiveDisk<'a> {

@@ -108,6 +108,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("why", vm.placement_reason.as_deref())
         .optional_line("pid", vm.run.pid)
         .optional_line("ip", vm.ip)
+        .line("mac", vm.mac())
         .optional_line("started", vm.run.started.map(|at| rfc3339(at.millis())))
         .optional_line("guest", vm.is_active().then_some(guest))
         .optional_line("health", vm.health())
@@ -179,6 +180,7 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
         "why": vm.placement_reason.as_deref(),
         "pid": vm.run.pid,
         "ip": vm.ip,
+        "mac": vm.mac().to_string(),
         "started": vm.run.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.run.guest_ready,
         "cloud_init": vm.cloud_init_shown().map(|report| report.status.to_string()),

@@ -3,12 +3,13 @@
 use async_trait::async_trait;
 use blixard::engine::host::{Cgroups, DeadlineDir, HostClock, HostError, HostParts, Net, Network, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, Hypervisor, HypervisorError, Instance, LaunchSpec, Simulated, SpawnCallback, VcpuState,
-    VmExit, VmProcessId,
+    Capabilities, Console, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable, Power, Simulated,
+    SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::engine::state::VmId;
 use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::guest::client::GuestClient;
+use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -306,12 +307,12 @@ impl Hypervisor for FakeHost {
         spawned: SpawnCallback<'_>,
     ) -> Result<Arc<dyn Instance>, HypervisorError> {
         // Called as soon as the process exists.
-        let on_spawn = |record: &VmProcessId| {
+        let on_spawn = |record: VmProcessId| {
             self.record_launch(machine);
             match self.next_fault("record the process") {
-                Some(Fault::FalseSuccess) => Ok(()),
-                Some(Fault::FailBefore | Fault::Hang) => Err(std::io::Error::other("injected")),
-                Some(Fault::FailAfter) => spawned(record).and_then(|()| Err(std::io::Error::other("injected"))),
+                Some(Fault::FalseSuccess) => async { Ok(()) }.boxed(),
+                Some(Fault::FailBefore | Fault::Hang) => async { Err(std::io::Error::other("injected")) }.boxed(),
+                Some(Fault::FailAfter) => spawned(record).map(|_| Err(std::io::Error::other("injected"))).boxed(),
                 Some(Fault::Panic | Fault::LatePanic(_)) => panic!("injected into the record of the process"),
                 Some(Fault::Slow(_) | Fault::SlowReply(_)) | None => spawned(record),
             }
@@ -356,6 +357,10 @@ impl Instance for FaultyInstance {
     fn record(&self) -> VmProcessId {
         self.inner.record()
     }
+}
+
+#[async_trait]
+impl Power for FaultyInstance {
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
         self.host.call("running", transient_error, VcpuState::Running, self.inner.vcpu_state()).await
     }
@@ -380,6 +385,10 @@ impl Instance for FaultyInstance {
     async fn discard(&self) {
         self.inner.discard().await;
     }
+}
+
+#[async_trait]
+impl GuestLink for FaultyInstance {
     async fn guest_ready(&self) -> Result<(), HypervisorError> {
         self.host.call("guest ready", transient_error, (), self.inner.guest_ready()).await
     }
@@ -394,3 +403,6 @@ impl Instance for FaultyInstance {
         self.inner.console().await
     }
 }
+
+#[async_trait]
+impl Migratable for FaultyInstance {}

@@ -6,10 +6,11 @@ mod migration;
 use crate::support::images::images;
 use crate::support::wait::with_timeout;
 use blixard::engine::hypervisor::{
-    Boot, Hypervisor, HypervisorError, Instance, KernelBoot, LaunchSpec, Nic, Qemu, Simulated, VcpuState, VmExit,
-    VmProcessId,
+    Boot, Devices, FirstLayout, Hypervisor, HypervisorError, Instance, KernelBoot, LaunchSpec, Nic, Qcow2Chain, Qemu,
+    ROOT_DISK, Simulated, VcpuState, VmExit, VmProcessId,
 };
 use blixard::guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
+use futures::FutureExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -46,13 +47,17 @@ impl Fixture {
             cpus: 1,
             memory_bytes: 128 << 20,
             boot: Boot::Kernel(self.tiny()),
-            nic: Some(Nic {
-                tap: None,
-                mac: "52:54:00:00:00:07".into(),
-                addresses: vec![("10.42.0.7".parse().unwrap(), 16)],
-                gateways: vec!["10.42.0.1".parse().unwrap()],
-                ..Nic::default()
-            }),
+            devices: FirstLayout {
+                nic: Some(Nic {
+                    tap: None,
+                    mac: "52:54:00:00:00:07".into(),
+                    addresses: vec![("10.42.0.7".parse().unwrap(), 16)],
+                    gateways: vec!["10.42.0.1".parse().unwrap()],
+                    ..Nic::default()
+                }),
+                ..FirstLayout::default()
+            }
+            .into(),
             run_dir,
             run_as: rustix::process::geteuid().is_root().then_some((2_000_000_007, 2_000_000_007)),
             ..LaunchSpec::default()
@@ -64,9 +69,9 @@ impl Fixture {
         hypervisor: &dyn Hypervisor,
         machine: &LaunchSpec,
     ) -> Result<Arc<dyn Instance>, HypervisorError> {
-        let write = |record: &VmProcessId| {
-            *self.record.lock().unwrap() = Some(record.clone());
-            Ok(())
+        let write = |record| {
+            *self.record.lock().unwrap() = Some(record);
+            async { Ok(()) }.boxed()
         };
         hypervisor.launch(machine, &write).await
     }
@@ -84,6 +89,22 @@ impl Drop for Fixture {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     }
+}
+
+/// The machine's disk and NIC.
+fn parts(machine: &LaunchSpec) -> FirstLayout {
+    FirstLayout {
+        disk: machine.devices.disk(ROOT_DISK).cloned(),
+        nic: machine.devices.nic().cloned(),
+        ..FirstLayout::default()
+    }
+}
+
+/// The machine's disk and NIC, with this file as the active layer.
+fn with_disk(machine: &LaunchSpec, active: PathBuf) -> Devices {
+    let mut parts = parts(machine);
+    parts.disk.get_or_insert_default().active = active;
+    parts.into()
 }
 
 async fn check_lifecycle(hypervisor: &dyn Hypervisor) {

@@ -54,7 +54,10 @@ fn seed_has_the_launch_arguments_and_is_removed_on_stop() {
     let meta_data = seed_json(&node, "meta-data");
     assert_eq!((&meta_data["local-hostname"], &meta_data["public-keys"]), (&json!("web"), &json!(keys)));
     assert_eq!(seed_file(&node, "user-data").unwrap(), b"#cloud-config\npassword: hunter2\n");
-    assert_eq!(seed_json(&node, "network-config")["ethernets"]["eth0"]["match"]["macaddress"], "52:54:00:00:00:01");
+    assert_eq!(
+        seed_json(&node, "network-config")["ethernets"]["eth0"]["match"]["macaddress"],
+        node.value("vms/1/status", "mac").unwrap()
+    );
     let agent = std::fs::read(images().join(".blixard-guest.gz")).unwrap();
     assert!(seed_file(&node, "blixard-guest.gz").unwrap() == agent);
     let first_seed = seed_path(&node);

@@ -1,7 +1,6 @@
 //! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
 use super::overlay;
-use crate::vm::start::mac;
 use blixard_engine_host::net::{AllowedPort, Guest, HostNames, Pool, Port, Topology, Transport};
 use blixard_engine_state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
 use blixard_ipam::PoolServices;
@@ -103,7 +102,7 @@ impl DesiredNetwork {
         // Without a filter the checks need no rule, and changing them needs no pass.
         let checks = vm.spec.checks.iter().filter(|_| !vm.spec.allow.is_empty());
         let checked = checks.filter_map(|check| check.port()).collect();
-        Some(Guest { pool, mac: mac(vm.id.0), address, ports, allowed, checked })
+        Some(Guest { pool, mac: vm.mac().to_string(), address, ports, allowed, checked })
     }
 }
 

@@ -1,6 +1,5 @@
 //! Derives from the replicated state where the cluster's nodes and running VMs are, for overlay pools.
 
-use crate::vm::start::mac_bytes;
 use blixard_engine_host::net::{Endpoint, Overlay, Segment};
 use blixard_engine_state::{NodeId, ObjectKind, State, Vm};
 use blixard_ipam::{Attachment, Pool};
@@ -44,7 +43,7 @@ pub(super) fn update_vm(overlay: &mut Overlay, state: &State, id: u64, vm: Optio
 /// An active VM's pool and place.
 fn endpoint(state: &State, vm: &Vm) -> Option<(u64, Endpoint)> {
     let (node, address) = vm.node.zip(vm.ip).filter(|_| vm.is_active())?;
-    Some((state.ipam.pool(vm.spec.pool())?.id(), Endpoint { node: node.0, mac: mac_bytes(vm.id.0), address }))
+    Some((state.ipam.pool(vm.spec.pool())?.id(), Endpoint { node: node.0, mac: vm.mac().octets(), address }))
 }
 
 /// True if the two nodes are on different machines, as far as their addresses show.

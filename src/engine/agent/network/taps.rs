@@ -72,7 +72,7 @@ pub(crate) async fn tap_lost(shared: &AgentShared, vm: VmId) {
 /// None if the host cannot be examined now, for example for lack of descriptors.
 fn is_lost(shared: &AgentShared, vm: VmId) -> Option<bool> {
     // A process that was started under user-mode networking never had a tap.
-    match shared.records.read(vm.0).ok()?.and_then(|record| record.machine.nic?.tap) {
+    match shared.records.read(vm.0).ok()?.and_then(|record| record.machine.devices.tap().map(str::to_owned)) {
         Some(tap) => link_exists(&tap).ok().map(|exists| !exists),
         None => Some(false),
     }

@@ -3,6 +3,7 @@
 pub(super) mod actor;
 mod boot;
 mod decide;
+mod devices;
 mod directory;
 pub(super) mod migration;
 pub(super) mod reconciler;

@@ -1,20 +1,26 @@
 //! The VM start sequence: acquires resources in order, each with its undo.
 
-use super::boot::{self, BootSource};
+use super::boot;
+use super::devices::{self, Backend, DevicePlan};
 use super::directory::claim_vm_dir;
-use super::record::VmRecord;
+use super::record::{VmRecord, VmRecords};
 use super::resources::{Resource, StartGuard};
-use super::seed::Seed;
 use super::teardown::{SearchScope, kill_processes, remove_record};
 use crate::{AgentShared, network};
-use blixard_engine_host::{HostError, Network};
-use blixard_engine_hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
+use blixard_engine_host::HostError;
+use blixard_engine_hypervisor::{
+    Boot, Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, VmProcessId,
+};
 use blixard_engine_state::{State, Vm};
-use blixard_ipam::Attachment;
+use blixard_ipam::Pool;
+use blixard_util::blocking;
+use futures::FutureExt;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 /// The overall timeout for a start. It is longer than the sum of the relevant steps' own timeouts.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -29,11 +35,29 @@ fn host_failed(resource: impl std::fmt::Display) -> impl FnOnce(HostError) -> Hy
 
 /// The inputs of a start, taken from the replicated state.
 pub(crate) struct StartPlan {
-    /// The VM's configuration, except for the parts that come from its image.
+    /// The VM's configuration, except for its boot files and devices.
     pub(super) machine: LaunchSpec,
-    pub(super) seed: Option<Seed>,
+    pub(super) devices: Vec<DevicePlan>,
     vm: Vm,
-    network: Option<Network>,
+}
+
+/// Runs the file operations of a start off the runtime's threads. They keep their order even if one is cancelled, so
+/// that none overtakes the cleanup.
+#[derive(Clone)]
+struct StartFiles(Arc<Mutex<VmRecords>>);
+
+impl StartFiles {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&VmRecords) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let records = self.0.clone().lock_owned().await;
+        blocking::run(move || work(&records)).await.map_err(io::Error::other)?
+    }
+
+    async fn write_record(self, machine: LaunchSpec, process: Option<VmProcessId>) -> io::Result<()> {
+        self.run(move |records| records.write(&VmRecord { machine, process, exit: None })).await
+    }
 }
 
 /// Starts the planned generation. Returns `None` if `cancelled` resolves first. On failure or cancellation, every
@@ -44,8 +68,9 @@ pub(crate) async fn start(
     cancelled: impl Future<Output = ()>,
 ) -> Result<Option<(LaunchSpec, Arc<dyn Instance>)>, HypervisorError> {
     let vm = plan.machine.vm;
+    let files = StartFiles(Arc::new(Mutex::new(shared.records.clone())));
     // A record exists if a failed start could not determine which processes it left.
-    let scope = if shared.records.read(vm).is_ok_and(|record| record.is_none()) {
+    let scope = if files.run(move |records| records.read(vm)).await.is_ok_and(|record| record.is_none()) {
         SearchScope::Known
     } else {
         SearchScope::Everywhere
@@ -53,7 +78,7 @@ pub(crate) async fn start(
     kill_processes(shared, vm, None, scope).await.map_err(HypervisorError::Transient)?;
     let mut guard = StartGuard::new(&shared.host, &shared.leftovers);
     let acquired = tokio::select! {
-        acquired = tokio::time::timeout(START_TIMEOUT, acquire(shared, plan, &mut guard)) => acquired.map(Some),
+        acquired = tokio::time::timeout(START_TIMEOUT, acquire(shared, &files, plan, &mut guard)) => acquired.map(Some),
         () = cancelled => Ok(None),
     };
     let error = match acquired {
@@ -70,7 +95,7 @@ pub(crate) async fn start(
     };
     // Kill the process first, because it uses the other resources. An interrupted launch may have spawned one that is
     // not recorded.
-    let process = shared.records.read(vm).ok().flatten().and_then(|record| record.process);
+    let process = files.run(move |records| records.read(vm)).await.ok().flatten().and_then(|record| record.process);
     let killed = kill_processes(shared, vm, process.as_ref(), SearchScope::Everywhere).await;
     guard.undo().await;
     if let Err(reason) = &killed {
@@ -85,22 +110,26 @@ pub(crate) async fn start(
 
 async fn acquire(
     shared: &AgentShared,
+    files: &StartFiles,
     plan: StartPlan,
     guard: &mut StartGuard<'_>,
 ) -> Result<(LaunchSpec, Arc<dyn Instance>), HypervisorError> {
-    let StartPlan { mut machine, seed, vm, network } = plan;
-    machine.boot = BootSource::of(&vm).resolve(shared, &vm).await?;
-    create_run_dir(shared, &machine, guard).await?;
+    let StartPlan { mut machine, devices, vm } = plan;
+    machine.boot = boot::resolve(&shared.images, &shared.volumes, &vm).await?;
+    create_run_dir(shared, files, &machine, guard).await?;
     // From here on, a later run of the daemon can find anything that this start leaves behind.
-    write_record(shared, &machine, None).map_err(io_failed("the record"))?;
+    files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
-    create_tap(shared, network.as_ref(), &mut machine, guard).await?;
-    boot::attach_volume(&shared.volumes, &vm, shared.hypervisor.machine_type(), &mut machine).await?;
-    if let Some(seed) = seed {
-        let path = seed.write(&machine, &shared.guest_agent).await.map_err(io_failed("its cloud-init seed"))?;
-        machine.seed = Some(path);
+    for DevicePlan { name, address, backend } in devices {
+        let kind = prepare_device(shared, &vm, &machine, backend, guard).await?;
+        machine.devices.list.push(Device { name, address, kind });
     }
-    let spawned = |record: &VmProcessId| write_record(shared, &machine, Some(record));
+    if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
+        machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
+    }
+    // If the daemon dies right after the spawn, the process is adopted with this record.
+    files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
+    let spawned = |process| files.clone().write_record(machine.clone(), Some(process)).boxed();
     let instance = shared.hypervisor.launch(&machine, &spawned).await?;
     Ok((machine, instance))
 }
@@ -112,23 +141,8 @@ pub(super) fn plan(
     vm: &Vm,
     lease_epoch: u64,
 ) -> Result<StartPlan, HypervisorError> {
-    let pool = state.ipam.pool(vm.spec.pool());
-    let nic = vm.ip.zip(pool).map(|(address, pool)| Nic {
-        tap: None,
-        mac: mac(vm.id.0),
-        addresses: vec![(address, pool.network().prefix())],
-        gateways: pool.gateway().into_iter().collect(),
-        ..network::link_settings(shared, state, pool)
-    });
-    let network = pool.map(|pool| Network {
-        pool: pool.id(),
-        gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
-        // The neighbour entry of a guest that is still on another node must keep leading there.
-        guest: vm.ip.filter(|_| vm.operations.migration().is_none()),
-        mtu: pool.mtu(),
-        is_overlay: pool.attachment() == Attachment::Overlay,
-        host_bridge: pool.settings().bridge().map(str::to_owned),
-    });
+    let link_settings = |pool: &Pool| network::link_settings(shared, state, pool);
+    let devices = devices::plan(state, vm, &shared.options, link_settings)?;
     let fence = vm.run.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
     let machine = LaunchSpec {
         vm: vm.id.0,
@@ -141,50 +155,37 @@ pub(super) fn plan(
         cpu: shared.hypervisor.cpu(vm.spec.cpu_model.as_deref()),
         is_incoming: false,
         migration_epoch: vm.run.migration_epoch,
-        cdrom: boot::cdrom_path(shared, state, vm)?,
-        seed: None,
-        disk: None,
-        layers: Vec::new(),
-        nic,
+        devices: Devices { layout: vm.devices().layout, list: Vec::new() },
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
         run_as: shared.host.guest_ids(vm.id.0),
         cgroups: Vec::new(),
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
-    Ok(StartPlan { machine, vm: vm.clone(), network, seed: Seed::of(state, vm) })
-}
-
-/// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.
-pub(crate) fn mac(vm: u64) -> String {
-    mac_bytes(vm).map(|byte| format!("{byte:02x}")).join(":")
-}
-
-pub(crate) fn mac_bytes(vm: u64) -> [u8; 6] {
-    let [.., a, b, c] = vm.to_be_bytes();
-    [0x52, 0x54, 0, a, b, c]
+    Ok(StartPlan { machine, vm: vm.clone(), devices })
 }
 
 async fn create_run_dir(
     shared: &AgentShared,
+    files: &StartFiles,
     machine: &LaunchSpec,
     guard: &mut StartGuard<'_>,
 ) -> Result<(), HypervisorError> {
-    let failed = |path: &std::path::Path| io_failed(path.display().to_string());
+    let failed = |path: &Path| io_failed(path.display().to_string());
     claim_vm_dir(&shared.records, &shared.leftovers, machine.vm)
         .await
         .map_err(failed(&shared.records.vm_dir(machine.vm)))?;
-    // Keep only the previous generation's directory: its console log may explain the restart.
-    let (same, earlier): (Vec<_>, Vec<_>) =
-        shared.records.run_dirs(machine.vm).into_iter().partition(|dir| *dir == machine.run_dir);
-    for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
-        std::fs::remove_dir_all(dir).map_err(failed(dir))?;
-    }
     guard.track(Resource::Directory(machine.run_dir.clone())).await;
-    std::fs::DirBuilder::new().mode(0o700).create(&machine.run_dir).map_err(failed(&machine.run_dir))
-}
-
-fn write_record(shared: &AgentShared, machine: &LaunchSpec, process: Option<&VmProcessId>) -> io::Result<()> {
-    shared.records.write(&VmRecord { machine: machine.clone(), process: process.cloned(), exit: None })
+    let vm = machine.vm;
+    let run_dir = machine.run_dir.clone();
+    let create = move |records: &VmRecords| {
+        // Keep only the previous generation's directory: its console log may explain the restart.
+        let (same, earlier): (Vec<_>, Vec<_>) = records.run_dirs(vm).into_iter().partition(|dir| *dir == run_dir);
+        for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
+            std::fs::remove_dir_all(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
+        }
+        std::fs::DirBuilder::new().mode(0o700).create(run_dir)
+    };
+    files.run(create).await.map_err(failed(&machine.run_dir))
 }
 
 async fn create_cgroups(
@@ -196,23 +197,26 @@ async fn create_cgroups(
     shared.host.cgroups.create(machine.vm, machine.cpus, machine.memory_bytes).map_err(host_failed("its cgroup"))
 }
 
-async fn create_tap(
+async fn prepare_device(
     shared: &AgentShared,
-    network: Option<&Network>,
-    machine: &mut LaunchSpec,
+    vm: &Vm,
+    machine: &LaunchSpec,
+    backend: Backend,
     guard: &mut StartGuard<'_>,
-) -> Result<(), HypervisorError> {
-    let (Some(network), Some(nic)) = (network, &mut machine.nic) else { return Ok(()) };
-    guard.track(Resource::Tap(machine.vm)).await;
-    let owner = machine.run_as.map(|(uid, _)| uid);
-    nic.tap = shared.host.net.create_tap(machine.vm, network, owner).await.map_err(host_failed("its tap"))?;
-    network::prepare(shared, machine.vm).await
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn mac_is_stable() {
-        assert_eq!(super::mac(0x01_02_03), "52:54:00:01:02:03");
+) -> Result<DeviceKind, HypervisorError> {
+    match backend {
+        Backend::Volume => shared.volumes.activate(vm, machine.is_incoming).await.map(DeviceKind::Disk),
+        Backend::Tap(mut nic, network) => {
+            guard.track(Resource::Tap(machine.vm)).await;
+            let owner = machine.run_as.map(|(uid, _)| uid);
+            nic.tap = shared.host.net.create_tap(machine.vm, &network, owner).await.map_err(host_failed("its tap"))?;
+            network::prepare(shared, machine.vm).await.map(|()| DeviceKind::Nic(nic))
+        }
+        Backend::Seed(seed) => seed
+            .write(machine, &shared.guest_agent)
+            .await
+            .map(DeviceKind::Seed)
+            .map_err(io_failed("its cloud-init seed")),
+        Backend::Iso(path) => Ok(DeviceKind::Cdrom(path)),
     }
 }

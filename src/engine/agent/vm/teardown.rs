@@ -107,7 +107,7 @@ pub(crate) async fn release(shared: &AgentShared, vm: u64) -> bool {
 /// Like [`release`], but keeps the record.
 pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
     seed::remove(&shared.records, vm);
-    shared.records.run_dirs(vm).iter().for_each(|run_dir| disk_links::remove_except(run_dir, &[]));
+    shared.records.run_dirs(vm).iter().for_each(|run_dir| disk_links::remove(run_dir, |_| true));
     let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
     let tap = shared.leftovers.release(&Resource::Tap(vm), &shared.host).await;
     cgroup && tap

@@ -1,16 +1,13 @@
 //! Builds QEMU's command line, with a minimal set of devices and privileges.
 
-use super::drives::{self, INITRD_FD, KERNEL_FD};
-use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
-use crate::{Boot, CpuSpec, LaunchSpec, Nic};
+use super::devices::{self, INITRD_FD, KERNEL_FD, flash, nic};
+use super::{Accelerator, JobVmSpec, files};
+use crate::{Boot, CpuSpec, LaunchSpec};
 use blixard_engine_host::process::command_line::VM_NAME_PREFIX;
 use blixard_guest::CHANNEL_NAME_PREFIX;
-use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Descriptors of the two listening sockets that QEMU inherits. The `drives` module defines the others.
-pub(super) const MONITOR_FD: u32 = 0;
-pub(super) const CHANNEL_FD: u32 = 5;
+/// The monitor's listening socket, which QEMU inherits. The `devices` module defines the other descriptors.
+const MONITOR_FD: u32 = 0;
 
 /// The alias of the newest machine type. A VM is pinned to the versioned type behind it.
 pub(super) const MACHINE_ALIAS: &str = "q35";
@@ -31,7 +28,7 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
     if spec.is_incoming {
         args.flag("-S").add("-incoming", "defer");
     }
-    args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(spec));
+    args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &devices::machine_properties(spec));
     // QEMU stays alive after a power-off or panic, so that the daemon can query the reason later. A reset reboots.
     args.add("-action", "reboot=reset,shutdown=pause,panic=pause");
     args.boot(spec, accelerator);
@@ -39,30 +36,7 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
     args.add("-qmp", "chardev:monitor");
     args.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
     args.add("-serial", "chardev:console");
-    args.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
-    // Port 0 is reserved for a console.
-    args.add("-device", format!("virtio-serial-pci,max_ports={}", 2 + EXEC_SLOTS));
-    args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
-    for number in 1..=EXEC_SLOTS {
-        let socket = format!("path={}{number}", files::EXEC_SOCKET);
-        args.add("-chardev", format!("socket,id=visit{number},{socket},server=on,wait=off"));
-        args.add("-device", format!("virtserialport,chardev=visit{number},name={CHANNEL_NAME_PREFIX}{number}"));
-    }
-    args.extend(drives::disk(spec));
-    if let Some(nic) = &spec.nic {
-        match &nic.tap {
-            Some(tap) => args.add("-netdev", super::network::tap(tap, accelerator)),
-            None => args.add("-netdev", user_network(nic)),
-        };
-        let mtu = nic.mtu.map(|mtu| format!(",host_mtu={mtu}")).unwrap_or_default();
-        // No option ROM: network boot is not used.
-        args.add("-device", format!("virtio-net-pci,netdev=net,mac={}{mtu},romfile=", nic.mac));
-    }
-    // The guest kernel reports panics through this device.
-    args.add("-device", "pvpanic-pci");
-    // Guests name devices by PCI slot, so a new device goes after the existing ones.
-    args.add("-device", "virtio-rng-pci");
-    args.extend(drives::seed(spec)).extend(drives::cdroms(spec));
+    args.extend(devices::arguments(spec, accelerator));
     args.0
 }
 
@@ -100,52 +74,6 @@ pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> 
     }
     args.add("-append", kernel_args);
     args.0
-}
-
-/// Configures user-mode networking with the guest's own subnet, so that its address and gateway are the same as on a
-/// bridge. If the subnet is too small for the four addresses that QEMU needs, QEMU's default subnet is used and the
-/// guest has no connectivity.
-fn user_network(nic: &Nic) -> String {
-    let networks = user_networks(nic).into_iter().map(|(guest, host, dns)| {
-        let (net, prefix) = (guest.network(), guest.prefix());
-        match guest {
-            IpNetwork::V4(_) => format!(",net={net}/{prefix},host={host},dhcpstart={},dns={dns}", guest.ip()),
-            IpNetwork::V6(_) => format!(",ipv6-prefix={net},ipv6-prefixlen={prefix},ipv6-host={host},ipv6-dns={dns}"),
-        }
-    });
-    std::iter::once("user,id=net".to_owned()).chain(networks).collect()
-}
-
-/// The guest, gateway and DNS server addresses of each subnet that is large enough.
-fn user_networks(nic: &Nic) -> Vec<(IpNetwork, IpAddr, IpAddr)> {
-    let gateway_of = |network: IpNetwork| nic.gateways.iter().find(|g| network.contains(**g)).copied();
-    let network = |(address, prefix): &(IpAddr, u8)| {
-        let guest = IpNetwork::new(*address, *prefix).ok()?;
-        match (guest, gateway_of(guest)?) {
-            (IpNetwork::V4(v4), host @ IpAddr::V4(gateway)) if *prefix <= 29 => {
-                Some((guest, host, spare_v4(v4, gateway).into()))
-            }
-            (IpNetwork::V6(v6), host @ IpAddr::V6(gateway)) if *prefix <= 125 => {
-                Some((guest, host, spare_v6(v6, gateway).into()))
-            }
-            _ => None,
-        }
-    };
-    nic.addresses.iter().filter_map(network).collect()
-}
-
-/// An address for QEMU's DNS server: the last one in the subnet that neither the guest nor the gateway has.
-fn spare_v4(guest_network: Ipv4Network, gateway: Ipv4Addr) -> Ipv4Addr {
-    let last = u32::from(guest_network.broadcast());
-    let free = |a: &Ipv4Addr| *a != guest_network.ip() && *a != gateway;
-    (1..=3).map(|back| Ipv4Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
-}
-
-/// The IPv6 version of [`spare_v4`].
-fn spare_v6(guest_network: Ipv6Network, gateway: Ipv6Addr) -> Ipv6Addr {
-    let last = u128::from(guest_network.broadcast());
-    let free = |a: &Ipv6Addr| *a != guest_network.ip() && *a != gateway;
-    (1..=3).map(|back| Ipv6Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
 }
 
 struct ArgList(Vec<String>);
@@ -198,7 +126,7 @@ impl ArgList {
                 // Without this hint cloud-init probes the metadata addresses of public clouds.
                 // Without dsmode, bootcmd would run before the network is up. The seed cannot override this.
                 self.add("-smbios", "type=1,serial=ds=nocloud;dsmode=net");
-                self.add("-boot", "strict=on").extend(drives::flash(spec))
+                self.add("-boot", "strict=on").extend(flash::arguments(spec))
             }
         }
     }
@@ -216,15 +144,7 @@ fn escape(value: &str) -> String {
 
 fn kernel_arguments(spec: &LaunchSpec, cmdline: &str, accelerator: Accelerator) -> String {
     let mut kernel_args = vec!["console=ttyS0".to_owned(), tuned_cmdline(cmdline, accelerator)];
-    if let Some(nic) = &spec.nic {
-        kernel_args.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
-        kernel_args.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
-        kernel_args.extend(nic.mtu.map(|mtu| format!("blixard.mtu={mtu}")));
-        kernel_args.extend(nic.dns.iter().map(|server| format!("blixard.dns={server}")));
-        kernel_args.extend(nic.search.iter().map(|domain| format!("blixard.search={domain}")));
-        let servers = if nic.tap.is_none() { user_networks(nic) } else { Vec::new() };
-        kernel_args.extend(servers.iter().map(|(_, _, dns)| format!("blixard.dns={dns}")));
-    }
+    kernel_args.extend(spec.devices.nic().into_iter().flat_map(nic::kernel_arguments));
     kernel_args.join(" ")
 }
 
@@ -254,25 +174,37 @@ fn steady_tsc_khz() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
 
+    /// Running guests migrate into this hardware, and installed ones name their devices by it. Never change the file:
+    /// a change that a guest can see takes a new layout number.
     #[test]
-    fn the_user_network_uses_the_guest_subnet() {
-        let nic = |addresses: &[(&str, u8)], gateways: &[&str]| Nic {
-            tap: None,
-            mac: "52:54:00:00:00:01".into(),
-            addresses: addresses.iter().map(|(a, prefix)| (a.parse().unwrap(), *prefix)).collect(),
-            gateways: gateways.iter().map(|g| g.parse().unwrap()).collect(),
-            ..Nic::default()
-        };
-        let v4 = "user,id=net,net=10.42.0.0/16,host=10.42.0.1,dhcpstart=10.42.0.7,dns=10.42.255.254";
-        assert_eq!(user_network(&nic(&[("10.42.0.7", 16)], &["10.42.0.1"])), v4);
-        let crowded = "user,id=net,net=10.0.0.0/29,host=10.0.0.6,dhcpstart=10.0.0.5,dns=10.0.0.4";
-        assert_eq!(user_network(&nic(&[("10.0.0.5", 29)], &["10.0.0.6"])), crowded);
-        let v6 = "user,id=net,ipv6-prefix=fd00:1::,ipv6-prefixlen=64,ipv6-host=fd00:1::1,\
-                  ipv6-dns=fd00:1::ffff:ffff:ffff:fffe";
-        assert_eq!(user_network(&nic(&[("fd00:1::2", 64)], &["fd00:1::1"])), v6);
-        assert_eq!(user_network(&nic(&[("10.0.0.1", 31)], &["10.0.0.0"])), "user,id=net");
-        assert_eq!(user_network(&nic(&[("10.0.0.5", 24)], &[])), "user,id=net");
+    fn layout_0_is_frozen() {
+        let firmware =
+            |vars: Option<&str>| Boot::Firmware { firmware: FirmwareBoot { uefi_vars: vars.map(Into::into) } };
+        let cases = [
+            ("kernel", Boot::default(), false, 0),
+            ("kernel, disk, CD-ROM", Boot::default(), true, 1),
+            ("BIOS", firmware(None), true, 0),
+            ("UEFI, two CD-ROMs", firmware(Some("vars")), true, 2),
+        ];
+        let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
+        let mut text = String::new();
+        for (title, boot, has_disk, cdroms) in cases {
+            let parts = FirstLayout {
+                disk: has_disk.then(Qcow2Chain::default),
+                nic: Some(Nic { mac: "MAC".into(), mtu: has_disk.then_some(1450), ..Nic::default() }),
+                seed: boot.firmware().map(|_| "seed".into()),
+                cdroms: vec!["iso".into(); cdroms],
+            };
+            let spec = LaunchSpec { boot, cpus: 1, devices: parts.into(), ..LaunchSpec::default() };
+            text += &format!("# {title}\n");
+            for pair in arguments(&spec, Accelerator::Kvm).windows(2).filter(|pair| visible.contains(&&*pair[0])) {
+                let properties: Vec<_> = pair[1].split(',').filter(|property| !property.contains("error=")).collect();
+                text += &format!("{} {}\n", pair[0], properties.join(","));
+            }
+        }
+        assert!(text == include_str!("devices/layout-0.txt"), "{text}");
     }
 
     #[test]
@@ -283,14 +215,18 @@ mod tests {
             uuid: "00000000-0000-0000-0000-000000000001".into(),
             cpus: 1,
             memory_bytes: 128 << 20,
-            disk: Some("/a,b/di,sk".into()),
-            nic: Some(Nic {
-                tap: None,
-                mac: "52:54:00:00:00:01".into(),
-                addresses: vec![("10.42.0.2".parse().unwrap(), 16)],
-                gateways: vec!["10.42.0.1".parse().unwrap()],
-                ..Nic::default()
-            }),
+            devices: FirstLayout {
+                disk: Some(Qcow2Chain { active: "/a,b/di,sk".into(), ..Qcow2Chain::default() }),
+                nic: Some(Nic {
+                    tap: None,
+                    mac: "52:54:00:00:00:01".into(),
+                    addresses: vec![("10.42.0.2".parse().unwrap(), 16)],
+                    gateways: vec!["10.42.0.1".parse().unwrap()],
+                    ..Nic::default()
+                }),
+                ..FirstLayout::default()
+            }
+            .into(),
             run_dir: "/a,b/1".into(),
             run_as: None,
             cgroups: Vec::new(),

@@ -1,9 +1,8 @@
 //! Detection of an unbootable disk. Firmware reports it only on the serial console, and then waits for ever.
 
 use super::files;
-use super::qmp::{Monitor, QmpEvent};
+use super::qmp::{self, Monitor, QmpEvent, RunState};
 use bytes::Bytes;
-use serde_json::Value;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -129,17 +128,14 @@ async fn is_stuck(monitor: &Monitor) -> bool {
     let mut checks = 0;
     while checks < STUCK_CHECKS {
         tokio::time::sleep(STUCK_CHECK_INTERVAL).await;
-        let (Ok(drives), Ok(status)) =
-            (monitor.execute("query-blockstats").await, monitor.execute("query-status").await)
+        let (Ok(drives), Ok(status)) = (monitor.execute(qmp::QueryBlockstats {}).await, monitor.run_state().await)
         else {
             return false;
         };
-        let has_read_more =
-            |drive: &Value| drive.pointer("/stats/rd_bytes").and_then(Value::as_u64) > Some(SECTOR_BYTES);
-        if drives.as_array().is_none_or(|drives| drives.iter().any(has_read_more)) {
+        if drives.iter().any(|drive| drive.stats.rd_bytes > SECTOR_BYTES) {
             return false;
         }
-        checks += u32::from(status.get("running") == Some(&Value::Bool(true)));
+        checks += u32::from(status == RunState::Running);
     }
     true
 }

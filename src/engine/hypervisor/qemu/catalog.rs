@@ -2,9 +2,9 @@
 
 use super::Accelerator;
 use super::arguments::{DEFAULT_CPU_PREFIX, MACHINE_ALIAS};
-use super::qmp::{entries, text};
+use super::qmp::{self, CpuDefinition, CpuExpansion, reply_to, request};
 use crate::{CpuSpec, HypervisorError};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The lists go into the replicated state, which bounds them.
@@ -28,24 +28,20 @@ impl Catalog {
     /// The QMP commands whose output [`Catalog::parse`] reads.
     pub(super) fn queries() -> [Value; 3] {
         // With KVM, `max` has the features of `host`.
-        let default_cpu = json!({"type": "static", "model": {"name": "max"}});
-        [
-            json!({"execute": "query-machines", "id": "machines"}),
-            json!({"execute": "query-cpu-definitions", "id": "models"}),
-            json!({"execute": "query-cpu-model-expansion", "arguments": default_cpu, "id": "default"}),
-        ]
+        let default_cpu = qmp::QueryCpuModelExpansion { r#type: "static", model: qmp::CpuModel { name: "max" } };
+        [request(qmp::QueryMachines {}), request(qmp::QueryCpuDefinitions {}), request(default_cpu)]
     }
 
     pub(super) fn parse(output: &str, accelerator: Accelerator) -> Option<Catalog> {
         let messages: Vec<Value> = output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        let response = |id: &str| messages.iter().find(|message| text(message, "id") == id)?.get("return");
-        let machines = response("machines")?;
-        let newest = entries(machines).find(|machine| text(machine, "alias") == MACHINE_ALIAS)?;
-        let machine_types = entries(machines).filter(|machine| text(machine, "name").contains(MACHINE_ALIAS));
-        let default_cpu_model = default_cpu_name(response("default")?, accelerator)?;
-        let named_models = names(entries(response("models")?).filter(|model| is_usable(model)));
+        let machines = reply_to::<qmp::QueryMachines>(&messages)?;
+        let newest = machines.iter().find(|machine| machine.alias.as_deref() == Some(MACHINE_ALIAS))?;
+        let machine_types = machines.iter().map(|machine| &*machine.name).filter(|name| name.contains(MACHINE_ALIAS));
+        let default_cpu_model = default_cpu_name(&reply_to::<qmp::QueryCpuModelExpansion<'_>>(&messages)?, accelerator);
+        let models = reply_to::<qmp::QueryCpuDefinitions>(&messages)?;
+        let named_models = names(models.iter().filter(|model| is_usable(model)).map(|model| &*model.name));
         Some(Catalog {
-            newest_machine_type: text(newest, "name").to_owned(),
+            newest_machine_type: newest.name.clone(),
             machine_types: names(machine_types).take(NAMES_MAX).collect(),
             cpu_models: [default_cpu_model.clone()].into_iter().chain(named_models).take(NAMES_MAX).collect(),
             default_cpu_model,
@@ -69,16 +65,16 @@ pub(super) fn check_cpu(
 }
 
 /// Sorted, because QEMU's order is arbitrary.
-fn names<'v>(objects: impl Iterator<Item = &'v Value>) -> impl Iterator<Item = String> {
-    let names: BTreeSet<&str> = objects.map(|object| text(object, "name")).collect();
+fn names<'v>(names: impl Iterator<Item = &'v str>) -> impl Iterator<Item = String> {
+    let names: BTreeSet<&str> = names.collect();
     names.into_iter().filter(|name| name.len() <= NAME_BYTES_MAX).map(str::to_owned)
 }
 
-fn is_usable(model: &Value) -> bool {
-    let lacks_nothing = |missing| entries(missing).filter_map(Value::as_str).all(is_nested_virtualisation);
-    model.get("migration-safe") == Some(&Value::Bool(true))
-        && model.get("unavailable-features").is_some_and(lacks_nothing)
-        && !MODELS_32_BIT.iter().any(|prefix| text(model, "name").starts_with(prefix))
+fn is_usable(model: &CpuDefinition) -> bool {
+    let lacks_nothing = |missing: &[String]| missing.iter().all(|feature| is_nested_virtualisation(feature));
+    model.migration_safe == Some(true)
+        && model.unavailable_features.as_deref().is_some_and(lacks_nothing)
+        && !MODELS_32_BIT.iter().any(|prefix| model.name.starts_with(prefix))
 }
 
 /// No guest gets these features, so hosts may differ in them.
@@ -86,12 +82,12 @@ fn is_nested_virtualisation(feature: &str) -> bool {
     feature.starts_with("vmx") || feature.starts_with("svm") || ["npt", "nrip-save"].contains(&feature)
 }
 
-fn default_cpu_name(expansion: &Value, accelerator: Accelerator) -> Option<String> {
+fn default_cpu_name(expansion: &CpuExpansion, accelerator: Accelerator) -> String {
     // Disabled features are left out, so that a QEMU that merely knows more of them yields the same name.
     let matters = |(name, value): &(&String, &Value)| {
         **value != Value::Bool(false) && *name != "model-id" && !is_nested_virtualisation(name)
     };
-    let properties = expansion.pointer("/model/props")?.as_object()?.iter().filter(matters);
+    let properties = expansion.model.props.iter().filter(matters);
     let mut lines: BTreeSet<String> = properties.map(|(name, value)| format!("{name}={value}\n")).collect();
     if accelerator == Accelerator::Kvm {
         // The guest sees the host's physical address width, which the expansion omits.
@@ -99,16 +95,19 @@ fn default_cpu_name(expansion: &Value, accelerator: Accelerator) -> Option<Strin
         lines.extend(info.lines().find(|line| line.starts_with("address sizes")).map(str::to_owned));
     }
     let hash = xxhash_rust::xxh3::xxh3_64(String::from_iter(lines).as_bytes());
-    Some(format!("{DEFAULT_CPU_PREFIX}{hash:016x}"))
+    format!("{DEFAULT_CPU_PREFIX}{hash:016x}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn only_features_that_a_guest_gets_change_the_default_name() {
-        let name = |props: Value| default_cpu_name(&json!({"model": {"props": props}}), Accelerator::Tcg).unwrap();
+        let name = |props: Value| {
+            default_cpu_name(&serde_json::from_value(json!({"model": {"props": props}})).unwrap(), Accelerator::Tcg)
+        };
         let plain = name(json!({"avx": true}));
         assert_eq!(plain, name(json!({"avx": true, "avx2": false, "vmx-ept": true, "model-id": "a faster one"})));
         assert_ne!(plain, name(json!({"avx": true, "avx2": true})));

@@ -7,7 +7,8 @@
 //! directory has symbolic links to those. They are named by inode, so both processes of a migration use the same ones,
 //! and a node that the VM has left has none to remove.
 
-use super::drives::{DISK_NODE, LINK_SUFFIX, disk_nodes, from_run_dir};
+use super::devices::disk::{LINK_SUFFIX, layers};
+use super::files::from_run_dir;
 use crate::LaunchSpec;
 use blixard_engine_host::files::{ignore_missing, remove_if_exists};
 use std::io;
@@ -24,7 +25,10 @@ fn name(node: &str) -> String {
 
 /// Links the layers for a launch.
 pub(super) fn create_all(spec: &LaunchSpec) -> io::Result<()> {
-    disk_nodes(spec).into_iter().try_for_each(|(node, file)| create(&spec.run_dir, &node, file))
+    spec.devices
+        .disks()
+        .flat_map(|(device, chain)| layers(device, chain))
+        .try_for_each(|(node, file)| create(&spec.run_dir, &node, file))
 }
 
 /// A disk that an operator has put on another file system gets a symbolic link, which is not [stable](is_stable).
@@ -68,13 +72,12 @@ fn is_regular(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
-/// Removes the links of all nodes but these. A link would keep the space of a deleted layer.
-pub fn remove_except(run_dir: &Path, kept: &[String]) {
+/// Removes the links of the nodes that `is_unused` selects. A link would keep the space of a deleted layer.
+pub fn remove(run_dir: &Path, is_unused: impl Fn(&str) -> bool) {
     for entry in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX)).unwrap_or_default();
-        if node.starts_with(DISK_NODE)
-            && kept.iter().all(|kept| kept != node)
+        let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX));
+        if node.is_some_and(&is_unused)
             && let Err(error) = remove_if_exists(&entry.path())
         {
             blixard_util::warn!(link = %entry.path().display(), %error, "cannot remove a link to a disk layer");

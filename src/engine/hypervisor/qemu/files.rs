@@ -54,3 +54,9 @@ pub(super) const EXEC_SOCKET: &str = "visit";
 /// The NBD server of an incoming migration. The name exists only until the daemon has connected.
 pub(super) const NBD: &str = "nbd";
 pub(super) const STDERR: &str = "errors";
+
+/// A VM's writable files are beside its run directories. A path through `..` needs no rights on the directories above.
+pub(super) fn from_run_dir(file: &Path, run_dir: &Path) -> String {
+    let beside = run_dir.parent().and_then(|vm_dir| file.strip_prefix(vm_dir).ok());
+    beside.map_or_else(|| file.to_owned(), |file| Path::new("..").join(file)).display().to_string()
+}

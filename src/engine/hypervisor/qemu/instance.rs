@@ -4,14 +4,14 @@ use super::boot_failure::BootWatch;
 use super::console::SerialConsole;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
-use super::migration::{self, INCOMING_STATE};
-use super::qmp::{Monitor, QmpEvent};
+use super::migration;
+use super::qmp::{self, Monitor, QmpEvent, RunState};
 use super::stderr;
 use super::{disk_chain, disk_merge};
 use crate::migration::incomplete_error;
 use crate::{
-    BlockControl, Console, DiskStats, HypervisorError, Instance, LayerMerge, MigrationChannels, ProgressCallback,
-    VcpuState, VmExit, VmProcessId, VmStats,
+    BlockControl, Console, Devices, DiskStats, GuestLink, HypervisorError, Instance, LayerMerge, Migratable,
+    MigrationChannels, Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
@@ -41,8 +41,7 @@ pub(super) struct InstanceParts {
     pub(super) has_firmware: bool,
     /// True if the process was launched as the target of a migration.
     pub(super) is_incoming: bool,
-    /// The file of the active layer.
-    pub(super) disk: Option<PathBuf>,
+    pub(super) devices: Devices,
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
@@ -58,7 +57,7 @@ pub(super) struct QemuInstance {
     record: VmProcessId,
     run_dir: PathBuf,
     is_incoming: bool,
-    disk: Option<PathBuf>,
+    devices: Devices,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -71,6 +70,10 @@ pub(super) struct QemuInstance {
 }
 
 impl QemuInstance {
+    fn disk(&self, device: &str) -> Result<&Qcow2Chain, HypervisorError> {
+        self.devices.disk(device).ok_or_else(|| HypervisorError::Permanent(format!("the VM has no disk '{device}'")))
+    }
+
     pub(super) async fn new(parts: InstanceParts) -> Result<QemuInstance, HypervisorError> {
         let InstanceParts {
             record,
@@ -78,7 +81,7 @@ impl QemuInstance {
             cgroups,
             has_firmware,
             is_incoming,
-            disk,
+            devices,
             process,
             fence,
             monitor,
@@ -89,9 +92,9 @@ impl QemuInstance {
         // Subscribe before querying, so that a shutdown in between is not missed.
         let events = monitor.events();
         let run_state = monitor.run_state().await?;
-        let initial_exit = terminal_exit(&run_state);
+        let initial_exit = terminal_exit(run_state);
         let start_channel = channel.start();
-        if !is_incoming || run_state == "running" {
+        if !is_incoming || run_state == RunState::Running {
             start_channel.notify_one();
         }
         let (process, monitor, killed) = (Arc::new(process), Arc::new(monitor), Arc::new(AtomicBool::new(false)));
@@ -126,7 +129,7 @@ impl QemuInstance {
             record,
             run_dir,
             is_incoming,
-            disk,
+            devices,
             process,
             fence,
             monitor,
@@ -141,18 +144,17 @@ impl QemuInstance {
 }
 
 /// Sums the counters of all disks in a `query-blockstats` response.
-fn sum_disk_stats(output: &serde_json::Value) -> DiskStats {
-    let entries = output.as_array().map(Vec::as_slice).unwrap_or_default();
-    let sum = |key: &str| {
-        let values = entries.iter().filter_map(|disk| disk.get("stats")?.get(key)?.as_u64());
-        values.fold(0, u64::saturating_add)
-    };
+fn sum_disk_stats(disks: &[qmp::BlockStats]) -> DiskStats {
+    let sum =
+        |counter: fn(&qmp::Counters) -> u64| disks.iter().map(|disk| counter(&disk.stats)).fold(0, u64::saturating_add);
     DiskStats {
-        reads: sum("rd_operations"),
-        read_bytes: sum("rd_bytes"),
-        writes: sum("wr_operations"),
-        written_bytes: sum("wr_bytes"),
-        errors: ["failed_rd_operations", "failed_wr_operations", "failed_flush_operations"].map(sum).iter().sum(),
+        reads: sum(|disk| disk.rd_operations),
+        read_bytes: sum(|disk| disk.rd_bytes),
+        writes: sum(|disk| disk.wr_operations),
+        written_bytes: sum(|disk| disk.wr_bytes),
+        errors: sum(|disk| disk.failed_rd_operations)
+            .saturating_add(sum(|disk| disk.failed_wr_operations))
+            .saturating_add(sum(|disk| disk.failed_flush_operations)),
     }
 }
 
@@ -171,11 +173,11 @@ fn panicked() -> VmExit {
 }
 
 /// Maps a terminal QEMU run state to an exit. In these states the process is alive, but the guest will never run again.
-fn terminal_exit(status: &str) -> Option<VmExit> {
+fn terminal_exit(status: RunState) -> Option<VmExit> {
     match status {
-        "shutdown" => Some(VmExit::PoweredOff),
-        "guest-panicked" => Some(panicked()),
-        "internal-error" => Some(VmExit::Crashed(
+        RunState::Shutdown => Some(VmExit::PoweredOff),
+        RunState::GuestPanicked => Some(panicked()),
+        RunState::InternalError => Some(VmExit::Crashed(
             "QEMU stopped the guest after an internal QEMU or KVM error: this host cannot run the guest's code; see \
              the log"
                 .to_owned(),
@@ -223,7 +225,7 @@ async fn watch_exit(
                 Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged) => {}
                 // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
-                    if let Some(exit) = monitor.run_state().await.ok().and_then(|status| terminal_exit(&status)) {
+                    if let Some(exit) = monitor.run_state().await.ok().and_then(terminal_exit) {
                         return exit;
                     }
                 }
@@ -256,20 +258,25 @@ async fn watch_exit(
 
 #[async_trait]
 impl BlockControl for QemuInstance {
-    async fn add_layer(&self, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
-        disk_chain::add_layer(&self.monitor, &self.run_dir, id, overlay).await
+    async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError> {
+        disk_chain::grow(&self.monitor, device, bytes).await
     }
 
-    async fn advance_merge(&self, merge: &LayerMerge) -> Result<bool, HypervisorError> {
-        disk_merge::advance(&self.monitor, merge).await
+    async fn add_layer(&self, device: &str, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
+        disk_chain::add_layer(&self.monitor, device, &self.run_dir, id, overlay).await
     }
 
-    async fn await_merge(&self) -> Result<(), HypervisorError> {
+    async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError> {
+        disk_merge::advance(&self.monitor, device, merge).await
+    }
+
+    async fn await_merge(&self, device: &str) -> Result<(), HypervisorError> {
+        self.disk(device)?;
         disk_merge::wait(&self.monitor).await
     }
 
-    async fn end_merge(&self) -> Result<(), HypervisorError> {
-        disk_merge::end(&self.monitor, &self.run_dir).await
+    async fn end_merge(&self, device: &str) -> Result<(), HypervisorError> {
+        disk_merge::end(&self.monitor, device, &self.run_dir).await
     }
 }
 
@@ -277,57 +284,6 @@ impl BlockControl for QemuInstance {
 impl Instance for QemuInstance {
     fn record(&self) -> VmProcessId {
         self.record.clone()
-    }
-
-    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
-        match self.monitor.run_state().await?.as_str() {
-            "running" => Ok(VcpuState::Running),
-            status if terminal_exit(status).is_some() => Err(HypervisorError::Gone),
-            _ => Ok(VcpuState::Paused),
-        }
-    }
-
-    async fn pause(&self) -> Result<(), HypervisorError> {
-        self.monitor.execute("stop").await.map(drop)
-    }
-
-    async fn resume(&self) -> Result<(), HypervisorError> {
-        // QEMU would accept `cont`, and run the guest as soon as it has arrived.
-        if self.is_incoming && self.monitor.run_state().await? == INCOMING_STATE {
-            return Err(incomplete_error());
-        }
-        self.channel.start().notify_one();
-        self.monitor.execute("cont").await?;
-        // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
-        if self.is_incoming {
-            migration::announce(&self.monitor).await;
-        }
-        Ok(())
-    }
-
-    async fn power_down(&self) -> Result<(), HypervisorError> {
-        // A paused guest reacts to neither the agent command nor ACPI.
-        self.resume().await?;
-        if self.channel.is_ready() && self.channel.send_command("poweroff", POWEROFF_ACK_TIMEOUT).await.is_ok() {
-            return Ok(());
-        }
-        self.monitor.execute("system_powerdown").await.map(drop)
-    }
-
-    async fn kill(&self) -> Result<(), HypervisorError> {
-        self.killed.store(true, Ordering::Relaxed);
-        self.process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", self.record.pid)))
-    }
-
-    async fn exited(&self) -> VmExit {
-        let mut exit = self.exit.clone();
-        let reported = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        if let Some(exit) = reported {
-            return exit;
-        }
-        // The watcher has failed, which says nothing about the VM.
-        self.process.exited().await;
-        VmExit::Crashed(format!("QEMU (process {}) exited for an unknown reason", self.record.pid))
     }
 
     async fn failed(&self) -> String {
@@ -356,58 +312,8 @@ impl Instance for QemuInstance {
         }
     }
 
-    async fn discard(&self) {
-        let quit = async {
-            // QEMU may have exited already, or may hang. The timeout covers both.
-            let _ = self.monitor.execute("quit").await;
-            self.process.exited().await;
-        };
-        if tokio::time::timeout(QUIT_TIMEOUT, quit).await.is_err()
-            && let Err(error) = self.process.kill()
-        {
-            blixard_util::warn!(pid = self.record.pid, %error, "QEMU did not quit and cannot be killed");
-        }
-        // Waiting for the fence also reaps it.
-        if let Some(fence) = &self.fence {
-            fence.wait_for_exit().await;
-        }
-    }
-
-    async fn guest_ready(&self) -> Result<(), HypervisorError> {
-        self.channel.guest().await.map(drop)
-    }
-
-    async fn guest_reset(&self, seen: u32) -> u32 {
-        self.channel.wait_for_reset(seen).await
-    }
-
-    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
-        self.channel.guest().await
-    }
-
-    async fn grow_disk(&self, bytes: u64) -> Result<(), HypervisorError> {
-        disk_chain::grow(&self.monitor, bytes).await
-    }
-
     fn block(&self) -> Option<&dyn BlockControl> {
         Some(self)
-    }
-
-    async fn send_migration(
-        &self,
-        channels: MigrationChannels,
-        bandwidth: Option<u64>,
-        progress: ProgressCallback<'_>,
-    ) -> Result<(), HypervisorError> {
-        migration::send(&self.monitor, self.disk.as_deref(), channels, bandwidth, progress).await
-    }
-
-    async fn abort_migration(&self) -> Result<(), HypervisorError> {
-        migration::abort(&self.monitor).await
-    }
-
-    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
-        migration::receive(&self.monitor, &self.run_dir, self.disk.as_deref(), channels).await
     }
 
     async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {
@@ -429,11 +335,117 @@ impl Instance for QemuInstance {
     }
 
     async fn disk_stats(&self) -> Result<Option<DiskStats>, HypervisorError> {
-        Ok(Some(sum_disk_stats(&self.monitor.execute("query-blockstats").await?)))
+        Ok(Some(sum_disk_stats(&self.monitor.execute(qmp::QueryBlockstats {}).await?)))
+    }
+}
+
+#[async_trait]
+impl Power for QemuInstance {
+    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
+        match self.monitor.run_state().await? {
+            RunState::Running => Ok(VcpuState::Running),
+            status if terminal_exit(status).is_some() => Err(HypervisorError::Gone),
+            _ => Ok(VcpuState::Paused),
+        }
+    }
+
+    async fn pause(&self) -> Result<(), HypervisorError> {
+        self.monitor.execute(qmp::Stop {}).await.map(drop)
+    }
+
+    async fn resume(&self) -> Result<(), HypervisorError> {
+        // QEMU would accept `cont`, and run the guest as soon as it has arrived.
+        if self.is_incoming && self.monitor.run_state().await? == RunState::Inmigrate {
+            return Err(incomplete_error());
+        }
+        self.channel.start().notify_one();
+        self.monitor.execute(qmp::Cont {}).await?;
+        // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
+        if self.is_incoming {
+            migration::announce(&self.monitor).await;
+        }
+        Ok(())
+    }
+
+    async fn power_down(&self) -> Result<(), HypervisorError> {
+        // A paused guest reacts to neither the agent command nor ACPI.
+        self.resume().await?;
+        if self.channel.is_ready() && self.channel.send_command("poweroff", POWEROFF_ACK_TIMEOUT).await.is_ok() {
+            return Ok(());
+        }
+        self.monitor.execute(qmp::SystemPowerdown {}).await.map(drop)
+    }
+
+    async fn kill(&self) -> Result<(), HypervisorError> {
+        self.killed.store(true, Ordering::Relaxed);
+        self.process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", self.record.pid)))
+    }
+
+    async fn exited(&self) -> VmExit {
+        let mut exit = self.exit.clone();
+        let reported = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
+        if let Some(exit) = reported {
+            return exit;
+        }
+        // The watcher has failed, which says nothing about the VM.
+        self.process.exited().await;
+        VmExit::Crashed(format!("QEMU (process {}) exited for an unknown reason", self.record.pid))
+    }
+
+    async fn discard(&self) {
+        let quit = async {
+            // QEMU may have exited already, or may hang. The timeout covers both.
+            let _ = self.monitor.execute(qmp::Quit {}).await;
+            self.process.exited().await;
+        };
+        if tokio::time::timeout(QUIT_TIMEOUT, quit).await.is_err()
+            && let Err(error) = self.process.kill()
+        {
+            blixard_util::warn!(pid = self.record.pid, %error, "QEMU did not quit and cannot be killed");
+        }
+        // Waiting for the fence also reaps it.
+        if let Some(fence) = &self.fence {
+            fence.wait_for_exit().await;
+        }
+    }
+}
+
+#[async_trait]
+impl GuestLink for QemuInstance {
+    async fn guest_ready(&self) -> Result<(), HypervisorError> {
+        self.channel.guest().await.map(drop)
+    }
+
+    async fn guest_reset(&self, seen: u32) -> u32 {
+        self.channel.wait_for_reset(seen).await
+    }
+
+    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
+        self.channel.guest().await
     }
 
     async fn console(&self) -> Result<Console, HypervisorError> {
         self.console.as_ref().map_err(Clone::clone)?.open()
+    }
+}
+
+#[async_trait]
+impl Migratable for QemuInstance {
+    async fn send_migration(
+        &self,
+        channels: MigrationChannels,
+        bandwidth: Option<u64>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        migration::send(&self.monitor, self.devices.root_file(), channels, bandwidth, progress).await
+    }
+
+    async fn abort_migration(&self) -> Result<(), HypervisorError> {
+        migration::abort(&self.monitor).await
+    }
+
+    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
+        migration::receive(&self.monitor, &self.run_dir, self.devices.root_file(), channels).await
     }
 }
 
@@ -468,7 +480,7 @@ mod tests {
             cgroups: Vec::new(),
             has_firmware: false,
             is_incoming: false,
-            disk: None,
+            devices: Devices::default(),
             process: Process::open(pid, start_ticks).unwrap().unwrap(),
             fence: None,
             monitor: Monitor::connect(ours).await.unwrap(),
@@ -501,7 +513,7 @@ mod tests {
         };
         let output = serde_json::json!([disk(512), disk(1024), {"device": "empty"}]);
         let expected = DiskStats { reads: 4, read_bytes: 1536, writes: 2, written_bytes: 2, errors: 6 };
-        assert_eq!(sum_disk_stats(&output), expected);
-        assert_eq!(sum_disk_stats(&serde_json::json!({})), DiskStats::default());
+        assert_eq!(sum_disk_stats(&serde_json::from_value::<Vec<_>>(output).unwrap()), expected);
+        assert_eq!(sum_disk_stats(&[]), DiskStats::default());
     }
 }

@@ -6,16 +6,16 @@
 //! A shell opens the boot files and then execs `setsid`, `setpriv` and QEMU in turn. The pid stays the same, and no
 //! concurrently spawned process can inherit those descriptors. For a fenced VM, that shell is a child of the fence.
 
-use super::arguments::{CHANNEL_FD, arguments};
+use super::arguments::arguments;
 use super::console::{self, SerialConsole};
-use super::drives::inherited_files;
+use super::devices::{self, CHANNEL_FD, inherited_files};
 use super::fence::{self, FenceProcess, FenceReportPipe};
 use super::file_watch::FileWatcher;
 use super::firmware::prepare_uefi;
 use super::guest_channel::GuestChannel;
 use super::instance::{InstanceParts, QemuInstance};
 use super::processes::{open_process, record_of};
-use super::qmp::Monitor;
+use super::qmp::{self, Monitor};
 use super::sockets::{connect, listen, open_run_dir};
 use super::{Accelerator, disk_links, files, setpriv_prefix, stderr};
 use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error};
@@ -25,28 +25,37 @@ use blixard_util::blocking;
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 /// The programs that a launch runs.
-pub(super) struct Programs<'p> {
-    pub(super) qemu: &'p str,
+#[derive(Clone)]
+pub(super) struct Programs {
+    pub(super) qemu: String,
     /// The blixard binary that runs fences.
-    pub(super) fence: Option<&'p Path>,
+    pub(super) fence: Option<PathBuf>,
 }
 
 pub(super) async fn launch(
-    programs: &Programs<'_>,
+    programs: &Programs,
     accelerator: Accelerator,
     watcher: &FileWatcher,
     spec: &LaunchSpec,
     on_spawn: SpawnCallback<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let owned_spec = spec.clone();
-    blocking::run(move || prepare_boot(&owned_spec)).await.map_err(HypervisorError::Transient)??;
-    let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
-    let mut command = command(programs, accelerator, spec, pipe.as_ref())?;
+    let prepare = {
+        let programs = programs.clone();
+        let spec = spec.clone();
+        move || {
+            devices::check(&spec)?;
+            prepare_boot(&spec)?;
+            let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
+            command(&programs, accelerator, &spec, pipe.as_ref()).map(|command| (command, pipe))
+        }
+    };
+    let (mut command, pipe) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
+    // On the pool, a cancelled launch could spawn its process after the caller has looked for it.
     let mut child = command.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
     let pid = child.id();
     let found = record_of(pid).and_then(|record| match record {
@@ -63,7 +72,7 @@ pub(super) async fn launch(
                 Some(pipe) => pipe.read_report(None).await.err().unwrap_or(error),
                 None => error,
             };
-            return Err(explain_early_exit(error, programs.qemu, spec));
+            return Err(explain_early_exit(error, &programs.qemu, spec));
         }
     };
     // On failure the fence, if any, is killed first, because it could still spawn QEMU.
@@ -81,7 +90,7 @@ pub(super) async fn launch(
         if spec.fence.is_none() {
             join_cgroups(spec, pid)?;
         }
-        on_spawn(&record).map_err(|error| record_write_error(&error))?;
+        on_spawn(record.clone()).await.map_err(|error| record_write_error(&error))?;
         let process = processes.last().ok_or(HypervisorError::Gone)?;
         tokio::select! {
             attached = attach(watcher, spec, &record) => attached,
@@ -96,7 +105,7 @@ pub(super) async fn launch(
                 let pid = process.pid();
                 killed.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
             }
-            Err(explain_early_exit(error, programs.qemu, spec))
+            Err(explain_early_exit(error, &programs.qemu, spec))
         }
         launched => launched,
     }
@@ -145,8 +154,7 @@ pub(super) async fn attach(
     };
     let dir = open_run_dir(&spec.run_dir)?;
     let monitor = Monitor::connect(connect(&dir, files::MONITOR).await?).await?;
-    let uuid = monitor.execute("query-uuid").await?;
-    if uuid.get("UUID").and_then(serde_json::Value::as_str) != Some(spec.uuid.as_str()) {
+    if monitor.execute(qmp::QueryUuid {}).await?.uuid != spec.uuid {
         return Err(HypervisorError::Gone);
     }
     let console = SerialConsole::new(watcher, &spec.run_dir).map_err(|error| console_error(&spec.run_dir, &error));
@@ -163,7 +171,7 @@ pub(super) async fn attach(
         cgroups,
         has_firmware,
         is_incoming: spec.is_incoming,
-        disk: spec.disk.clone(),
+        devices: spec.devices.clone(),
         process,
         fence,
         monitor,
@@ -181,7 +189,7 @@ fn console_error(run_dir: &Path, error: &io::Error) -> HypervisorError {
 /// Builds the VM's command, wrapped in its fence if it has one. The fence holds the sockets until it has passed them
 /// on.
 fn command(
-    programs: &Programs<'_>,
+    programs: &Programs,
     accelerator: Accelerator,
     spec: &LaunchSpec,
     pipe: Option<&FenceReportPipe>,
@@ -205,10 +213,10 @@ fn command(
     if fenced {
         args.extend(fence::die_with_parent_args().map(OsString::from));
     }
-    args.push(programs.qemu.into());
+    args.push(programs.qemu.as_str().into());
     args.extend(arguments(spec, accelerator).into_iter().map(OsString::from));
     if let Some(pipe) = pipe {
-        args = fence::wrap_command(programs.fence, spec, pipe, args)?;
+        args = fence::wrap_command(programs.fence.as_deref(), spec, pipe, args)?;
     }
     let mut args = args.into_iter();
     let mut command = Command::new(args.next().unwrap_or_default());

@@ -1,6 +1,6 @@
 //! The QEMU hypervisor. Each VM is one process in its own session, which outlives the daemon.
 //!
-//! - `arguments`, `drives`, `firmware`: the command line, its block devices, and UEFI
+//! - `arguments`, `devices`, `firmware`: the command line, its devices, and UEFI
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
 //! - `instance`: a running VM; `boot_failure` detects an unbootable disk
 //! - `qmp`, `guest_channel`: the VM's sockets
@@ -13,10 +13,10 @@ mod arguments;
 mod boot_failure;
 mod catalog;
 mod console;
+mod devices;
 mod disk_chain;
 pub mod disk_links;
 mod disk_merge;
-mod drives;
 mod fence;
 mod file_watch;
 mod files;
@@ -192,7 +192,7 @@ impl Hypervisor for Qemu {
         if let Some(cpu) = &vm.cpu {
             catalog::check_cpu(self.catalog.get(), self.accelerator(), cpu)?;
         }
-        let programs = launch::Programs { qemu: &self.binary, fence: self.fence_binary.as_deref() };
+        let programs = launch::Programs { qemu: self.binary.clone(), fence: self.fence_binary.clone() };
         launch::launch(&programs, self.accelerator(), &self.file_watcher, vm, on_spawn).await
     }
 

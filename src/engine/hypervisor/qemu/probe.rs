@@ -3,10 +3,10 @@
 use super::arguments::{for_kvm_probe, for_queries};
 use super::catalog::Catalog;
 use super::kvm::KVM;
-use super::{Accelerator, setpriv_prefix};
+use super::{Accelerator, qmp, setpriv_prefix};
 use crate::Capabilities;
 use blixard_engine_host::command::{package, run};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -93,7 +93,7 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
     let mut args = user.iter().map(String::as_str).chain([binary]);
     let mut command = Command::new(args.next().unwrap_or(binary));
     command.args(args).args(for_kvm_probe());
-    let output = run_qmp(&mut command, &[json!({"execute": "cont"})]).await;
+    let output = run_qmp(&mut command, &[qmp::request(qmp::Cont {})]).await;
     output.map(drop).map_err(|failure| format!("{KVM} is present, but a test VM {failure}"))
 }
 
@@ -101,7 +101,7 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
 async fn run_qmp(qemu: &mut Command, commands: &[Value]) -> Result<String, String> {
     qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let commands: String = commands.iter().map(Value::to_string).collect();
-    let input = format!("{}{commands}{}\n", json!({"execute": "qmp_capabilities"}), json!({"execute": "quit"}));
+    let input = format!("{}{commands}{}\n", qmp::request(qmp::QmpCapabilities {}), qmp::request(qmp::Quit {}));
     let attempt = async {
         let mut child = qemu.spawn()?;
         // It stays open, because QEMU drops pending commands at EOF.

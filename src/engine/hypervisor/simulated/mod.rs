@@ -7,8 +7,8 @@ mod transfer;
 
 use super::migration::incomplete_error;
 use super::{
-    Capabilities, Console, CpuSpec, FenceSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, MigrationChannels,
-    ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, CpuSpec, FenceSpec, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec,
+    Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use async_trait::async_trait;
 use blixard_engine_host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
@@ -238,7 +238,7 @@ impl Hypervisor for Simulated {
         };
         // Like a real process, the VM exists before it is recorded.
         self.shared().vms.insert(spec.run_dir.clone(), vm.clone());
-        if let Err(error) = on_spawn(&vm.record) {
+        if let Err(error) = on_spawn(vm.record.clone()).await {
             self.end(&spec.run_dir, VmExit::Killed);
             return Err(super::record_write_error(&error));
         }
@@ -304,7 +304,10 @@ impl Instance for SimulatedInstance {
     fn record(&self) -> VmProcessId {
         self.vm.record.clone()
     }
+}
 
+#[async_trait]
+impl Power for SimulatedInstance {
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
         self.check_alive()?;
         Ok(if self.vm.state.borrow().1 { VcpuState::Paused } else { VcpuState::Running })
@@ -319,30 +322,6 @@ impl Instance for SimulatedInstance {
             return self.check_alive().and(Err(incomplete_error()));
         }
         self.set_paused(false)
-    }
-
-    async fn send_migration(
-        &self,
-        channels: MigrationChannels,
-        bandwidth: Option<u64>,
-        progress: ProgressCallback<'_>,
-    ) -> Result<(), HypervisorError> {
-        let stop_guest = || self.set_paused(true);
-        tokio::select! {
-            biased;
-            _ = self.exited() => Err(HypervisorError::Gone),
-            sent = transfer::send(channels, self.vm.memory_bytes, bandwidth, progress, stop_guest) => sent,
-        }
-    }
-
-    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
-        tokio::select! {
-            biased;
-            _ = self.exited() => Err(HypervisorError::Gone),
-            received = transfer::receive(channels) => received,
-        }?;
-        self.vm.has_guest.store(true, Ordering::Relaxed);
-        Ok(())
     }
 
     async fn power_down(&self) -> Result<(), HypervisorError> {
@@ -367,7 +346,10 @@ impl Instance for SimulatedInstance {
     }
 
     async fn discard(&self) {}
+}
 
+#[async_trait]
+impl GuestLink for SimulatedInstance {
     async fn guest_ready(&self) -> Result<(), HypervisorError> {
         if self.vm.behaviour.hangs {
             self.exited().await;
@@ -387,5 +369,32 @@ impl Instance for SimulatedInstance {
         self.check_alive()?;
         let (output, input) = (broadcast::channel(1), mpsc::channel(1));
         Ok(Console { output: output.1, input: input.0 })
+    }
+}
+
+#[async_trait]
+impl Migratable for SimulatedInstance {
+    async fn send_migration(
+        &self,
+        channels: MigrationChannels,
+        bandwidth: Option<u64>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        let stop_guest = || self.set_paused(true);
+        tokio::select! {
+            biased;
+            _ = self.exited() => Err(HypervisorError::Gone),
+            sent = transfer::send(channels, self.vm.memory_bytes, bandwidth, progress, stop_guest) => sent,
+        }
+    }
+
+    async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
+        tokio::select! {
+            biased;
+            _ = self.exited() => Err(HypervisorError::Gone),
+            received = transfer::receive(channels) => received,
+        }?;
+        self.vm.has_guest.store(true, Ordering::Relaxed);
+        Ok(())
     }
 }

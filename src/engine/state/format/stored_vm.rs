@@ -4,6 +4,7 @@
 //! An operation without a number was admitted under older rules, and is stored in the field that those had for it.
 
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
+use crate::vm::device::Devices;
 use crate::vm::{Retries, Run, VmHealth};
 use crate::{
     ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
@@ -101,6 +102,8 @@ pub(crate) struct StoredVm {
     failed_starts: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     operations: Vec<Operation>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    devices: Option<Arc<Devices>>,
 }
 
 impl StoredVm {
@@ -140,6 +143,7 @@ impl From<StoredVm> for Vm {
             node: stored.node,
             placement_reason: stored.placement_reason,
             ip: stored.ip,
+            devices: stored.devices,
             error: stored.error,
             created: stored.created,
             changed: stored.changed,
@@ -207,6 +211,7 @@ impl From<Vm> for StoredVm {
             fenced: vm.run.fenced,
             unfenced_before: vm.run.unfenced_before,
             ip: vm.ip,
+            devices: vm.devices,
             pid: vm.run.pid,
             started: vm.run.started,
             guest_ready: vm.run.guest_ready,

@@ -32,12 +32,6 @@ fn is_staying(node: &Node) -> bool {
 }
 
 impl Images {
-    /// An imported image that the VM needs and the node does not have.
-    pub fn missing_on(&self, vm: &Vm, node: NodeId) -> Option<&Image> {
-        let mut images = vm.images().filter_map(|name| self.all.get(name));
-        images.find(|image| image.disk.is_some() && !image.nodes.contains(&node))
-    }
-
     /// Refuses to remove a node that has the only copy of an imported image.
     pub(crate) fn check_no_last_copy(&self, node: &Node) -> Result<(), Refusal> {
         let is_last = |image: &&Image| image.disk.is_some() && image.nodes.iter().eq([&node.id]);
@@ -84,6 +78,14 @@ impl Images {
 }
 
 impl State {
+    /// An imported image that the node must fetch before it launches the VM.
+    pub fn image_missing_on(&self, vm: &Vm, node: NodeId) -> Option<&Image> {
+        let can_fetch = |image: &Image| image.nodes.iter().filter_map(|id| self.nodes.get(*id)).any(Node::is_live);
+        let wanted = vm.wanted_images().filter_map(|name| self.images.named(name));
+        let mut missing = wanted.filter(|image| image.disk.is_some() && !image.nodes.contains(&node));
+        missing.find(|image| vm.needs_image(&image.name) || can_fetch(image))
+    }
+
     /// The node that must fetch the image, so that two nodes that stay have it.
     pub fn image_handover_target(&self, image: &Image) -> Option<NodeId> {
         self.first_copy_target(image).or_else(|| self.second_copy_target(image))

@@ -67,9 +67,19 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
 impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
-        let is_backing = self.boot.as_ref().is_some_and(|image| image.format != DiskFormat::Iso);
-        let image = Some(self.spec.image.as_str()).filter(|_| !(is_backing && self.volume.is_self_contained));
+        let image = Some(self.spec.image.as_str()).filter(|_| self.boot.is_none() || !self.volume.is_self_contained);
         image.into_iter().chain(self.spec.cdrom.as_deref())
+    }
+
+    /// The names of the images that it needs, and of the ISOs that it is given if a node has them.
+    pub fn wanted_images(&self) -> impl Iterator<Item = &str> {
+        let iso = self.boot.as_ref().filter(|image| image.format == DiskFormat::Iso).map(|_| self.spec.image.as_str());
+        let cdroms = iso.into_iter().chain(self.effective_spec().cdrom.as_deref());
+        self.images().chain(cdroms.filter(|name| !self.needs_image(name)))
+    }
+
+    pub fn needs_image(&self, name: &str) -> bool {
+        self.images().any(|image| image == name)
     }
 
     /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
@@ -88,8 +98,7 @@ impl Vm {
 
     /// True if its spec names the image, or it runs with it.
     pub fn uses_image(&self, name: &str) -> bool {
-        self.spec.image == name
-            || self.images().chain(self.effective_spec().cdrom.as_deref()).any(|image| image == name)
+        self.spec.image == name || self.wanted_images().any(|image| image == name)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Creates VMs.
 
 use super::boot::{check_boot, resolve_boot};
+use super::device::Mac;
 use super::lifecycle::store_vm;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -49,6 +50,9 @@ pub(crate) fn admit_vm(
     vm.volume.shared_storage = shared_storage.filter(|_| spec.disk_bytes.is_some());
     if tx.moment().has_volumes && vm.boot.is_some() {
         vm.instance_id = Some(vm.unique_instance_id(tx.state).into());
+    }
+    if tx.moment().has_volumes {
+        vm.store_devices(Mac::for_new(tx.state, &vm));
     }
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
     Ok(vm)

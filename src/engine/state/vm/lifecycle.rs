@@ -61,6 +61,7 @@ pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }
+    vm.store_devices(vm.mac());
     operation::track::track(tx, vm);
 }
 

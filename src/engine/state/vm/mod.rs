@@ -34,6 +34,7 @@ mod boot;
 mod cloud_init;
 pub mod constraints;
 pub(super) mod create;
+pub mod device;
 mod health;
 pub mod health_check;
 mod identity;
@@ -130,6 +131,8 @@ pub struct Vm {
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
     pub volume: Volume,
+    /// None under older rules; see [`Vm::devices()`].
+    pub devices: Option<Arc<device::Devices>>,
 
     pub desired: DesiredState,
     pub actual: ActualState,
@@ -185,6 +188,7 @@ impl Vm {
             instance_id: None,
             ip: Some(ip),
             volume: Volume::default(),
+            devices: None,
             desired: DesiredState::Stopped,
             actual: ActualState::Defined,
             generation: 0,

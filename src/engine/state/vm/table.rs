@@ -87,6 +87,11 @@ stored_as!(Vms {
 } derived { counts: VmCounts::of });
 
 impl Vms {
+    /// The VM with the highest number.
+    pub(super) fn newest(&self) -> Option<&Vm> {
+        self.all.get_max().map(|(_, vm)| &**vm)
+    }
+
     pub fn get(&self, id: VmId) -> Option<&Arc<Vm>> {
         self.all.get(&id)
     }

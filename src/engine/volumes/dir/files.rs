@@ -14,8 +14,8 @@ use super::space::stored_bytes;
 use crate::directory::{PARTIAL, PREPARED, holds_data, names_in, remove_matching, sync};
 use crate::{Data, Layout, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
-use blixard_engine_hypervisor::BlockSource;
 use blixard_engine_hypervisor::qemu::disk_links::{self, LINKS_DIR};
+use blixard_engine_hypervisor::{BackingImage, BlockSource, ImageFormat, Qcow2Chain};
 use blixard_engine_state::{DiskFormat, FoundSnapshot, SnapshotId};
 use blixard_text::Refusal;
 use blixard_util::disk_reserve;
@@ -172,7 +172,11 @@ impl Files {
 
     pub(super) fn block_source(&self) -> Result<BlockSource> {
         let frozen = self.ids()?.into_iter().map(|id| self.layer(id)).collect();
-        Ok(BlockSource { active: self.active(), frozen, uses_image: self.used_image()?.is_some() })
+        let image = self.used_image()?.map(|(path, backing)| BackingImage {
+            path,
+            format: if backing.format == "raw" { ImageFormat::Raw } else { ImageFormat::Qcow2 },
+        });
+        Ok(BlockSource::Qcow2(Qcow2Chain { active: self.active(), frozen, image }))
     }
 
     /// Freezes the active layer under the snapshot's name, and makes its successor the active layer.

@@ -127,13 +127,13 @@ pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'
         None if merge.is_joined => {}
         None => return Ok(Progress::Copying),
         Some(live) => {
-            match live.block()?.advance_merge(&merge.for_hypervisor()).await {
+            match live.block()?.advance_merge(live.device, &merge.for_hypervisor()).await {
                 Ok(true) => merge.join(files).await?,
                 Ok(false) => return Ok(Progress::Copying),
                 Err(error) if merge.is_joined => return Err(VolumeError::unfinished(error)),
                 Err(error) => return Err(error.into()),
             }
-            live.block()?.end_merge().await.map_err(VolumeError::unfinished)?;
+            live.block()?.end_merge(live.device).await.map_err(VolumeError::unfinished)?;
         }
     }
     let clean_up = move |files: &Files| {
@@ -150,7 +150,7 @@ pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'
 
 pub(super) async fn copy(files: &Files, id: SnapshotId, live: Option<LiveDisk<'_>>) -> Result<()> {
     if let Some(live) = live {
-        return live.block()?.await_merge().await.map_err(VolumeError::unfinished);
+        return live.block()?.await_merge(live.device).await.map_err(VolumeError::unfinished);
     }
     let merge = Merge::resume(files, id).await?;
     let copied = match merge.direction {

@@ -80,5 +80,5 @@ async fn switch(files: &Files, id: SnapshotId, stage: Stage, live: Option<LiveDi
         files.run(begin).await?;
     }
     let Some(live) = live.filter(|_| stage < Stage::Taken) else { return Ok(false) };
-    Ok(live.while_frozen(live.block()?.add_layer(id.0, &files.successor(id))).await?)
+    Ok(live.while_frozen(live.block()?.add_layer(live.device, id.0, &files.successor(id))).await?)
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use blixard_engine_host::files::remove_if_exists;
-use blixard_engine_hypervisor::BlockSource;
+use blixard_engine_hypervisor::{BlockSource, Qcow2Chain};
 use blixard_engine_state::{DiskFormat, OperationId, SnapshotId};
 use blixard_text::{Code, Refusal};
 use futures::TryStreamExt;
@@ -147,7 +147,7 @@ impl VolumeDriver for MemoryDriver {
             Ok(())
         };
         self.update(volume, grow).await?;
-        Ok(BlockSource { active: volume.directory().join(SAVED), frozen: Vec::new(), uses_image: false })
+        Ok(BlockSource::Qcow2(Qcow2Chain { active: volume.directory().join(SAVED), ..Qcow2Chain::default() }))
     }
 
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {

@@ -47,7 +47,10 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     let node = &mut nodes[0];
     node.new_object("vms/new", "name=web image=tiny memory=128M publish=7007:7").unwrap();
     assert_eq!(control(node, "web", "start"), "running");
-    assert!(host.sh("nft list ruleset").contains("52:54:00:00:00:01"), "the guards precede the guest");
+    assert!(
+        host.sh("nft list ruleset").contains(&node.value("vms/web/status", "mac").unwrap()),
+        "the guards precede the guest"
+    );
     node.new_object("vms/new", "name=db image=tiny ip=10.42.7.7").unwrap();
     assert_eq!(node.read("vms/web/ready"), "ready\n");
 

@@ -105,7 +105,7 @@ async fn vm_is_fenced_without_a_daemon_and_the_cause_is_recorded() {
 async fn launch_without_a_valid_deadline_starts_nothing() {
     let (fenced, qemu) = (FencedFixture::new(600), qemu());
     let refused = async |qemu: &Qemu, generation: u64, deadline: PathBuf, lease_epoch: u64| {
-        let spawned = |_: &VmProcessId| panic!("no process may be spawned");
+        let spawned = |_| panic!("no process may be spawned");
         let machine = LaunchSpec { fence: Some(FenceSpec { deadline, lease_epoch }), ..fenced.machine(generation) };
         let error = qemu.launch(&machine, &spawned).await.err().expect("the launch must fail");
         assert!(fenced.processes().is_empty(), "{error}");
@@ -133,7 +133,7 @@ async fn launch_without_a_valid_deadline_starts_nothing() {
     assert!(error.to_string().contains("its fence exited immediately"), "{error}");
 
     let none = Qemu::new("qemu-that-is-not-there").with_fence_binary(env!("CARGO_BIN_EXE_blixard").into());
-    let error = none.launch(&fenced.machine(9), &|_: &VmProcessId| Ok(())).await.err().unwrap();
+    let error = none.launch(&fenced.machine(9), &|_| panic!("no process may be spawned")).await.err().unwrap();
     assert!(matches!(&error, HypervisorError::Permanent(s) if s.contains("apt-get install")), "{error}");
     assert_eq!(fenced.processes(), Vec::<u32>::new());
 }

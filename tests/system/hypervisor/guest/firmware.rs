@@ -1,12 +1,13 @@
 //! Disk images and ISOs under SeaBIOS and UEFI.
 
 use super::qemu;
-use crate::hypervisor::Fixture;
+use crate::hypervisor::{Fixture, parts};
 use crate::support::boot_counter;
 use crate::support::wait::with_timeout;
 use blixard::engine::host::command::run;
 use blixard::engine::hypervisor::{
-    Boot, BootImage, FirmwareBoot, Hypervisor, ImageFormat, Instance, LaunchSpec, VcpuState, VmExit,
+    BackingImage, Boot, FirmwareBoot, FirstLayout, Hypervisor, ImageFormat, Instance, LaunchSpec, Qcow2Chain,
+    ROOT_DISK, VcpuState, VmExit,
 };
 use std::path::Path;
 
@@ -22,16 +23,26 @@ pub enum Firmware {
 }
 
 /// A VM of this image with an 8 MiB root disk. It has no network card, so no guest tries a network boot.
-pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: ImageFormat) -> LaunchSpec {
+/// An image without a format is an ISO.
+pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: Option<ImageFormat>) -> LaunchSpec {
     let machine = fixture.machine(1);
     let disk = machine.run_dir.with_file_name("disk.qcow2");
     // QEMU must open the image that it is given, regardless of the backing file in the header.
-    let backing: &[&str] = if format == ImageFormat::Iso { &[] } else { &["-u", "-b", "missing", "-F", "raw"] };
+    let backing: &[&str] = if format.is_none() { &[] } else { &["-u", "-b", "missing", "-F", "raw"] };
     run("qemu-img", &[&["create", "-f", "qcow2"], backing, &[disk.to_str().unwrap(), "8M"]].concat()).await.unwrap();
     std::os::unix::fs::chown(&disk, machine.run_as.map(|(uid, _)| uid), None).unwrap();
     let uefi_vars = (firmware == Firmware::Uefi).then(|| disk.with_file_name("efivars.fd"));
-    let firmware = FirmwareBoot { image: Some(BootImage { path: image.to_owned(), format }), uefi_vars };
-    LaunchSpec { boot: Boot::Firmware { firmware }, disk: Some(disk), nic: None, ..machine }
+    let cdroms = Vec::from_iter(format.is_none().then(|| image.to_owned()));
+    let image = format.map(|format| BackingImage { path: image.to_owned(), format });
+    let disk = Some(Qcow2Chain { active: disk, image, ..Qcow2Chain::default() });
+    let devices = FirstLayout { disk, cdroms, ..FirstLayout::default() }.into();
+    LaunchSpec { boot: Boot::Firmware { firmware: FirmwareBoot { uefi_vars } }, devices, ..machine }
+}
+
+/// Adds a CD-ROM and a seed. Both are bootable, and neither may boot before the disk.
+pub fn with_media(machine: LaunchSpec) -> LaunchSpec {
+    let devices = FirstLayout { cdroms: vec![GRUB_ISO.into()], seed: Some(GRUB_ISO.into()), ..parts(&machine) }.into();
+    LaunchSpec { devices, ..machine }
 }
 
 pub async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: &str) {
@@ -50,7 +61,7 @@ pub async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: 
 
 async fn iso_boots(firmware: Firmware, iso: &str, banner: &str) {
     let fixture = Fixture::new();
-    let machine = machine(&fixture, firmware, Path::new(iso), ImageFormat::Iso).await;
+    let machine = machine(&fixture, firmware, Path::new(iso), None).await;
     let instance = fixture.launch(&qemu(), &machine).await.unwrap();
     expect_output(&*instance, &machine, banner).await;
 }
@@ -78,18 +89,15 @@ async fn a_guest_without_an_agent_reboots_sees_a_grown_disk_and_obeys_acpi() {
     qemu.probe(None).await;
     let machine = LaunchSpec {
         machine_type: Some(qemu.machine_type().unwrap()),
-        // Both are bootable, and neither may boot before the disk.
-        cdrom: Some(GRUB_ISO.into()),
-        seed: Some(GRUB_ISO.into()),
-        ..machine(&fixture, Firmware::Bios, &image, ImageFormat::Raw).await
+        ..with_media(machine(&fixture, Firmware::Bios, &image, Some(ImageFormat::Raw)).await)
     };
     let instance = fixture.launch(&qemu, &machine).await.unwrap();
     expect_output(&*instance, &machine, &boot_counter::line(1, 8)).await;
     drop(instance);
 
     let instance = qemu.adopt(&machine, Some(&fixture.record())).await.unwrap();
-    instance.grow_disk(32 << 20).await.unwrap();
-    instance.grow_disk(16 << 20).await.unwrap();
+    instance.block().unwrap().grow(ROOT_DISK, 32 << 20).await.unwrap();
+    instance.block().unwrap().grow(ROOT_DISK, 16 << 20).await.unwrap();
     instance.console().await.unwrap().input.send("r".into()).await.unwrap();
     expect_output(&*instance, &machine, &boot_counter::line(2, 32)).await;
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
@@ -102,7 +110,7 @@ async fn assert_unbootable(firmware: Firmware, disk: &[u8], advice: &str) {
     let fixture = Fixture::new();
     let image = fixture.dir.path().join("image");
     std::fs::write(&image, disk).unwrap();
-    let machine = machine(&fixture, firmware, &image, ImageFormat::Raw).await;
+    let machine = machine(&fixture, firmware, &image, Some(ImageFormat::Raw)).await;
     let instance = fixture.launch(&qemu(), &machine).await.unwrap();
     let exit = with_timeout("the failure", instance.exited()).await;
     assert!(matches!(&exit, VmExit::Unbootable(message) if message.contains(advice)), "{exit:?}");

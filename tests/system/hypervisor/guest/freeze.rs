@@ -10,7 +10,8 @@ const LONG: Duration = Duration::from_secs(600);
 async fn a_freeze_holds_until_it_is_thawed_or_abandoned() {
     let (fixture, qemu) = (Fixture::new(), qemu());
     let disk = fixture.dir.path().join("vms/7/disk.qcow2");
-    let machine = LaunchSpec { disk: Some(disk.clone()), run_as: None, ..fixture.machine(1) };
+    let machine =
+        LaunchSpec { devices: with_disk(&fixture.machine(1), disk.clone()), run_as: None, ..fixture.machine(1) };
     let mut create = std::process::Command::new("qemu-img");
     assert!(create.args(["create", "-q", "-f", "qcow2"]).arg(&disk).arg("16M").status().unwrap().success());
     let instance = fixture.launch(&qemu, &machine).await.unwrap();

@@ -167,8 +167,9 @@ async fn failed_launch_reports_the_cause_and_leaves_nothing() {
     let error = refused(binary, &LaunchSpec { memory_bytes: 1 << 46, ..fixture.machine(5) }).await;
     assert!(error.to_string().contains("memory"), "{error}");
 
-    let nic = Nic { tap: Some("bxnosuchtap".into()), ..fixture.machine(6).nic.unwrap() };
-    let error = refused(binary, &LaunchSpec { nic: Some(nic), ..fixture.machine(6) }).await;
+    let nic = Nic { tap: Some("bxnosuchtap".into()), ..parts(&fixture.machine(6)).nic.unwrap() };
+    let devices = FirstLayout { nic: Some(nic), ..FirstLayout::default() }.into();
+    let error = refused(binary, &LaunchSpec { devices, ..fixture.machine(6) }).await;
     assert!(error.to_string().contains("tap"), "{error}");
 }
 

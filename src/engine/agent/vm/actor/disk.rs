@@ -3,7 +3,7 @@
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
 use crate::operations::transfer;
-use blixard_engine_hypervisor::HypervisorError;
+use blixard_engine_hypervisor::{HypervisorError, ROOT_DISK};
 use blixard_engine_state::{ActualState, DiskMove, Vm, VmReport};
 use blixard_util::backoff::Backoff;
 use std::time::Duration;
@@ -42,7 +42,11 @@ impl VmActor {
     pub(super) async fn grow_disk(&mut self, bytes: u64, stop: &CancellationToken) -> Result<(), String> {
         let Some(owned) = &self.owned else { return Ok(()) };
         let (instance, generation) = (owned.instance.clone(), owned.generation);
-        match with_timeout(instance.grow_disk(bytes)).await {
+        let grown = match instance.block() {
+            Some(block) => with_timeout(block.grow(ROOT_DISK, bytes)).await,
+            None => Ok(()),
+        };
+        match grown {
             Ok(()) => {
                 self.report(generation, VmReport::DiskGrown { bytes }).await?;
                 return self.clear_condition().await;

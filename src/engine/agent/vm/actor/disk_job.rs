@@ -3,6 +3,7 @@
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, or_pending};
 use crate::operations::disk_job::JobRun;
 use crate::vm::decide::VmStep;
+use blixard_engine_hypervisor::ROOT_DISK;
 use blixard_engine_state::{ActualState, DiskJob, Operation, Vm, VmReport};
 use blixard_engine_volumes::{LiveDisk, VolumeError};
 use futures::FutureExt;
@@ -15,7 +16,7 @@ impl VmActor {
         let Some(operation) = vm.operations.get(job.kind()) else { return Ok(()) };
         let volumes = self.shared.volumes.clone();
         let instance = self.owned.as_ref().map(|owned| owned.instance.clone());
-        let live = instance.as_deref().map(|instance| LiveDisk { instance });
+        let live = instance.as_deref().map(|instance| LiveDisk { instance, device: ROOT_DISK });
         let interrupt = CancellationToken::new();
         let run = JobRun { volumes: &volumes, vm, job, operation, live, interrupt: &interrupt };
         let mut running = run.run().boxed();

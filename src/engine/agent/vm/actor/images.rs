@@ -51,7 +51,7 @@ impl VmActor {
     fn awaited_image(&self, state: &State, generation: u64) -> Option<(String, Option<String>)> {
         let vm =
             state.vms.get(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
-        let image = state.images.missing_on(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
+        let image = state.image_missing_on(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
         Some((image.name.clone(), image.failure().map(str::to_owned)))
     }
 }

@@ -85,7 +85,7 @@ impl VmActor {
                     drop(state);
                     self.wait(&vm, &stop, std::future::pending()).await?;
                 }
-                VmStep::Start if state.images.missing_on(&vm, self.shared.options.node).is_some() => {
+                VmStep::Start if state.image_missing_on(&vm, self.shared.options.node).is_some() => {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }

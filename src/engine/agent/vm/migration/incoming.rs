@@ -3,6 +3,7 @@
 use super::wire::{ChannelKind, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message};
 use crate::AgentShared;
 use crate::operations::transfer::receive_frozen;
+use crate::vm::devices::Backend;
 use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
@@ -84,7 +85,7 @@ impl Receiver<'_> {
         loop {
             changes.mark_seen();
             let state = self.shared.engine.state();
-            let Some(image) = state.images.missing_on(&self.vm, self.shared.options.node) else { return Ok(()) };
+            let Some(image) = state.image_missing_on(&self.vm, self.shared.options.node) else { return Ok(()) };
             if let Some(reason) = image.failure() {
                 return Err(format!("its image '{}' has failed: {reason}", image.name));
             }
@@ -121,8 +122,8 @@ impl Receiver<'_> {
         receive_frozen(&self.shared.volumes, &self.vm, self.id, chunks.boxed()).await.map_err(|error| error.to_string())
     }
 
-    async fn launch(&self, offer: Offer, seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
-        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap } = offer;
+    async fn launch(&self, offer: Offer, mut seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
+        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap, absent_devices } = offer;
         // The process runs only after a later entry of the log, so any epoch up to now is safe for its fence.
         let lease_epoch = self.shared.lease.lease_epoch();
         let planned = plan(self.shared, &self.shared.engine.state(), &self.vm, lease_epoch);
@@ -130,11 +131,20 @@ impl Receiver<'_> {
         let migration_epoch = self.id;
         plan.machine =
             LaunchSpec { cpus, memory_bytes, machine_type, cpu, is_incoming: true, migration_epoch, ..plan.machine };
-        plan.machine.nic.iter_mut().for_each(|nic| nic.mtu = mtu);
-        plan.seed = (!seed.is_empty()).then_some(Seed::Copied(seed));
+        plan.devices.retain(|device| !absent_devices.contains(&device.name));
+        if plan.devices.len() + absent_devices.len() != self.vm.devices().list.len() {
+            return Err("no node has a good copy of the ISO in its drive; restart the VM".to_owned());
+        }
+        for device in &mut plan.devices {
+            match &mut device.backend {
+                Backend::Tap(nic, _) => nic.mtu = mtu,
+                Backend::Seed(planned) => *planned = Seed::Copied(std::mem::take(&mut seed)),
+                Backend::Volume | Backend::Iso(_) => {}
+            }
+        }
         let started = start(self.shared, plan, std::future::pending()).await.map_err(|error| error.to_string())?;
         let (machine, instance) = started.ok_or("the launch was cancelled")?;
-        if machine.nic.as_ref().is_some_and(|nic| nic.tap.is_some()) != has_tap {
+        if machine.devices.tap().is_some() != has_tap {
             return Err("only one of the two nodes uses user-mode networking; run both daemons as root".to_owned());
         }
         Ok((machine, instance))

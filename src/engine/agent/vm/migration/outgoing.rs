@@ -6,6 +6,7 @@ use crate::AgentShared;
 use crate::operations::transfer::send_frozen;
 use crate::vm::seed::Seed;
 use blixard_engine_hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
+use blixard_engine_state::vm::device::Device;
 use blixard_engine_state::{
     Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
 };
@@ -59,7 +60,7 @@ pub(crate) async fn send(
 
 impl Sender<'_> {
     async fn run(&mut self) -> Result<Infallible, String> {
-        let has_images = self.shared.engine.state().images.missing_on(self.vm, self.migration.target).is_none();
+        let has_images = self.shared.engine.state().image_missing_on(self.vm, self.migration.target).is_none();
         let limit = if has_images { CONNECT_TIMEOUT } else { IMAGE_FETCH_TIMEOUT };
         let mut control = self.accept(ChannelKind::Control, limit).await?;
         failpoint::reach(&self.shared.options.data_dir, "migration-offer").await;
@@ -85,11 +86,13 @@ impl Sender<'_> {
         let record = self.shared.records.read(self.vm.id.0).map_err(|error| format!("cannot read its record: {error}"));
         let machine = record?.ok_or("its record is missing")?.machine;
         let seed = Seed::read(&machine).await.map_err(|error| format!("cannot read its cloud-init seed: {error}"))?;
+        let is_absent = |name: &String| machine.devices.list.iter().all(|device| device.name != *name);
         let offer = Offer {
             cpus: machine.cpus,
             memory_bytes: machine.memory_bytes,
-            mtu: machine.nic.as_ref().and_then(|nic| nic.mtu),
-            has_tap: machine.nic.is_some_and(|nic| nic.tap.is_some()),
+            mtu: machine.devices.nic().and_then(|nic| nic.mtu),
+            has_tap: machine.devices.tap().is_some(),
+            absent_devices: self.vm.devices().list.iter().map(Device::name).filter(is_absent).collect(),
             machine_type: machine.machine_type,
             cpu: machine.cpu,
         };

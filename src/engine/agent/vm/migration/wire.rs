@@ -41,6 +41,9 @@ pub(super) struct Offer {
     pub(super) cpu: Option<CpuSpec>,
     pub(super) mtu: Option<u16>,
     pub(super) has_tap: bool,
+    /// The VM's devices that the guest was started without, such as the drive of a lost ISO.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) absent_devices: Vec<String>,
 }
 
 /// The source's last message. `Ok` promises that its guest stays stopped until the log decides.

@@ -69,7 +69,7 @@ impl Seed {
 
     /// The seed of a running VM; empty if it has none. The VM's user owns the directory, and could replace the file.
     pub(crate) async fn read(machine: &LaunchSpec) -> io::Result<Vec<u8>> {
-        let Some(path) = machine.seed.clone() else { return Ok(Vec::new()) };
+        let Some(path) = machine.devices.seed().map(Path::to_owned) else { return Ok(Vec::new()) };
         let read = move || {
             let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let file = std::fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -82,7 +82,7 @@ impl Seed {
 
 impl SeedInputs {
     async fn build(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<Vec<u8>> {
-        let nic = machine.nic.as_ref();
+        let nic = machine.devices.nic();
         let mut files: Vec<(&str, Vec<u8>)> = vec![
             ("meta-data", documents::meta_data(&self.instance_id, &self.hostname, &self.ssh_keys).into()),
             ("network-config", documents::network_config(nic).into()),

@@ -2,8 +2,7 @@
 
 use super::writeback::FLUSH_TIMEOUT;
 use crate::HypervisorError;
-use crate::qemu::qmp::{Monitor, QmpEvent};
-use serde_json::{Value, json};
+use crate::qemu::qmp::{self, Monitor, QmpEvent};
 use std::time::Duration;
 use tokio::sync::broadcast;
 
@@ -27,17 +26,13 @@ impl Control<'_> {
     }
 
     /// The timeout is long, because QEMU does not respond while it flushes the disks of a guest that it has stopped.
-    pub(super) async fn execute(&self, command: &'static str, arguments: Value) -> Result<Value, HypervisorError> {
-        self.monitor.execute_within(FLUSH_TIMEOUT, command, arguments).await
-    }
-
-    pub(super) async fn query(&self, command: &'static str) -> Result<Value, HypervisorError> {
-        self.execute(command, json!({})).await
+    pub(super) async fn execute<C: qmp::Command>(&self, command: C) -> Result<C::Reply, HypervisorError> {
+        self.monitor.execute_within(FLUSH_TIMEOUT, command).await
     }
 
     pub(super) async fn set_capabilities(&self, states: &[(&str, bool)]) -> Result<(), HypervisorError> {
-        let list: Vec<Value> = states.iter().map(|(name, state)| json!({"capability": name, "state": state})).collect();
-        self.execute("migrate-set-capabilities", json!({"capabilities": list})).await.map(drop)
+        let list = states.iter().map(|&(capability, state)| qmp::Capability { capability, state }).collect();
+        self.execute(qmp::MigrateSetCapabilities { capabilities: list }).await.map(drop)
     }
 
     /// Waits for an event, for QEMU's exit, or for the next sample.
@@ -50,9 +45,4 @@ impl Control<'_> {
         // The caller's next query covers the events that are queued.
         self.events = self.events.resubscribe();
     }
-}
-
-/// The number at this JSON pointer, or 0.
-pub(super) fn number(object: &Value, pointer: &str) -> u64 {
-    object.pointer(pointer).and_then(Value::as_u64).unwrap_or(0)
 }

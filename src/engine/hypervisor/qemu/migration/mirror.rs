@@ -1,10 +1,10 @@
 //! The block job that copies the disk's active layer to the target, and then repeats each guest write there.
 
-use super::control::{Control, DISK_FD, EXPORT, number};
-use crate::HypervisorError;
-use crate::qemu::drives::DISK_NODE;
-use crate::qemu::qmp::{entries, text};
-use serde_json::{Value, json};
+use super::control::{Control, DISK_FD, EXPORT};
+use crate::qemu::devices::disk::is_layer_of;
+use crate::qemu::qmp::{self, Job, JobStatus};
+use crate::{HypervisorError, ROOT_DISK};
+use serde_json::json;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -41,30 +41,36 @@ impl MirrorStatus {
 /// The guest may be left stopped if this fails.
 pub(super) async fn start(control: &Control<'_>, socket: OwnedFd, bandwidth: u64) -> Result<(), HypervisorError> {
     // Each live snapshot gives the active layer a new name.
-    let devices = control.query("query-blockstats").await?;
-    let active = entries(&devices).map(|device| text(device, "node-name")).find(|name| name.starts_with(DISK_NODE));
+    let devices = control.execute(qmp::QueryBlockstats {}).await?;
+    let active = devices.iter().map(|device| &device.node_name).find(|name| is_layer_of(ROOT_DISK, name));
     let active = active.ok_or_else(|| failure("QEMU reports no writable disk"))?;
     control.monitor.pass_fd(DISK_FD, socket).await?;
     let target = json!({
         "driver": "nbd", "node-name": TARGET_NODE, "server": {"type": "fd", "str": DISK_FD}, "export": EXPORT,
         "discard": "unmap",
     });
-    control.execute("blockdev-add", target).await?;
+    control.execute(qmp::BlockdevAdd { options: target }).await?;
     // QEMU limits the rate by sleeping after each buffer, and a long sleep would look like a stall.
     let buffer_bytes = (bandwidth / 8).clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
     // With write-blocking, the copy converges however fast the guest writes.
-    let job = json!({
-        "job-id": JOB, "device": active, "target": TARGET_NODE, "sync": "top", "copy-mode": "write-blocking",
-        "speed": bandwidth, "buf-size": buffer_bytes, "auto-dismiss": false,
-    });
-    let must_stop = number(&control.query("query-version").await?, "/qemu/major") >= LOSSY_SCAN_SINCE_VERSION;
+    let job = qmp::BlockdevMirror {
+        job_id: JOB,
+        device: active,
+        target: TARGET_NODE,
+        sync: "top",
+        copy_mode: "write-blocking",
+        speed: bandwidth,
+        buf_size: buffer_bytes,
+        auto_dismiss: false,
+    };
+    let must_stop = control.execute(qmp::QueryVersion {}).await?.qemu.major >= LOSSY_SCAN_SINCE_VERSION;
     if must_stop {
-        control.execute("stop", json!({})).await?;
+        control.execute(qmp::Stop {}).await?;
     }
-    control.execute("blockdev-mirror", job).await?;
+    control.execute(job).await?;
     if must_stop {
         wait_for_scan(control).await?;
-        control.execute("cont", json!({})).await?;
+        control.execute(qmp::Cont {}).await?;
     }
     Ok(())
 }
@@ -86,24 +92,24 @@ async fn wait_for_scan(control: &Control<'_>) -> Result<(), HypervisorError> {
 /// Fails if the job has ended.
 pub(super) async fn status(control: &Control<'_>) -> Result<MirrorStatus, HypervisorError> {
     let job = find_job(control).await?.ok_or_else(job_missing)?;
-    if is_concluded(&job) {
-        return Err(failure(text(&job, "error")));
+    if job.status == JobStatus::Concluded {
+        return Err(failure(&job.error.unwrap_or_default()));
     }
-    let sent_bytes = number(&job, "/current-progress");
-    let remaining_bytes = number(&job, "/total-progress").saturating_sub(sent_bytes);
-    Ok(MirrorStatus { is_ready: text(&job, "status") == "ready", sent_bytes, remaining_bytes })
+    let sent_bytes = job.current_progress;
+    let remaining_bytes = job.total_progress.saturating_sub(sent_bytes);
+    Ok(MirrorStatus { is_ready: job.status == JobStatus::Ready, sent_bytes, remaining_bytes })
 }
 
 /// Ends a ready job while the guest is stopped. The target's copy is then complete, and QEMU has flushed it.
 pub(super) async fn finish(control: &mut Control<'_>) -> Result<(), HypervisorError> {
     // Cancelling a ready mirror completes it, without switching the guest to the copy.
-    let cancelled = control.execute("block-job-cancel", json!({"device": JOB})).await;
+    let cancelled = control.execute(qmp::BlockJobCancel { device: JOB, force: false }).await;
     if cancelled.is_err() {
         return status(control).await.and(cancelled).map(drop);
     }
-    match text(&dismiss(control).await?, "error") {
-        "" => close_target(control).await,
-        error => Err(failure(error)),
+    match dismiss(control).await?.error {
+        None => close_target(control).await,
+        Some(error) => Err(failure(&error)),
     }
 }
 
@@ -111,22 +117,22 @@ pub(super) async fn finish(control: &mut Control<'_>) -> Result<(), HypervisorEr
 pub(super) async fn remove(control: &mut Control<'_>) -> Result<(), HypervisorError> {
     if find_job(control).await?.is_some() {
         // QEMU refuses this if the job has already failed.
-        let _ = control.execute("block-job-cancel", json!({"device": JOB, "force": true})).await;
+        let _ = control.execute(qmp::BlockJobCancel { device: JOB, force: true }).await;
         dismiss(control).await?;
     }
-    let nodes = control.execute("query-named-block-nodes", json!({"flat": true})).await?;
-    if entries(&nodes).any(|node| text(node, "node-name") == TARGET_NODE) {
+    let nodes = control.execute(qmp::QueryNamedBlockNodes { flat: true }).await?;
+    if nodes.iter().any(|node| node.node_name == TARGET_NODE) {
         close_target(control).await?;
     }
     Ok(())
 }
 
 /// Waits for the job to end, and returns its last state.
-async fn dismiss(control: &mut Control<'_>) -> Result<Value, HypervisorError> {
+async fn dismiss(control: &mut Control<'_>) -> Result<Job, HypervisorError> {
     loop {
         let job = find_job(control).await?.ok_or_else(job_missing)?;
-        if is_concluded(&job) {
-            control.execute("job-dismiss", json!({"id": JOB})).await?;
+        if job.status == JobStatus::Concluded {
+            control.execute(qmp::JobDismiss { id: JOB }).await?;
             return Ok(job);
         }
         control.changed().await;
@@ -134,16 +140,12 @@ async fn dismiss(control: &mut Control<'_>) -> Result<Value, HypervisorError> {
 }
 
 async fn close_target(control: &Control<'_>) -> Result<(), HypervisorError> {
-    control.execute("blockdev-del", json!({"node-name": TARGET_NODE})).await.map(drop)
+    control.execute(qmp::BlockdevDel { node_name: TARGET_NODE }).await.map(drop)
 }
 
-async fn find_job(control: &Control<'_>) -> Result<Option<Value>, HypervisorError> {
-    let jobs = control.query("query-jobs").await?;
-    Ok(entries(&jobs).find(|job| text(job, "id") == JOB).cloned())
-}
-
-fn is_concluded(job: &Value) -> bool {
-    text(job, "status") == "concluded"
+async fn find_job(control: &Control<'_>) -> Result<Option<Job>, HypervisorError> {
+    let jobs = control.execute(qmp::QueryJobs {}).await?;
+    Ok(jobs.into_iter().find(|job| job.id == JOB))
 }
 
 fn job_missing() -> HypervisorError {

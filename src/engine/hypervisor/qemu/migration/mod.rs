@@ -26,4 +26,4 @@ mod writeback;
 
 pub(super) use mirror::{LOSSY_SCAN_SINCE_VERSION, SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
 pub(super) use source::{abort, send};
-pub(super) use target::{INCOMING_STATE, announce, receive};
+pub(super) use target::{announce, receive};

@@ -1,17 +1,15 @@
 //! The source of a migration: mirrors the disk, copies memory until little remains, stops the guest, ends the mirror,
 //! and sends the rest.
 
-use super::control::{Control, DISK_FD, MEMORY_FD, number};
+use super::control::{Control, DISK_FD, MEMORY_FD};
 use super::convergence::{Convergence, THROTTLE_PERCENT_MAX};
 use super::mirror::{self, MirrorStatus};
 use super::reply::Reply;
-use super::target::INCOMING_STATE;
 use super::watchdog::Watchdog;
 use super::{relay, writeback};
 use crate::migration::{STALL_TIMEOUT, stall_error};
-use crate::qemu::qmp::{Monitor, text};
+use crate::qemu::qmp::{self, MigrationInfo, MigrationStatus, Monitor, RunState};
 use crate::{Channel, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
-use serde_json::{Value, json};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
@@ -144,47 +142,55 @@ impl Sender<'_> {
         // The mirror must end after the guest has stopped, and before QEMU deactivates the disk.
         let pause = ("pause-before-switchover", self.mirror.is_some());
         self.control.set_capabilities(&[("events", true), ("auto-converge", true), pause]).await?;
-        let parameters = json!({
-            "max-bandwidth": self.bandwidth, "downtime-limit": DOWNTIME_MS, "max-cpu-throttle": THROTTLE_PERCENT_MAX,
-            "cpu-throttle-initial": THROTTLE_STEP_PERCENT, "cpu-throttle-increment": THROTTLE_STEP_PERCENT,
-        });
-        self.control.execute("migrate-set-parameters", parameters).await?;
+        let parameters = qmp::MigrateSetParameters {
+            max_bandwidth: Some(self.bandwidth),
+            downtime_limit: Some(DOWNTIME_MS),
+            max_cpu_throttle: Some(THROTTLE_PERCENT_MAX),
+            cpu_throttle_initial: Some(THROTTLE_STEP_PERCENT),
+            cpu_throttle_increment: Some(THROTTLE_STEP_PERCENT),
+            announce_rounds: None,
+        };
+        self.control.execute(parameters).await?;
         self.control.monitor.pass_fd(MEMORY_FD, socket).await?;
-        self.control.execute("migrate", json!({"uri": format!("fd:{MEMORY_FD}")})).await.map(drop)
+        self.control.execute(qmp::Migrate { uri: format!("fd:{MEMORY_FD}") }).await.map(drop)
     }
 
     async fn follow_memory(&mut self) -> Result<(), HypervisorError> {
         let mut convergence = Convergence::default();
         loop {
-            let info = self.control.query("query-migrate").await?;
-            match text(&info, "status") {
-                "completed" => return Ok(()),
-                status @ ("failed" | "cancelled") => {
-                    let reason = info.get("error-desc").and_then(Value::as_str).unwrap_or(status);
+            let info = self.control.execute(qmp::QueryMigrate {}).await?;
+            match info.status {
+                Some(MigrationStatus::Completed) => return Ok(()),
+                Some(MigrationStatus::Failed | MigrationStatus::Cancelled) => {
+                    let reason = info.error_desc.as_deref().unwrap_or("no reason given");
                     return Err(HypervisorError::Transient(format!("QEMU cannot send the guest: {reason}")));
                 }
                 // QEMU may still report this state just after `migrate-continue`.
-                "pre-switchover" if self.mirror.is_some() => {
+                Some(MigrationStatus::PreSwitchover) if self.mirror.is_some() => {
                     self.mirror = None;
                     mirror::finish(&mut self.control).await?;
-                    self.control.execute("migrate-continue", json!({"state": "pre-switchover"})).await?;
+                    self.control.execute(qmp::MigrateContinue { state: "pre-switchover" }).await?;
                 }
-                "active" => self.sample_memory(&info, &mut convergence).await?,
+                Some(MigrationStatus::Active) => self.sample_memory(&info, &mut convergence).await?,
                 _ => {}
             }
             self.control.changed().await;
         }
     }
 
-    async fn sample_memory(&mut self, info: &Value, convergence: &mut Convergence) -> Result<(), HypervisorError> {
+    async fn sample_memory(
+        &mut self,
+        info: &MigrationInfo,
+        convergence: &mut Convergence,
+    ) -> Result<(), HypervisorError> {
         if let Some(status) = &mut self.mirror {
             *status = mirror::status(&self.control).await?;
         }
-        let sent_bytes = number(info, "/ram/transferred").saturating_add(self.mirror.unwrap_or_default().sent_bytes);
-        let remaining_bytes = number(info, "/ram/remaining");
-        let throttle_percent = u8::try_from(number(info, "/cpu-throttle-percentage")).unwrap_or(THROTTLE_PERCENT_MAX);
+        let sent_bytes = info.ram.transferred.saturating_add(self.mirror.unwrap_or_default().sent_bytes);
+        let remaining_bytes = info.ram.remaining;
+        let throttle_percent = info.cpu_throttle_percentage;
         (self.progress)(TransferProgress { is_disk: false, sent_bytes, remaining_bytes, throttle_percent });
-        convergence.record(number(info, "/ram/dirty-sync-count"), remaining_bytes, throttle_percent);
+        convergence.record(info.ram.dirty_sync_count, remaining_bytes, throttle_percent);
         if convergence.has_failed() {
             return Err(HypervisorError::Transient(format!(
                 "the migration does not converge: the guest changes its memory faster than it is sent, even when \
@@ -192,7 +198,12 @@ impl Sender<'_> {
             )));
         }
         if convergence.is_fully_throttled() {
-            self.control.execute("migrate-set-parameters", json!({"downtime-limit": THROTTLED_DOWNTIME_MS})).await?;
+            self.control
+                .execute(qmp::MigrateSetParameters {
+                    downtime_limit: Some(THROTTLED_DOWNTIME_MS),
+                    ..Default::default()
+                })
+                .await?;
         }
         Ok(())
     }
@@ -202,21 +213,21 @@ impl Sender<'_> {
 pub(crate) async fn abort(monitor: &Monitor) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
     let steps = async {
-        if text(&control.query("query-status").await?, "status") == INCOMING_STATE {
+        if control.execute(qmp::QueryStatus {}).await?.status == RunState::Inmigrate {
             return Ok(());
         }
-        while !["", "none", "completed", "failed", "cancelled"]
-            .contains(&text(&control.query("query-migrate").await?, "status"))
+        while let Some(MigrationStatus::Active | MigrationStatus::PreSwitchover | MigrationStatus::Other) =
+            control.execute(qmp::QueryMigrate {}).await?.status
         {
-            control.execute("migrate_cancel", json!({})).await?;
+            control.execute(qmp::MigrateCancel {}).await?;
             control.changed().await;
         }
-        while monitor.run_state().await? == "finish-migrate" {
+        while monitor.run_state().await? == RunState::FinishMigrate {
             tokio::time::sleep(SETTLE_INTERVAL).await;
         }
         for name in [MEMORY_FD, DISK_FD] {
             // QEMU refuses this unless the send ended between passing the socket and using it.
-            let _ = control.execute("closefd", json!({"fdname": name})).await;
+            let _ = control.execute(qmp::CloseFd { fdname: name }).await;
         }
         mirror::remove(&mut control).await
     };

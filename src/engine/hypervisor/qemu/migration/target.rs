@@ -5,19 +5,15 @@ use super::reply::Reply;
 use super::watchdog::Watchdog;
 use super::{relay, writeback};
 use crate::migration::STALL_TIMEOUT;
-use crate::qemu::drives::DISK_NODE;
-use crate::qemu::qmp::{Monitor, text};
+use crate::qemu::qmp::{self, Monitor, RunState};
 use crate::qemu::{files, sockets, stderr};
-use crate::{Channel, HypervisorError, MigrationChannels};
-use serde_json::json;
+use crate::{Channel, HypervisorError, MigrationChannels, ROOT_DISK};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
-/// QEMU's run state until the guest has been loaded.
-pub(crate) const INCOMING_STATE: &str = "inmigrate";
 /// A last resort. The source enforces the deadline on progress, since only it knows whether its own disk is flushing.
 const IDLE_TIMEOUT: Duration = writeback::FLUSH_TIMEOUT.saturating_add(STALL_TIMEOUT);
 
@@ -82,7 +78,7 @@ async fn transfer(
     }?;
     // The source had completed and flushed the disk before it sent the end of the memory.
     if channels.disk.is_some() {
-        control.execute("nbd-server-stop", json!({})).await?;
+        control.execute(qmp::NbdServerStop {}).await?;
     }
     Ok(())
 }
@@ -95,10 +91,12 @@ async fn export_disk(control: &Control<'_>, run_dir: &Path) -> Result<UnixStream
     let path = run_dir.join(files::NBD);
     std::fs::remove_file(&path).map_err(|error| HypervisorError::Transient(format!("{}: {error}", path.display())))?;
     control.monitor.pass_fd(DISK_FD, listener).await?;
-    let server = json!({"addr": {"type": "fd", "data": {"str": DISK_FD}}, "max-connections": 1});
-    control.execute("nbd-server-start", server).await?;
-    let export = json!({"type": "nbd", "id": "migration", "node-name": DISK_NODE, "name": EXPORT, "writable": true});
-    control.execute("block-export-add", export).await?;
+    let server =
+        qmp::NbdServerStart { addr: qmp::FdAddress { data: qmp::FdName { str: DISK_FD } }, max_connections: 1 };
+    control.execute(server).await?;
+    let export =
+        qmp::BlockExportAdd { r#type: "nbd", id: "migration", node_name: ROOT_DISK, name: EXPORT, writable: true };
+    control.execute(export).await?;
     Ok(connection)
 }
 
@@ -106,17 +104,17 @@ async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), Hy
     // The source may still resume the guest. So until `cont`, QEMU must neither lock and cache a shared disk, nor draw
     // the guest's traffic to this host.
     control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
-    control.execute("migrate-set-parameters", json!({"announce-rounds": 0})).await?;
+    control.execute(qmp::MigrateSetParameters { announce_rounds: Some(0), ..Default::default() }).await?;
     control.monitor.pass_fd(MEMORY_FD, socket).await?;
-    control.execute("migrate-incoming", json!({"uri": format!("fd:{MEMORY_FD}")})).await.map(drop)
+    control.execute(qmp::MigrateIncoming { uri: format!("fd:{MEMORY_FD}") }).await.map(drop)
 }
 
 async fn wait_until_loaded(control: &mut Control<'_>) -> Result<(), HypervisorError> {
     loop {
-        match text(&control.query("query-status").await?, "status") {
-            INCOMING_STATE => control.changed().await,
-            "paused" => return Ok(()),
-            state => return Err(HypervisorError::Transient(format!("the guest arrived in QEMU's state '{state}'"))),
+        match control.execute(qmp::QueryStatus {}).await?.status {
+            RunState::Inmigrate => control.changed().await,
+            RunState::Paused => return Ok(()),
+            state => return Err(HypervisorError::Transient(format!("the guest arrived in QEMU's state {state:?}"))),
         }
     }
 }
@@ -131,8 +129,8 @@ async fn relay_disk(ends: Option<(UnixStream, &mut Channel)>, watchdog: &Watchdo
 /// Updates switches and neighbours: QEMU sends RARP, and asks the guest's driver for gratuitous ARP and NA. The rounds
 /// span 1.3 s, since other hosts may learn of the move a little later.
 pub(crate) async fn announce(monitor: &Monitor) {
-    let schedule = json!({"initial": 50, "step": 100, "max": 550, "rounds": 6});
-    if let Err(error) = monitor.execute_with("announce-self", schedule).await {
+    let schedule = qmp::AnnounceSelf { initial: 50, step: 100, max: 550, rounds: 6 };
+    if let Err(error) = monitor.execute(schedule).await {
         blixard_util::warn!(%error, "cannot announce a migrated guest; switches will find it when it sends a packet");
     }
 }

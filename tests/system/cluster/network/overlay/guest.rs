@@ -27,7 +27,8 @@ fn the_default_pool_spans_members_and_workers() {
         assert_eq!(node.settled_state(&vm.to_string()), "running");
         node.write(&format!("vms/{vm}/ctl"), "pause\n").unwrap();
         assert_eq!(node.settled_state(&vm.to_string()), "paused");
-        let (bridge, mac) = (format!("bx{}-p1", device_tag(node.data())), format!("52:54:00:00:00:0{vm}"));
+        let (bridge, mac) =
+            (format!("bx{}-p1", device_tag(node.data())), node.value(&format!("vms/{vm}/status"), "mac").unwrap());
         plug(&hosts[on], (&bridge, &format!("guest{vm}")), &guest, &mac, &format!("{address}/16"));
         (guest, ip(&address))
     };

@@ -2,7 +2,7 @@
 
 mod soak;
 
-use super::firmware::{self, Firmware, GRUB_ISO, expect_output};
+use super::firmware::{self, Firmware, expect_output};
 use super::*;
 use crate::hypervisor::migration::{channels, check_switch_over, migrate};
 use crate::support::boot_counter;
@@ -47,7 +47,7 @@ async fn launch_target(
     size: &str,
 ) -> (LaunchSpec, Arc<dyn Instance>) {
     let (disk, run_dir) = (overlay(machine, &format!("copy{number}"), size), fixture.machine(number).run_dir);
-    let incoming = LaunchSpec { is_incoming: true, disk: Some(disk), run_dir, ..machine.clone() };
+    let incoming = LaunchSpec { is_incoming: true, devices: with_disk(machine, disk), run_dir, ..machine.clone() };
     let instance = fixture.launch(qemu, &incoming).await.unwrap();
     (incoming, instance)
 }
@@ -56,8 +56,10 @@ async fn launch_target(
 async fn launch_linux(fixture: &Fixture, qemu: &Qemu) -> (LaunchSpec, Arc<dyn Instance>) {
     let machine = fixture.machine(1);
     host_sh(&machine, "qemu-img create -f qcow2 base 8M; qemu-io -c 'write -P 7 0 8M' base");
-    let (disk, layers) = (Some(overlay(&machine, "active", "8M")), vec![machine.run_dir.with_file_name("base")]);
-    let machine = LaunchSpec { disk, layers, cpu: qemu.cpu(None), ..machine };
+    let frozen = vec![machine.run_dir.with_file_name("base")];
+    let disk = Some(Qcow2Chain { active: overlay(&machine, "active", "8M"), frozen, ..Qcow2Chain::default() });
+    let devices = FirstLayout { disk, ..parts(&machine) }.into();
+    let machine = LaunchSpec { devices, cpu: qemu.cpu(None), ..machine };
     let instance = fixture.launch(qemu, &machine).await.unwrap();
     with_timeout("ready", instance.guest_ready()).await.unwrap();
     (machine, instance)
@@ -93,14 +95,14 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
     let (machine, source) = launch_linux(&fixture, &qemu).await;
     sh(&*source, &format!("echo remembered > /note; blkdiscard -l 131072 /dev/vda && {}", write_block(100))).await;
     let block = source.block().unwrap();
-    block.add_layer(1, &overlay(&machine, "newer", "8M")).await.unwrap();
+    block.add_layer(ROOT_DISK, 1, &overlay(&machine, "newer", "8M")).await.unwrap();
     let merge =
         LayerMerge { index: 1, frozen_layers: 2, backing_name: Some("base".into()), direction: MergeDirection::Up };
-    while !block.advance_merge(&merge).await.unwrap() {
-        block.await_merge().await.unwrap();
+    while !block.advance_merge(ROOT_DISK, &merge).await.unwrap() {
+        block.await_merge(ROOT_DISK).await.unwrap();
     }
-    block.end_merge().await.unwrap();
-    source.grow_disk(16 << 20).await.unwrap();
+    block.end_merge(ROOT_DISK).await.unwrap();
+    source.block().unwrap().grow(ROOT_DISK, 16 << 20).await.unwrap();
 
     let (_, abandoned) = launch_target(&fixture, &qemu, &machine, 2, "16M").await;
     interrupt(&*source, &*abandoned, async {
@@ -138,10 +140,12 @@ async fn no_write_to_a_self_contained_disk_is_lost_while_the_mirror_starts() {
     let script = "qemu-img convert -O qcow2 raw active; qemu-img resize active 32G; qemu-img create -f qcow2 copy 32G
         seq -f 'write %gG 4k' 31 | qemu-io -t unsafe active; chmod 666 active copy";
     host_sh(&machine, script);
-    let boot = Boot::Firmware { firmware: FirmwareBoot { image: None, uefi_vars: None } };
-    let [active, copy] = ["active", "copy"].map(|name| Some(machine.run_dir.with_file_name(name)));
-    let machine = LaunchSpec { boot, disk: active, nic: None, cpu: qemu.cpu(None), ..machine };
-    let incoming = LaunchSpec { is_incoming: true, disk: copy, run_dir: fixture.machine(2).run_dir, ..machine.clone() };
+    let boot = Boot::Firmware { firmware: FirmwareBoot { uefi_vars: None } };
+    let [active, copy] =
+        ["active", "copy"].map(|name| with_disk(&LaunchSpec::default(), machine.run_dir.with_file_name(name)));
+    let machine = LaunchSpec { boot, devices: active, cpu: qemu.cpu(None), ..machine };
+    let incoming =
+        LaunchSpec { is_incoming: true, devices: copy, run_dir: fixture.machine(2).run_dir, ..machine.clone() };
     let target = fixture.launch(&qemu, &incoming).await.unwrap();
     let source = fixture.launch(&qemu, &machine).await.unwrap();
     expect_output(&*source, &machine, "!").await;
@@ -155,9 +159,7 @@ async fn a_guest_with_a_shared_disk_a_seed_and_a_cdrom_migrates() {
     let image = boot_counter::build(fixture.dir.path());
     let machine = LaunchSpec {
         cpu: qemu.cpu(Some("qemu64")),
-        cdrom: Some(GRUB_ISO.into()),
-        seed: Some(GRUB_ISO.into()),
-        ..firmware::machine(&fixture, Firmware::Bios, &image, ImageFormat::Raw).await
+        ..firmware::with_media(firmware::machine(&fixture, Firmware::Bios, &image, Some(ImageFormat::Raw)).await)
     };
     let source = fixture.launch(&qemu, &machine).await.unwrap();
     expect_output(&*source, &machine, &boot_counter::line(1, 8)).await;

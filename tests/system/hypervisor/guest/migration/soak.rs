@@ -50,7 +50,7 @@ async fn a_send_that_is_dropped_at_any_point_can_be_repeated() {
 async fn a_guest_that_outruns_the_link_is_throttled_and_then_left_running() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
     let image = assemble(&fixture.machine(1), include_str!("dirtier.s"));
-    let machine = firmware::machine(&fixture, Firmware::Bios, &image, ImageFormat::Raw).await;
+    let machine = firmware::machine(&fixture, Firmware::Bios, &image, Some(ImageFormat::Raw)).await;
     let machine = LaunchSpec { cpu: qemu.cpu(None), ..machine };
     let source = fixture.launch(&qemu, &machine).await.unwrap();
     expect_output(&*source, &machine, "!").await;
@@ -66,7 +66,7 @@ async fn a_guest_that_outruns_the_link_is_throttled_and_then_left_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_uefi_guest_migrates_while_it_boots_from_a_cdrom() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
-    let machine = firmware::machine(&fixture, Firmware::Uefi, firmware::IPXE_ISO.as_ref(), ImageFormat::Iso).await;
+    let machine = firmware::machine(&fixture, Firmware::Uefi, firmware::IPXE_ISO.as_ref(), None).await;
     let machine = LaunchSpec { cpu: qemu.cpu(None), ..machine };
     let source = fixture.launch(&qemu, &machine).await.unwrap();
     let (moved, target) = check_switch_over(&fixture, &qemu, &machine, &*source).await;

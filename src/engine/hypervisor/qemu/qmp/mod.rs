@@ -3,9 +3,16 @@
 //! One task owns the connection. It matches responses to commands by id and broadcasts events. Cancelled calls are
 //! cleaned up, and unknown events are ignored.
 
+mod commands;
+mod replies;
+
+pub(super) use commands::*;
+pub(super) use replies::*;
+
 use crate::HypervisorError;
 use blixard_util::task::{LinkedTask, TaskKind};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -78,38 +85,31 @@ impl Monitor {
         let (events, _) = broadcast::channel(QUEUE_MAX);
         let task = QMP.link(serve(reader, writer, call_queue, events.clone()));
         let monitor = Monitor { calls, events, task };
-        monitor.execute("qmp_capabilities").await?;
+        monitor.execute(QmpCapabilities {}).await?;
         Ok(monitor)
     }
 
-    /// Runs a command without arguments.
-    pub(super) async fn execute(&self, command: &'static str) -> Result<Value, HypervisorError> {
-        self.execute_with(command, json!({})).await
+    pub(super) async fn execute<C: Command>(&self, command: C) -> Result<C::Reply, HypervisorError> {
+        self.execute_within(RESPONSE_TIMEOUT, command).await
     }
 
-    /// Runs a command with these arguments, a JSON object.
-    pub(super) async fn execute_with(&self, command: &'static str, arguments: Value) -> Result<Value, HypervisorError> {
-        self.execute_within(RESPONSE_TIMEOUT, command, arguments).await
-    }
-
-    /// Like [`Monitor::execute_with`], with another timeout.
-    pub(super) async fn execute_within(
+    pub(super) async fn execute_within<C: Command>(
         &self,
         timeout: Duration,
-        command: &'static str,
-        arguments: Value,
-    ) -> Result<Value, HypervisorError> {
-        self.call(timeout, command, arguments, None).await
+        command: C,
+    ) -> Result<C::Reply, HypervisorError> {
+        let reply = self.call(timeout, C::NAME, arguments(command)?, None).await?;
+        serde_json::from_value(reply)
+            .map_err(|error| HypervisorError::Transient(format!("QEMU's reply to {} is invalid: {error}", C::NAME)))
     }
 
     /// Gives QEMU a descriptor, which a later command takes by this name.
-    pub(super) async fn pass_fd(&self, name: &str, fd: OwnedFd) -> Result<(), HypervisorError> {
-        self.call(RESPONSE_TIMEOUT, "getfd", json!({"fdname": name}), Some(fd)).await.map(drop)
+    pub(super) async fn pass_fd(&self, fdname: &str, fd: OwnedFd) -> Result<(), HypervisorError> {
+        self.call(RESPONSE_TIMEOUT, GetFd::NAME, arguments(GetFd { fdname })?, Some(fd)).await.map(drop)
     }
 
-    /// QEMU's run state, such as `running`.
-    pub(super) async fn run_state(&self) -> Result<String, HypervisorError> {
-        Ok(text(&self.execute("query-status").await?, "status").to_owned())
+    pub(super) async fn run_state(&self) -> Result<RunState, HypervisorError> {
+        Ok(self.execute(QueryStatus {}).await?.status)
     }
 
     async fn call(
@@ -148,14 +148,19 @@ impl Monitor {
     }
 }
 
-/// The items of a list in a response.
-pub(super) fn entries(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+fn arguments(command: impl Command) -> Result<Value, HypervisorError> {
+    serde_json::to_value(command).map_err(|error| HypervisorError::Permanent(error.to_string()))
 }
 
-/// A string in a response. Empty if it is missing.
-pub(super) fn text<'v>(object: &'v Value, key: &str) -> &'v str {
-    object.get(key).and_then(Value::as_str).unwrap_or_default()
+/// A command for a monitor on standard input. Its name is its id.
+pub(super) fn request<C: Command>(command: C) -> Value {
+    json!({"execute": C::NAME, "arguments": command, "id": C::NAME})
+}
+
+/// The reply to a [`request`] among these messages.
+pub(super) fn reply_to<C: Command>(messages: &[Value]) -> Option<C::Reply> {
+    let message = messages.iter().find(|message| message.get("id").is_some_and(|id| id == C::NAME))?;
+    C::Reply::deserialize(message.get("return")?).ok()
 }
 
 fn timeout_error(operation: &str, timeout: Duration) -> HypervisorError {
@@ -230,7 +235,7 @@ async fn serve(
                 }
                 message = read.recv() => {
                     let Some(message) = message else { return };
-                    dispatch(&message, &mut pending, &events);
+                    dispatch(message, &mut pending, &events);
                 }
             }
         }
@@ -242,30 +247,27 @@ async fn serve(
 }
 
 fn dispatch(
-    message: &Value,
+    message: Value,
     pending: &mut BTreeMap<u64, oneshot::Sender<QmpResult>>,
     events: &broadcast::Sender<QmpEvent>,
 ) {
-    if let Some(name) = message.get("event").and_then(Value::as_str) {
-        let guest = message.pointer("/data/guest").and_then(Value::as_bool).unwrap_or(false);
-        let event = match name {
-            "SHUTDOWN" if guest => QmpEvent::GuestShutdown,
-            "RESET" if guest => QmpEvent::GuestReset,
-            "GUEST_PANICKED" => QmpEvent::GuestPanicked,
-            "STOP" => QmpEvent::Stopped,
-            "JOB_STATUS_CHANGE" => QmpEvent::JobChanged,
-            "MIGRATION" => QmpEvent::MigrationChanged,
-            _ => return,
+    if let Ok(event) = Event::deserialize(&message) {
+        let event = match event {
+            Event::Shutdown { data } if data.guest => QmpEvent::GuestShutdown,
+            Event::Reset { data } if data.guest => QmpEvent::GuestReset,
+            Event::GuestPanicked => QmpEvent::GuestPanicked,
+            Event::Stop => QmpEvent::Stopped,
+            Event::JobStatusChange => QmpEvent::JobChanged,
+            Event::Migration => QmpEvent::MigrationChanged,
+            Event::Shutdown { .. } | Event::Reset { .. } => return,
         };
         // Sending fails only if there are no subscribers.
         let _ = events.send(event);
         return;
     }
-    let Some(reply) = message.get("id").and_then(Value::as_u64).and_then(|id| pending.remove(&id)) else { return };
-    let result = match (message.get("return"), message.pointer("/error/desc").and_then(Value::as_str)) {
-        (Some(value), _) => Ok(value.clone()),
-        (None, description) => Err(description.unwrap_or("no reason given").to_owned()),
-    };
+    let Ok(response) = Response::deserialize(message) else { return };
+    let Some(reply) = pending.remove(&response.id) else { return };
+    let result = response.error.map_or(Ok(response.value), |error| Err(error.desc));
     // The caller may have given up.
     let _ = reply.send(result);
 }
@@ -299,8 +301,8 @@ mod tests {
             "{\"error\": {\"class\": \"GenericError\", \"desc\": \"no\"}, \"id\": 3}",
         ];
         let monitor = fake_qemu(script).await.unwrap();
-        assert_eq!(monitor.execute("query-status").await.unwrap()["status"], "running");
-        let refused = monitor.execute("cont").await.unwrap_err();
+        assert_eq!(monitor.run_state().await.unwrap(), RunState::Running);
+        let refused = monitor.execute(Cont {}).await.unwrap_err();
         assert_eq!(refused, HypervisorError::Transient("QEMU refused cont: no".into()));
     }
 
@@ -309,7 +311,7 @@ mod tests {
         let script = &["{\"event\": \"SHUTDOWN\", \"data\": {\"guest\": true}}\n{\"return\": {}, \"id\": 2}"];
         let monitor = fake_qemu(script).await.unwrap();
         let mut events = monitor.events();
-        monitor.execute("cont").await.unwrap();
+        monitor.execute(Cont {}).await.unwrap();
         assert_eq!(events.recv().await.unwrap(), QmpEvent::GuestShutdown);
     }
 
@@ -317,7 +319,7 @@ mod tests {
     async fn garbage_is_a_failure_and_not_an_exit() {
         let monitor = fake_qemu(&["not JSON"]).await.unwrap();
         for _ in 0..2 {
-            let error = monitor.execute("cont").await.unwrap_err();
+            let error = monitor.execute(Cont {}).await.unwrap_err();
             assert!(matches!(&error, HypervisorError::Transient(why) if why.contains("malformed JSON")), "{error}");
         }
         assert!(monitor.closed().await.unwrap_err().starts_with("the task qmp failed"));

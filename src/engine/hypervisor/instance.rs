@@ -1,0 +1,144 @@
+//! The handle to a running VM, with one trait per subject.
+
+use crate::{BlockControl, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId};
+use async_trait::async_trait;
+use blixard_engine_host::stats::ProcessStats;
+use blixard_guest::client::GuestClient;
+use std::sync::Arc;
+
+/// Whether a VM's virtual CPUs are running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VcpuState {
+    Running,
+    Paused,
+}
+
+/// A VM's resource usage since it started. A field is None if the hypervisor cannot report it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct VmStats {
+    pub process: Option<ProcessStats>,
+    /// The sum over all disks.
+    pub disks: Option<DiskStats>,
+}
+
+/// Disk I/O counters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskStats {
+    pub reads: u64,
+    pub read_bytes: u64,
+    pub writes: u64,
+    pub written_bytes: u64,
+    /// Operations that failed in the guest.
+    pub errors: u64,
+}
+
+/// A running VM. Dropping it does not stop the VM.
+#[async_trait]
+pub trait Instance: Power + GuestLink + Migratable + 'static {
+    /// Identifies the VM's process.
+    fn record(&self) -> VmProcessId;
+    /// Resolves with the reason if this handle stops working, because one of its tasks or connections has failed. The
+    /// VM is unaffected: drop the handle and adopt the VM again.
+    async fn failed(&self) -> String {
+        std::future::pending().await
+    }
+    /// None if its disk is simulated.
+    fn block(&self) -> Option<&dyn BlockControl> {
+        None
+    }
+    /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).
+    async fn forward_ports(&self, _ports: &[blixard_engine_host::net::Port]) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Connects or disconnects the network card of a guest that uses user-mode networking (idempotent).
+    async fn set_link(&self, _up: bool) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// The VM's resource usage.
+    async fn stats(&self) -> Result<VmStats, HypervisorError> {
+        Ok(VmStats::default())
+    }
+    /// The VM's process in /proc; None if it is simulated.
+    fn host_pid(&self) -> Option<u32> {
+        None
+    }
+    /// The sum of the counters of the VM's disks; None if the hypervisor has none.
+    async fn disk_stats(&self) -> Result<Option<DiskStats>, HypervisorError> {
+        Ok(None)
+    }
+}
+
+/// Stopping and resuming a VM.
+#[async_trait]
+pub trait Power: Send + Sync {
+    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError>;
+    /// Stops the CPUs (idempotent).
+    async fn pause(&self) -> Result<(), HypervisorError>;
+    /// Resumes the CPUs (idempotent).
+    async fn resume(&self) -> Result<(), HypervisorError>;
+    /// Asks the guest to power off, through the guest agent or ACPI. Does not wait for the shutdown.
+    async fn power_down(&self) -> Result<(), HypervisorError>;
+    /// Kills the process (idempotent). Returns once the signal is sent; [`Power::exited`] waits for the exit.
+    async fn kill(&self) -> Result<(), HypervisorError>;
+    /// Resolves with the reason when the VM has stopped: its process has exited (pidfd), or its guest has powered off
+    /// and the process is waiting to be discarded. May be awaited concurrently and repeatedly.
+    async fn exited(&self) -> VmExit;
+    /// Terminates the process that remains after the guest has powered off (idempotent). Returns when it has exited, or
+    /// after a timeout.
+    async fn discard(&self);
+}
+
+/// The guest's agent and its serial console.
+#[async_trait]
+pub trait GuestLink: Send + Sync {
+    /// Resolves when the guest agent first responds in this generation.
+    async fn guest_ready(&self) -> Result<(), HypervisorError>;
+    /// Resolves with the reset count once it exceeds `seen`. Only resets of a guest whose agent had responded are
+    /// counted, since the VM was launched or adopted.
+    async fn guest_reset(&self, _seen: u32) -> u32 {
+        std::future::pending().await
+    }
+    /// Waits for the guest agent to respond, and returns the connection to it.
+    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
+    /// Attaches to the live serial console. Earlier output is not replayed.
+    async fn console(&self) -> Result<Console, HypervisorError>;
+}
+
+/// Both sides of a live migration.
+#[async_trait]
+pub trait Migratable: Send + Sync {
+    /// Sends the guest's memory and the active layer of its disk, at most at `bandwidth` bytes a second until the guest
+    /// stops. On success the target has loaded the guest, and here the guest stays stopped until
+    /// [`Power::resume`]. Fails if the transfer stalls or does not converge, and may be cancelled at any point.
+    /// Either can leave the guest stopped too.
+    async fn send_migration(
+        &self,
+        _channels: MigrationChannels,
+        _bandwidth: Option<u64>,
+        _progress: ProgressCallback<'_>,
+    ) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
+    }
+    /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a
+    /// guest that was sent, and after an adoption. It never resumes a guest whose send completed.
+    async fn abort_migration(&self) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Receives a guest into a process that was launched with `is_incoming`. On success the disk is complete and
+    /// durable, and the guest needs only [`Power::resume`], also after an adoption.
+    async fn receive_migration(&self, _channels: MigrationChannels) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
+    }
+}
+
+/// An open console. Both channels are bounded; a slow reader loses the oldest output.
+pub struct Console {
+    /// Output from the guest.
+    pub output: tokio::sync::broadcast::Receiver<bytes::Bytes>,
+    /// Input to the guest.
+    pub input: tokio::sync::mpsc::Sender<bytes::Bytes>,
+}
+
+fn migration_unsupported() -> HypervisorError {
+    HypervisorError::Permanent("this hypervisor does not support live migration".to_owned())
+}

@@ -1,0 +1,72 @@
+//! Writable disks and their backing chains.
+//!
+//! Every node names its driver, and every qcow2 node names its backing node or `null`. QEMU therefore never probes a
+//! format and never opens a file that an image header names.
+
+use super::{Argument, plug};
+use crate::{Boot, Device, ImageFormat, Qcow2Chain, ROOT_DISK};
+use serde_json::{Value, json};
+use std::path::Path;
+
+/// A layer's file is its node name with this suffix: a link in the run directory.
+pub(in crate::qemu) const LINK_SUFFIX: &str = ".qcow2";
+
+/// The guest sees I/O errors.
+const ERROR_POLICY: &str = "werror=report,rerror=report";
+
+pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, boot: &Boot) -> Vec<Argument> {
+    let name = &device.name;
+    let boot_order = if boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
+    let drive = format!("virtio-blk-pci,drive={name},{ERROR_POLICY}{boot_order}");
+    vec![("-blockdev", top_node(name, chain, image_fd).to_string()), plug(&drive, device.address)]
+}
+
+fn top_node(device: &str, chain: &Qcow2Chain, image_fd: u32) -> Value {
+    let file = inherited(image_fd);
+    let image = match chain.image.as_ref().map(|image| image.format) {
+        Some(ImageFormat::Qcow2) => json!({"driver": "qcow2", "read-only": true, "file": file, "backing": null}),
+        Some(ImageFormat::Raw) => json!({"driver": "raw", "read-only": true, "file": file}),
+        None => Value::Null,
+    };
+    layers(device, chain).iter().fold(image, |below, (name, _)| layer_node(name, name != device, below))
+}
+
+/// The node name and the file of each layer at launch, oldest first.
+pub(in crate::qemu) fn layers<'c>(device: &str, chain: &'c Qcow2Chain) -> Vec<(String, &'c Path)> {
+    let frozen = chain.frozen.iter().enumerate().map(|(index, layer)| (format!("{device}-layer{index}"), &**layer));
+    frozen.chain([(device.to_owned(), &*chain.active)]).collect()
+}
+
+/// A layer's node is named `DEVICE` or `DEVICE-SUFFIX`.
+pub(in crate::qemu) fn is_layer_of(device: &str, node: &str) -> bool {
+    node.split('-').next() == Some(device)
+}
+
+pub(in crate::qemu) fn layer_node(name: &str, is_frozen: bool, backing: Value) -> Value {
+    let filename = format!("{name}{LINK_SUFFIX}");
+    json!({
+        "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen, "backing": backing,
+        "file": {"driver": "file", "discard": "unmap", "filename": filename},
+    })
+}
+
+pub(super) fn inherited(fd: u32) -> Value {
+    json!({"driver": "file", "read-only": true, "filename": format!("/dev/fdset/{fd}")})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BackingImage;
+
+    #[test]
+    fn every_backing_chain_has_an_explicit_end() {
+        let node = |format: Option<ImageFormat>| {
+            let image = format.map(|format| BackingImage { path: "/d/blobs/0a".into(), format });
+            top_node("disk", &Qcow2Chain { image, ..Qcow2Chain::default() }, 6)
+        };
+        assert_eq!(node(Some(ImageFormat::Qcow2)).pointer("/backing/backing"), Some(&Value::Null));
+        assert_eq!(node(Some(ImageFormat::Raw))["backing"]["driver"], "raw");
+        assert_eq!(node(None).get("backing"), Some(&Value::Null));
+    }
+}

@@ -1,0 +1,87 @@
+//! QEMU's arguments for each kind of device. `layout-0.txt` has the hardware that guests see.
+
+mod builtin;
+pub(super) mod disk;
+pub(super) mod flash;
+mod media;
+pub(super) mod nic;
+
+use super::Accelerator;
+use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, LaunchSpec};
+use std::path::Path;
+
+pub(super) const KERNEL_FD: u32 = 3;
+pub(super) const INITRD_FD: u32 = 4;
+/// The listening socket of the guest agent's channel.
+pub(super) const CHANNEL_FD: u32 = 5;
+/// The descriptors for devices' read-only files. A POSIX shell opens them, and knows only single digits.
+const DEVICE_FDS: std::ops::Range<u32> = 6..10;
+
+/// A QEMU option and its value.
+type Argument = (&'static str, String);
+
+/// Refuses hardware that this release cannot build.
+pub(super) fn check(spec: &LaunchSpec) -> Result<(), HypervisorError> {
+    let layout = spec.devices.layout;
+    if layout == 0 && spec.devices.list.iter().filter_map(read_only_file).count() <= DEVICE_FDS.len() {
+        return Ok(());
+    }
+    Err(HypervisorError::Permanent(format!("this node cannot build the VM's devices (layout {layout}): upgrade it")))
+}
+
+pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argument> {
+    let mut devices = builtin::arguments(&spec.devices);
+    for (device, fd) in with_fds(spec) {
+        let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
+        arguments.extend(match &device.kind {
+            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, &spec.boot),
+            DeviceKind::Nic(card) => nic::arguments(device, card, accelerator),
+            DeviceKind::Seed(_) => media::seed(device, fd),
+            DeviceKind::Cdrom(_) => media::cdrom(device, fd),
+        });
+        devices.push((device.address, arguments));
+    }
+    devices.sort_by_key(|(address, _)| *address);
+    devices.into_iter().flat_map(|(_, arguments)| arguments).collect()
+}
+
+/// The `-machine` properties that the devices need.
+pub(super) fn machine_properties(spec: &LaunchSpec) -> String {
+    let has_sata = spec.devices.list.iter().any(|device| matches!(device.address, Address::Sata(_)));
+    let flash = if flash::uefi_vars(spec).is_some() { ",pflash0=uefi-code,pflash1=uefi-vars" } else { "" };
+    format!("sata={}{flash}", if has_sata { "on" } else { "off" })
+}
+
+/// The read-only files that QEMU inherits, with their descriptors. Its user may be unable to reach them by path.
+pub(super) fn inherited_files(spec: &LaunchSpec) -> Vec<(u32, &Path)> {
+    let mut files = match &spec.boot {
+        Boot::Kernel(boot) => vec![(KERNEL_FD, boot.kernel.as_path()), (INITRD_FD, boot.initrd.as_path())],
+        Boot::Firmware { .. } => Vec::new(),
+    };
+    files.extend(with_fds(spec).filter_map(|(device, fd)| Some((fd, read_only_file(device)?))));
+    files
+}
+
+/// Each device with the next free descriptor, which it takes if it has a read-only file.
+fn with_fds(spec: &LaunchSpec) -> impl Iterator<Item = (&Device, u32)> {
+    spec.devices.list.iter().scan(DEVICE_FDS.start, |next, device| {
+        let fd = *next;
+        *next += u32::from(read_only_file(device).is_some());
+        Some((device, fd))
+    })
+}
+
+fn read_only_file(device: &Device) -> Option<&Path> {
+    match &device.kind {
+        DeviceKind::Disk(BlockSource::Qcow2(chain)) => Some(&chain.image.as_ref()?.path),
+        DeviceKind::Seed(path) | DeviceKind::Cdrom(path) => Some(path),
+        DeviceKind::Nic(_) => None,
+    }
+}
+
+fn plug(device: &str, address: Address) -> Argument {
+    match address {
+        Address::Pci(slot) => ("-device", format!("{device},addr={slot:#x}")),
+        Address::Sata(port) => ("-device", format!("{device},bus=ide.{port}")),
+    }
+}

@@ -1,0 +1,70 @@
+//! The stored devices of VMs, and their MAC addresses.
+
+use crate::boot::add_images;
+use crate::cluster::{Cluster, image, node_up, spec};
+use blixard::engine::state::rules::RULES_MIGRATION;
+use blixard::engine::state::{Command, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb};
+use std::collections::BTreeSet;
+
+fn addresses(vm: &Vm) -> String {
+    let devices = vm.devices();
+    devices.list.iter().map(|device| format!("{}={:?}", device.name(), device.address)).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn layout_0_has_the_addresses_that_qemu_gave_to_older_releases() {
+    let mut cluster = add_images(Cluster::new());
+    for (image, disk_bytes, cdrom, expected) in [
+        ("tiny", None, None, "net=Pci(2)"),
+        ("tiny", Some(64 << 20), Some("installer"), "disk=Pci(2) net=Pci(3) cdrom0=Sata(0)"),
+        ("debian", None, None, "disk=Pci(2) net=Pci(3) seed=Pci(6)"),
+        ("installer", None, Some("installer"), "disk=Pci(2) net=Pci(3) seed=Pci(6) cdrom0=Sata(0) cdrom1=Sata(1)"),
+    ] {
+        let vm = cluster.create_vm(VmSpec { image: image.into(), disk_bytes, cdrom: cdrom.map(Into::into), ..spec() });
+        assert_eq!(addresses(cluster.expect_vm(vm)), expected);
+    }
+}
+
+#[test]
+fn devices_change_at_the_next_start_and_the_mac_stays() {
+    let mut cluster = add_images(Cluster::new());
+    let vm = cluster.running_vm(spec());
+    let before = cluster.expect_vm(vm).clone();
+    let changes = SpecChanges { cdrom: Some("installer".into()), ..SpecChanges::default() };
+    cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
+    cluster.report(vm, VmReport::GuestReady).unwrap();
+    assert_eq!(cluster.expect_vm(vm).devices, before.devices);
+    cluster.verb(vm, VmVerb::Restart).unwrap();
+    assert_eq!(addresses(cluster.expect_vm(vm)), "net=Pci(2) cdrom0=Sata(0)");
+    assert_eq!(cluster.expect_vm(vm).mac(), before.mac());
+}
+
+#[test]
+fn macs_differ_within_a_cluster_and_between_clusters_of_one_name() {
+    let mut macs = BTreeSet::new();
+    for later_ms in [1, 2] {
+        let mut cluster = Cluster::new();
+        cluster.now_ms += later_ms;
+        for _ in 0..20 {
+            let vm = cluster.create_vm(spec());
+            let mac = cluster.expect_vm(vm).mac();
+            assert!(macs.insert(mac) && mac.to_string().starts_with("5a:"), "{mac}");
+            if vm % 3 == 1 {
+                cluster.verb(vm, VmVerb::Delete).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn older_rules_store_no_devices_and_keep_their_macs() {
+    let mut cluster = Cluster::empty();
+    let rules = Some(RULES_MIGRATION);
+    let init = Command::Init { cluster: "c".into(), node: "alpha".into(), admin: "ann".into(), admin_uid: 0, rules };
+    for command in [init, node_up("boot-1"), image("tiny")] {
+        cluster.submit_ok(Principal::Agent, command);
+    }
+    let vm = cluster.running_vm(spec());
+    assert_eq!(cluster.expect_vm(vm).devices, None);
+    assert_eq!(cluster.expect_vm(vm).mac().to_string(), "52:54:00:00:00:01");
+}
