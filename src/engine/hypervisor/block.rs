@@ -19,6 +19,8 @@ pub struct Qcow2Chain {
     pub frozen: Vec<PathBuf>,
     /// None if the layers are self-contained.
     pub image: Option<BackingImage>,
+    /// The layers bypass the host's page cache.
+    pub is_direct: bool,
 }
 
 /// The immutable file under a disk's layers.
@@ -34,6 +36,14 @@ pub struct BackingImage {
 pub enum ImageFormat {
     Qcow2,
     Raw,
+}
+
+/// Why the host refused a guest's write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteFault {
+    NoSpace,
+    /// Such as an exceeded quota or a broken device.
+    Other,
 }
 
 /// A frozen layer and the one above it, which are to become one.
@@ -60,6 +70,10 @@ pub enum MergeDirection {
 /// before; after any other error the call must be repeated.
 #[async_trait]
 pub trait BlockControl: Send + Sync {
+    /// Resolves while the guest is stopped because a write to any disk has failed. The guest has seen no error.
+    async fn write_failed(&self) -> WriteFault;
+    /// Resolves when it is worth repeating the failed writes.
+    async fn await_space(&self);
     /// Grows the disk to this size. A disk that is already as large is left alone.
     async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError>;
     /// Freezes the active layer as snapshot `id`, and directs the guest's writes to this empty overlay beside it.

@@ -171,7 +171,7 @@ impl From<StoredDevices> for Devices {
             Some(StoredImage::Iso(path)) => (None, Some(path)),
             None => (None, None),
         };
-        let disk = stored.disk.map(|active| Qcow2Chain { active, frozen: stored.layers, image });
+        let disk = stored.disk.map(|active| Qcow2Chain { active, frozen: stored.layers, image, is_direct: false });
         let cdroms = iso.into_iter().chain(stored.cdrom).collect();
         FirstLayout { disk, nic: stored.nic, seed: stored.seed, cdroms }.into()
     }

@@ -1,6 +1,6 @@
 //! The handle to a running VM, with one trait per subject.
 
-use crate::{BlockControl, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId};
+use crate::{BlockControl, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault};
 use async_trait::async_trait;
 use blixard_engine_host::stats::ProcessStats;
 use blixard_guest::client::GuestClient;
@@ -11,6 +11,8 @@ use std::sync::Arc;
 pub enum VcpuState {
     Running,
     Paused,
+    /// The hypervisor stopped them because a write failed. [`Power::resume`] repeats the write.
+    Blocked(WriteFault),
 }
 
 /// A VM's resource usage since it started. A field is None if the hypervisor cannot report it.

@@ -13,7 +13,9 @@ mod migration;
 pub mod qemu;
 pub mod simulated;
 
-pub use block::{BackingImage, BlockControl, BlockSource, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain};
+pub use block::{
+    BackingImage, BlockControl, BlockSource, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain, WriteFault,
+};
 pub use boot::{Boot, FirmwareBoot, KernelBoot};
 pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};
 pub use instance::{Console, DiskStats, GuestLink, Instance, Migratable, Power, VcpuState, VmStats};

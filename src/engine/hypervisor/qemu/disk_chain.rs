@@ -6,7 +6,7 @@
 use super::devices::disk::{is_layer_of, layer_node};
 use super::disk_links;
 use super::qmp::{self, Monitor};
-use crate::HypervisorError;
+use crate::{HypervisorError, Qcow2Chain};
 use serde_json::Value;
 use std::iter::successors;
 use std::path::Path;
@@ -53,6 +53,7 @@ pub(super) async fn add_layer(
     monitor: &Monitor,
     device: &str,
     run_dir: &Path,
+    chain: &Qcow2Chain,
     id: u64,
     overlay: &Path,
 ) -> Result<(), HypervisorError> {
@@ -69,7 +70,7 @@ pub(super) async fn add_layer(
     }
     let linked = disk_links::create(run_dir, &name, overlay);
     linked.map_err(|error| HypervisorError::Permanent(format!("{}: {error}", run_dir.display())))?;
-    let node = layer_node(&name, false, Value::Null);
+    let node = layer_node(chain, &name, false, Value::Null);
     // An interrupted attempt may have added the node already.
     let added = monitor.execute(qmp::BlockdevAdd { options: node }).await;
     let switched = monitor.execute(qmp::BlockdevSnapshot { node: &active, overlay: &name }).await;

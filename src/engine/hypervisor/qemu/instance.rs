@@ -7,11 +7,11 @@ use super::guest_channel::GuestChannel;
 use super::migration;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
 use super::stderr;
-use super::{disk_chain, disk_merge};
+use super::{disk_chain, disk_merge, write_fault};
 use crate::migration::incomplete_error;
 use crate::{
     BlockControl, Console, Devices, DiskStats, GuestLink, HypervisorError, Instance, LayerMerge, Migratable,
-    MigrationChannels, Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats,
+    MigrationChannels, Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats, WriteFault,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
@@ -258,12 +258,20 @@ async fn watch_exit(
 
 #[async_trait]
 impl BlockControl for QemuInstance {
+    async fn write_failed(&self) -> WriteFault {
+        write_fault::wait(&self.monitor).await
+    }
+
+    async fn await_space(&self) {
+        write_fault::await_space(&self.devices).await;
+    }
+
     async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError> {
         disk_chain::grow(&self.monitor, device, bytes).await
     }
 
     async fn add_layer(&self, device: &str, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
-        disk_chain::add_layer(&self.monitor, device, &self.run_dir, id, overlay).await
+        disk_chain::add_layer(&self.monitor, device, &self.run_dir, self.disk(device)?, id, overlay).await
     }
 
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError> {
@@ -344,6 +352,7 @@ impl Power for QemuInstance {
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
         match self.monitor.run_state().await? {
             RunState::Running => Ok(VcpuState::Running),
+            RunState::IoError => write_fault::cause(&self.monitor).await.map(VcpuState::Blocked),
             status if terminal_exit(status).is_some() => Err(HypervisorError::Gone),
             _ => Ok(VcpuState::Paused),
         }

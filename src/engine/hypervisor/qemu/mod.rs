@@ -2,7 +2,7 @@
 //!
 //! - `arguments`, `devices`, `firmware`: the command line, its devices, and UEFI
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
-//! - `instance`: a running VM; `boot_failure` detects an unbootable disk
+//! - `instance`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
@@ -32,6 +32,7 @@ mod processes;
 mod qmp;
 mod sockets;
 mod stderr;
+mod write_fault;
 
 pub use arguments::TCG_CACHE_MIB;
 pub use firmware::missing_firmware;

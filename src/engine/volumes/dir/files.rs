@@ -176,7 +176,7 @@ impl Files {
             path,
             format: if backing.format == "raw" { ImageFormat::Raw } else { ImageFormat::Qcow2 },
         });
-        Ok(BlockSource::Qcow2(Qcow2Chain { active: self.active(), frozen, image }))
+        Ok(BlockSource::Qcow2(Qcow2Chain { active: self.active(), frozen, image, is_direct: false }))
     }
 
     /// Freezes the active layer under the snapshot's name, and makes its successor the active layer.

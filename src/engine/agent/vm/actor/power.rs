@@ -79,7 +79,7 @@ impl VmActor {
             let command = async {
                 match wanted {
                     VcpuState::Running => instance.resume().await,
-                    VcpuState::Paused => instance.pause().await,
+                    VcpuState::Paused | VcpuState::Blocked(_) => instance.pause().await,
                 }
             };
             let result = tokio::select! {
@@ -107,7 +107,7 @@ impl VmActor {
             }
             let reason = error.to_string();
             let condition = match wanted {
-                VcpuState::Paused => Condition::PauseFailed { reason },
+                VcpuState::Paused | VcpuState::Blocked(_) => Condition::PauseFailed { reason },
                 VcpuState::Running => Condition::ResumeFailed { reason },
             };
             self.set_condition(condition).await?;

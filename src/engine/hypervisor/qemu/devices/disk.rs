@@ -11,8 +11,9 @@ use std::path::Path;
 /// A layer's file is its node name with this suffix: a link in the run directory.
 pub(in crate::qemu) const LINK_SUFFIX: &str = ".qcow2";
 
-/// The guest sees I/O errors.
-const ERROR_POLICY: &str = "werror=report,rerror=report";
+/// A guest that is told of a failed write drops the data, usually after its writer has exited. `enospc` would miss an
+/// exceeded quota. A read needs space if it evicts metadata from QEMU's cache.
+const ERROR_POLICY: &str = "werror=stop,rerror=enospc";
 
 pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, boot: &Boot) -> Vec<Argument> {
     let name = &device.name;
@@ -28,7 +29,7 @@ fn top_node(device: &str, chain: &Qcow2Chain, image_fd: u32) -> Value {
         Some(ImageFormat::Raw) => json!({"driver": "raw", "read-only": true, "file": file}),
         None => Value::Null,
     };
-    layers(device, chain).iter().fold(image, |below, (name, _)| layer_node(name, name != device, below))
+    layers(device, chain).iter().fold(image, |below, (name, _)| layer_node(chain, name, name != device, below))
 }
 
 /// The node name and the file of each layer at launch, oldest first.
@@ -42,11 +43,11 @@ pub(in crate::qemu) fn is_layer_of(device: &str, node: &str) -> bool {
     node.split('-').next() == Some(device)
 }
 
-pub(in crate::qemu) fn layer_node(name: &str, is_frozen: bool, backing: Value) -> Value {
+pub(in crate::qemu) fn layer_node(chain: &Qcow2Chain, name: &str, is_frozen: bool, backing: Value) -> Value {
     let filename = format!("{name}{LINK_SUFFIX}");
     json!({
         "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen, "backing": backing,
-        "file": {"driver": "file", "discard": "unmap", "filename": filename},
+        "file": {"driver": "file", "discard": "unmap", "filename": filename, "cache": {"direct": chain.is_direct}},
     })
 }
 

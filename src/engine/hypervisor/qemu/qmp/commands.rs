@@ -1,8 +1,8 @@
 //! The QMP commands that the daemon sends, with the names of QEMU's schema.
 
 use super::replies::{
-    BlockNode, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, StatusInfo, UuidInfo,
-    VersionInfo,
+    BlockInfo, BlockNode, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, StatusInfo,
+    UuidInfo, VersionInfo,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -52,6 +52,7 @@ commands! {
     "set_link" SetLink<'a> { name: &'a str, up: bool } -> Done;
     "announce-self" AnnounceSelf { initial: u32, step: u32, max: u32, rounds: u32 } -> Done;
 
+    "query-block" QueryBlock {} -> Vec<BlockInfo>;
     "query-blockstats" QueryBlockstats {} -> Vec<BlockStats>;
     "query-named-block-nodes" QueryNamedBlockNodes { flat: bool } -> Vec<BlockNode>;
     // The options are those of `-blockdev`, and depend on the driver.
