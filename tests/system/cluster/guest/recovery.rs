@@ -77,6 +77,7 @@ fn three_destroyed_nodes_return_from_their_backups() {
     old[0].write("vms/db/ctl", "set protect=yes\n").unwrap();
     shell(&lab, &old[0], "blixard kill off; blixard cat vms/off/disk > before.qcow2");
     let identities = vms.map(|vm| identity(&old[0], vm));
+    shell(&lab, &old[0], "echo value | blixard secret set word");
     shell(&lab, &old[0], &export_key);
     shell(&lab, &old[0], &back_up);
     old.iter_mut().for_each(Node::kill);
@@ -126,7 +127,7 @@ fn a_restored_vm_starts_where_its_files_are_and_a_blank_disk_never_replaces_them
         boot(alpha, vm, 1);
     }
     shell(&lab, alpha, "blixard snapshot create web old; blixard cat backup > cluster");
-    shell(&lab, alpha, "blixard snapshot create web new; blixard snapshot rm web old; blixard kill web db");
+    shell(&lab, alpha, "blixard snapshot create web later; blixard snapshot rm web old; blixard kill web db");
     alpha.stop();
 
     shell(
