@@ -178,8 +178,10 @@ impl Reference {
                     world.violation(format!("entry {seq}: node {from} changed vm {vm} outside migration {id}"));
                 }
             }
-            // A disk job outlasts a restart, so its generation does not matter.
-            Command::VmReport { vm, report: VmReport::DiskJob { .. }, .. }
+            // Every node answers a search.
+            Command::VmReport { report: VmReport::VolumeSearched { .. }, .. } => {}
+            // An operation outlasts a restart, so its generation does not matter.
+            Command::VmReport { vm, report: VmReport::DiskJob { .. } | VmReport::Irreversible { .. }, .. }
                 if before.vms.get(*vm).is_some_and(|vm| vm.node == Some(entry.id.node)) => {}
             Command::VmReport { vm, generation, .. } => {
                 let known = before.vms.get(*vm).map(|vm| (vm.generation, vm.node));

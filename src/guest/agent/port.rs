@@ -77,10 +77,14 @@ impl AsyncRead for HostConnection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(context))?;
-            let unfilled = buf.initialize_unfilled();
+            let (unfilled, has_hung_up) = (buf.initialize_unfilled(), guard.ready().is_read_closed());
             if let Ok(read) = guard.try_io(|port| port.get_ref().as_ref().read(unfilled)) {
                 let read = read?;
                 buf.advance(read);
+                return Poll::Ready(Ok(()));
+            }
+            // The next host has connected already, as after a migration. Tokio never clears a hangup.
+            if has_hung_up {
                 return Poll::Ready(Ok(()));
             }
         }

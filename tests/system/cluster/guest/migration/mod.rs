@@ -4,7 +4,9 @@ mod faults;
 mod fixture;
 pub mod workload;
 
-use crate::cluster::lab::{Lab, NAMES};
+use crate::cluster::lab::{Lab, NAMES, cluster_with_config};
+use crate::cluster::processes::Leftovers;
+use crate::support::wait::wait_for;
 use fixture::{ALPHA, BETA, Fixture, GAMMA, Step};
 use rustix::io::Errno;
 
@@ -42,6 +44,30 @@ fn a_busy_guest_migrates_ten_times_and_keeps_its_connection() {
     assert_eq!((fixture.boot_id(), fixture.status("generation").as_str()), (boot_id, "1"));
     fixture.await_no_leaks();
     fixture.finish();
+}
+
+#[test]
+fn a_guest_that_migrates_throughout_its_boot_answers_afterwards() {
+    let lab = Lab::new(2);
+    let nodes = cluster_with_config("", "qemu", &lab, 2);
+    let (alpha, _leftovers) = (&nodes[ALPHA], Leftovers::of(&nodes));
+    let ctl = |line: &str| {
+        alpha.write("vms/web/ctl", &format!("{line}\n")).unwrap();
+        assert_eq!(alpha.read("vms/web/wait"), "running\n");
+        for key in ["migration-error", "disk-job-error"] {
+            assert_eq!(alpha.value("vms/web/status", key).unwrap_or_default(), "", "{line}");
+        }
+    };
+    alpha.new_object("vms/new", "name=web image=tiny memory=128M disk=16M restart=never").unwrap();
+    ctl("start");
+    ctl("snapshot name=early");
+    wait_for("the guest agent", || {
+        ctl("migrate");
+        alpha.value("vms/web/status", "guest").as_deref() == Some("ready")
+    });
+    ctl("remove-snapshot name=early");
+    assert_eq!(alpha.blixard(&["exec", "web", "--", "echo", "up"]), "up\n");
+    alpha.blixard(&["kill", "web"]);
 }
 
 fn bad_targets_are_refused(fixture: &Fixture) {
