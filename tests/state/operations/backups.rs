@@ -121,3 +121,16 @@ fn a_reused_number_has_another_instance_id() {
     });
     assert_ne!(ids[0], ids[1]);
 }
+
+#[test]
+fn a_reboot_does_not_start_a_restored_vm() {
+    let mut cluster = running();
+    lose_disk(&mut cluster);
+    super::missing::start(&mut cluster, [None, None]);
+    let restore = restore_disk(&mut cluster, "root", false).unwrap();
+    write_disk(&mut cluster, 1);
+    tell(&mut cluster, restore, OperationVerb::Finish).unwrap();
+    let node = cluster.expect_vm(1).node.unwrap().0;
+    submit_from(&mut cluster, node, node_up("boot-2")).unwrap();
+    assert_eq!(cluster.expect_vm(1).actual, ActualState::Failed);
+}

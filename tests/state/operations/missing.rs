@@ -14,7 +14,7 @@ fn found(id: DiskId, snapshots: &[u64]) -> FoundVolume {
 }
 
 /// Starts VM 1, and answers for alpha, gamma and delta.
-fn start(cluster: &mut Cluster, [gamma, delta]: [Option<FoundVolume>; 2]) {
+pub(super) fn start(cluster: &mut Cluster, [gamma, delta]: [Option<FoundVolume>; 2]) {
     cluster.verb(1, VmVerb::Start).unwrap();
     let round = cluster.expect_vm(1).volume.search().unwrap().round;
     cluster.report(1, VmReport::VolumeSearched { round, found: None }).unwrap();

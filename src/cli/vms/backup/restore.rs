@@ -133,7 +133,7 @@ async fn restore(client: &Client, arguments: &RestoreVm, backup: String) -> Resu
         return Err(Failure::InvalidArguments("--replace needs every node to be upgraded first"));
     }
     let restore = Restore { client, store, backup, manifest, spec, has_operations };
-    let id = match restore.reserve_saved_vm(arguments.replace).await? {
+    let id = match restore.reserve_saved_vm(arguments).await? {
         Some((operation, id)) => restore.fill(operation, &id).await.map(|()| id)?,
         None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
         None => restore.create().await?,
@@ -152,15 +152,16 @@ struct Restore<'c> {
 
 impl Restore<'_> {
     /// Starts a restore into an existing VM. Returns `None` if the backup is to become a new one.
-    async fn reserve_saved_vm(&self, replace: bool) -> Result<Option<(Operation, String)>, Failure> {
+    async fn reserve_saved_vm(&self, arguments: &RestoreVm) -> Result<Option<(Operation, String)>, Failure> {
         let Some(disk) = self.manifest.disk.as_ref().filter(|_| self.has_operations) else { return Ok(None) };
         let disk = size::print(disk.bytes);
+        let is_chosen_by_name = self.spec.name != self.manifest.name || arguments.replace && arguments.name.is_some();
         let attributes = [
-            ("identity", self.manifest.identity.as_deref().filter(|_| self.spec.name == self.manifest.name)),
+            ("identity", self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name)),
             ("name", self.spec.name.as_deref()),
             ("instance-id", self.manifest.instance_id.as_deref()),
             ("disk", Some(disk.as_str())),
-            ("replace", replace.then_some("yes")),
+            ("replace", arguments.replace.then_some("yes")),
         ];
         match Operation::start(self.client, RESTORE_FILE, "fill", &attributes).await {
             Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => Ok(None),

@@ -6,6 +6,10 @@ use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use serde::Deserialize;
+use std::time::Duration;
+
+/// A stopped VM has no event when its node goes down, and its owner may not be allowed to follow the node.
+const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 pub(super) struct VmJson {
@@ -20,6 +24,8 @@ pub(super) struct VmJson {
     #[serde(default)]
     pub(super) disk_missing: bool,
     pub(super) disk_job: Option<String>,
+    #[serde(default)]
+    disk_job_stalled: bool,
     pub(super) disk_job_error: Option<String>,
     #[serde(default)]
     pub(super) snapshots: Vec<SnapshotJson>,
@@ -57,7 +63,12 @@ impl VmJson {
             if is_done(&vm) {
                 return Ok(vm);
             }
-            if events.read(0).await.map_err(at(&path))?.is_empty() {
+            if vm.disk_job_stalled {
+                return Err(Failure::Vm(format!("the node of VM {id} is down; try again when it is back")));
+            }
+            if let Ok(event) = tokio::time::timeout(NODE_CHECK_INTERVAL, events.read(0)).await
+                && event.map_err(at(&path))?.is_empty()
+            {
                 return Err(Failure::Vm(format!("VM {id} was deleted")));
             }
         }

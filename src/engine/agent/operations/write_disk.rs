@@ -159,7 +159,9 @@ async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<
         uploaded = volumes.driver.upload(volume, operation.id, disk_bytes, chunks) => uploaded?,
     }
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
-    if matches!(volumes.inspect(volume).await?.holding(&vm, volume), Holding::Own(old) if !old.snapshots.is_empty()) {
+    if !vm.operations.has(OperationKind::Restore)
+        && matches!(volumes.inspect(volume).await?.holding(&vm, volume), Holding::Own(old) if !old.snapshots.is_empty())
+    {
         return Err(Refusal::busy("the disk is busy: it has snapshots; start the vm once to list them").into());
     }
     failpoint::reach(&volume.data_dir, "disk-write-prepared").await;

@@ -132,7 +132,13 @@ pub(crate) fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 
 fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
     match vm.actual {
-        ActualState::Stopping => stop_step(stop_phase, vm.run.stop_grace_ms == 0),
+        ActualState::Stopping => match (stop_step(stop_phase, vm.run.stop_grace_ms == 0), vm.operations.disk_job()) {
+            // A merge holds the guest's I/O just before its end, and would keep it from shutting down.
+            (VmStep::Wait, Some(job @ DiskJob::Remove(_))) if stop_phase == StopPhase::PowerDown => {
+                VmStep::DiskJob(job)
+            }
+            (step, _) => step,
+        },
         // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),

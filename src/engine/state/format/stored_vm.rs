@@ -99,6 +99,8 @@ pub(crate) struct StoredVm {
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     last_snapshot_id: Option<SnapshotId>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    is_held: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     failed_starts: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     operations: Vec<Operation>,
@@ -183,6 +185,7 @@ impl From<StoredVm> for Vm {
                 failures: stored.failures,
                 due_ms: stored.retry_at_ms,
                 failed_targets: stored.failed_targets,
+                is_held: stored.is_held,
                 failed_starts: stored.failed_starts,
             },
         }
@@ -240,6 +243,7 @@ impl From<Vm> for StoredVm {
             found_as: vm.volume.found_as,
             is_self_contained: vm.volume.is_self_contained,
             last_snapshot_id: vm.volume.last_snapshot_id,
+            is_held: vm.retries.is_held,
             failed_starts: vm.retries.failed_starts,
             operations,
             disk_job: unnumbered.disk_job(),

@@ -5,7 +5,7 @@
 
 use super::OperationKind::{self, *};
 use crate::rules::RULES_VOLUMES;
-use crate::{Operation, SnapshotId, State, Vm, VmId, Work};
+use crate::{DiskJob, Operation, SnapshotId, State, Vm, VmId, Work};
 use blixard_text::{Code, Refusal};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,8 @@ pub fn admit(state: &State, vm: &Vm, kind: OperationKind) -> Result<(), Refusal>
 
 /// Checks that a clone or an image may start to read a snapshot. It shares the location and that snapshot.
 pub(crate) fn admit_reader(state: &State, vm: &Vm) -> Result<(), Refusal> {
-    match vm.operations.iter().find(|held| moves(held.work.kind())) {
+    let drops_snapshots = |kind| matches!(kind, Restore | WriteDisk) && !vm.volume.snapshots.is_empty();
+    match vm.operations.iter().find(|held| moves(held.work.kind()) || drops_snapshots(held.work.kind())) {
         Some(held) => Err(busy(vm, &name(vm, held))),
         None => check_present(vm).and_then(|()| check_node_up(state, vm)),
     }
@@ -119,6 +120,10 @@ pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -
     };
     let reason = if operation.is_irreversible {
         format!("it is {}, which can no longer be undone; wait for that", operation.work.describe(vm))
+    } else if let Work::Disk(DiskJob::Remove(id)) = operation.work
+        && vm.volume.snapshots.iter().any(|snapshot| snapshot.id == id && snapshot.is_temporary)
+    {
+        "a backup's snapshot cannot be kept; wait for its removal".to_owned()
     } else if source.is_some_and(|node| state.nodes.is_draining(node)) {
         "the drain of its node would move it again; undrain or cordon the node first".to_owned()
     } else {

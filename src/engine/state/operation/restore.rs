@@ -1,7 +1,7 @@
 //! Restores of a VM's backup. The engine chooses or creates the VM, and keeps it from starting while a client writes
 //! its files. A new VM gets its name at the end, and is deleted if the restore fails.
 
-use super::admit;
+use super::admit::{admit, check_not_read};
 use super::write::{check_replaceable, place_disk};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::check_disk_resize;
@@ -48,11 +48,14 @@ pub struct Restore {
     pub is_new: bool,
 }
 
+fn is_admin(tx: &Transaction<'_>) -> bool {
+    tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer)
+}
+
 pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     saved.check()?;
-    let is_admin = tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer);
-    let owner = saved.owner.as_deref().filter(|_| is_admin).unwrap_or(tx.user());
+    let owner = saved.owner.as_deref().filter(|_| is_admin(tx)).unwrap_or(tx.user());
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
     vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: true }));
     let id = vm.id;
@@ -74,7 +77,14 @@ pub(super) fn begin_in_place(
         vm.node = None;
     }
     admit(tx.state, &vm, OperationKind::Restore)?;
-    check_replaceable(tx.state, &vm)?;
+    check_not_read(tx.state, &vm, None)?;
+    let mut replaced = vm.clone();
+    // A disk with snapshots is moved aside, where no quota counts it.
+    if is_admin(tx) {
+        replaced.volume.snapshots.clear();
+    }
+    check_replaceable(tx.state, &replaced)?;
+    vm.require_data();
 
     let charged = vm.usage();
     let spec = VmSpec {
@@ -99,6 +109,11 @@ fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<Vm, Refusal> 
     let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
     match (same.filter(|vm| vm.actual != ActualState::Deleting), named) {
         (Some(vm), _) if vm.volume.is_missing() => Ok(Vm::clone(vm)),
+        (Some(saved), Some(named)) if replace && saved.id != named.id => Err(Refusal::invalid(format!(
+            "invalid request: the backup is of {}, but its name now belongs to vm {}; choose one with --name",
+            saved.display_name(),
+            named.id
+        ))),
         (Some(vm), _) | (None, Some(vm)) if replace => Ok(Vm::clone(vm)),
         (_, Some(vm)) => Err(Refusal::exists(format!(
             "{} already exists; restore a copy under another name (--name), or replace its disk (--replace)",

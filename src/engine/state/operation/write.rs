@@ -77,13 +77,14 @@ pub fn check_replaceable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     vm.check_not_active("its disk can be written")?;
     vm.check_not_failed_clone()?;
     admit(state, vm, OperationKind::WriteDisk)?;
-    // A restore has made this check before its own write.
-    if vm.disk_node().is_some() && !vm.volume.is_missing() && !vm.operations.has(OperationKind::Restore) {
+    // A restore has made these checks before its own write.
+    let destroys_data = !vm.volume.is_missing() && !vm.operations.has(OperationKind::Restore);
+    if destroys_data && vm.disk_node().is_some() {
         vm.check_unprotected()?;
     }
     let reason = if vm.actual == ActualState::Waiting || vm.retries.due_ms.is_some() {
         "it is waiting to be started; stop it first"
-    } else if !vm.volume.snapshots.is_empty() && !vm.volume.is_missing() {
+    } else if destroys_data && !vm.volume.snapshots.is_empty() {
         "its disk has snapshots; remove them first"
     } else {
         return Ok(());

@@ -13,7 +13,8 @@ impl Vm {
     /// fault may have been the host's.
     pub(crate) fn host_gone(&mut self) -> VmTransition {
         let retries_exhausted = self.actual == ActualState::Failed && self.retries.due_ms.is_none();
-        if retries_exhausted && self.spec.restart != RestartPolicy::Never {
+        let is_held = self.retries.is_held || self.operations.has(OperationKind::Restore);
+        if retries_exhausted && !is_held && self.spec.restart != RestartPolicy::Never {
             (self.retries.failures, self.error) = (0, None);
             return VmTransition::Start;
         }

@@ -121,6 +121,7 @@ impl Vm {
     fn fail(&mut self, message: &str, may_retry: bool, now: HybridTime) -> VmTransition {
         self.reset_failures_if_stable(now);
         self.retries.failures = self.retries.failures.saturating_add(1);
+        self.retries.is_held = false;
         self.actual = ActualState::Failed;
         self.run.forget_process();
         self.error = Some(truncate_message(message, ERROR_BYTES_MAX));

@@ -47,6 +47,8 @@ pub struct Retries {
     pub failures: u32,
     /// When the next retry is due, in cluster time. Its node's agent runs the timer.
     pub due_ms: Option<u64>,
+    /// Its disk was found or restored after its last failure, so only a user may start it.
+    pub is_held: bool,
     /// The node of each start that has failed since it last ran.
     pub failed_starts: Vec<NodeId>,
     /// The target of each migration that has failed during the drain of its node.

@@ -164,6 +164,13 @@ impl Vm {
         volume.id = volume.id.successor(at.now);
     }
 
+    /// Records that a missing volume had data, so that a start does not create a blank one.
+    pub(crate) fn require_data(&mut self) {
+        if let Some(search) = search_of(self) {
+            search.may_be_blank = false;
+        }
+    }
+
     /// Asks all nodes again.
     pub(crate) fn repeat_search(&mut self, seq: u64) {
         if let Some(search) = search_of(self) {
@@ -173,6 +180,7 @@ impl Vm {
 
     /// Clears the error. A VM that should run stays `failed`, because only a user knows that starting it is safe.
     pub(crate) fn volume_is_back(&mut self, how: &str) {
+        self.retries.is_held = self.actual == ActualState::Failed;
         let advice = format!("its disk was {how}: make sure that it is not running in another cluster, then start it");
         self.error = (self.actual == ActualState::Failed).then(|| advice.into());
     }

@@ -18,6 +18,7 @@ use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_host::sandbox::SandboxError;
 use blixard_engine_hypervisor::{LayerMerge, MergeDirection};
 use blixard_engine_state::SnapshotId;
+use blixard_text::Refusal;
 use blixard_util::failpoint;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -98,6 +99,12 @@ pub(super) fn prepare(files: &Files, id: SnapshotId, may_damage: bool) -> Result
     let merge = Merge::find(files, id)?;
     if merge.is_joined || !merge.is_linked() {
         return Ok(());
+    }
+    let name = Some(Backing::layer(&merge.lower).name);
+    if merge.chain.layers.iter().any(|layer| *layer != merge.upper && qcow2::backing_name(layer) == name) {
+        return Err(
+            Refusal::busy("the disk is busy: the next snapshot is partly removed; remove that one first").into()
+        );
     }
     let lower_bytes = stored_bytes(&merge.lower);
     let upper_bytes = stored_bytes(&merge.upper);

@@ -57,6 +57,25 @@ mod soak {
         web.keeps_its_files_over_a_restart();
         web.node.blixard(&["kill", "web"]);
     }
+
+    #[test]
+    fn a_restored_cloud_image_does_not_repeat_its_first_boot() {
+        let lab = Lab::new(1);
+        let web = Web::launch(&lab, cluster_with_config("", "qemu", &lab, 1).remove(0));
+        let show = "cat /srv/index.html /etc/ssh/ssh_host_*.pub";
+        let before = web.exec(&format!("echo edited > /srv/index.html; {show}"));
+        let backups = web.file("backups");
+        for command in [["backup", "web", &backups].as_slice(), &["kill", "web"], &["rm", "vms/1"]] {
+            web.node.blixard(command);
+        }
+        wait_for("the VM's removal", || !web.node.path("vms/1").exists());
+        web.node.blixard(&["restore-vm", &backups]);
+        web.node.blixard(&["start", "web"]);
+        assert_eq!(web.node.read("vms/web/ready"), "ready\n");
+        assert_eq!(web.exec(&format!("cloud-init status --wait >/dev/null; {show}")), before);
+        assert_eq!(web.exec("hostname -I").trim(), web.node.read("vms/web/ip").trim(), "it has its new address");
+        web.node.blixard(&["kill", "web"]);
+    }
 }
 
 struct Web {

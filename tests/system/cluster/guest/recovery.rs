@@ -104,12 +104,19 @@ fn three_destroyed_nodes_return_from_their_backups() {
     shell(
         &lab,
         first,
-        "blixard restore-vm backups --backup web --replace; blixard restore-vm backups --backup web --name copy",
+        "blixard snapshot create web; blixard restore-vm backups --backup web --replace; ls */data/vms/1.removed-1/layer-*
+         blixard restore-vm backups --backup web --name copy",
     );
     boot(first, "web", 2);
     let is_same = identity(first, "copy").into_iter().zip(&identities[0]).map(|(copy, original)| copy == *original);
     assert!(is_same.eq([false, false, true, true]));
     first.blixard(&["kill", "web"]);
+
+    // The name passes to another VM.
+    first.write("vms/web/ctl", "set name=old\n").unwrap();
+    first.write("vms/copy/ctl", "set name=web\n").unwrap();
+    assert!(shell(&lab, first, "! blixard restore-vm backups --backup web --replace 2>&1").contains("choose one"));
+    assert_eq!(shell(&lab, first, "blixard restore-vm backups --backup web --replace --name web"), "4\n");
     nodes.iter_mut().for_each(Node::stop);
 }
 
@@ -139,7 +146,7 @@ fn a_restored_vm_starts_where_its_files_are_and_a_blank_disk_never_replaces_them
         ),
     );
     beta.start(&[]);
-    gamma.join(beta);
+    gamma.join_as(beta, "worker");
     assert!(shell(&lab, beta, "! blixard start web 2>&1").contains("its disk is missing"));
     shell(&lab, beta, "cp -r alpha/data/vms/1 gamma/data/vms");
     boot(beta, "web", 2);
@@ -158,6 +165,10 @@ fn a_restored_vm_starts_where_its_files_are_and_a_blank_disk_never_replaces_them
     wait_for("the deletion", || !beta.path("vms/2").exists());
     shell(&lab, beta, "cmp alpha/data/vms/2/disk.qcow2 gamma/data/vms/2.removed-1/disk.qcow2");
     assert!(gamma.read("nodes/gamma/leaks").contains("2.removed-1"));
-    gamma.stop();
+
+    // A backup does not wait for a disk job whose node is down.
+    gamma.kill();
+    beta.write("vms/web/ctl", "remove-snapshot name=found-2\n").unwrap();
+    assert!(shell(&lab, beta, "! blixard backup web backups 2>&1").contains("is down"));
     beta.stop();
 }

@@ -2,7 +2,7 @@
 
 use super::{CHAIN_MAX, Snapshot, SnapshotPhase};
 use crate::support::check::Invariant;
-use crate::{ActualState, DiskJob, Vm};
+use crate::{ActualState, DiskJob, OperationKind, Vm};
 
 pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
     let (snapshots, job) = (&vm.volume.snapshots, vm.operations.disk_job());
@@ -36,8 +36,11 @@ pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
             "a disk does not move during a job",
         ),
         (
-            !vm.is_disk_being_written() || snapshots.is_empty() || vm.volume.is_missing(),
-            "a disk with snapshots is not replaced",
+            vm.operations.get(OperationKind::WriteDisk).is_none_or(|write| write.is_irreversible)
+                || snapshots.is_empty()
+                || vm.volume.is_missing()
+                || vm.operations.has(OperationKind::Restore),
+            "only a restore replaces a disk with snapshots",
         ),
         (!is_running || !vm.is_disk_being_replaced(), "it does not run while a job replaces its disk"),
     ]
