@@ -1,6 +1,8 @@
 //! Benchmark of the pause that a running guest sees for a snapshot, beside plain QEMU driven by QMP.
 //!
 //! A shell loop in the guest writes to a file, and reports the longest time between two writes by the guest's clock.
+//!
+//! It also reports the bytes that a node writes to remove a snapshot and to serve a backup.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
@@ -137,6 +139,48 @@ fn has_line(status: &str, words: [&str; 2]) -> bool {
     status.lines().any(|line| line.split_whitespace().eq(words))
 }
 
+/// The bytes that the daemon, the children that it has waited for, and the VM's QEMU have written to storage.
+fn written_bytes(node: &Node) -> u64 {
+    let number = |text: String, key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok());
+    let qemu = number(node.read("vms/db/status"), "pid ");
+    let of_process = |pid: u64| number(std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap(), "write_bytes:");
+    qemu.into_iter().chain([node.pid().into()]).map(|pid| of_process(pid).unwrap()).sum()
+}
+
+fn report_writes(node: &Node) {
+    let backups = tempfile::tempdir().unwrap();
+    let blixard = |line: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
+        command.env("BLIXARD", format!("unix!{}/sock", node.data().display())).current_dir(backups.path());
+        let output = command.args(line.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        node.read("vms/db/wait");
+    };
+    let measure = |what: &str, line: &str| {
+        let before = written_bytes(node);
+        blixard(line);
+        let mib = (written_bytes(node) - before) as f64 / f64::from(1 << 20);
+        assert_eq!(node.read("vms/db/snapshots/list").lines().count(), 1, "a snapshot is left");
+        println!("  {what:<32} {mib:>6.1} MiB");
+    };
+    let change = "exec db -- dd if=/dev/urandom of=/dev/vda bs=1M seek=100 count=4 conv=fsync";
+    let id = node.new_vms("name=db image=tiny memory=128M disk=2G\n")[0];
+    ["start db", "kill db"].into_iter().for_each(blixard);
+    let mut fill = Command::new("qemu-io");
+    fill.args((0..16).map(|part| format!("--cmd=write -q -P {} {}M 64M", part + 1, part * 64)));
+    assert!(fill.arg(node.data().join(format!("vms/{id}/disk.qcow2"))).status().unwrap().success());
+    blixard("start db");
+    node.read("vms/db/ready");
+
+    println!("written by the node for a disk with 1 GiB of data and 4 MiB changed (target: under 20 MiB)");
+    ["backup db .", "snapshot create db one", change].into_iter().for_each(blixard);
+    measure("removing a snapshot, running", "snapshot rm db one");
+    measure("a backup, running", "backup db .");
+    ["snapshot create db one", change, "kill db"].into_iter().for_each(blixard);
+    measure("removing a snapshot, stopped", "snapshot rm db one");
+    measure("a backup, stopped", "backup db .");
+}
+
 fn main() {
     let node = Node::start("qemu");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
@@ -162,4 +206,5 @@ fn main() {
     }
     node.write("vms/web/ctl", "kill\n");
     node.read("vms/web/wait");
+    report_writes(&node);
 }

@@ -14,6 +14,7 @@ const PRELUDE: &str = r#"set -e; D=$F/data/vms/1
     letters() { qemu-img convert -f qcow2 $1 $F/raw; tr -d '\0' <$F/raw; }
     get() { cat vms/${1:-web}/disk >$F/copy; letters $F/copy; }
     snapshots() { for one in vms/web/snapshots/*/; do echo $(basename $one) $(grep ^state $one/status); done; }
+    leave_free() { fallocate -l $(($(df -m --output=avail $D | tail -1) - $1))M $F/data/ballast; }
     cancel() { echo cancel >operations/$(awk '$3 == "running" { print $1 }' operations/list)/ctl; }"#;
 
 #[track_caller]
@@ -62,7 +63,7 @@ fn a_missing_disk_is_found_only_when_whole_and_is_never_overwritten() {
     assert_eq!(run(&node, "cp $F/saved/disk.of $D; ctl start; key state; ctl kill; get"), "running\nab");
 
     // Neither a write nor a blank disk takes the place of what is left.
-    assert_eq!(run(&node, "rm $D/disk.qcow2; ctl start; cp $F/z vms/web/disk; ctl stop; get"), "z");
+    assert_eq!(run(&node, "rm $D/disk.qcow2; ctl start; cat $F/z >vms/web/disk; ctl stop; get"), "z");
     let blank = "mv $D/disk.qcow2 $F; ctl start; ctl start; ctl blank-disk; mv $F/disk.qcow2 $D; rm $D/disk.of";
     assert_eq!(run(&node, &format!("{blank}; ctl start; key state; ctl kill; get")), "running");
     node.delete(1);
@@ -78,8 +79,9 @@ fn a_disk_that_the_log_has_not_deleted_survives_its_vm_and_a_restart() {
     node.delete(1);
     // The deleted volume itself, an earlier one of that VM, one of another VM, and one without a label.
     for (edit, kept) in [("", 0), ("s/ 0 0/ 5 0/", 1), ("s/^[0-9]*/7/", 2), ("d", 3)] {
-        run(&node, &format!("cp -r $F/saved $D; sed -i '{edit}' $D/disk.of"));
+        run(&node, &format!("cp -r $F/saved $F/edited; sed -i '{edit}' $F/edited/disk.of"));
         node.stop();
+        std::fs::rename(node.dir().join("edited"), node.data().join("vms/1")).unwrap();
         node.start();
         assert_eq!(run(&node, "test ! -e $D; find $F/data/vms -name disk.qcow2 | wc -l"), kept.to_string());
     }
@@ -101,7 +103,7 @@ fn a_cancelled_operation_changes_nothing() {
     let node = Node::qemu();
     create(&node);
     let files = run(&node, "ls $D");
-    drop((hold(&node, "disk-write-prepared", "cp $F/z vms/web/disk"), run(&node, "cancel")));
+    drop((hold(&node, "disk-write-prepared", "cat $F/z >vms/web/disk"), run(&node, "cancel")));
     wait_for("the cleanup", || run(&node, "ls $D") == files);
     // The writer sends no more and keeps its file open.
     let mut writer = std::fs::File::create(node.mount().join("vms/web/disk")).unwrap();
@@ -125,7 +127,7 @@ fn after_a_crash_only_an_irreversible_write_is_finished_and_every_merge() {
     let mut node = Node::qemu();
     create(&node);
     for (step, outcome) in [("disk-write-prepared", "failed\na"), ("disk-write-irreversible", "done\nz")] {
-        let held = hold(&node, step, "cp $F/z vms/web/disk");
+        let held = hold(&node, step, "cat $F/z >vms/web/disk");
         crash(&mut node, held);
         assert_eq!(run(&node, "key 'disk-write '; get"), outcome);
     }
@@ -139,11 +141,11 @@ fn after_a_crash_only_an_irreversible_write_is_finished_and_every_merge() {
 
 #[test]
 fn little_space_allows_a_backup_and_fails_a_revert_before_the_guest_is_killed() {
-    let (_disk, node) = node_on_tmpfs("qemu", 100);
+    let (_disk, node) = node_on_tmpfs("qemu", 400);
     create(&node);
-    run(&node, "qemu-io -c 'write -P 1 1M 15M' $D/disk.qcow2; ctl start");
-    run(&node, "fallocate -l $(($(df --output=avail $D | tail -1) - 6000))K $F/data/ballast");
-    assert!(run(&node, "blixard backup web $F/backups; cat vms/web/wait").contains("chunks 16"));
+    run(&node, "ctl set disk=80M; ctl start; ctl kill; qemu-io -c 'write -P 1 1M 79M' $D/disk.qcow2; ctl start");
+    run(&node, "leave_free 70");
+    assert!(run(&node, "blixard backup web $F/backups; cat vms/web/wait").contains("chunks 80"));
     assert_eq!(run(&node, "key disk-job; find $D -name 'layer-*'"), "");
     let pid = run(&node, "ctl snapshot name=one; key pid");
     assert!(run(&node, "ctl revert name=one; key disk-job-error").contains("too little free disk space"));
@@ -159,4 +161,30 @@ fn a_merge_during_a_backup_neither_waits_for_it_nor_changes_its_chunks() {
         ctl remove-snapshot name=one; key disk-job
         echo list 0 >&3; cat <&3 | cmp - $F/before; wc -l <$F/before";
     assert_eq!(run(&node, script), "3");
+}
+
+#[test]
+fn a_live_merge_that_fills_the_disk_damages_only_its_snapshot() {
+    let (_disk, node) = node_on_tmpfs("qemu", 200);
+    create(&node);
+    run(&node, "ctl snapshot name=one; qemu-io -c 'write -P 0 1M 8M' $D/disk.qcow2; put 1 b; ctl snapshot name=two");
+    run(&node, "qemu-io -c 'write -P 0 10M 6M' $D/disk.qcow2; put 1 c; ctl start");
+    let held = hold(&node, "disk-job-irreversible", "rmdir vms/web/snapshots/two");
+    run(&node, "leave_free 2");
+    drop(held);
+    assert_eq!(run(&node, "cat vms/web/wait; snapshots"), "running\none state ready\ntwo state damaged");
+    run(&node, "mount -o remount,size=2g $F/data; ! cat vms/web/snapshots/two/disk");
+    wait_for("free space", || node.write("vms/web/ctl", "snapshot name=three\n").is_ok());
+    run(&node, "cat vms/web/wait; ctl revert name=one");
+    let rest = "key disk-job; ctl remove-snapshot name=two; key disk-job; ctl kill; get web/snapshots/three; get";
+    assert_eq!(run(&node, rest), "aca");
+}
+
+#[test]
+fn a_damaged_image_is_not_copied_into_a_backup() {
+    let node = Node::qemu();
+    run(&node, "head -c 1M /dev/urandom >$F/image; blixard image import base $F/image");
+    node.new_vm("name=web image=base memory=32M disk=1M restart=never").unwrap();
+    run(&node, "ctl start; ctl kill; printf junk 1<>$F/data/blobs/$(key image-sha256)");
+    assert!(run(&node, "! blixard backup web $F/backups 2>&1").contains("is damaged"));
 }

@@ -40,7 +40,8 @@ impl Backup {
         let mut reader = match self.open.take().filter(|open| open.version == version) {
             Some(open) => open.reader,
             None => {
-                volumes.own_created(&vm, volume).await?;
+                let layout = volumes.own_created(&vm, volume).await?;
+                volumes.verify_image(&vm, volume, &layout).await?;
                 volumes.driver.read(volume, *snapshot).await?
             }
         };

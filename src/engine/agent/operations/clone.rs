@@ -11,7 +11,8 @@ pub(super) async fn run(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, source: 
     let _slot = volumes.reader_slot().await;
     let (source_vm, _pinned) = volumes.pin(source, Some(at)).await?;
     let source = volumes.reach(&source_vm).await?;
-    volumes.own_created(&source_vm, &source).await?;
+    let layout = volumes.own_created(&source_vm, &source).await?;
+    volumes.verify_image(&source_vm, &source, &layout).await?;
 
     // Nothing says that an unlabelled disk is an earlier attempt.
     if volume.shared.is_none() && volume.marks().await?.0 == Labelled::No {

@@ -51,11 +51,14 @@ impl JobRun<'_> {
                 return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(|()| done());
             }
         };
-        volumes.own_created(vm, volume).await.map_err(|error| match error {
+        let layout = volumes.own_created(vm, volume).await.map_err(|error| match error {
             VolumeError::Io(_) if operation.is_irreversible => VolumeError::unfinished(error),
             other => other,
         })?;
         if !operation.is_irreversible {
+            if matches!(change, Change::Revert(_)) {
+                self.interruptible(volumes.verify_image(vm, volume, &layout)).await?;
+            }
             self.interruptible(self.prepare(volume, change)).await?;
             if let Some(operation) = operation.id {
                 return Ok(VmReport::Irreversible { operation });

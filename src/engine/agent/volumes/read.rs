@@ -1,9 +1,11 @@
 //! Reading volumes and their snapshots, and keeping readers apart from the merges that change frozen layers.
 
 use super::{Volumes, ready_snapshots};
+use crate::images::verify::is_damaged;
+use crate::report::report;
 use blixard_engine::ChunkReader;
-use blixard_engine_state::{DiskJob, SnapshotId, Vm, VmId};
-use blixard_engine_volumes::{Companion, Reader, Result, Transfer, VolumeError};
+use blixard_engine_state::{Command, DiskJob, SnapshotId, Vm, VmId};
+use blixard_engine_volumes::{Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
 use blixard_text::Refusal;
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
@@ -47,6 +49,18 @@ impl Volumes {
         *self.merge_counts.of(id).write().await += 1;
     }
 
+    /// Checks the image under a volume before its bytes are copied. A damaged one is fetched again.
+    pub(crate) async fn verify_image(&self, vm: &Vm, volume: &VolumeRef, layout: &Layout) -> Result<()> {
+        let Some((image, path)) = volume.image.as_ref().filter(|_| layout.uses_image) else { return Ok(()) };
+        if !is_damaged(path.clone()).await {
+            return Ok(());
+        }
+        let name = vm.spec.image.clone();
+        let message = format!("interrupted: this node's copy of the image '{name}' is damaged; see its status");
+        report(&self.engine, &[Command::ImageCopy { name, sha256: image.sha256.clone(), present: false }]).await?;
+        Err(Refusal::again(message).into())
+    }
+
     /// Streams a snapshot or the whole disk as an image file. None for a data disk that has no data.
     pub(crate) async fn export(&self, id: VmId, at: Option<SnapshotId>) -> Result<Option<ChunkReader>> {
         let (vm, volume) = self.for_request(id).await?;
@@ -57,9 +71,10 @@ impl Volumes {
             return Err(busy(&format!("{job}; wait for that")));
         }
         let (vm, _pinned) = self.pin(id, at).await?;
-        if self.own(&vm, &volume).await?.is_none() {
+        let Some(layout) = self.own(&vm, &volume).await? else {
             return if vm.boot.is_some() { Err(busy("created at the first start")) } else { Ok(None) };
-        }
+        };
+        self.verify_image(&vm, &volume, &layout).await?;
         let exported = self.driver.export(&volume, at).await;
         // The pin does not hold back a merge on another node.
         self.confirm_assigned(&volume).await?;

@@ -1,10 +1,49 @@
 //! Disks of real guests: they move with their VMs in a drain, and can be read through the tree.
 
 use crate::cluster::lab::{Lab, cluster_with_hypervisor};
+use crate::support::boot_counter;
 use crate::support::wait::wait_for;
 
 /// The qcow2 magic number.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+
+#[test]
+fn a_merged_disk_migrates_and_a_move_takes_neither_a_vanished_nor_a_foreign_one() {
+    let lab = Lab::new(2);
+    let nodes = cluster_with_hypervisor("qemu", &lab, 2);
+    let [alpha, beta] = &nodes[..] else { panic!() };
+    let run = |line: &str| alpha.blixard(&line.split(' ').collect::<Vec<_>>());
+    let boot = |count| {
+        run("start web");
+        wait_for("the boot", || alpha.read("vms/web/log").contains(&boot_counter::line(count, 8)));
+    };
+    run(&format!("image import counter {}", boot_counter::build(lab.dir()).display()));
+    alpha.new_object("vms/new", "name=web image=counter memory=32M disk=8M node=alpha").unwrap();
+    boot(1);
+    run("snapshot create web one");
+    run("kill web");
+    boot(2);
+    alpha.write("vms/web/ctl", "set node=\n").unwrap();
+    for line in ["snapshot create web two", "snapshot rm web one", "snapshot rm web two", "migrate web", "kill web"] {
+        run(line);
+    }
+
+    let directory = beta.data().join("vms/1");
+    let away = lab.dir().join("away");
+    let label = std::fs::read(directory.join("disk.of")).unwrap();
+    let await_trouble = |text| wait_for(text, || alpha.read("vms/web/status").contains(text));
+    std::fs::rename(&directory, &away).unwrap();
+    std::fs::remove_file(beta.data().join("disks/1")).unwrap();
+    alpha.write("nodes/beta/ctl", "drain\n").unwrap();
+    await_trouble("is gone");
+    std::fs::write(away.join("disk.of"), "1 0 0").unwrap();
+    std::fs::rename(&away, &directory).unwrap();
+    await_trouble("is not its own");
+    std::fs::write(directory.join("disk.of"), label).unwrap();
+    boot(3);
+    wait_for("the removal of the old copy", || beta.data().join("vms").read_dir().unwrap().count() == 0);
+    run("kill web");
+}
 
 mod soak {
     use super::*;
