@@ -47,7 +47,7 @@ pub trait VolumeDriver: Send + Sync + 'static {
     /// Readies a whole volume for a new process of its VM.
     async fn activate(&self, volume: &VolumeRef, access: Access) -> Result<BlockSource>;
 
-    /// Makes every check for a change, and takes the space that it needs. The volume reads as before, and may be in use.
+    /// Makes every check for a change, and takes the space for it. The volume reads as before, and may be in use.
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()>;
     /// Receives and checks the data for a prepared [`Change::Replace`]: a disk of at most this size.
     async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()>;

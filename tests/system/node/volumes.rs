@@ -131,6 +131,7 @@ fn after_a_crash_only_an_irreversible_write_is_finished_and_every_merge() {
         crash(&mut node, held);
         assert_eq!(run(&node, "key 'disk-write '; get"), outcome);
     }
+    run(&node, "qemu-io -c 'write -P 0 1M 1M' $D/disk.qcow2");
     for (step, letter) in [("merge-copied", "b"), ("merge-joined", "c")] {
         let held = hold(&node, step, &format!("ctl snapshot name=one; put 1 {letter}; rmdir vms/web/snapshots/one"));
         run(&node, "ls $D/layer-*.damaged");

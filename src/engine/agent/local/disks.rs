@@ -28,7 +28,9 @@ impl VmDisks for Agent {
     }
 
     async fn read_for_move(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
-        self.0.volumes.read_for_move(vm).await.map_err(self.unreadable(vm))
+        // The other node learns only the errno.
+        let log = |error: &VolumeError| blixard_util::warn!(%vm, %error, "cannot send the vm's disk to its new node");
+        self.0.volumes.read_for_move(vm).await.inspect_err(log).map_err(self.unreadable(vm))
     }
 
     async fn snapshot_chunks(&self, vm: VmId, snapshot: SnapshotId) -> Result<Box<dyn SnapshotChunks>, Refusal> {

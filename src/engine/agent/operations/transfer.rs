@@ -24,7 +24,10 @@ pub(crate) async fn fetch(volumes: &Volumes, vm: &Vm, disk_move: DiskMove, open:
     if copy.label == Labelled::As(label) && matches!(copy.data, Data::Whole(_)) {
         return volume.mark_created().await;
     }
-    let mut chunks = open(disk_move.from, vm.id).map_err(VolumeError::Refused);
+    let failed = |refusal: Refusal| {
+        VolumeError::Refused(Refusal::new(refusal.code, format!("{} (see the old node's log)", refusal.message)))
+    };
+    let mut chunks = open(disk_move.from, vm.id).map_err(failed);
     // An older copy here stays until the source has shown that it has the volume.
     let first = chunks.try_next().await?;
     let vm = volumes.vm(vm.id)?;

@@ -3,9 +3,10 @@
 //! A resource is plain data, so one that could not be released can be saved, shown and retried, even by a later run of
 //! the daemon. Release is idempotent.
 
-use super::directory::remove_directory;
+use blixard_engine_host::files::ignore_missing;
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::VmProcessId;
+use blixard_engine_volumes::holds_data;
 use blixard_util::atomic_file;
 use blixard_util::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -86,6 +87,16 @@ impl Resource {
             }
         }
     }
+}
+
+/// Removes a VM's directory or a run directory. It blocks.
+///
+/// A removal may be retried much later, after an operator has put a disk there. Such a directory stays.
+fn remove_directory(directory: &Path) -> io::Result<()> {
+    if directory.parent().is_some_and(|parent| parent.ends_with("vms")) && holds_data(directory)? {
+        return Ok(());
+    }
+    ignore_missing(std::fs::remove_dir_all(directory))
 }
 
 /// Resources that could not be released. They are saved in `DATA/leftovers` and retried periodically.

@@ -1,10 +1,8 @@
 //! Reading volumes and their snapshots, and keeping readers apart from the merges that change frozen layers.
 
 use super::{Volumes, ready_snapshots};
-use crate::images::verify::is_damaged;
-use crate::report::report;
 use blixard_engine::ChunkReader;
-use blixard_engine_state::{Command, DiskJob, SnapshotId, Vm, VmId};
+use blixard_engine_state::{DiskJob, SnapshotId, Vm, VmId};
 use blixard_engine_volumes::{Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -51,13 +49,12 @@ impl Volumes {
 
     /// Checks the image under a volume before its bytes are copied. A damaged one is fetched again.
     pub(crate) async fn verify_image(&self, vm: &Vm, volume: &VolumeRef, layout: &Layout) -> Result<()> {
-        let Some((image, path)) = volume.image.as_ref().filter(|_| layout.uses_image) else { return Ok(()) };
-        if !is_damaged(path.clone()).await {
+        let Some((image, _)) = volume.image.as_ref().filter(|_| layout.uses_image) else { return Ok(()) };
+        let name = &vm.spec.image;
+        if self.images.verify(name, &image.sha256).await? {
             return Ok(());
         }
-        let name = vm.spec.image.clone();
         let message = format!("interrupted: this node's copy of the image '{name}' is damaged; see its status");
-        report(&self.engine, &[Command::ImageCopy { name, sha256: image.sha256.clone(), present: false }]).await?;
         Err(Refusal::again(message).into())
     }
 

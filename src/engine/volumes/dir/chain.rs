@@ -3,9 +3,9 @@
 //! The files are untrusted, so a tool runs in a sandbox that holds the chain and nothing else. Each file is mounted
 //! where the header above it points, because `qemu-img rebase` cannot be given a long chain explicitly.
 
-use super::files::create_private;
+use super::owner::create_private;
 use super::qcow2;
-use super::space::{RESERVE_BYTES, usable_bytes};
+use super::space::{RESERVE_BYTES, check_space, usable_bytes};
 use crate::directory::sync;
 use crate::error::off_thread;
 use crate::{Result, VolumeError, VolumeRef};
@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// The base timeout of a command. One second is added per MiB of the disk.
 const BASE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Enough for an empty qcow2 file. With less, qemu-img would blame the size of the disk.
+const EMPTY_FILE_BYTES: u64 = 1 << 20;
 /// The file that a command writes, in the sandbox.
 const OUTPUT: &str = "/output";
 /// Passes the standard input to qemu-nbd as systemd passes a listening socket.
@@ -153,7 +155,11 @@ impl Chain {
 
     async fn create_output(&self, path: &Path) -> Result<()> {
         let path = path.to_owned();
-        self.volume.io(move |volume| create_private(&path, volume.owner).map(drop)).await
+        let create = move |volume: &VolumeRef| {
+            create_private(&path, volume.owner)?;
+            check_space(&path, EMPTY_FILE_BYTES, RESERVE_BYTES)
+        };
+        self.volume.io(create).await
     }
 
     async fn qemu_img(&self, arguments: &[&str], output: &Path, reserve: u64, writable: Option<&str>) -> Result<()> {

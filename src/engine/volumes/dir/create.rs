@@ -1,7 +1,8 @@
 //! Creating and growing a volume.
 
 use super::chain::{Backing, flush};
-use super::files::{Files, set_owner, virtual_bytes};
+use super::files::{Files, virtual_bytes};
+use super::owner::set_owner;
 use crate::directory::{read_small, sync};
 use crate::{Companion, Result, VolumeError};
 use blixard_engine_host::command::{PROGRAM_TIMEOUT, run};

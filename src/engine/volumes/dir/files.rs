@@ -9,6 +9,7 @@
 
 use super::chain::{Backing, Chain};
 use super::format::qcow2_check;
+use super::owner::set_owner;
 use super::qcow2::{self, Header};
 use super::space::stored_bytes;
 use crate::directory::{PARTIAL, PREPARED, holds_data, names_in, remove_matching, sync};
@@ -22,7 +23,7 @@ use blixard_util::disk_reserve;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const ACTIVE: &str = "disk.qcow2";
@@ -256,20 +257,6 @@ pub(super) fn virtual_bytes(layer: &Path) -> Result<u64> {
         Err(error) => return Err(error.into()),
     };
     Err(VolumeError::Missing(format!("its disk {} {problem}", layer.display())))
-}
-
-/// Makes a file private to the user that its VM runs as.
-pub(super) fn set_owner(path: &Path, owner: Option<(u32, u32)>) -> Result<()> {
-    let (uid, gid) = owner.unzip();
-    fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
-    Ok(std::os::unix::fs::chown(path, uid, gid)?)
-}
-
-/// Creates an empty file with a new inode: a process that was killed a moment ago may still hold the old one.
-pub(super) fn create_private(path: &Path, owner: Option<(u32, u32)>) -> Result<File> {
-    remove_if_exists(path)?;
-    let file = File::create_new(path)?;
-    set_owner(path, owner).map(|()| file)
 }
 
 pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {

@@ -11,6 +11,7 @@ mod files;
 pub mod format;
 mod merge;
 mod nbd;
+mod owner;
 pub mod qcow2;
 mod revert;
 mod snapshot;

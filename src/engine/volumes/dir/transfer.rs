@@ -5,7 +5,8 @@
 
 use super::chain::Backing;
 use super::create::{empty_layer, publish};
-use super::files::{Files, create_private, virtual_bytes};
+use super::files::{Files, virtual_bytes};
+use super::owner::create_private;
 use super::space::{RESERVE_BYTES, check_space, stored_bytes, write_sparse};
 use crate::directory::write_small;
 use crate::transfer::{Decoder, Summary, encode_small};

@@ -4,8 +4,9 @@
 //! reported. Once it is complete and checked, it has a second, prepared name. The files thus show the outcome after a
 //! crash, also to another node.
 
-use super::files::{Files, create_private, is_same_file};
+use super::files::{Files, is_same_file};
 use super::format::qcow2_check;
+use super::owner::create_private;
 use super::qcow2::{Header, check_upload_header};
 use super::space::write_sparse;
 use crate::directory::{UPLOAD, names_in, remove_matching, sync};

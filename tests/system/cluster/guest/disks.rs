@@ -31,7 +31,7 @@ fn a_merged_disk_migrates_and_a_move_takes_neither_a_vanished_nor_a_foreign_one(
     let directory = beta.data().join("vms/1");
     let away = lab.dir().join("away");
     let label = std::fs::read(directory.join("disk.of")).unwrap();
-    let await_trouble = |text| wait_for(text, || alpha.read("vms/web/status").contains(text));
+    let await_trouble = |text| wait_for(text, || beta.log_text().contains(text));
     std::fs::rename(&directory, &away).unwrap();
     std::fs::remove_file(beta.data().join("disks/1")).unwrap();
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
