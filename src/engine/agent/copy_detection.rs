@@ -4,7 +4,7 @@
 //! or on the old host.
 
 use super::AgentError;
-use super::vm::record::VmRecords;
+use crate::record::VmRecords;
 use blixard_engine_host::process::{boot_id, start_ticks};
 use blixard_util::atomic_file;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ fn check_with_host(data_dir: &Path, records: &VmRecords, host_boot: &str, this_h
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::record::VmRecord;
+    use crate::record::VmRecord;
     use blixard_engine_hypervisor::{LaunchSpec, VmProcessId};
 
     /// Sets up a data directory as if a VM had started in it, with this process as the VM's.

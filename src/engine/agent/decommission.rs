@@ -3,9 +3,9 @@
 
 use super::AgentError;
 use super::jobs;
-use super::vm::record::VmRecords;
 use super::vm::resources::{Leftovers, Resource};
 use super::vm::teardown::kill_orphans;
+use crate::record::VmRecords;
 use blixard_engine_adapters::Adapter;
 use blixard_engine_host::HostParts;
 use blixard_engine_host::files::ignore_missing;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Instances(watch::Sender<BTreeMap<VmId, Arc<dyn Instance>>>);
 
 impl Instances {

@@ -43,6 +43,7 @@ mod network;
 mod operations;
 mod options;
 mod platform;
+mod record;
 mod report;
 mod retention;
 mod secrets;
@@ -78,18 +79,18 @@ use blixard_util::supervisor::WeakSupervisor;
 use images::{KernelImages, Registration, scan_images};
 use instances::Instances;
 use jobs::JobRunner;
-use lease::clock_offset::ClockOffset;
 use lease::renew::LeaseHolder;
+use metrics::Meters;
+use network::GuestNetwork;
 use operations::write_disk::DiskWrites;
+use record::VmRecords;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::watch;
 use vm::reconciler::ActorSlot;
-use vm::record::VmRecords;
 use vm::seed::GuestAgent;
 use volumes::Volumes;
 
@@ -113,7 +114,7 @@ fn disk_bytes(data_dir: &Path) -> Result<u64, std::io::Error> {
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize).saturating_sub(blixard_engine_log::DISK_RESERVE_BYTES).max(1))
 }
 
-/// State shared by all parts of the agent.
+/// The parts of the agent. Only the VMs' reconciler and actors, which coordinate them, take the whole.
 struct AgentShared {
     engine: Engine,
     hypervisor: Arc<dyn Hypervisor>,
@@ -125,11 +126,11 @@ struct AgentShared {
     records: VmRecords,
     leftovers: Arc<Leftovers>,
     lease: Arc<LeaseHolder>,
-    clock_offset: watch::Receiver<Option<ClockOffset>>,
+    meters: Arc<Meters>,
     supervisor: WeakSupervisor,
     options: AgentOptions,
     jobs: JobRunner,
-    network: network::GuestNetwork,
+    network: Arc<GuestNetwork>,
     /// The VMs that have, or had, an actor.
     actors: Mutex<HashMap<VmId, ActorSlot>>,
     actors_created: AtomicU64,
@@ -201,8 +202,17 @@ impl Agent {
             .await
             .map_err(AgentError::Refused)?;
         let jobs = JobRunner::start(&engine, &options, &images, &supervisor, host.guest_ids(0)).await?;
+        let instances = Instances::default();
+        let network = GuestNetwork::new(engine.clone(), host.clone(), instances.clone(), records.clone(), &options);
+        let meters = Meters {
+            instances: instances.clone(),
+            records: records.clone(),
+            leftovers: leftovers.clone(),
+            clock_offset,
+            supervisor: supervisor.downgrade(),
+        };
         let agent = Agent(Arc::new(AgentShared {
-            network: network::GuestNetwork::new(&host, &options),
+            network: Arc::new(network),
             engine,
             hypervisor,
             host,
@@ -213,7 +223,7 @@ impl Agent {
             records,
             leftovers,
             lease,
-            clock_offset,
+            meters: Arc::new(meters),
             supervisor: supervisor.downgrade(),
             options,
             jobs,
@@ -221,12 +231,12 @@ impl Agent {
             actors_created: AtomicU64::new(0),
             disk_writes: DiskWrites::new(volumes.clone(), supervisor.downgrade()),
             volumes,
-            instances: Instances::default(),
+            instances,
             usage: usage::UsageHistory::default(),
             migrations: vm::migration::Migrations::default(),
         }));
         agent.0.guest_agent.check().await;
-        network::start(&agent.0).map_err(AgentError::Task)?;
+        network::start(&agent.0.network, &supervisor).map_err(AgentError::Task)?;
         vm::reconciler::clean_up_orphans(&agent.0).await?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
@@ -261,7 +271,7 @@ impl Agent {
     /// Stops DHCP and DNS. Removes the bridges and firewall rules unless a VM is still running.
     pub async fn shut_down_network(&self) -> Result<(), HostError> {
         let pools = pool_ids(&self.0.engine.state());
-        let services = network::shut_down(&self.0).await;
+        let services = network::shut_down(&self.0.network).await;
         self.0.host.net.prune_bridges(&pools).await.and(services)
     }
 

@@ -1,22 +1,36 @@
 //! Samples this host for `/metrics`. A measurement that fails is counted and left out, because the others matter most
 //! when the host is in trouble. The sampler of the `usage` files shares the measurements.
 
-use super::AgentShared;
+use crate::Leftovers;
+use crate::instances::Instances;
+use crate::lease::clock_offset::ClockOffset;
+use crate::record::VmRecords;
 use blixard_engine::local::host_metrics::{DiskSpace, HostMetrics, VmUsage};
 use blixard_engine_host::stats;
 use blixard_engine_hypervisor::{DiskStats, HypervisorError, Instance};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
 use blixard_util::blocking;
+use blixard_util::supervisor::WeakSupervisor;
 use futures::future::join_all;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// All VMs are asked at once, so this is the most that hung hypervisors add to a scrape.
 const DISK_STATS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shorter than Prometheus's default scrape timeout of 10 s.
 const HOST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The sources of `/metrics` and of the `stats` and `usage` files.
+pub(super) struct Meters {
+    pub(super) instances: Instances,
+    pub(super) records: VmRecords,
+    pub(super) leftovers: Arc<Leftovers>,
+    pub(super) clock_offset: watch::Receiver<Option<ClockOffset>>,
+    pub(super) supervisor: WeakSupervisor,
+}
 
 /// Counts failed measurements.
 #[derive(Default)]
@@ -29,10 +43,10 @@ impl Errors {
     }
 }
 
-pub(super) async fn sample(shared: Arc<AgentShared>) -> Result<HostMetrics, Refusal> {
+pub(super) async fn sample(meters: Arc<Meters>) -> Result<HostMetrics, Refusal> {
     let mut errors = Errors::default();
-    let vms = query_hypervisors(shared.instances.all(), &mut errors).await;
-    let reading = blocking::run(move || read_host(&shared, vms, errors));
+    let vms = query_hypervisors(meters.instances.all(), &mut errors).await;
+    let reading = blocking::run(move || read_host(&meters, vms, errors));
     let timed_out = |_| Refusal::timed_out("interrupted: this host's /proc or data directory does not respond");
     tokio::time::timeout(HOST_TIMEOUT, reading).await.map_err(timed_out)?.map_err(Refusal::fault)
 }
@@ -63,30 +77,31 @@ async fn disk_stats(instance: Arc<dyn Instance>) -> Result<Option<DiskStats>, St
 }
 
 /// Completes the sample with everything that is read from files.
-fn read_host(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, mut errors: Errors) -> HostMetrics {
-    let vms = read_vms(shared, vms, &mut errors);
-    let data_disk = errors.check(data_disk(shared));
+fn read_host(meters: &Meters, vms: Vec<(VmUsage, Option<u32>)>, mut errors: Errors) -> HostMetrics {
+    let vms = read_vms(meters, vms, &mut errors);
+    let data_disk = errors.check(data_disk(meters));
     let (host, daemon) = (errors.check(stats::of_host()), errors.check(stats::of_daemon()));
-    let clock_offset = *shared.clock_offset.borrow();
+    let clock_offset = *meters.clock_offset.borrow();
     HostMetrics {
         host,
         data_disk,
         daemon,
         vms,
-        tasks: shared.supervisor.upgrade().map(|supervisor| supervisor.task_counts()).unwrap_or_default(),
+        tasks: meters.supervisor.upgrade().map(|supervisor| supervisor.task_counts()).unwrap_or_default(),
         clock_ahead_ms: clock_offset.map(|offset| offset.ahead_ms()),
-        leftovers: shared.leftovers.list().len(),
+        leftovers: meters.leftovers.list().len(),
         errors: errors.0,
     }
 }
 
 /// Adds the counters of each VM's process and tap.
-pub(super) fn read_vms(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, errors: &mut Errors) -> Vec<VmUsage> {
+pub(super) fn read_vms(meters: &Meters, vms: Vec<(VmUsage, Option<u32>)>, errors: &mut Errors) -> Vec<VmUsage> {
     let devices = errors.check(stats::of_devices()).unwrap_or_default();
     let complete = |(mut usage, pid): (VmUsage, Option<u32>)| {
         if let Some(pid) = pid {
             usage.process = errors.check(stats::of_process(pid)).flatten();
-            usage.tap = errors.check(tap_name(shared, usage.id)).flatten().and_then(|tap| devices.get(&tap).copied());
+            usage.tap =
+                errors.check(meters.records.tap(usage.id.0)).flatten().and_then(|tap| devices.get(&tap).copied());
         }
         usage
     };
@@ -94,14 +109,10 @@ pub(super) fn read_vms(shared: &AgentShared, vms: Vec<(VmUsage, Option<u32>)>, e
 }
 
 /// The file system that holds the guests' disks.
-pub(super) fn data_disk(shared: &AgentShared) -> std::io::Result<DiskSpace> {
-    let disk = rustix::fs::statvfs(shared.records.root())?;
+pub(super) fn data_disk(meters: &Meters) -> std::io::Result<DiskSpace> {
+    let disk = rustix::fs::statvfs(meters.records.root())?;
     Ok(DiskSpace {
         size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
         available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
     })
-}
-
-fn tap_name(shared: &AgentShared, vm: VmId) -> std::io::Result<Option<String>> {
-    Ok(shared.records.read(vm.0)?.and_then(|record| record.machine.devices.tap().map(str::to_owned)))
 }

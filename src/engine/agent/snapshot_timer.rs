@@ -1,7 +1,9 @@
 //! The timer for `snapshot-every=`: reports to the log when a VM of this node is due for a snapshot.
 
-use super::{Agent, AgentShared};
-use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
+use super::Agent;
+use crate::report::report;
+use blixard_engine::Engine;
+use blixard_engine_state::{Command, NodeId, State, Vm, VmId, VmReport};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,22 +17,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 impl Agent {
     /// Starts the task that triggers scheduled snapshots.
     pub fn start_snapshot_timer(&self, supervisor: &Supervisor) -> Result<(), String> {
-        let shared = self.0.clone();
+        let (engine, node) = (self.0.engine.clone(), self.0.options.node);
         let start = move |stop: CancellationToken| {
-            let shared = shared.clone();
-            async move { stop.run_until_cancelled(run(&shared)).await.unwrap_or(Ok(())) }
+            let engine = engine.clone();
+            async move { stop.run_until_cancelled(run(&engine, node)).await.unwrap_or(Ok(())) }
         };
         supervisor.start("snapshot-timer", RestartPolicy::VITAL, start)
     }
 }
 
-async fn run(shared: &AgentShared) -> Result<(), String> {
-    let (mut changes, mut known) = (shared.engine.coalesced_changes(), Arc::new(State::new()));
+async fn run(engine: &Engine, node: NodeId) -> Result<(), String> {
+    let (mut changes, mut known) = (engine.coalesced_changes(), Arc::new(State::new()));
     let mut deadlines: BTreeSet<(u64, VmId)> = BTreeSet::new();
-    let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms().filter(|_| vm.node == Some(shared.options.node))?, vm.id));
+    let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms().filter(|_| vm.node == Some(node))?, vm.id));
     loop {
         changes.mark_seen();
-        let state = shared.engine.state();
+        let state = engine.state();
         for (old, new) in state.vms.changed_since(&known.vms) {
             if let Some(deadline) = old.and_then(|vm| deadline_of(vm)) {
                 deadlines.remove(&deadline);
@@ -42,23 +44,23 @@ async fn run(shared: &AgentShared) -> Result<(), String> {
             changes.changed().await?;
             continue;
         };
-        let now_ms = shared.engine.time().map_err(|error| error.to_string())?.millis();
+        let now_ms = engine.time().map_err(|error| error.to_string())?.millis();
         if due_ms <= now_ms {
-            report_due(shared, vm, due_ms).await;
+            report_due(engine, vm, due_ms).await;
         } else if let Ok(changed) = timeout(Duration::from_millis(due_ms - now_ms), changes.changed()).await {
             changed?;
         }
     }
 }
 
-async fn report_due(shared: &AgentShared, vm: VmId, due_ms: u64) {
+async fn report_due(engine: &Engine, vm: VmId, due_ms: u64) {
     let generation_if_due = || {
-        let state = shared.engine.state();
+        let state = engine.state();
         state.vms.get(vm).filter(|vm| vm.next_snapshot_ms() == Some(due_ms)).map(|vm| vm.generation)
     };
     let Some(generation) = generation_if_due() else { return };
-    let report = VmReport::SnapshotDue { due_ms };
-    if let Err(refusal) = shared.report(Command::VmReport { vm, generation, report }).await {
+    let due = Command::VmReport { vm, generation, report: VmReport::SnapshotDue { due_ms } };
+    if let Err(refusal) = report(engine, &[due]).await {
         blixard_util::debug!(%vm, %refusal, "cannot report that a snapshot is due");
     }
     if generation_if_due().is_some() {

@@ -1,6 +1,6 @@
 //! Resource usage of this host and its VMs, collected when a `stats` file is read.
 
-use super::AgentShared;
+use crate::metrics::Meters;
 use blixard_engine::local::StatLines;
 use blixard_engine_host::stats;
 use blixard_engine_host::stats::DeviceStats;
@@ -21,9 +21,9 @@ fn fault(error: impl std::fmt::Display) -> Refusal {
 }
 
 /// A VM's stats, or `running no` if it is not running here.
-pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, Refusal> {
+pub(super) async fn of_vm(meters: &Meters, vm: VmId) -> Result<StatLines, Refusal> {
     let not_running = || vec![("running", "no".to_owned())];
-    let Some(instance) = shared.instances.get(vm) else { return Ok(not_running()) };
+    let Some(instance) = meters.instances.get(vm) else { return Ok(not_running()) };
     let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
     let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} did not respond"));
     let VmStats { process, disks } = match response.map_err(timed_out)? {
@@ -42,7 +42,7 @@ pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, R
         lines.push(("disk-written", size::print(written_bytes)));
         lines.push(("disk-errors", errors.to_string()));
     }
-    if let Some(DeviceStats { received_bytes, received_packets, sent_bytes, sent_packets }) = tap_stats(shared, vm)? {
+    if let Some(DeviceStats { received_bytes, received_packets, sent_bytes, sent_packets }) = tap_stats(meters, vm)? {
         // The tap's counters are from the host's side, so the directions are swapped.
         lines.push(("net-received", size::print(sent_bytes)));
         lines.push(("net-received-packets", sent_packets.to_string()));
@@ -53,18 +53,17 @@ pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, R
 }
 
 /// The counters of the VM's tap, if it has one. QEMU's user-mode network has no counters.
-fn tap_stats(shared: &AgentShared, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
-    let record = shared.records.read(vm.0).map_err(fault)?;
-    match record.and_then(|record| record.machine.devices.tap().map(str::to_owned)) {
+fn tap_stats(meters: &Meters, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
+    match meters.records.tap(vm.0).map_err(fault)? {
         Some(tap) => stats::of_device(&tap).map_err(fault),
         None => Ok(None),
     }
 }
 
-pub(super) fn of_host(shared: &AgentShared) -> Result<StatLines, Refusal> {
+pub(super) fn of_host(meters: &Meters) -> Result<StatLines, Refusal> {
     let host = stats::of_host().map_err(fault)?;
     // The file system that holds the guests' disks.
-    let vms = shared.records.root();
+    let vms = meters.records.root();
     let disk = rustix::fs::statvfs(vms);
     let disk = disk.map_err(|error| Refusal::new(Code::Fault, format!("{}: {error}", vms.display())))?;
     let bytes = |blocks: u64| size::print(blocks.saturating_mul(disk.f_frsize));
@@ -77,6 +76,6 @@ pub(super) fn of_host(shared: &AgentShared) -> Result<StatLines, Refusal> {
         ("memory-available", size::print(host.available_bytes)),
         ("disk", bytes(disk.f_blocks)),
         ("disk-free", bytes(disk.f_bavail)),
-        ("machines", shared.instances.count().to_string()),
+        ("machines", meters.instances.count().to_string()),
     ])
 }

@@ -12,9 +12,11 @@ mod node;
 mod probe;
 mod vms;
 
-use super::{Agent, AgentShared};
+use super::Agent;
 use blixard_engine_state::HealthState;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
+use monitor::Monitors;
+use node::NodeParts;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -30,21 +32,35 @@ pub struct HealthOptions {
 impl Agent {
     /// Starts the tasks that check this host and its VMs.
     pub fn start_health_checks(&self, supervisor: &Supervisor, options: HealthOptions) -> Result<(), String> {
-        let on_loopback = options.simulated_guests_on_loopback;
-        self.supervise_health(supervisor, "vm-health", move |shared| vms::run(shared, on_loopback))?;
-        self.supervise_health(supervisor, "node-health", move |shared| node::run(shared, options.clone()))
+        let shared = &self.0;
+        let monitors = Arc::new(Monitors::new(
+            shared.engine.clone(),
+            shared.options.node,
+            shared.instances.clone(),
+            shared.host.services.clone(),
+            options.simulated_guests_on_loopback,
+        ));
+        let parts = Arc::new(NodeParts {
+            engine: shared.engine.clone(),
+            node: shared.options.node,
+            data_dir: shared.options.data_dir.clone(),
+            volumes: shared.volumes.clone(),
+            clock_offset: shared.meters.clock_offset.clone(),
+            can_run_guests: shared.capabilities.can_run_guests(),
+            has_guest_uids: shared.host.guest_uid_base.is_some(),
+        });
+        supervise(supervisor, "vm-health", move || vms::run(monitors.clone()))?;
+        supervise(supervisor, "node-health", move || node::run(parts.clone(), options.clone()))
     }
+}
 
-    fn supervise_health<F, R>(&self, supervisor: &Supervisor, name: &str, run: F) -> Result<(), String>
-    where
-        F: Fn(Arc<AgentShared>) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), String>> + Send + 'static,
-    {
-        let shared = self.0.clone();
-        let start = move |stop: CancellationToken| {
-            let running = run(shared.clone());
-            async move { stop.run_until_cancelled(running).await.unwrap_or(Ok(())) }
-        };
-        supervisor.start(name, RestartPolicy::VITAL, start)
-    }
+fn supervise<R>(supervisor: &Supervisor, name: &str, run: impl Fn() -> R + Send + Sync + 'static) -> Result<(), String>
+where
+    R: Future<Output = Result<(), String>> + Send + 'static,
+{
+    let start = move |stop: CancellationToken| {
+        let running = run();
+        async move { stop.run_until_cancelled(running).await.unwrap_or(Ok(())) }
+    };
+    supervisor.start(name, RestartPolicy::VITAL, start)
 }

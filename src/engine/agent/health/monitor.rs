@@ -2,9 +2,11 @@
 
 use super::machine::{HealthMachine, Input};
 use super::probe::{CheckError, GuestRoute, Target};
-use crate::AgentShared;
+use crate::instances::Instances;
+use blixard_engine::Engine;
 use blixard_engine_adapters::breaker::{BACKOFF_MAX, Breaker};
-use blixard_engine_state::{Command, HealthState, Node, Vm, VmId, VmReport};
+use blixard_engine_host::net::ServiceMode;
+use blixard_engine_state::{Command, HealthState, Node, NodeId, Vm, VmId, VmReport};
 use blixard_text::Refusal;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,10 @@ const SLOT_MS: u64 = 50;
 
 /// What the monitors of a node share.
 pub(super) struct Monitors {
-    shared: Arc<AgentShared>,
+    pub(super) engine: Engine,
+    pub(super) node: NodeId,
+    instances: Instances,
+    services: ServiceMode,
     on_loopback: bool,
     /// The start of the first slot.
     origin: Instant,
@@ -31,18 +36,24 @@ pub(super) struct Monitors {
 }
 
 impl Monitors {
-    pub(super) fn new(shared: Arc<AgentShared>, on_loopback: bool) -> Monitors {
+    pub(super) fn new(
+        engine: Engine,
+        node: NodeId,
+        instances: Instances,
+        services: ServiceMode,
+        on_loopback: bool,
+    ) -> Monitors {
         let (rounds, reports) = (Semaphore::new(ROUNDS_MAX), Semaphore::new(REPORTS_MAX));
-        Monitors { shared, on_loopback, origin: Instant::now(), rounds, reports }
+        Monitors { engine, node, instances, services, on_loopback, origin: Instant::now(), rounds, reports }
     }
 
     /// Monitors this generation of the VM with its current policy, until the future is dropped. `grace` is the rest of
     /// its grace period.
     pub(super) async fn run(&self, vm: Arc<Vm>, grace: Duration) {
-        let (shared, policy) = (&*self.shared, vm.spec.health_policy());
+        let policy = vm.spec.health_policy();
         // A restarted daemon must first adopt the VM.
-        drop(shared.instances.wait_for(vm.id).await);
-        let route = GuestRoute::of(&shared.host.services, self.on_loopback, &shared.engine.state(), &vm);
+        drop(self.instances.wait_for(vm.id).await);
+        let route = GuestRoute::of(&self.services, self.on_loopback, &self.engine.state(), &vm);
         let mut machine = HealthMachine::new(vm.health().unwrap_or_default(), policy.rise, policy.fall);
         let (grace_end, mut restart_at) = (Instant::now() + grace, None);
         let mut ticks = interval_at(self.first_round(vm.id, policy.every_ms), Duration::from_millis(policy.every_ms));
@@ -50,7 +61,7 @@ impl Monitors {
         loop {
             ticks.tick().await;
             // A restarted actor adopts the VM as a new instance, which cannot connect while the old one is held.
-            let instance = shared.instances.wait_for(vm.id).await;
+            let instance = self.instances.wait_for(vm.id).await;
             let target = Target { instance, route: &route, timeout_ms: policy.timeout_ms };
             let permit = self.rounds.acquire().await;
             let is_in_grace = Instant::now() < grace_end;
@@ -82,8 +93,8 @@ impl Monitors {
 
     /// The VM's latest record, unless a report about this generation would have no effect.
     fn current(&self, vm: &Vm) -> Option<Arc<Vm>> {
-        let state = self.shared.engine.state();
-        let is_live = state.nodes.get(self.shared.options.node).is_some_and(Node::is_live);
+        let state = self.engine.state();
+        let is_live = state.nodes.get(self.node).is_some_and(Node::is_live);
         state.vms.get(vm.id).filter(|now| is_live && now.generation == vm.generation && now.is_checked()).cloned()
     }
 
@@ -101,7 +112,11 @@ impl Monitors {
 
     async fn report(&self, vm: &Vm, report: VmReport) -> Result<(), Refusal> {
         let _permit = self.reports.acquire().await;
-        Box::pin(self.shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report })).await
+        Box::pin(crate::report::report(
+            &self.engine,
+            &[Command::VmReport { vm: vm.id, generation: vm.generation, report }],
+        ))
+        .await
     }
 }
 

@@ -1,15 +1,20 @@
 //! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
 use super::HealthOptions;
-use crate::AgentShared;
+use crate::lease::clock_offset::ClockOffset;
+use crate::report::report;
+use crate::volumes::Volumes;
+use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::stats;
 use blixard_engine_log::DISK_RESERVE_BYTES;
 use blixard_engine_state::rules::{RULES_HISTORY, RULES_MONITORING};
-use blixard_engine_state::{Command, HealthState, NodePart, NodeProblem};
+use blixard_engine_state::{Command, HealthState, NodeId, NodePart, NodeProblem};
 use blixard_util::blocking;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// No event reports a change of free memory or disk space.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,22 +28,32 @@ const MEMORY_CRITICAL: (u64, u64) = (1, 256 << 20);
 /// The state of a part that is not healthy, and the reason.
 type Finding = Option<(HealthState, String)>;
 
-pub(super) async fn run(shared: Arc<AgentShared>, options: HealthOptions) -> Result<(), String> {
+pub(super) struct NodeParts {
+    pub(super) engine: Engine,
+    pub(super) node: NodeId,
+    pub(super) data_dir: PathBuf,
+    pub(super) volumes: Arc<Volumes>,
+    pub(super) clock_offset: watch::Receiver<Option<ClockOffset>>,
+    pub(super) can_run_guests: bool,
+    pub(super) has_guest_uids: bool,
+}
+
+pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result<(), String> {
     // The problems of the daemon's previous run are cleared by the first scan.
     let mut better_scans = RECOVERY_SCANS;
     loop {
-        let (scanned, options) = (shared.clone(), options.clone());
-        let storage = scan_shared_storage(&shared).await;
+        let (scanned, options) = (parts.clone(), options.clone());
+        let storage = scan_shared_storage(&parts).await;
         let problems = blocking::run(move || scan(&scanned, &options, &storage)).await?;
         let is_due = {
-            let state = shared.engine.state();
-            let reported = state.nodes.get(shared.options.node).map_or(&[][..], |node| node.problems.as_slice());
+            let state = parts.engine.state();
+            let reported = state.nodes.get(parts.node).map_or(&[][..], |node| node.problems.as_slice());
             better_scans = if has_worse(reported, &problems) { better_scans.saturating_add(1) } else { 0 };
             state.rules() >= RULES_MONITORING && (has_worse(&problems, reported) || better_scans >= RECOVERY_SCANS)
         };
         if is_due {
             better_scans = 0;
-            if let Err(refusal) = shared.report(Command::NodeHealth { problems }).await {
+            if let Err(refusal) = report(&parts.engine, &[Command::NodeHealth { problems }]).await {
                 blixard_util::warn!(%refusal, "cannot report this node's health");
             }
         }
@@ -52,45 +67,45 @@ fn has_worse(problems: &[NodeProblem], others: &[NodeProblem]) -> bool {
     !problems.iter().all(is_matched)
 }
 
-fn scan(shared: &AgentShared, options: &HealthOptions, storage: &Finding) -> Vec<NodeProblem> {
+fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<NodeProblem> {
     let judge = |part: &NodePart| {
         let (state, reason) = match part {
-            NodePart::Disk => scan_disk(shared).or_else(|| storage.clone()),
+            NodePart::Disk => scan_disk(parts).or_else(|| storage.clone()),
             NodePart::Memory => stats::of_host().ok().and_then(|host| memory(host.available_bytes, host.memory_bytes)),
             NodePart::Clock => {
-                let offset = *shared.clock_offset.borrow();
+                let offset = *parts.clock_offset.borrow();
                 offset.and_then(|offset| offset.warning()).map(|warning| (HealthState::Degraded, warning))
             }
             // Such a node still votes and runs process jobs.
-            NodePart::Hypervisor => (!shared.capabilities.can_run_guests())
+            NodePart::Hypervisor => (!parts.can_run_guests)
                 .then(|| (HealthState::Degraded, "this node cannot run VMs; see `missing` in its status".to_owned())),
             NodePart::Certificate => (options.certificate)(),
-            NodePart::History => scan_archive(shared),
+            NodePart::History => scan_archive(parts),
         }?;
         Some(NodeProblem { part: *part, state, reason: reason.into() })
     };
     NodePart::ALL.iter().filter_map(judge).collect()
 }
 
-fn scan_disk(shared: &AgentShared) -> Finding {
-    if let Some(reason) = shared.engine.disk_full_reason() {
+fn scan_disk(parts: &NodeParts) -> Finding {
+    if let Some(reason) = parts.engine.disk_full_reason() {
         return Some((HealthState::Unhealthy, reason));
     }
-    match rustix::fs::statvfs(&shared.options.data_dir) {
+    match rustix::fs::statvfs(&parts.data_dir) {
         Ok(stat) => disk(stat.f_bavail.saturating_mul(stat.f_frsize)),
         Err(error) => Some((HealthState::Unhealthy, format!("the data directory is not accessible: {error}"))),
     }
 }
 
 /// A node without its shared storage still votes and runs other guests, so it is only degraded.
-async fn scan_shared_storage(shared: &AgentShared) -> Finding {
-    let usable = shared.volumes.shared_storage.as_ref()?.check_usable(shared.host.guest_uid_base.is_some()).await;
+async fn scan_shared_storage(parts: &NodeParts) -> Finding {
+    let usable = parts.volumes.shared_storage.as_ref()?.check_usable(parts.has_guest_uids).await;
     Some((HealthState::Degraded, usable.err()?.to_string()))
 }
 
 /// A node without its archive still votes and runs guests, so it is only degraded.
-fn scan_archive(shared: &AgentShared) -> Finding {
-    let archive = shared.engine.archive().filter(|_| shared.engine.state().rules() >= RULES_HISTORY)?;
+fn scan_archive(parts: &NodeParts) -> Finding {
+    let archive = parts.engine.archive().filter(|_| parts.engine.state().rules() >= RULES_HISTORY)?;
     Some((HealthState::Degraded, archive.status().condition.fault()?))
 }
 

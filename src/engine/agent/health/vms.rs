@@ -1,7 +1,6 @@
 //! Keeps a monitor running for each VM of this node that has checks. Other VMs have no timer and no record here.
 
 use super::monitor::Monitors;
-use crate::AgentShared;
 use blixard_engine_state::{State, Vm, VmId};
 use futures::StreamExt;
 use futures::future::{AbortHandle, abortable};
@@ -11,14 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Runs until the engine stops.
-pub(super) async fn run(shared: Arc<AgentShared>, on_loopback: bool) -> Result<(), String> {
-    let monitors = Monitors::new(shared.clone(), on_loopback);
+pub(super) async fn run(monitors: Arc<Monitors>) -> Result<(), String> {
     let (mut running, mut handles) = (FuturesUnordered::new(), HashMap::<VmId, AbortHandle>::new());
-    let (mut changes, mut known) = (shared.engine.coalesced_changes(), Arc::new(State::new()));
-    let is_monitored = |vm: &Vm| vm.is_checked() && vm.node == Some(shared.options.node);
+    let (mut changes, mut known) = (monitors.engine.coalesced_changes(), Arc::new(State::new()));
+    let is_monitored = |vm: &Vm| vm.is_checked() && vm.node == Some(monitors.node);
     loop {
         changes.mark_seen();
-        let state = shared.engine.state();
+        let state = monitors.engine.state();
         for (before, now) in state.vms.changed_since(&known.vms) {
             let (old, new) = (before.filter(|vm| is_monitored(vm)), now.filter(|vm| is_monitored(vm)));
             if old.zip(new).is_some_and(|(old, new)| can_continue(old, new)) {

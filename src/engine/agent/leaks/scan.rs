@@ -3,9 +3,9 @@
 //! Other nodes may share the host. This node's resources are in its data directory, or have its tag in their names.
 //! Files are named relative to the data directory, and cgroups relative to the root of their hierarchy.
 
+use super::Sources;
 use super::compare::{Found, Inventory, Kind, Owner};
 use super::expected::{HostProfile, IMAGE_BLOBS, INPUT_BLOBS, SHARED};
-use crate::AgentShared;
 use blixard_engine_adapters::process::{SHIMS_CGROUP, cgroup_of};
 use blixard_engine_adapters::vm::pool::is_warm_dir;
 use blixard_engine_host::ServiceMode;
@@ -32,22 +32,28 @@ const RUN_DIRS_KEPT: usize = 2;
 type Listing = Result<Vec<Found>, String>;
 
 /// Lists every kind of resource that this node can create.
-pub(super) async fn scan(shared: &AgentShared) -> (Inventory, HostProfile) {
-    let names = match &shared.host.services {
+pub(super) async fn scan(sources: &Sources<'_>) -> (Inventory, HostProfile) {
+    let names = match &sources.host.services {
         ServiceMode::Bridged(options) => Some(options.names.clone()),
         ServiceMode::Off | ServiceMode::UserMode => None,
     };
     let files = Arc::new(FileScanner {
-        data: shared.options.data_dir.clone(),
-        cgroup_bases: shared.host.cgroups.bases(),
-        attempts: shared.engine.state().jobs.on_node(shared.options.node).map(|job| (job.id.0, job.attempt)).collect(),
+        data: sources.options.data_dir.clone(),
+        cgroup_bases: sources.host.cgroups.bases(),
+        attempts: sources
+            .engine
+            .state()
+            .jobs
+            .on_node(sources.options.node)
+            .map(|job| (job.id.0, job.attempt))
+            .collect(),
     });
     let mut scans: Vec<(Kind, BoxFuture<'_, Listing>)> = vec![
-        (Kind::Process, processes(shared, &files).boxed()),
+        (Kind::Process, processes(sources, &files).boxed()),
         (Kind::Cgroup, files.run(FileScanner::cgroups)),
-        (Kind::Disk, disks(shared, &files).boxed()),
+        (Kind::Disk, disks(sources, &files).boxed()),
         (Kind::Socket, files.run(FileScanner::sockets)),
-        (Kind::Blob, blobs(shared, &files).boxed()),
+        (Kind::Blob, blobs(sources, &files).boxed()),
         (Kind::Directory, files.run(FileScanner::directories)),
     ];
     if let Some(names) = &names {
@@ -66,7 +72,7 @@ pub(super) async fn scan(shared: &AgentShared) -> (Inventory, HostProfile) {
     let inventory: Inventory = join_all(timed).await.into_iter().collect();
     let disks = inventory.get(&Kind::Disk).into_iter().flatten().flatten();
     let host = HostProfile {
-        has_qemu: shared.hypervisor.name() == "qemu",
+        has_qemu: sources.hypervisor.name() == "qemu",
         names,
         cgroup_base: files.cgroup_bases.first().map(|base| cgroup_name(base)),
         markers: disks.map(|found| &found.name).filter(|name| name.contains("disks/")).cloned().collect(),
@@ -80,9 +86,9 @@ async fn with_timeout(kind: Kind, listing: BoxFuture<'_, Listing>) -> (Kind, Lis
 }
 
 /// The processes of VMs and their fences by run directory, and those of jobs by cgroup.
-async fn processes(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
-    let root = shared.records.root();
-    let listed = shared.hypervisor.orphans(root, &[]).await.map_err(|error| error.to_string())?;
+async fn processes(sources: &Sources<'_>, files: &Arc<FileScanner>) -> Listing {
+    let root = sources.records.root();
+    let listed = sources.hypervisor.orphans(root, &[]).await.map_err(|error| error.to_string())?;
     let mut by_dir: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for (process, dir) in listed {
         by_dir.entry(dir.strip_prefix(root).unwrap_or(&dir).display().to_string()).or_default().push(process.pid);
@@ -95,10 +101,10 @@ async fn processes(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
     Ok(found)
 }
 
-async fn disks(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
+async fn disks(sources: &Sources<'_>, files: &Arc<FileScanner>) -> Listing {
     let mut found = files.run(FileScanner::disks).await?;
-    if let Some(storage) = &shared.volumes.shared_storage {
-        let cluster = shared.engine.state().cluster().unwrap_or_default().to_owned();
+    if let Some(storage) = &sources.volumes.shared_storage {
+        let cluster = sources.engine.state().cluster().unwrap_or_default().to_owned();
         found.extend(
             storage.access(move |root| Ok(shared_disks(root, &cluster))).await.map_err(|error| error.to_string())??,
         );
@@ -128,8 +134,8 @@ fn layer_names(dir: &Path) -> Result<Vec<String>, String> {
     Ok(entries(dir)?.into_iter().map(|(name, _)| name).filter(|name| is_layer(name)).collect())
 }
 
-async fn blobs(shared: &AgentShared, files: &Arc<FileScanner>) -> Listing {
-    let bases = shared.volumes.shared_bases().await.map_err(|error| error.to_string())?;
+async fn blobs(sources: &Sources<'_>, files: &Arc<FileScanner>) -> Listing {
+    let bases = sources.volumes.shared_bases().await.map_err(|error| error.to_string())?;
     let used: BTreeSet<_> = bases.iter().map(|base| format!("{IMAGE_BLOBS}/{base}")).collect();
     let mut found = files.run(FileScanner::blobs).await?;
     found.iter_mut().filter(|blob| used.contains(&blob.name)).for_each(|blob| blob.owner = Owner::InUse);

@@ -1,6 +1,6 @@
 //! [`LocalNode`] for this agent's node.
 
-use crate::{Agent, leaks, metrics, stats};
+use crate::{Agent, AgentShared, leaks, metrics, stats};
 use blixard_engine::local::host_metrics::HostMetrics;
 use blixard_engine::local::usage::HostUsageRow;
 use blixard_engine::local::{LocalNode, StatLines};
@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 
 impl LocalNode for Agent {
     fn node_stats(&self) -> Result<StatLines, Refusal> {
-        stats::of_host(&self.0)
+        stats::of_host(&self.0.meters)
     }
 
     fn node_usage(&self) -> Vec<HostUsageRow> {
@@ -18,7 +18,7 @@ impl LocalNode for Agent {
     }
 
     fn metrics(&self) -> BoxFuture<'static, Result<HostMetrics, Refusal>> {
-        Box::pin(metrics::sample(self.0.clone()))
+        Box::pin(metrics::sample(self.0.meters.clone()))
     }
 
     fn status(&self) -> Vec<(String, String)> {
@@ -36,7 +36,7 @@ impl LocalNode for Agent {
             Some(base) => line("guest-uid", format!("{base} + number")),
             None => line("guest-uid", rustix::process::geteuid().as_raw().to_string()),
         }
-        if let Some(offset) = *shared.clock_offset.borrow() {
+        if let Some(offset) = *shared.meters.clock_offset.borrow() {
             line("clock-offset", offset.to_string());
             offset.warning().into_iter().for_each(|warning| line("warning", warning));
         }
@@ -64,7 +64,11 @@ impl LocalNode for Agent {
     }
 
     fn leaks(&self) -> BoxFuture<'static, Result<String, Refusal>> {
-        Box::pin(leaks::report(self.0.clone()))
+        let shared = self.0.clone();
+        Box::pin(async move {
+            let AgentShared { engine, host, hypervisor, options, records, volumes, .. } = &*shared;
+            leaks::report(leaks::Sources { engine, host, hypervisor: &**hypervisor, options, records, volumes }).await
+        })
     }
 
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {

@@ -37,7 +37,7 @@ impl LocalVms for Agent {
 
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<StatLines, Refusal>> {
         let shared = self.0.clone();
-        Box::pin(async move { stats::of_vm(&shared, vm).await })
+        Box::pin(async move { stats::of_vm(&shared.meters, vm).await })
     }
 
     fn vm_usage(&self, vm: VmId) -> Vec<VmUsageRow> {
@@ -52,6 +52,6 @@ impl LocalVms for Agent {
     }
 
     fn ports(&self) -> Option<&dyn PortCheck> {
-        Some(&self.0.network)
+        Some(&*self.0.network)
     }
 }

@@ -10,8 +10,10 @@ mod user_mode;
 
 pub(super) use taps::tap_lost;
 
-use super::{AgentOptions, AgentShared};
-use blixard_engine::PortCheck;
+use crate::AgentOptions;
+use crate::instances::Instances;
+use crate::record::VmRecords;
+use blixard_engine::{Engine, PortCheck};
 use blixard_engine_host::net::{DOMAIN, PortError, Report, ServiceMode, Services, Topology};
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{HypervisorError, Nic};
@@ -19,7 +21,7 @@ use blixard_engine_state::{NodeId, PortForward, State, VmId};
 use blixard_ipam::Pool;
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
-use blixard_util::supervisor::RestartPolicy;
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use desired::DesiredNetwork;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,6 +39,10 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration
 
 /// The network services of this host's guests.
 pub(super) struct GuestNetwork {
+    engine: Engine,
+    host: HostParts,
+    instances: Instances,
+    records: VmRecords,
     /// Held by the task while it runs. None if guests are simulated.
     reconciler: Option<Mutex<NetworkReconciler>>,
     /// The number of the latest request for a pass.
@@ -67,17 +73,17 @@ enum Backend {
 }
 
 impl NetworkReconciler {
-    async fn pass(&mut self, shared: &AgentShared) {
+    async fn pass(&mut self, network: &GuestNetwork) {
         // Read before the state, which then includes the VM of every request so far.
-        let request = *shared.network.requests.borrow();
-        self.desired.update(shared.engine.state());
+        let request = *network.requests.borrow();
+        self.desired.update(network.engine.state());
         let DesiredNetwork { topology, names, .. } = &self.desired;
         let report = match &mut self.backend {
             Backend::Bridged(services) => services.apply(topology, names).await,
-            Backend::UserMode(user_mode) => user_mode.apply(shared, topology).await,
+            Backend::UserMode(user_mode) => user_mode.apply(&network.instances, topology).await,
         };
         let own_ports = topology.guests.values().flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
-        shared.network.status.send_modify(|status| {
+        network.status.send_modify(|status| {
             for warning in report.warnings.iter().filter(|warning| !status.report.warnings.contains(warning)) {
                 blixard_util::warn!("{warning}");
             }
@@ -94,7 +100,13 @@ impl NetworkReconciler {
 }
 
 impl GuestNetwork {
-    pub(super) fn new(host: &HostParts, options: &AgentOptions) -> GuestNetwork {
+    pub(super) fn new(
+        engine: Engine,
+        host: HostParts,
+        instances: Instances,
+        records: VmRecords,
+        options: &AgentOptions,
+    ) -> GuestNetwork {
         let backend = match &host.services {
             ServiceMode::Off => None,
             ServiceMode::UserMode => Some(Backend::UserMode(UserMode::default())),
@@ -103,6 +115,10 @@ impl GuestNetwork {
             }
         };
         GuestNetwork {
+            engine,
+            host,
+            instances,
+            records,
             reconciler: backend
                 .map(|backend| Mutex::new(NetworkReconciler { desired: DesiredNetwork::new(options.node), backend })),
             requests: watch::Sender::new(0),
@@ -147,32 +163,34 @@ pub(super) fn topology(node: NodeId, state: Arc<State>) -> Topology {
 }
 
 /// Starts the task.
-pub(super) fn start(shared: &Arc<AgentShared>) -> Result<(), String> {
-    let supervisor = shared.supervisor.upgrade().filter(|_| shared.network.reconciler.is_some());
-    let weak = Arc::downgrade(shared);
+pub(super) fn start(network: &Arc<GuestNetwork>, supervisor: &Supervisor) -> Result<(), String> {
+    if network.reconciler.is_none() {
+        return Ok(());
+    }
+    let weak = Arc::downgrade(network);
     let task = move |stop: CancellationToken| {
-        let shared = weak.upgrade();
+        let network = weak.upgrade();
         async move {
-            let Some(shared) = shared else { return Ok(()) };
+            let Some(network) = network else { return Ok(()) };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(()),
-                ended = follow(&shared) => ended,
-                never = taps::watch(&shared) => match never {},
+                ended = follow(&network) => ended,
+                never = taps::watch(&network) => match never {},
             }
         }
     };
-    supervisor.map_or(Ok(()), |supervisor| supervisor.start("network", RestartPolicy::VITAL, task))
+    supervisor.start("network", RestartPolicy::VITAL, task)
 }
 
-async fn follow(shared: &AgentShared) -> Result<(), String> {
-    let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
+async fn follow(network: &GuestNetwork) -> Result<(), String> {
+    let Some(reconciler) = &network.reconciler else { return Ok(()) };
     let mut reconciler = reconciler.lock().await;
-    let (mut changes, mut requests) = (shared.engine.coalesced_changes(), shared.network.requests.subscribe());
+    let (mut changes, mut requests) = (network.engine.coalesced_changes(), network.requests.subscribe());
     let mut backoff = RETRY_BACKOFF;
     loop {
-        reconciler.pass(shared).await;
-        let (finished, failed) = (Instant::now(), !shared.network.status.borrow().report.warnings.is_empty());
+        reconciler.pass(network).await;
+        let (finished, failed) = (Instant::now(), !network.status.borrow().report.warnings.is_empty());
         let retry_at = finished + backoff.next_delay();
         if !failed {
             backoff.reset();
@@ -181,7 +199,7 @@ async fn follow(shared: &AgentShared) -> Result<(), String> {
             tokio::select! {
                 changed = changes.changed() => {
                     changed?;
-                    if reconciler.desired.update(shared.engine.state()) {
+                    if reconciler.desired.update(network.engine.state()) {
                         break;
                     }
                 }
@@ -194,8 +212,8 @@ async fn follow(shared: &AgentShared) -> Result<(), String> {
 }
 
 /// The MTU, name servers and search domains of a guest in this pool, in an otherwise empty NIC.
-pub(super) fn link_settings(shared: &AgentShared, state: &State, pool: &Pool) -> Nic {
-    if !matches!(shared.host.services, ServiceMode::Bridged(_)) {
+pub(super) fn link_settings(network: &GuestNetwork, state: &State, pool: &Pool) -> Nic {
+    if !matches!(network.host.services, ServiceMode::Bridged(_)) {
         return Nic::default();
     }
     let (dns, search) = match (pool.nameservers(), pool.gateway()) {
@@ -208,29 +226,28 @@ pub(super) fn link_settings(shared: &AgentShared, state: &State, pool: &Pool) ->
 
 /// Waits until the rules and services of a starting or incoming VM are in place. Its tap must exist, and its process
 /// must not.
-pub(super) async fn prepare(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError> {
-    let network = &shared.network;
+pub(super) async fn prepare(network: &GuestNetwork, vm: u64) -> Result<(), HypervisorError> {
     let Some(reconciler) = &network.reconciler else { return Ok(()) };
-    if shared.host.services == ServiceMode::UserMode {
-        let state = shared.engine.state();
-        return check_user_mode_restrictions(&state, vm).and_then(|()| check_late_ports(shared, vm));
+    if network.host.services == ServiceMode::UserMode {
+        let state = network.engine.state();
+        return check_user_mode_restrictions(&state, vm).and_then(|()| check_late_ports(network, vm));
     }
     let (request, mut status) = (network.request_pass(), network.status.subscribe());
     tokio::select! {
         () = async { drop(status.wait_for(|status| status.request >= request).await) } => {}
         // The task is not running: the node is shutting down.
-        mut reconciler = reconciler.lock() => reconciler.pass(shared).await,
+        mut reconciler = reconciler.lock() => reconciler.pass(network).await,
     }
     let failure = network.status.borrow().report.failures.get(&vm).cloned();
-    failure.map_or_else(|| check_late_ports(shared, vm), |failure| Err(HypervisorError::Transient(failure)))
+    failure.map_or_else(|| check_late_ports(network, vm), |failure| Err(HypervisorError::Transient(failure)))
 }
 
 /// Checks the tap of a process that was just started or adopted. Under user-mode networking, hands it its published
 /// ports instead.
-pub(super) fn instance_added(shared: &AgentShared, vm: VmId) {
-    taps::inspect(shared, vm);
-    if shared.host.services == ServiceMode::UserMode {
-        shared.network.request_pass();
+pub(super) fn instance_added(network: &GuestNetwork, vm: VmId) {
+    taps::inspect(network, vm);
+    if network.host.services == ServiceMode::UserMode {
+        network.request_pass();
     }
 }
 
@@ -254,10 +271,10 @@ fn check_user_mode_restrictions(state: &State, vm: u64) -> Result<(), Hypervisor
 
 /// Tries the ports that are bound too late to refuse the start: by QEMU under user-mode networking, or at the
 /// switch-over of a migration.
-fn check_late_ports(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError> {
-    let state = shared.engine.state();
+fn check_late_ports(network: &GuestNetwork, vm: u64) -> Result<(), HypervisorError> {
+    let state = network.engine.state();
     let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
-    let is_user_mode = shared.host.services == ServiceMode::UserMode;
+    let is_user_mode = network.host.services == ServiceMode::UserMode;
     let should_probe = match vm.node.zip(vm.operations.migration()) {
         // A source on this machine holds the ports itself.
         Some((source, migration)) => overlay::are_apart(&state, migration.target, source),
@@ -276,11 +293,11 @@ fn check_late_ports(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError
 }
 
 /// Stops the services when the node shuts down, and removes the rules unless a guest still depends on them.
-pub(super) async fn shut_down(shared: &AgentShared) -> Result<(), HostError> {
-    let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
+pub(super) async fn shut_down(network: &GuestNetwork) -> Result<(), HostError> {
+    let Some(reconciler) = &network.reconciler else { return Ok(()) };
     let Backend::Bridged(services) = &mut reconciler.lock().await.backend else { return Ok(()) };
     services.stop_servers().await;
-    if shared.host.net.taps().await?.is_empty() { services.clear().await } else { Ok(()) }
+    if network.host.net.taps().await?.is_empty() { services.clear().await } else { Ok(()) }
 }
 
 /// Removes the rules of a node that has left its cluster.

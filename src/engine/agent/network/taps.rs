@@ -3,7 +3,7 @@
 //! A notification may be older than the process, so it only makes the VM a suspect. The actor then checks the tap that
 //! its own process was given.
 
-use crate::AgentShared;
+use super::GuestNetwork;
 use blixard_engine_host::net::{ServiceMode, TapWatch, link_exists};
 use blixard_engine_state::VmId;
 use std::convert::Infallible;
@@ -13,8 +13,8 @@ use std::time::Duration;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped.
-pub(super) async fn watch(shared: &AgentShared) -> Infallible {
-    let ServiceMode::Bridged(options) = &shared.host.services else { return std::future::pending().await };
+pub(super) async fn watch(network: &GuestNetwork) -> Infallible {
+    let ServiceMode::Bridged(options) = &network.host.services else { return std::future::pending().await };
     // A shortage of descriptors outlasts the supervisor's restarts, and must not end the daemon.
     let watch = loop {
         match TapWatch::open(&options.names) {
@@ -26,19 +26,19 @@ pub(super) async fn watch(shared: &AgentShared) -> Infallible {
     let mut deleted: Option<Vec<u64>> = None;
     loop {
         match deleted {
-            Some(vms) => vms.into_iter().for_each(|vm| inspect(shared, VmId(vm))),
-            None => shared.instances.all().into_iter().for_each(|(vm, _)| inspect(shared, vm)),
+            Some(vms) => vms.into_iter().for_each(|vm| inspect(network, VmId(vm))),
+            None => network.instances.all().into_iter().for_each(|(vm, _)| inspect(network, vm)),
         }
         deleted = watch.deleted().await;
     }
 }
 
 /// Makes the VM a suspect if it has a process and no tap.
-pub(super) fn inspect(shared: &AgentShared, vm: VmId) {
-    let ServiceMode::Bridged(options) = &shared.host.services else { return };
-    let has_process = |vm: VmId| shared.instances.get(vm).is_some();
+pub(super) fn inspect(network: &GuestNetwork, vm: VmId) {
+    let ServiceMode::Bridged(options) = &network.host.services else { return };
+    let has_process = |vm: VmId| network.instances.get(vm).is_some();
     if has_process(vm) && !link_exists(&options.names.tap(vm.0)).unwrap_or(false) {
-        shared.network.tap_suspects.send_modify(|suspects| {
+        network.tap_suspects.send_modify(|suspects| {
             suspects.retain(|other| has_process(*other));
             suspects.insert(vm);
         });
@@ -46,16 +46,16 @@ pub(super) fn inspect(shared: &AgentShared, vm: VmId) {
 }
 
 /// Resolves when the tap of this VM's process is gone. Cancel safe.
-pub(crate) async fn tap_lost(shared: &AgentShared, vm: VmId) {
-    let suspects = &shared.network.tap_suspects;
+pub(crate) async fn tap_lost(network: &GuestNetwork, vm: VmId) {
+    let suspects = &network.tap_suspects;
     let mut changes = suspects.subscribe();
     loop {
-        // This cannot fail: `shared` holds the sender.
+        // This cannot fail: `network` holds the sender.
         let _ = changes.wait_for(|suspects| suspects.contains(&vm)).await;
         let mut lost = None;
         // Checked under the lock, so that a deletion right after the check makes it a suspect again.
         suspects.send_if_modified(|suspects| {
-            lost = is_lost(shared, vm);
+            lost = is_lost(network, vm);
             if lost.is_some() {
                 suspects.remove(&vm);
             }
@@ -70,9 +70,9 @@ pub(crate) async fn tap_lost(shared: &AgentShared, vm: VmId) {
 }
 
 /// None if the host cannot be examined now, for example for lack of descriptors.
-fn is_lost(shared: &AgentShared, vm: VmId) -> Option<bool> {
+fn is_lost(network: &GuestNetwork, vm: VmId) -> Option<bool> {
     // A process that was started under user-mode networking never had a tap.
-    match shared.records.read(vm.0).ok()?.and_then(|record| record.machine.devices.tap().map(str::to_owned)) {
+    match network.records.tap(vm.0).ok()? {
         Some(tap) => link_exists(&tap).ok().map(|exists| !exists),
         None => Some(false),
     }

@@ -2,7 +2,7 @@
 //!
 //! Nothing else reaches such a guest, so `allow=` is enforced by forwarding only the ports that it opens to everyone.
 
-use crate::AgentShared;
+use crate::instances::Instances;
 use blixard_engine_host::net::{AllowedPort, Port, Report, Topology};
 use blixard_engine_hypervisor::{HypervisorError, VmProcessId};
 use blixard_engine_state::VmId;
@@ -26,11 +26,11 @@ pub(super) struct UserMode(BTreeMap<u64, Settings>);
 
 impl UserMode {
     /// Updates the processes whose settings differ from the topology or are unknown.
-    pub(super) async fn apply(&mut self, shared: &AgentShared, topology: &Topology) -> Report {
+    pub(super) async fn apply(&mut self, instances: &Instances, topology: &Topology) -> Report {
         self.0.retain(|vm, _| topology.guests.contains_key(vm));
         let (mut report, mut updates) = (Report::default(), Vec::new());
         for (vm, guest) in topology.guests.iter().filter(|(vm, _)| !topology.incoming.contains(vm)) {
-            let Some(instance) = shared.instances.get(VmId(*vm)) else { continue };
+            let Some(instance) = instances.get(VmId(*vm)) else { continue };
             let is_connected = !topology.is_isolated(guest);
             if !is_connected {
                 report.warnings.push(format!("vm {vm} has no network: {CANNOT_ISOLATE}"));

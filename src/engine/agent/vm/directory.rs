@@ -1,7 +1,7 @@
 //! A VM's directory, `DATA/vms/ID`.
 
-use super::record::VmRecords;
 use super::resources::{Leftovers, Resource};
+use crate::record::VmRecords;
 use blixard_engine_volumes::create_searchable;
 use blixard_util::blocking;
 use std::io;

@@ -7,7 +7,6 @@ mod devices;
 mod directory;
 pub(super) mod migration;
 pub(super) mod reconciler;
-pub(super) mod record;
 pub(super) mod resources;
 pub(super) mod seed;
 pub(super) mod start;

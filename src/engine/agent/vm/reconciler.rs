@@ -2,10 +2,10 @@
 //! that previous runs left.
 
 use super::actor::VmActor;
-use super::record::is_corrupt;
 use super::resources::Resource;
 use super::teardown::{kill_orphans, release, remove};
 use crate::condition::Condition;
+use crate::record::is_corrupt;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,

@@ -3,9 +3,9 @@
 use super::boot;
 use super::devices::{self, Backend, DevicePlan};
 use super::directory::claim_vm_dir;
-use super::record::{VmRecord, VmRecords};
 use super::resources::{Resource, StartGuard};
 use super::teardown::{SearchScope, kill_processes, remove_record};
+use crate::record::{VmRecord, VmRecords};
 use crate::{AgentShared, network};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{
@@ -141,7 +141,7 @@ pub(super) fn plan(
     vm: &Vm,
     lease_epoch: u64,
 ) -> Result<StartPlan, HypervisorError> {
-    let link_settings = |pool: &Pool| network::link_settings(shared, state, pool);
+    let link_settings = |pool: &Pool| network::link_settings(&shared.network, state, pool);
     let devices = devices::plan(state, vm, &shared.options, link_settings)?;
     let fence = vm.run.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
     let machine = LaunchSpec {
@@ -210,7 +210,7 @@ async fn prepare_device(
             guard.track(Resource::Tap(machine.vm)).await;
             let owner = machine.run_as.map(|(uid, _)| uid);
             nic.tap = shared.host.net.create_tap(machine.vm, &network, owner).await.map_err(host_failed("its tap"))?;
-            network::prepare(shared, machine.vm).await.map(|()| DeviceKind::Nic(nic))
+            network::prepare(&shared.network, machine.vm).await.map(|()| DeviceKind::Nic(nic))
         }
         Backend::Seed(seed) => seed
             .write(machine, &shared.guest_agent)

@@ -3,7 +3,7 @@
 
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
-use crate::vm::record::{VmRecord, is_corrupt};
+use crate::record::{VmRecord, is_corrupt};
 use crate::vm::teardown::{SearchScope, release};
 use blixard_engine_host::fence_deadline::was_fenced;
 use blixard_engine_hypervisor::{HypervisorError, VmExit};

@@ -3,7 +3,7 @@
 use super::VmActor;
 use super::owned::OwnedVm;
 use crate::HOST_RETRY_DELAY;
-use crate::vm::record::VmRecord;
+use crate::record::VmRecord;
 use crate::vm::teardown::{RemoveError, SearchScope, kill_processes, release_resources, remove, remove_record};
 use blixard_engine_hypervisor::{VmExit, VmProcessId};
 use blixard_engine_state::{Vm, VmReport};

@@ -66,7 +66,7 @@ impl VmActor {
 
     pub(super) async fn take_ownership(&mut self, machine: &LaunchSpec, instance: Arc<dyn Instance>) {
         self.shared.instances.insert(self.id, instance.clone());
-        network::instance_added(&self.shared, self.id);
+        network::instance_added(&self.shared.network, self.id);
         let running = self.vcpu_state(&*instance).await;
         self.owned = Some(OwnedVm::new(machine, instance, running));
     }

@@ -242,7 +242,7 @@ impl VmActor {
     /// Resolves when the owned process loses its tap.
     fn tap_lost(&self) -> BoxFuture<'_, ()> {
         match &self.owned {
-            Some(owned) if owned.tap == TapState::Intact => network::tap_lost(&self.shared, self.id).boxed(),
+            Some(owned) if owned.tap == TapState::Intact => network::tap_lost(&self.shared.network, self.id).boxed(),
             _ => std::future::pending().boxed(),
         }
     }

@@ -7,7 +7,7 @@ mod guest_agent;
 
 pub use guest_agent::{GuestAgent, find_guest_agent};
 
-use super::record::VmRecords;
+use crate::record::VmRecords;
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::LaunchSpec;
 use blixard_engine_state::{State, Vm};

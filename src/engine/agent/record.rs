@@ -23,7 +23,7 @@ pub(crate) struct VmRecord {
 pub(crate) struct VmRecords(PathBuf);
 
 /// Is the record corrupt, rather than temporarily unreadable?
-pub(super) fn is_corrupt(error: &io::Error) -> bool {
+pub(crate) fn is_corrupt(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
@@ -66,6 +66,11 @@ impl VmRecords {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// The tap of the VM's process, if it has one.
+    pub(crate) fn tap(&self, vm: u64) -> io::Result<Option<String>> {
+        Ok(self.read(vm)?.and_then(|record| record.machine.devices.tap().map(str::to_owned)))
     }
 
     pub(crate) fn write(&self, record: &VmRecord) -> io::Result<()> {
