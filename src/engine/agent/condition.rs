@@ -4,6 +4,7 @@
 //! start of the message, which survives truncation. The prefixes are therefore a stored format: keep recognising one
 //! that a release has written. The rest of a message can change freely.
 
+use blixard_engine_hypervisor::WriteFault;
 use std::fmt;
 
 const RECORD_UNREADABLE: &str = "its record cannot be read: ";
@@ -14,8 +15,9 @@ const GROW_FAILED: &str = "its disk cannot be grown: ";
 const KILL_FAILED: &str = "one of its processes cannot be killed: ";
 const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
 const AWAITING_IMAGE: &str = "waiting for image '";
+const WRITE_FAILED: &str = "its disk cannot be written: ";
 
-const PREFIXES: [&str; 8] = [
+const PREFIXES: [&str; 9] = [
     RECORD_UNREADABLE,
     ADOPTION_FAILED,
     PAUSE_FAILED,
@@ -24,6 +26,7 @@ const PREFIXES: [&str; 8] = [
     KILL_FAILED,
     ACTOR_GIVEN_UP,
     AWAITING_IMAGE,
+    WRITE_FAILED,
 ];
 
 /// Earlier releases marked a condition by the end of its message.
@@ -46,6 +49,7 @@ pub(super) enum Condition {
     ActorGivenUp { reason: String },
     FetchingImage { image: String },
     ImageFetchFailed { image: String, reason: String },
+    WriteFailed(WriteFault),
 }
 
 impl fmt::Display for Condition {
@@ -65,6 +69,15 @@ impl fmt::Display for Condition {
                 "{ACTOR_GIVEN_UP}{reason}; to retry, kill the vm (or start it, if it is not running), or restart the \
                  node"
             ),
+            Condition::WriteFailed(WriteFault::NoSpace) => {
+                write!(f, "{WRITE_FAILED}the host's file system is full; the guest is paused until there is space")
+            }
+            Condition::WriteFailed(WriteFault::Other) => {
+                write!(
+                    f,
+                    "{WRITE_FAILED}check the host's storage and quotas; the guest is paused until a retry succeeds"
+                )
+            }
             Condition::FetchingImage { image } => write!(f, "{AWAITING_IMAGE}{image}', which this node is fetching"),
             Condition::ImageFetchFailed { image, reason } => {
                 write!(f, "{AWAITING_IMAGE}{image}', which cannot be fetched yet: {reason}; retrying")

@@ -21,7 +21,9 @@ fn during(kind: OperationKind) -> (Cluster, u64) {
         Relocate => Some(VmVerb::Restart),
         WriteDisk | MoveDisk | Backup | Restore => None,
     };
-    verb.into_iter().for_each(|verb| drop(cluster.verb(vm, verb).unwrap()));
+    if let Some(verb) = verb {
+        cluster.verb(vm, verb).unwrap();
+    }
     match kind {
         WriteDisk => report_write(&mut cluster, vm, DiskWriteStatus::Writing),
         MoveDisk | Relocate => tell_node(&mut cluster, BETA, NodeVerb::Drain),

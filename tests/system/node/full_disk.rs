@@ -138,3 +138,40 @@ fn resources_can_be_freed_on_a_full_disk_even_after_a_restart() {
     node.new_vm("image=tiny").unwrap();
     wait_for("the reserve to be refilled", || disk.reserve_bytes() == RESERVE_BYTES);
 }
+
+#[test]
+fn a_writing_guest_pauses_until_there_is_space_and_loses_nothing() {
+    let (disk, mut node) = node_on_tmpfs("qemu", 620);
+    let id = node.new_vm("name=web image=tiny memory=128M disk=256M").unwrap();
+    let status = |node: &Node, key| node.value("vms/web/status", key).unwrap_or_default();
+    let await_pause = |node: &Node| {
+        wait_for("the pause", || status(node, "state") == "paused" && status(node, "error").contains("is full"));
+    };
+    run(&node, "blixard start web && cat vms/web/ready && echo snapshot name=old >vms/web/ctl && cat vms/web/wait");
+    let (pid, ballast) = (status(&node, "pid"), node.data().join("ballast"));
+    run(&node, &format!("fallocate -l $(($(df -m --output=avail {:?} | tail -1) - 20))M {ballast:?}", disk.0));
+    // More than the free space and the reserve together.
+    let write =
+        "head -c 1048576 /dev/urandom >/tmp/block; for i in $(seq 100); do cat /tmp/block; done >/dev/vda; sync";
+    run(
+        &node,
+        &format!(
+            "blixard exec web -- sh -c \"setsid sh -c '{}; touch /tmp/done' >/dev/null 2>&1 &\"",
+            write.replace('$', "\\$")
+        ),
+    );
+    await_pause(&node);
+
+    node.kill();
+    node.start();
+    await_pause(&node);
+    std::fs::remove_file(&ballast).unwrap();
+    assert_eq!((node.wait(id), status(&node, "error"), status(&node, "pid")), ("running".into(), "".into(), pid));
+    let block = run(&node, "blixard exec web -- sh -c 'until [ -e /tmp/done ]; do sleep 1; done; md5sum </tmp/block'");
+    let raw = node.dir().join("raw");
+    run(
+        &node,
+        &format!("blixard kill web && cat vms/web/disk >{raw:?}.qcow2 && qemu-img convert {raw:?}.qcow2 {raw:?}"),
+    );
+    assert_eq!(run(&node, &format!("head -c 100M {raw:?} | split -b 1M --filter=md5sum | uniq")), block);
+}

@@ -16,6 +16,7 @@ mod migration;
 mod owned;
 mod power;
 mod report;
+mod write_fault;
 
 use super::decide::{ObservedVm, StopPhase, VmStep, decide, grace_ms, replaces_lost_tap, stop_step};
 use crate::{AgentShared, network};
@@ -230,6 +231,7 @@ impl VmActor {
                 self.owned.iter_mut().for_each(|owned| owned.tap = TapState::Lost);
                 Ok(())
             }
+            event = self.next_write_event() => Box::pin(self.on_write_event(event)).await,
             ready = or_pending(ready) => Box::pin(self.on_guest_ready(ready)).await,
             resets = reset => Box::pin(self.on_guest_reset(vm, resets?)).await,
             () = sleep_until(deadline.or(retry)) => match retry {
