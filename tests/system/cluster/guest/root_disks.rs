@@ -44,14 +44,15 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
         assert!(file(node, "efivars.fd") == variables);
     }
 
-    // A paused VM cannot migrate, so the drain stops it and starts it on the other node.
+    // A paused VM cannot migrate, so the drain moves its disk only once it is stopped.
     ctl(alpha, "pause", "paused");
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
+    assert_eq!(alpha.read("vms/web/wait"), "paused\n");
+    ctl(alpha, "kill", "stopped");
     wait_for("the drain", || {
         alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
     });
-    assert_eq!(alpha.read("vms/web/wait"), "paused\n");
-    ctl(alpha, "resume", "running");
+    ctl(alpha, "start", "running");
     await_boot(alpha, 2);
     assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("alpha"));
     assert!(file(alpha, "efivars.fd") == variables);
