@@ -254,6 +254,8 @@ async fn check_entry(cluster: &Cluster, caller: &Caller, path: &str, (dir, entry
         FileKind::Directory => {
             cluster.server.readdir(caller, place, 0, &mut |_| true).unwrap();
             if !cell.contains('d') {
+                // On one connection, this walk would count as a recursive removal.
+                let caller = &Caller { from: path.to_owned(), ..caller.clone() };
                 let refusal = resolve(cluster.server.remove(caller, dir, name, true)).await.unwrap_err();
                 assert!(
                     matches!(refusal.code, Code::Denied | Code::NotPermitted),
