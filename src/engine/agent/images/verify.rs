@@ -5,7 +5,7 @@ use crate::report::report;
 use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
 use blixard_engine_state::rules::RULES_VOLUMES;
-use blixard_engine_state::{Command, Vm};
+use blixard_engine_state::{Command, NodeId, Vm};
 use blixard_text::Refusal;
 use blixard_util::blocking;
 use sha2::Sha256;
@@ -38,11 +38,17 @@ impl ImageVerifier {
         ImageVerifier { engine: engine.clone(), data_dir: data_dir.to_owned(), verdicts: Mutex::default() }
     }
 
-    /// Like [`ImageVerifier::verify`], for all imported images that a VM needs to start.
-    pub(crate) async fn verify_all(&self, vm: &Vm) -> Result<bool, Refusal> {
+    /// Like [`ImageVerifier::verify`], for all imported images of a VM that this node has.
+    pub(crate) async fn verify_all(&self, vm: &Vm, node: NodeId) -> Result<bool, Refusal> {
         let mut are_intact = true;
-        for name in vm.images() {
-            let disk = self.engine.state().images.named(name).and_then(|image| image.disk.clone());
+        for name in vm.wanted_images() {
+            let disk = self
+                .engine
+                .state()
+                .images
+                .named(name)
+                .filter(|image| image.nodes.contains(&node))
+                .and_then(|image| image.disk.clone());
             if let Some(disk) = disk {
                 are_intact &= self.verify(name, &disk.sha256).await?;
             }

@@ -9,10 +9,10 @@ impl VmActor {
     /// Reports this node's copy of one of the VM's images as absent if it is damaged. Returns true if the step must be
     /// chosen again: after such a report, or because the VM has changed while a file was hashed.
     pub(super) async fn verify_images(&self, state: &State, vm: &Vm) -> bool {
-        if vm.images().filter_map(|name| state.images.named(name)).all(|image| image.disk.is_none()) {
+        if vm.wanted_images().filter_map(|name| state.images.named(name)).all(|image| image.disk.is_none()) {
             return false;
         }
-        match self.shared.volumes.images.verify_all(vm).await {
+        match self.shared.volumes.images.verify_all(vm, self.shared.options.node).await {
             Ok(true) => self.shared.engine.state().vms.get(vm.id).is_none_or(|now| now.changed_seq != vm.changed_seq),
             Ok(false) => true,
             Err(refusal) => {

@@ -80,7 +80,12 @@ impl Receiver<'_> {
     /// Waits for the image store. The source enforces the deadline.
     async fn await_images(&self) -> Result<(), String> {
         // A damaged copy counts as missing from here on, and a fetch verifies its replacement.
-        self.shared.volumes.images.verify_all(&self.vm).await.map_err(|refusal| refusal.message)?;
+        self.shared
+            .volumes
+            .images
+            .verify_all(&self.vm, self.shared.options.node)
+            .await
+            .map_err(|refusal| refusal.message)?;
         let mut changes = self.shared.engine.coalesced_changes();
         loop {
             changes.mark_seen();
