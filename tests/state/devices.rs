@@ -1,9 +1,9 @@
 //! The stored devices of VMs, and their MAC addresses.
 
 use crate::boot::add_images;
-use crate::cluster::{Cluster, image, node_up, spec};
+use crate::cluster::{Cluster, spec};
 use blixard::engine::state::rules::RULES_MIGRATION;
-use blixard::engine::state::{Command, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb};
+use blixard::engine::state::{SpecChanges, Vm, VmReport, VmSpec, VmVerb};
 use std::collections::BTreeSet;
 
 fn addresses(vm: &Vm) -> String {
@@ -58,12 +58,7 @@ fn macs_differ_within_a_cluster_and_between_clusters_of_one_name() {
 
 #[test]
 fn older_rules_store_no_devices_and_keep_their_macs() {
-    let mut cluster = Cluster::empty();
-    let rules = Some(RULES_MIGRATION);
-    let init = Command::Init { cluster: "c".into(), node: "alpha".into(), admin: "ann".into(), admin_uid: 0, rules };
-    for command in [init, node_up("boot-1"), image("tiny")] {
-        cluster.submit_ok(Principal::Agent, command);
-    }
+    let mut cluster = Cluster::under_rules(RULES_MIGRATION);
     let vm = cluster.running_vm(spec());
     assert_eq!(cluster.expect_vm(vm).devices, None);
     assert_eq!(cluster.expect_vm(vm).mac().to_string(), "52:54:00:00:00:01");

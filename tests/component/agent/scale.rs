@@ -53,8 +53,18 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
         |key: &str, line: &str| key == "task" && !line.starts_with("engine/") && !line.starts_with("linked/");
     let tasks: Vec<_> =
         lines.iter().filter(|(key, line)| is_agent_task(key, line)).map(|(_, line)| line.as_str()).collect();
-    let vital = ["adapters", "clock-offset", "jobs", "jobs-due", "lease", "lease-watch", "leftovers", "reconciler"]
-        .map(|name| format!("{name} running restarts=0"));
+    let vital = [
+        "adapters",
+        "clock-offset",
+        "jobs",
+        "jobs-due",
+        "lease",
+        "lease-watch",
+        "leftovers",
+        "reconciler",
+        "volume-search",
+    ]
+    .map(|name| format!("{name} running restarts=0"));
     assert_eq!(tasks, vital);
     assert_eq!((fixture.host.resource_count(), fixture.host.violations()), (0, vec![]));
     assert_eq!(std::fs::read_dir(fixture.dir.path().join("data/vms")).unwrap().count(), 0);
