@@ -35,7 +35,10 @@ impl SessionFile {
 
     /// The next bytes; empty at the end.
     pub(super) async fn read(&self) -> Result<Bytes, Failure> {
-        self.file.read(0).await.map_err(at(&self.path))
+        self.file.read(0).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
+            true => Failure::Vm("the session is gone: it was closed, or the VM has stopped or migrated".to_owned()),
+            false => at(&self.path)(error),
+        })
     }
 
     pub(super) async fn copy_to(&self, mut sink: Sink) -> Result<(), Failure> {

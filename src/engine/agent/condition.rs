@@ -5,6 +5,7 @@
 //! that a release has written. The rest of a message can change freely.
 
 use blixard_engine_hypervisor::WriteFault;
+use blixard_engine_state::{ActualState, Vm};
 use std::fmt;
 
 const RECORD_UNREADABLE: &str = "its record cannot be read: ";
@@ -90,6 +91,11 @@ impl fmt::Display for Condition {
 pub(super) fn is_condition(error: &str) -> bool {
     PREFIXES.iter().any(|prefix| error.starts_with(prefix))
         || LEGACY_SUFFIXES.iter().any(|suffix| error.ends_with(suffix))
+}
+
+/// Is the VM paused because its host has refused a write?
+pub fn is_write_blocked(vm: &Vm) -> bool {
+    vm.actual == ActualState::Paused && vm.error.as_deref().is_some_and(|error| error.starts_with(WRITE_FAILED))
 }
 
 #[cfg(test)]

@@ -54,6 +54,7 @@ mod vm;
 mod volumes;
 
 use blixard_util::supervisor::Supervisor;
+pub use condition::is_write_blocked;
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;

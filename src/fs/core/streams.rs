@@ -9,6 +9,7 @@ use super::handles::OpenContext;
 use super::table::RequestContext;
 use super::verbs::Attributes;
 use blixard_engine::Engine;
+use blixard_engine_agent::is_write_blocked;
 use blixard_engine_state::{ActualState, State, VmId};
 use blixard_engine_state::{DesiredState, Vm};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
@@ -256,6 +257,8 @@ fn has_exited(vm: &Vm) -> bool {
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
+        // The user may have to free space first, and must learn whether removing a snapshot has done so.
+        Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.actual.to_string()),
         Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.actual.to_string()),
     })
 }

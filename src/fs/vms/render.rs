@@ -209,7 +209,6 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
 fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Value)> {
     let snapshots =
         (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
-    let is_node_down = vm.node.and_then(|id| state.nodes.get(id)).is_some_and(|node| !node.is_live());
     let entries = [
         ("identity", (!vm.is_diskless()).then(|| vm.identity().to_string().into())),
         ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
@@ -218,7 +217,6 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("snapshots", snapshots),
         ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),
-        ("disk_job_stalled", (is_node_down && vm.operations.disk_job().is_some()).then_some(true.into())),
         ("disk_job_error", vm.operations.last.disk_job_error.as_deref().map(Value::from)),
         ("machine_type", machine_type(vm).map(Value::from)),
         ("cpu_model", cpu_model(vm).map(Value::from)),

@@ -77,7 +77,7 @@ fn cluster_is_restored_from_a_backup() {
     assert!(nodes.lines().count() == 2 && nodes.contains("omega"), "{nodes}");
     assert_eq!(new.value("vms/runs/status", "state").unwrap(), "failed");
     assert!(
-        new.value("vms/runs/status", "error").unwrap().contains("its disk is on that node"),
+        new.value("vms/runs/status", "error").unwrap().contains("its disk is missing"),
         "{}",
         new.read("vms/runs/status")
     );
@@ -87,6 +87,8 @@ fn cluster_is_restored_from_a_backup() {
     assert!(new.read("users/list").contains("ann") && new.read("ipam/list").contains("lab"));
     assert_eq!(new.new_vm("image=tiny").unwrap(), 4, "ids are never reused");
     new.write("vms/runs/ctl", "start\n").unwrap();
+    assert_eq!(new.wait(1), "failed");
+    new.write("vms/runs/ctl", "blank-disk\nstart\n").unwrap();
     assert_eq!(new.wait(1), "running");
     // The restored cluster works normally: it restarts and can be backed up.
     new.stop();

@@ -299,7 +299,9 @@ fn every_file_follows_its_format() {
             }
             "err" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
-            "ctl" | "new" => assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}"),
+            "ctl" | "new" | "save" | "restore" => {
+                assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
+            }
             "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),
             "wait" => assert!(["running\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),

@@ -165,13 +165,13 @@ fn a_writing_guest_pauses_until_there_is_space_and_loses_nothing() {
     node.kill();
     node.start();
     await_pause(&node);
+    node.write("vms/web/ctl", "remove-snapshot name=old\n").unwrap();
+    assert_eq!(node.wait(id), "paused");
     std::fs::remove_file(&ballast).unwrap();
+    wait_for("the guest to resume", || status(&node, "state") == "running");
     assert_eq!((node.wait(id), status(&node, "error"), status(&node, "pid")), ("running".into(), "".into(), pid));
     let block = run(&node, "blixard exec web -- sh -c 'until [ -e /tmp/done ]; do sleep 1; done; md5sum </tmp/block'");
     let raw = node.dir().join("raw");
-    run(
-        &node,
-        &format!("blixard kill web && cat vms/web/disk >{raw:?}.qcow2 && qemu-img convert {raw:?}.qcow2 {raw:?}"),
-    );
+    run(&node, &format!("blixard kill web && qemu-img convert {:?}/vms/{id}/disk.qcow2 {raw:?}", disk.0));
     assert_eq!(run(&node, &format!("head -c 100M {raw:?} | split -b 1M --filter=md5sum | uniq")), block);
 }

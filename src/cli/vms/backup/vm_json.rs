@@ -2,13 +2,14 @@
 
 use super::operation::parse_json;
 use crate::failure::{Failure, at};
+use crate::vms::Status;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// A stopped VM has no event when its node goes down, and its owner may not be allowed to follow the node.
+/// A stopped VM has no event when its node goes down.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
@@ -16,6 +17,7 @@ pub(super) struct VmJson {
     pub(super) id: u64,
     pub(super) name: Option<String>,
     pub(super) state: String,
+    node: Option<String>,
     pub(super) owner: String,
     pub(super) identity: Option<String>,
     pub(super) instance_id: Option<String>,
@@ -24,8 +26,6 @@ pub(super) struct VmJson {
     #[serde(default)]
     pub(super) disk_missing: bool,
     pub(super) disk_job: Option<String>,
-    #[serde(default)]
-    disk_job_stalled: bool,
     pub(super) disk_job_error: Option<String>,
     #[serde(default)]
     pub(super) snapshots: Vec<SnapshotJson>,
@@ -63,7 +63,7 @@ impl VmJson {
             if is_done(&vm) {
                 return Ok(vm);
             }
-            if vm.disk_job_stalled {
+            if vm.is_node_down(client).await {
                 return Err(Failure::Vm(format!("the node of VM {id} is down; try again when it is back")));
             }
             if let Ok(event) = tokio::time::timeout(NODE_CHECK_INTERVAL, events.read(0)).await
@@ -72,6 +72,13 @@ impl VmJson {
                 return Err(Failure::Vm(format!("VM {id} was deleted")));
             }
         }
+    }
+
+    /// False if the user may not see the node.
+    async fn is_node_down(&self, client: &Client) -> bool {
+        let Some(node) = &self.node else { return false };
+        let status = super::read_if_exists(client, &format!("nodes/{node}/status")).await;
+        status.ok().flatten().is_some_and(|status| matches!(Status(status).get("state"), "down" | "lost"))
     }
 
     pub(super) fn is_idle(&self) -> bool {

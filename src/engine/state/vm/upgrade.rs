@@ -2,7 +2,7 @@
 
 use super::lifecycle::track;
 use crate::machine::transaction::Transaction;
-use crate::{Contents, DiskWriteStatus, OperationKind, Vm};
+use crate::{Contents, DiskWriteStatus, ObjectKind, OperationKind, Vm};
 
 pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
     use OperationKind::{RemoveSnapshot, Revert, Snapshot, WriteDisk};
@@ -26,6 +26,8 @@ pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
             vm.volume.is_self_contained = true;
         }
         track(tx, &mut vm);
-        tx.state.vms.annotate(tx.cx, vm);
+        vm.changed_seq = tx.cx.seq;
+        tx.state.vms.replace(tx.cx, vm);
     }
+    tx.cx.touch(ObjectKind::Vm);
 }

@@ -153,7 +153,7 @@ fn forgotten_node_kills_its_workloads_when_it_returns() {
     let is_running = |pid: &&String| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
     nodes[2].kill();
     wait_for("the node to be forgotten", || nodes[0].write("nodes/gamma/ctl", "forget\n").is_ok());
-    nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+    nodes[0].write(&format!("vms/{id}/ctl"), "blank-disk\nstart\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{id}/wait")), "running\n");
     assert_eq!(pids.iter().filter(is_running).count(), 2, "no daemon was running to kill them");
     nodes[2].spawn(&[]);

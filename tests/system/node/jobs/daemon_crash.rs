@@ -19,6 +19,8 @@ fn start_job(node: &Node, then: &str) -> u64 {
     let id = new_job(node, &format!("cmd='echo begun; read -r word; {then}' in=open on-lost=fail"));
     let mut stdout = BufReader::new(std::fs::File::open(node.mount().join(format!("jobs/{id}/out"))).unwrap());
     assert_eq!(next_line(&mut stdout), "begun\n");
+    // The output can arrive before the report of the start.
+    wait_for("the job's pid", || node.value(&format!("jobs/{id}/status"), "pid").is_some());
     id
 }
 
