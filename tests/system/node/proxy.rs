@@ -409,7 +409,7 @@ fn a_disconnected_writer_commits_nothing() {
 #[test]
 fn a_disconnected_writer_ends_no_input_and_leaves_the_old_routes() {
     let node = simulated();
-    node.write("jobs/new", "cmd=cat in=open").unwrap();
+    node.write("jobs/new", "cmd=cat in=open at=1000d").unwrap();
     node.write("jobs/routes", "# old\n").unwrap();
     let proxy = Proxy::start(node.dir(), "proxy", &node.dial());
     let mut client = PlainClient::attach(&proxy);

@@ -61,10 +61,9 @@ fn a_guest_that_migrates_throughout_its_boot_answers_afterwards() {
     alpha.new_object("vms/new", "name=web image=tiny memory=128M disk=16M restart=never").unwrap();
     ctl("start");
     ctl("snapshot name=early");
-    wait_for("the guest agent", || {
-        ctl("migrate");
-        alpha.value("vms/web/status", "guest").as_deref() == Some("ready")
-    });
+    // A node reports readiness between migrations, so an unbroken series of them must not wait for it.
+    (0..12).for_each(|_| ctl("migrate"));
+    wait_for("the guest agent", || alpha.value("vms/web/status", "guest").as_deref() == Some("ready"));
     ctl("remove-snapshot name=early");
     assert_eq!(alpha.blixard(&["exec", "web", "--", "echo", "up"]), "up\n");
     alpha.blixard(&["kill", "web"]);
