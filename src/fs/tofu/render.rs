@@ -81,7 +81,7 @@ pub(super) fn lock(request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
         .line("id", &holder.id)
         .line("user", &holder.user)
         .optional_line("who", member("Who"))
-        .optional_line("operation", member("Permission"))
+        .optional_line("operation", member("Operation"))
         .optional_line("info", member("Info"))
         .line("since", rfc3339(holder.since.millis()))
         .line("age", duration::print(age_ms - age_ms % 1_000))

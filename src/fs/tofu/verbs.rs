@@ -103,7 +103,7 @@ fn lock(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<TofuVerb
         (Some(id), note, None) => {
             let (who, created) = (&request.caller.user, rfc3339(request.server.now()?.millis()));
             let note = note.unwrap_or_default();
-            json!({"ID": id, "Permission": "manual", "Info": note, "Who": who, "Created": created})
+            json!({"ID": id, "Operation": "manual", "Info": note, "Who": who, "Created": created})
                 .to_string()
                 .into_bytes()
         }
