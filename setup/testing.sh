@@ -54,6 +54,7 @@ install_test_tools() {
 
 make_fixtures() {
     setup/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
+    setup/make-cloud-init "$TARGET"
     setup/make-peer "$BLIXARD_IMAGES"
     setup/make-python "$TARGET"
     setup/make-prometheus "$TARGET"

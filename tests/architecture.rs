@@ -18,7 +18,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["engine::failure", "engine::log", "engine::state", "engine::host::files", "engine::host::sparse"],
     ),
     // Client commands use nothing but the tree.
-    ("cli", &["ninep"]),
+    ("cli", &["ninep", "userdata"]),
     ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
     ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "serve"]),
     ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
@@ -50,6 +50,7 @@ const PURE: &[&str] = &[
     "engine::state",
     "ipam",
     "text",
+    "userdata",
     "util::added",
     "util::backoff",
     "util::clock",

@@ -4,6 +4,7 @@
 use super::args::{Command, CommandLine, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
 use super::failure::Failure;
+use super::output::print_error;
 use super::{context, mount, mount_helper, proxy, top, users};
 use blixard_cluster::{bootstrap, ca, key, restore};
 use blixard_config::Config;
@@ -171,11 +172,6 @@ fn load_data_dir_and_name(options: blixard_config::ConfigFlags) -> Result<(PathB
 
 fn load_config(flags: NodeFlags) -> Result<Config, String> {
     Config::load(&flags.into(), std::env::vars_os()).map_err(|errors| errors.to_string())
-}
-
-fn print_error(text: impl std::fmt::Display) {
-    // If stderr cannot be written, there is nowhere else to report the error.
-    let _ = writeln!(std::io::stderr(), "blixard: {text}");
 }
 
 fn print(text: &str) -> Result<(), String> {

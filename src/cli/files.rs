@@ -2,11 +2,11 @@
 
 use super::failure::{Failure, at};
 use super::output::{print, stdout_closed};
-use super::{json, progress, spec_file, unknown_node};
+use super::{json, progress, spec_file, userdata, warnings};
 use blixard_ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
 use blixard_ninep::linux::{Attributes, mode, open};
 use blixard_ninep::{MSIZE_MAX, Qid};
-use blixard_text::{Code, Refusal, attrs, duration, time, userdata};
+use blixard_text::{Code, Refusal, attrs, duration, time};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::io::{self, Read};
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(super) async fn new(
     let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
     let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
-    unknown_node::warn(client, &path, text.as_bytes()).await;
+    warnings::after_new(client, kind, &text, &numbers).await;
     let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {
         let path = format!("{kind}/{number}/wait");
@@ -135,8 +135,7 @@ pub(super) async fn write(
         data.push(b'\n');
     }
     if path.ends_with("/userdata") && !append {
-        // The server validates all of it at close, which cannot fail.
-        userdata::normalize(&data).map_err(|error| Failure::Vm(format!("{path}: {error}")))?;
+        userdata::check(path, &data)?;
     }
     let flags = open::WRITE_ONLY | if append { open::APPEND } else { open::TRUNCATE };
     // Check before the open, because closing a job's `in` file would end its input.
@@ -158,7 +157,7 @@ pub(super) async fn write(
         Some("in" | "userdata" | "value" | "data" | "disk" | "routes") => file.close().await.map_err(at(path))?,
         _ => drop(file),
     }
-    unknown_node::warn(client, path, &data).await;
+    warnings::after_write(client, path, &data).await;
     match waits {
         Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
         None => Ok(()),

@@ -21,7 +21,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Writes are multiples of this size, so that the node finds aligned blocks of zeros.
 const BLOCK_BYTES: usize = 64 << 10;
 /// A first argument that starts with one of these is an attribute, not a source.
-const ATTRIBUTES: &[&str] = &["url=", "catalogue=", "mirror=", "from=", "sha256=", "size=", "firmware="];
+const ATTRIBUTES: &[&str] =
+    &["url=", "catalogue=", "mirror=", "from=", "sha256=", "sha512=", "member=", "size=", "firmware="];
 
 /// The subcommands of `blixard image`.
 #[derive(Debug, Clone, Subcommand)]

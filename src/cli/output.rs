@@ -23,6 +23,15 @@ pub(super) fn print(bytes: &[u8]) -> Result<(), Failure> {
     })
 }
 
+pub(super) fn print_error(text: impl Display) {
+    // If stderr cannot be written, there is nowhere else to report the error.
+    let _ = io::stderr().write_all(format!("blixard: {text}\n").as_bytes());
+}
+
+pub(super) fn warn(message: impl AsRef<str>) {
+    print_error(format_args!("warning: {}", blixard_text::one_line(message.as_ref())));
+}
+
 /// Returns when the reader of standard output has exited, so that `cat events | grep -m 1 x` ends with grep and not at
 /// the next event.
 pub(super) async fn stdout_closed() {

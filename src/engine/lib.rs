@@ -20,7 +20,7 @@ pub use commit::view::Events;
 pub use failure::EngineFailure;
 pub use handle::{Engine, EngineArchive, EngineOptions};
 pub use local::{GuestAccess, LocalHost, LocalJobs, LocalNode, LocalVms, PortCheck};
-pub use storage::audit::AuditLines;
+pub use storage::audit::{AuditLines, AuditView};
 pub use storage::data_dir::{DataDir, lock_data_dir};
 pub use storage::data_dir_error::DataDirError;
 pub use storage::format_stamp::FormatStamp;

@@ -30,6 +30,7 @@ pub(super) static LAYOUT: Layout = Layout {
         &tofu::KIND,
         &history::KIND,
         &operations::KIND,
+        &images::catalogue::KIND,
     ],
 };
 

@@ -1,6 +1,7 @@
 //! The host's side of following cloud-init in a guest: it runs `blixard-guest wait-cloud-init` there.
 //!
 //! That command prints the line `running` if cloud-init has not finished, and cloud-init's `result.json` when it has.
+//! Its standard error has the warnings from cloud-init's log, one per line.
 
 use super::client::{GuestClient, GuestCommandHandle};
 use super::exec_protocol::{GuestCommandSpec, GuestExitReason};
@@ -20,8 +21,8 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 pub enum CloudInitProgress {
     /// It has not finished.
     Running,
-    /// It has finished with these errors.
-    Finished(Vec<String>),
+    /// It has finished.
+    Finished { errors: Vec<String>, warnings: Vec<String> },
     /// The agent is part of the image and was not started by cloud-init.
     Absent,
 }
@@ -57,12 +58,15 @@ impl CloudInitWatch {
                 return Ok(CloudInitProgress::Running);
             }
             if self.output.len() > OUTPUT_BYTES_MAX {
-                return Ok(CloudInitProgress::Finished(errors(&self.output)));
+                return Ok(CloudInitProgress::Finished { errors: errors(&self.output), warnings: Vec::new() });
             }
         }
+        // They are written at once, and fit in one read.
+        let warnings =
+            String::from_utf8_lossy(&self.command.read_stderr(0).await?).lines().map(str::to_owned).collect();
         match self.command.wait().await?.reason {
             GuestExitReason::SpawnFailed(_) => Ok(CloudInitProgress::Absent),
-            GuestExitReason::Code(_) => Ok(CloudInitProgress::Finished(errors(&self.output))),
+            GuestExitReason::Code(_) => Ok(CloudInitProgress::Finished { errors: errors(&self.output), warnings }),
             GuestExitReason::Signal(signal) => {
                 Err(ClientError::Lost(format!("{WAIT_ARGUMENT} was killed by signal {signal}")))
             }

@@ -84,7 +84,11 @@ struct OneLine<'a>(&'a str);
 impl Display for OneLine<'_> {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         self.0.chars().try_for_each(|c| {
-            if c.is_control() { write!(formatter, "{}", c.escape_default()) } else { formatter.write_char(c) }
+            if blixard_text::is_unprintable(c) {
+                write!(formatter, "{}", c.escape_default())
+            } else {
+                formatter.write_char(c)
+            }
         })
     }
 }

@@ -21,7 +21,7 @@ impl KeyValues {
         KeyValues(String::with_capacity(INITIAL_CAPACITY_BYTES))
     }
 
-    /// Adds a line. Newlines and other control characters in the value become spaces, so that each key has one line.
+    /// Adds a line. The value goes through [`one_line`].
     #[must_use]
     pub fn line(mut self, key: &str, value: impl Display) -> KeyValues {
         self.0.extend([key, " "]);
@@ -63,6 +63,6 @@ mod tests {
             .line("error", "a\nb\x1b[2J")
             .line("note", "")
             .print();
-        assert_eq!(text, "state running\nerror a b [2J\nnote\n");
+        assert_eq!(text, "state running\nerror a b\\u{1b}[2J\nnote\n");
     }
 }

@@ -8,6 +8,7 @@ pub mod columns;
 mod decimal;
 pub mod dial;
 pub mod duration;
+mod escape;
 mod hex;
 pub mod kv;
 pub mod log_filter;
@@ -24,6 +25,7 @@ pub mod yes_no;
 
 pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
+pub use escape::{escaped, is_unprintable, one_line};
 pub use hex::hex;
 pub use refusal::{Code, Refusal};
 
@@ -53,12 +55,6 @@ fn is_short_typo(word: &str, known: &str) -> bool {
 pub fn unknown(kind: &str, word: &str, known: &[&str]) -> Refusal {
     let hint = nearest(word, known).map(|n| format!("did you mean '{n}'? ")).unwrap_or_default();
     Refusal::invalid(format!("invalid {kind} '{}': {hint}expected one of: {}", attrs::shown(word), known.join(", ")))
-}
-
-/// Replaces control characters in untrusted text with spaces. They could forge a new line or control the reader's
-/// terminal.
-pub fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
-    if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
 }
 
 #[cfg(test)]

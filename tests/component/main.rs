@@ -13,3 +13,4 @@ mod quorum_loss;
 #[path = "../support/mod.rs"]
 mod support;
 mod tree;
+mod userdata;

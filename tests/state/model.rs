@@ -178,6 +178,7 @@ impl Model {
             | Command::LeaseExpire { .. }
             | Command::SettingsSet { .. }
             | Command::PoolSet { .. }
+            | Command::Catalogue { .. }
             | Command::ImageImport { .. }
             | Command::ImageSetSize { .. }
             | Command::ImageReport { .. }

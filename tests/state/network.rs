@@ -126,3 +126,16 @@ fn only_admins_publish_low_ports_in_a_new_cluster() {
     cluster.submit_ok(user("root"), Command::SettingsSet { changes });
     cluster.submit_ok(user("ann"), verb(vm, set_publish("443:443")));
 }
+
+#[test]
+fn a_range_takes_each_of_its_ports() {
+    let mut cluster = Cluster::new();
+    let new = |text| Command::VmNew { name: None, spec: publishing(text), key: None };
+    assert!(new("80-81:80-81").since() > new("80:80").since());
+    cluster.submit_ok(user("root"), new("8000-8009:80-89"));
+    for taken in ["8009:1", "7990-8000:1-11", "7000-8020:7000-8020", "50-60:50-60"] {
+        assert_eq!(cluster.submit_err(user("root"), new(taken)).0, Code::Exists, "{taken}");
+    }
+    assert_eq!(cluster.submit_err(user("root"), new("10000-20000:10000-20000")).0, Code::Invalid);
+    cluster.submit_ok(user("root"), new("8010-8011:1-2 8000-8009:80-89/udp"));
+}

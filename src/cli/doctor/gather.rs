@@ -25,10 +25,11 @@ use tokio::net::TcpSocket;
 /// The name of the cgroup and the tables that are checked but not created.
 const PROBE_NAME: &str = "bxdoctor";
 
-const PROGRAMS: [Program; 6] = [
+const PROGRAMS: [Program; 7] = [
     Program { name: "setpriv", needed_for: "starting VMs", is_essential: true },
     Program { name: "qemu-img", needed_for: "disks and disk images", is_essential: false },
     Program { name: "dnsmasq", needed_for: "guests' DHCP and DNS", is_essential: false },
+    Program { name: "bsdtar", needed_for: "importing archives and OVAs", is_essential: false },
     Program { name: "gzip", needed_for: "importing .gz images", is_essential: false },
     Program { name: "xz", needed_for: "importing .xz images", is_essential: false },
     Program { name: "zstd", needed_for: "importing .zst images", is_essential: false },

@@ -2,14 +2,16 @@
 //! that busybox and coreutils have in common.
 
 use super::download::download;
-use super::paths::{GuestPath, is_standard_stream};
+use super::paths::{GuestPath, copy_name, is_standard_stream};
 use super::upload::upload;
 use super::{catch_all_signals, exit_code_for};
 use crate::failure::Failure;
+use crate::output::print_error;
 use crate::progress;
 use blixard_ninep::client::Client;
 use clap::Args;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// The arguments of `blixard cp`.
@@ -18,34 +20,70 @@ pub struct Cp {
     /// Copy a directory with its contents
     #[arg(short, long)]
     recursive: bool,
-    /// A local file, VM:PATH, or '-' for standard input
-    source: PathBuf,
+    /// Local files, VM:PATH, or '-' for standard input
+    #[arg(required = true)]
+    source: Vec<PathBuf>,
     /// A local file or directory, VM:PATH, or '-' for standard output
     target: PathBuf,
 }
 
 /// Copies between this host and a guest.
 pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
-    let Cp { recursive, source, target } = args;
-    let transfer = async {
-        match (GuestPath::parse(source.as_os_str())?, GuestPath::parse(target.as_os_str())?) {
-            (None, Some(target)) => upload(client, source, &target, *recursive).await,
-            (Some(source), None) => download(client, &source, target, *recursive).await,
-            _ => Err(Failure::InvalidArguments(
-                "exactly one of the two paths must be VM:PATH; write a local name that has a colon as ./NAME",
-            )),
-        }
-    };
-    let transfer = async {
-        match is_standard_stream(source) || is_standard_stream(target) {
-            true => transfer.await,
-            false => progress::with_spinner(&format!("copying {}", source.display()), transfer).await,
-        }
-    };
     // Dropping the transfer removes its temporary files.
     let mut signals = catch_all_signals()?;
     tokio::select! {
-        done = transfer => done.map(|()| ExitCode::SUCCESS),
+        done = copy_all(client, args) => done,
         signal = signals.next() => Ok(exit_code_for(signal)),
+    }
+}
+
+/// As with cp(1), a source that cannot be copied does not stop the others.
+async fn copy_all(client: &Client, Cp { recursive, source: sources, target }: &Cp) -> Result<ExitCode, Failure> {
+    let has_several = sources.len() > 1;
+    let mut names = BTreeSet::new();
+    let mut code = ExitCode::SUCCESS;
+    for source in sources {
+        let name =
+            GuestPath::parse(source.as_os_str())?.map_or_else(|| copy_name(source).to_owned(), |path| path.name());
+        let copied = match name == "." || names.insert(name) {
+            true => copy_one(client, source, target, *recursive, has_several).await,
+            false => Err(Failure::GuestAccess(format!("{source:?} is skipped: an earlier source has the same name"))),
+        };
+        match copied {
+            Err(failure @ (Failure::GuestAccess(_) | Failure::LocalFile { .. })) => {
+                print_error(failure);
+                code = ExitCode::FAILURE;
+            }
+            copied => copied?,
+        }
+    }
+    Ok(code)
+}
+
+async fn copy_one(
+    client: &Client,
+    source: &Path,
+    target: &Path,
+    recursive: bool,
+    needs_directory: bool,
+) -> Result<(), Failure> {
+    let transfer = async {
+        match (GuestPath::parse(source.as_os_str())?, GuestPath::parse(target.as_os_str())?) {
+            (None, Some(target)) if needs_directory => {
+                upload(client, source, &target.into_directory(), recursive).await
+            }
+            (None, Some(target)) => upload(client, source, &target, recursive).await,
+            (Some(_), None) if needs_directory && !target.is_dir() => {
+                Err(Failure::InvalidArguments("with several sources, the target must be a directory"))
+            }
+            (Some(source), None) => download(client, &source, target, recursive).await,
+            _ => Err(Failure::InvalidArguments(
+                "either the sources or the target must be VM:PATH; write a local name that has a colon as ./NAME",
+            )),
+        }
+    };
+    match is_standard_stream(source) || is_standard_stream(target) {
+        true => transfer.await,
+        false => progress::with_spinner(&format!("copying {}", source.display()), transfer).await,
     }
 }

@@ -2,7 +2,8 @@
 //! mode bit beyond the permissions.
 
 use super::Sink;
-use super::paths::{DOWNLOAD_BITS, GuestPath, PERMISSION_BITS, is_standard_stream, local};
+use super::merge::merge;
+use super::paths::{DOWNLOAD_BITS, GuestPath, is_standard_stream, local};
 use super::session::{Session, SessionFile};
 use super::unpack::unpack;
 use crate::failure::Failure;
@@ -11,10 +12,10 @@ use bytes::Bytes;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufReader};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-const SCRIPT: &str = include_str!("download.sh");
+pub(super) const SCRIPT: &str = concat!(include_str!("prelude.sh"), include_str!("download.sh"));
 /// The longest first line of the script's output, in bytes.
 const HEADER_BYTES_MAX: usize = 32;
 
@@ -25,7 +26,7 @@ struct Header {
     mode: u32,
 }
 
-/// A private directory beside the target, in which the copy is assembled. Dropping it removes it.
+/// A private directory beside or within the target, in which the copy is assembled. Dropping it removes it.
 struct Staging {
     directory: PathBuf,
     target: PathBuf,
@@ -61,19 +62,17 @@ fn open_target(source: &GuestPath, to: &Path) -> Result<(Sink, Option<Staging>),
     if is_standard_stream(to) {
         return Ok((Sink::new(io::stdout())?, None));
     }
-    let target = match (to.is_dir(), Path::new(&source.path).file_name()) {
-        (true, Some(name)) => to.join(name),
-        (true, None) => return Err(Failure::GuestAccess(format!("{} exists; name the copy", to.display()))),
+    let target = if to.is_dir() {
+        to.join(source.name())
+    } else if to.is_symlink() && to.is_file() {
         // Follow only a link that the user has named. An earlier `cp -r` may have brought others from the guest.
-        (false, _) if to.is_symlink() && to.is_file() => fs::canonicalize(to).map_err(local(to))?,
-        (false, _) => to.to_owned(),
+        fs::canonicalize(to).map_err(local(to))?
+    } else {
+        to.to_owned()
     };
     let existing = if target == to { fs::metadata(&target) } else { fs::symlink_metadata(&target) };
     let open = || match existing {
-        Ok(existing) if existing.is_dir() => {
-            Err(io::Error::new(io::ErrorKind::AlreadyExists, "a directory exists; cp does not merge or replace it"))
-        }
-        Ok(existing) if !existing.is_file() && !existing.is_symlink() => {
+        Ok(existing) if !existing.is_file() && !existing.is_dir() && !existing.is_symlink() => {
             Ok((File::options().write(true).open(&target)?, None))
         }
         _ => {
@@ -114,7 +113,10 @@ impl Staging {
     fn create(target: PathBuf) -> io::Result<Staging> {
         let mut random = [0; 8];
         rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-        let directory = target.with_file_name(format!(".blixard-cp.{:016x}", u64::from_ne_bytes(random)));
+        let name = format!(".blixard-cp.{:016x}", u64::from_ne_bytes(random));
+        // A directory may be a mount point, or have a parent that is not writable.
+        let is_directory = fs::symlink_metadata(&target).is_ok_and(|target| target.is_dir());
+        let directory = if is_directory { target.join(name) } else { target.with_file_name(name) };
         DirBuilder::new().mode(0o700).create(&directory)?;
         Ok(Staging { directory, target })
     }
@@ -131,19 +133,13 @@ impl Staging {
             fs::create_dir(&tree)?;
             unpack(BufReader::new(File::open(self.received())?), &tree)?;
             fs::set_permissions(&tree, Permissions::from_mode(header.mode | 0o700))?;
-            return fs::rename(tree, &self.target);
+            return merge(&tree, &self.target);
         }
         if self.target.as_os_str().as_bytes().ends_with(b"/") {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
         }
-        let existing = fs::symlink_metadata(&self.target).ok();
-        if let Some(existing) = &existing {
-            // Only root can keep another user's ownership.
-            let _ = std::os::unix::fs::chown(self.received(), Some(existing.uid()), Some(existing.gid()));
-        }
-        let mode = existing.filter(fs::Metadata::is_file).map_or(header.mode, |file| file.mode() & PERMISSION_BITS);
-        fs::set_permissions(self.received(), Permissions::from_mode(mode))?;
-        fs::rename(self.received(), &self.target)
+        fs::set_permissions(self.received(), Permissions::from_mode(header.mode))?;
+        merge(&self.received(), &self.target)
     }
 }
 

@@ -7,9 +7,15 @@ use crate::failure::Failure;
 use blixard_ninep::client::Client;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
+use futures::TryFutureExt;
+use std::future::pending;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::time::Duration;
 use tokio::signal::unix::SignalKind;
+
+/// How long a command may take to exit after SIGTERM. `exec` itself must end even if the guest hangs.
+const TERMINATION_GRACE: Duration = Duration::from_secs(10);
 
 /// The arguments of `blixard exec`.
 #[derive(Debug, Clone, Args)]
@@ -64,7 +70,7 @@ pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
         ShutdownSignals::listen_to(has_terminal.then_some(SignalKind::window_change())).map_err(Failure::Runtime)?;
     let session = Session::start(client, &args.vm, &args.attributes(has_terminal, has_input)).await?;
     let interrupts = ShutdownSignals::listen_to([SignalKind::interrupt()]).map_err(Failure::Runtime)?;
-    let mut fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
+    let fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
     let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };
 
     let input =
@@ -73,9 +79,23 @@ pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
     let output = async { tokio::try_join!(session.out.copy_to(stdout), session.err.copy_to(stderr)) };
     tokio::select! {
         done = session.run(input, output) => done.map(|(_, status)| ExitCode::from(status)),
-        signal = fatal.next() => Ok(exit_code_for(signal)),
+        signal = hangup_signal(&session, fatal) => Ok(exit_code_for(signal)),
         never = forward_signals(&session, interrupts, resizes) => match never {},
     }
+}
+
+/// Resolves with the signal that ends `exec` before its command. The command gets a chance to act on SIGTERM.
+async fn hangup_signal(session: &Session, mut fatal: ShutdownSignals) -> SignalKind {
+    let first = fatal.next().await;
+    if first == SignalKind::terminate() {
+        // Further signals do not shorten the wait: timeout(1) sends two.
+        let _ = tokio::time::timeout(
+            TERMINATION_GRACE,
+            session.control("signal TERM").and_then(|()| pending::<Result<(), _>>()),
+        )
+        .await;
+    }
+    first
 }
 
 async fn forward_signals(

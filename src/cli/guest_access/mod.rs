@@ -4,6 +4,7 @@ mod console;
 mod copy;
 mod download;
 mod exec;
+mod merge;
 mod paths;
 mod session;
 mod terminal;

@@ -1,7 +1,7 @@
 //! Local and guest paths of `blixard cp`, and the mode bits that a copy keeps.
 
 use crate::failure::Failure;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub(super) const DOWNLOAD_BITS: u32 = 0o755;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GuestPath {
     pub(super) vm: String,
-    /// Starts with `/` or `./`, so that no tool takes it for an option.
+    /// Starts with `/`, `./` or `~USER`, so that no tool takes it for an option.
     pub(super) path: String,
 }
 
@@ -27,9 +27,29 @@ impl GuestPath {
             return Ok(None);
         }
         let (vm, path) = argument.to_str().and_then(|text| text.split_once(':')).ok_or_else(|| not_utf8(argument))?;
-        let path = if path.starts_with('/') { path.to_owned() } else { format!("./{}", path.trim_start_matches("~/")) };
+        let path = match path.split('/').next() {
+            Some("~") => path.replacen('~', "~root", 1),
+            _ if path.starts_with(['/', '~']) => path.to_owned(),
+            _ => format!("./{path}"),
+        };
         Ok(Some(GuestPath { vm: vm.to_owned(), path }))
     }
+
+    /// See [`copy_name`].
+    pub(super) fn name(&self) -> OsString {
+        copy_name(self.path.strip_prefix('~').unwrap_or(&self.path).as_ref()).to_owned()
+    }
+
+    /// The same path, in a form that is valid only for an existing directory.
+    pub(super) fn into_directory(self) -> GuestPath {
+        GuestPath { path: format!("{}/.", self.path.trim_end_matches('/')), ..self }
+    }
+}
+
+/// The name of a source's copy within a target directory. For `site/.` it is `.`, which copies the contents.
+pub(super) fn copy_name(source: &Path) -> &OsStr {
+    let last = source.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+    OsStr::from_bytes(last.filter(|name| *name != b"..").unwrap_or(b"."))
 }
 
 pub(super) fn not_utf8(name: &OsStr) -> Failure {
@@ -53,7 +73,7 @@ mod tests {
     #[test]
     fn a_colon_before_the_first_slash_names_a_vm() {
         let parse = |text: &str| GuestPath::parse(text.as_ref()).unwrap().map(|guest| (guest.vm, guest.path));
-        for (text, path) in [("web:/a:b", "/a:b"), ("web:-rf", "./-rf"), ("web:", "./"), ("web:~/x", "./x")] {
+        for (text, path) in [("web:/a:b", "/a:b"), ("web:-rf", "./-rf"), ("web:", "./"), ("web:~/x", "~root/x")] {
             assert_eq!(parse(text), Some(("web".to_owned(), path.to_owned())));
         }
         for text in ["file", "-", "./web:x", "/tmp/a:b"] {

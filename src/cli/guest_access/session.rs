@@ -2,6 +2,7 @@
 
 use super::{Sink, code_of, vm_directory};
 use crate::failure::{Failure, at};
+use crate::output::warn;
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -15,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(1100);
 /// How much of a helper command's standard error is kept for a message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 2048;
+const INTERRUPTED: &str = "the VM has stopped, rebooted or migrated";
 
 /// An attribute for `exec/new`.
 pub(super) fn attribute(key: &str, value: &str) -> String {
@@ -35,9 +37,10 @@ impl SessionFile {
 
     /// The next bytes; empty at the end.
     pub(super) async fn read(&self) -> Result<Bytes, Failure> {
-        self.file.read(0).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
-            true => Failure::Vm("the session is gone: it was closed, or the VM has stopped or migrated".to_owned()),
-            false => at(&self.path)(error),
+        self.file.read(0).await.map_err(|error| match code_of(&error) {
+            Some(Code::NotFound) => Failure::Vm(format!("the session is gone: {INTERRUPTED}, or it was closed")),
+            Some(Code::HostDown) => Failure::Vm(format!("the session is gone: {INTERRUPTED}, or its node is down")),
+            _ => at(&self.path)(error),
         })
     }
 
@@ -58,7 +61,7 @@ impl SessionFile {
             let data = self.read().await?;
             if data.is_empty() {
                 let text = String::from_utf8_lossy(&message).trim().replace('\n', "; ");
-                return Ok(text.replace(char::is_control, "?"));
+                return Ok(blixard_text::one_line(&text).into_owned());
             }
             message.extend(data.iter().take(MESSAGE_BYTES_MAX - message.len()));
         }
@@ -148,14 +151,19 @@ impl Session {
         }
     }
 
-    /// As [`Session::run`], for a script whose standard error explains a status other than 0.
+    /// As [`Session::run`], for a script whose standard error has warnings, or explains a status other than 0.
     pub(super) async fn run_script<T>(
         &self,
         input: impl Future<Output = Result<(), Failure>>,
         output: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         match self.run(input, async { tokio::try_join!(output, self.err.read_message()) }).await? {
-            ((result, _), 0) => Ok(result),
+            ((result, message), 0) => {
+                if !message.is_empty() {
+                    warn(format!("in the guest: {message}"));
+                }
+                Ok(result)
+            }
             ((_, message), status) if message.is_empty() => {
                 Err(Failure::GuestAccess(format!("the copy failed in the guest with exit status {status}")))
             }

@@ -1,9 +1,10 @@
 //! Extracts an untrusted tar archive into a new, private directory.
 //!
 //! No entry can reach outside it: paths have only plain components, no symbolic link is ever followed, and no existing
-//! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are refused.
+//! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are skipped.
 
 use super::paths::DOWNLOAD_BITS;
+use crate::output::warn;
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -75,6 +76,10 @@ fn create(root: &Path, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Res
         EntryType::Symlink => symlink(link, path),
         // On Linux, link(2) does not follow a symbolic link in the last component.
         EntryType::Link => fs::hard_link(resolve(root, &link)?, path),
+        EntryType::Char | EntryType::Block | EntryType::Fifo => {
+            warn(format!("{} is a special file, and is skipped", entry.path()?.display()));
+            Ok(())
+        }
         _ => Err(io::Error::other("only files, directories and links can be copied")),
     }
 }
@@ -102,16 +107,18 @@ mod tests {
 
     #[test]
     fn files_directories_and_links_are_extracted() {
-        use EntryType::{Directory, Link, Regular, Symlink};
+        use EntryType::{Char, Directory, Link, Regular, Symlink};
         let root = tempfile::tempdir().unwrap();
         let entries = [
             (Directory, "./", ""),
             (Directory, "./d/", ""),
             (Regular, "./d/f", ""),
+            (Char, "device", ""),
             (Link, "h", "./d/f"),
             (Symlink, "s", "d/f"),
         ];
         unpack(&archive(&entries)[..], root.path()).unwrap();
+        assert!(!root.path().join("device").exists());
         for name in ["d/f", "h", "s"] {
             assert_eq!(fs::read(root.path().join(name)).unwrap(), b"data");
         }
@@ -120,13 +127,13 @@ mod tests {
 
     #[test]
     fn no_entry_reaches_outside_the_root() {
-        use EntryType::{Char, Directory, Link, Regular, Symlink};
+        use EntryType::{Directory, Link, Regular, Symlink};
         let outer = tempfile::tempdir().unwrap();
         let neighbour = outer.path().join("neighbour");
         fs::write(&neighbour, "untouched").unwrap();
         let before = [outer.path(), &neighbour].map(|path| fs::metadata(path).unwrap().permissions());
         let absolute = outer.path().join("created");
-        let cases: [&[_]; 8] = [
+        let cases: [&[_]; 7] = [
             &[(Regular, "../created", "")],
             &[(Regular, absolute.to_str().unwrap(), "")],
             &[(Symlink, "up", ".."), (Regular, "up/created", "")],
@@ -134,7 +141,6 @@ mod tests {
             &[(Symlink, "up", ".."), (Directory, "up/", "")],
             &[(Link, "f", "../neighbour")],
             &[(Symlink, "up", ".."), (Link, "f", "up/neighbour")],
-            &[(Char, "device", "")],
         ];
         for entries in cases {
             let root = tempfile::tempdir_in(outer.path()).unwrap();

@@ -1,23 +1,23 @@
 //! Copies a file or a directory into a guest.
 
-use super::paths::{GuestPath, PERMISSION_BITS, is_standard_stream, local, not_utf8};
+use super::paths::{GuestPath, PERMISSION_BITS, copy_name, is_standard_stream, local, not_utf8};
 use super::session::Session;
 use crate::failure::Failure;
+use crate::pack::{self, Holes};
 use blixard_ninep::client::Client;
+use futures::future::BoxFuture;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use tokio::io::AsyncRead;
-use tokio::net::unix::pipe;
-use tokio::task::JoinHandle;
 
-const SCRIPT: &str = include_str!("upload.sh");
+const SCRIPT: &str = concat!(include_str!("prelude.sh"), include_str!("upload.sh"));
 
 /// The data to send, with the script's arguments.
 struct Source {
     data: Box<dyn AsyncRead + Unpin>,
-    /// The thread that writes the archive of a directory.
-    archiver: Option<JoinHandle<io::Result<()>>>,
+    /// The outcome of packing a directory.
+    archiver: Option<BoxFuture<'static, io::Result<()>>>,
     /// The name to use if the target is a directory; empty if there is none.
     name: String,
     /// In octal; empty if the source is a stream.
@@ -27,13 +27,13 @@ struct Source {
 pub(super) async fn upload(client: &Client, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
     let Source { data, archiver, name, mode } = Source::open(path, recursive).await?;
     let kind = if archiver.is_some() { "directory" } else { "file" };
-    let session = Session::start_script(client, &target.vm, SCRIPT, &[kind, &target.path, &name, &mode]).await?;
+    let session = Session::start_script(client, &target.vm, SCRIPT, &[&target.path, kind, &name, &mode]).await?;
     let input = async {
         if !session.send(data).await? {
             return Ok(());
         }
         if let Some(archiver) = archiver {
-            archiver.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(local(path))?;
+            archiver.await.map_err(local(path))?;
         }
         // This commits the copy.
         session.end_input().await
@@ -53,7 +53,7 @@ impl Source {
             true => format!("{:o}", metadata.permissions().mode() & PERMISSION_BITS),
             false => String::new(),
         };
-        let name = path.file_name().unwrap_or_default();
+        let name = copy_name(path);
         let name = name.to_str().ok_or_else(|| not_utf8(name))?.to_owned();
         if !metadata.is_dir() {
             return Ok(Source { data: Box::new(file), archiver: None, name, mode });
@@ -61,21 +61,9 @@ impl Source {
         if !recursive {
             return Err(Failure::GuestAccess(format!("{} is a directory; use -r", path.display())));
         }
-        let (data, archiver) = archive(path).map_err(local(path))?;
-        Ok(Source { data: Box::new(data), archiver: Some(archiver), name, mode })
+        let (data, archiver) = pack::stream(path, Holes::Filled).map_err(local(path))?;
+        Ok(Source { data: Box::new(data), archiver: Some(Box::pin(archiver)), name, mode })
     }
-}
-
-/// Streams the contents of a directory as a tar archive.
-fn archive(directory: &Path) -> io::Result<(pipe::Receiver, JoinHandle<io::Result<()>>)> {
-    let (sender, receiver) = pipe::pipe()?;
-    let mut builder = tar::Builder::new(std::fs::File::from(sender.into_blocking_fd()?));
-    builder.follow_symlinks(false);
-    // Busybox cannot extract sparse entries.
-    builder.sparse(false);
-    let directory = directory.to_owned();
-    let write = move || builder.append_dir_all(".", directory).and_then(|()| builder.finish());
-    Ok((receiver, tokio::task::spawn_blocking(write)))
 }
 
 #[cfg(test)]
@@ -97,16 +85,18 @@ mod tests {
             assert!(output.status.success(), "{args:?}");
             output.stdout
         };
-        let download = include_str!("download.sh");
+        let download = super::super::download::SCRIPT;
         fs::create_dir(path("d")).unwrap();
-        run(SCRIPT, &["file", "./d", "-f $x", "640"], b"one");
+        run(SCRIPT, &["./d", "file", "-f $x", "640"], b"one");
         std::os::unix::fs::symlink("d/-f $x", path("link")).unwrap();
-        run(SCRIPT, &["file", "./link", "", ""], b"two");
+        run(SCRIPT, &["./link", "file", "", ""], b"two");
         assert_eq!(run(download, &["./d/-f $x", "false"], b""), b"file 640\ntwo");
 
         let reply = run(download, &["./d", "true"], b"");
         let archive = reply.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
-        run(SCRIPT, &["directory", "./copy/", "d", "750"], archive);
+        run(SCRIPT, &["./copy/", "directory", "d", "750"], archive);
+        fs::write(path("copy/-f $x"), "stale").unwrap();
+        run(SCRIPT, &["./copy", "directory", ".", "750"], archive);
         fs::create_dir(path("unpacked")).unwrap();
         super::super::unpack::unpack(archive, &path("unpacked")).unwrap();
         for copy in ["copy/-f $x", "unpacked/-f $x"] {

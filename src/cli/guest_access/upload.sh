@@ -1,8 +1,36 @@
 # shellcheck shell=sh
 # The guest's side of `blixard cp FILE VM:PATH`. Standard input is the file, or a tar archive of a directory. It ends
 # only when the client has sent everything; a client that dies causes SIGHUP instead.
-kind=$1 target=$2 name=$3 mode=$4 staging=
-fail() { printf '%s\n' "$1" >&2; exit 1; }
+target=${path?} kind=$2 name=$3 mode=$4 staging=
+
+is_directory() { [ -d "$1" ] && [ ! -L "$1" ]; }
+
+# install NEW OLD: a file that replaces another one gets its owner and mode.
+install() {
+    if [ -f "$1" ] && [ ! -L "$1" ] && [ -f "$2" ]; then
+        [ ! -L "$2" ] || set -- "$1" "$(readlink -f "$2")"
+        # shellcheck disable=SC2046 # four more arguments
+        set -- "$1" "$2" $(stat -c '%u:%g %a' "$1" "$2")
+        [ "$3" = "$5" ] || chown "$5" "$1" 2> /dev/null || true
+        [ "$4" = "$6" ] || chmod "$6" "$1"
+    elif [ -L "$2" ]; then
+        rm "$2"
+    fi
+    mv -f "$1" "$2"
+}
+
+check() {
+    if is_directory "$2"; then fail "$2 is a directory"; fi
+    if is_directory "$1" && { [ -e "$2" ] || [ -L "$2" ]; }; then fail "$2 is not a directory"; fi
+}
+
+# merge ACTION NEW OLD: descends through the directories that both have, and calls ACTION for everything else in NEW.
+merge() {
+    if ! is_directory "$2" || [ ! -d "$3" ]; then "$@"; return; fi
+    for entry in "$2"/* "$2"/.[!.]* "$2"/..?*; do
+        if [ -e "$entry" ] || [ -L "$entry" ]; then merge "$1" "$entry" "$3/${entry##*/}"; fi
+    done
+}
 
 if [ -d "$target" ]; then
     [ -n "$name" ] || fail "$target is a directory; name the file to write"
@@ -10,13 +38,14 @@ if [ -d "$target" ]; then
 fi
 if [ "$kind" = directory ]; then
     target=${target%/}
-    if [ -e "$target" ] || [ -L "$target" ]; then fail "$target exists; cp -r does not merge or replace"; fi
+    # The staging directory goes inside it, because it may be a mount point.
+    [ ! -d "$target" ] || target=${target%/.}/.
 elif [ -d "$target" ]; then
     fail "$target is a directory"
 elif [ -e "$target" ] && [ ! -f "$target" ]; then
     exec cat > "$target"
 elif [ -L "$target" ]; then
-    target=$(readlink -f "$target") || fail "$2 is a broken symbolic link"
+    target=$(readlink -f "$target") || fail "$path is a broken symbolic link"
 fi
 parent=${target%/*}/
 [ -d "$parent" ] || fail "$parent: no such directory"
@@ -26,16 +55,16 @@ trap 'exit 1' HUP INT TERM
 set -e
 if [ "$kind" = directory ]; then
     staging=$(mktemp -d "$parent.blixard-cp.XXXXXX")
-    (cd "$staging" && exec tar -x -o -f -)
+    mkdir "$staging/tree"
+    (cd "$staging/tree" && exec tar -x -o -f -)
     cat > /dev/null
+    chmod "$mode" "$staging/tree"
+    merge check "$staging/tree" "$target"
+    trap '' HUP
+    merge install "$staging/tree" "$target"
 else
     staging=$(mktemp "$parent.blixard-cp.XXXXXX")
     cat > "$staging"
-    if [ -f "$target" ]; then
-        chown "$(stat -c %u:%g "$target")" "$staging" 2> /dev/null || true
-        mode=$(stat -c %a "$target")
-    fi
+    [ -f "$target" ] || chmod "${mode:-644}" "$staging"
+    install "$staging" "$target"
 fi
-chmod "${mode:-644}" "$staging"
-mv -f "$staging" "$target"
-staging=

@@ -9,6 +9,7 @@ pub(super) use usage::{Usage, usage};
 use super::failure::{Failure, at};
 use super::files::print_file;
 use super::files::read_stdin;
+use super::output::warn;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -48,6 +49,7 @@ pub(super) async fn sql(client: &Client, args: &Sql) -> Result<(), Failure> {
     if statement.is_empty() {
         return Err(Failure::InvalidArguments("the statement is empty; give one such as 'select * from jobs limit 5'"));
     }
+    blixard_text::sql::warning(&String::from_utf8_lossy(&statement)).into_iter().for_each(warn);
     print_rows(client, &statement, args.format).await
 }
 

@@ -2,8 +2,10 @@
 
 use super::{FormatArgs, print_rows};
 use crate::failure::{Failure, at};
+use crate::output::warn;
 use crate::status_file::status_value;
 use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
 use blixard_text::time::{self, rfc3339};
 use blixard_text::{Refusal, attrs::shown, duration, name, sql};
 use clap::Args;
@@ -28,9 +30,22 @@ pub(crate) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> 
     // The rows have the cluster's times, from which this host's clock may differ.
     let clock = client.read_all("clock").await.map_err(at("clock"))?;
     let clock = String::from_utf8_lossy(&clock);
-    let now_ms = time::parse(status_value(&clock, "now").unwrap_or_default(), 0);
-    let statement = now_ms.and_then(|now_ms| args.statement(now_ms));
-    print_rows(client, statement.map_err(|refusal| Failure::User(refusal.message))?.as_bytes(), args.format).await
+    let refused = |refusal: Refusal| Failure::User(refusal.message);
+    let now_ms = time::parse(status_value(&clock, "now").unwrap_or_default(), 0).map_err(refused)?;
+    print_rows(client, args.statement(now_ms).map_err(refused)?.as_bytes(), args.format).await?;
+    let since_ms = parse_past_time(&args.since, now_ms).map_err(refused)?;
+    if let Some(start_ms) = history_start(client, now_ms).await.filter(|start_ms| since_ms < *start_ms) {
+        warn(format!("the history starts at {}, so any usage before that is not counted", rfc3339(start_ms)));
+    }
+    Ok(())
+}
+
+/// None if the node is too old to tell.
+async fn history_start(client: &Client, now_ms: u64) -> Option<u64> {
+    let file = client.open("history/query.csv", open::READ_WRITE).await.ok()?;
+    let statement = format!("SELECT ifnull(since, {}) || 'Z' AS since FROM coverage", time_literal(now_ms));
+    let rows = file.write_and_read(statement.as_bytes()).await.ok()?;
+    time::parse(String::from_utf8_lossy(&rows).lines().nth(1)?, now_ms).ok()
 }
 
 impl Usage {

@@ -1,7 +1,9 @@
 //! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
 
 use crate::failure::Failure;
+use crate::output::warn;
 use blixard_text::attrs;
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -16,52 +18,115 @@ pub(super) fn read(path: &Path) -> Result<Vec<String>, Failure> {
         if bytes.len() > FILE_BYTES_MAX {
             return Err(io::Error::other(format!("the file is too long: the limit is {FILE_BYTES_MAX} bytes")));
         }
-        let text = String::from_utf8(bytes).map_err(|_| io::Error::other("invalid text: save the file as UTF-8"))?;
-        parse(&text).map_err(io::Error::other)
+        parse(attrs::utf8(&bytes).map_err(io::Error::other)?).map_err(io::Error::other)
     };
-    read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })
+    let file = read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })?;
+    for (warning, lines) in file.warnings {
+        let lines: Vec<String> = lines.iter().map(|line| format!("line {line}")).collect();
+        warn(format!("{}: {}: {warning}", path.display(), lines.join(", ")));
+    }
+    Ok(file.variables.iter().map(|(name, value)| format!("env={name}:={value}")).collect())
+}
+
+const COMMENT: &str = "the comment is part of the value, as for Docker but not for Compose";
+const SPACES: &str = "the spaces around the value are part of it, as for Docker but not for Compose";
+const VARIABLE: &str = "'$' is not expanded, as for Docker but not for Compose";
+const BACKSLASH: &str = "the backslash is part of the value, as for Docker but not for Compose";
+const QUOTES: &str = "the quotes are removed, as for Compose but not for Docker";
+const UNSET: &str = "the variable has no value here or in the environment, and is left out";
+
+#[derive(Debug, Default)]
+struct EnvFile {
+    variables: BTreeMap<String, String>,
+    /// The lines to which each warning applies.
+    warnings: BTreeMap<&'static str, Vec<usize>>,
 }
 
 /// Messages give only line numbers, because the values may be secret.
-fn parse(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut single_lines) = (Vec::new(), Vec::new());
-    let mut lines = attrs::without_bom(text).lines().zip(1_usize..);
+fn parse(text: &str) -> Result<EnvFile, String> {
+    let mut file = EnvFile::default();
+    let mut lines = text.lines().zip(1_usize..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let variable = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-        let Some((name, value)) = variable.filter(|(name, _)| is_name(name)) else {
-            return Err(format!("line {number}: invalid line: expected NAME=VALUE; quote a value of several lines"));
+        let mut warn_if = |applies: bool, warning| {
+            if applies {
+                file.warnings.entry(warning).or_default().push(number);
+            }
         };
-        let value = unquote(value, lines.by_ref().map(|(line, _)| line))
-            .ok_or_else(|| format!("line {number}: invalid value: its closing quote must end a line"))?;
-        match value.contains('\n') {
-            true => words.push(format!("env={name}:={value}")),
-            false => single_lines.push(format!("{name}={value}")),
-        }
+        let (name, value) = split(line).ok_or_else(|| {
+            format!("line {number}: invalid line: expected NAME=VALUE; quote a value of several lines")
+        })?;
+        let value = match value.map(|text| (text, text.chars().next())) {
+            None => std::env::var(name).inspect_err(|_| warn_if(true, UNSET)).ok(),
+            Some((text, Some(quote @ ('"' | '\'')))) => {
+                let value = unquote(quote, text, lines.by_ref().map(|(line, _)| line))
+                    .ok_or_else(|| format!("line {number}: invalid value: its closing quote must end a line"))?;
+                warn_if(true, QUOTES);
+                warn_if(quote == '"' && has_variable(&value), VARIABLE);
+                warn_if(quote == '"' && value.contains('\\') && !value.contains(quote), BACKSLASH);
+                Some(value)
+            }
+            Some((text, _)) => {
+                warn_if(text.contains(" #") || text.contains("\t#"), COMMENT);
+                warn_if(text.trim() != text, SPACES);
+                warn_if(has_variable(text), VARIABLE);
+                Some(text.to_owned())
+            }
+        };
+        file.variables.extend(value.map(|value| (name.to_owned(), value)));
     }
-    words.extend((!single_lines.is_empty()).then(|| format!("env={}", single_lines.join("\n"))));
-    Ok(words)
+    Ok(file)
 }
 
-fn is_name(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+/// Splits `NAME=VALUE`, `NAME = VALUE`, `NAME: VALUE` or `NAME`, each with or without `export`.
+fn split(line: &str) -> Option<(&str, Option<&str>)> {
+    let line =
+        line.strip_prefix("export").and_then(|rest| rest.strip_prefix([' ', '\t'])).map_or(line, str::trim_start);
+    let rest = line.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+    let name = line.strip_suffix(rest).filter(|name| !name.is_empty())?;
+    if rest.trim().is_empty() {
+        return Some((name, None));
+    }
+    let spaced = || rest.trim_start().strip_prefix('=').or_else(|| rest.strip_prefix(": ")).map(str::trim);
+    Some((name, Some(rest.strip_prefix('=').or_else(spaced)?)))
 }
 
-/// The value that starts with `first`. A quoted one continues in `more` up to the next such quote, which must end its
-/// line.
-fn unquote<'t>(first: &'t str, more: impl Iterator<Item = &'t str>) -> Option<String> {
-    let Some(quote) = first.chars().next().filter(|c| matches!(c, '"' | '\'')) else { return Some(first.to_owned()) };
+fn has_variable(value: &str) -> bool {
+    value.contains("$$")
+        || value.split('$').skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_alphabetic() || "_{".contains(c)))
+}
+
+/// The quoted value that starts in `first` and may continue in `more`.
+///
+/// Backslashes are escapes only in a value that has an escaped quote, so that `"C:\new\"` keeps its meaning.
+fn unquote<'t>(quote: char, first: &'t str, more: impl Iterator<Item = &'t str>) -> Option<String> {
     let mut value = String::new();
-    for line in std::iter::once(first.strip_prefix(quote)?).chain(more) {
-        if let Some((end, rest)) = line.split_once(quote) {
-            return rest.trim().is_empty().then(|| value + end);
+    for mut line in std::iter::once(first.strip_prefix(quote)?).chain(more) {
+        while let Some((part, rest)) = line.split_once(quote) {
+            let has_escapes = value.contains(quote);
+            value.push_str(part);
+            let is_escaped = (part.len() - part.trim_end_matches('\\').len()) % 2 == 1;
+            if !is_escaped || !has_escapes && rest.trim().is_empty() {
+                let ends_line = rest.trim().is_empty() || rest.trim_start().starts_with('#');
+                return ends_line.then(|| if has_escapes { unescape(quote, &value) } else { value });
+            }
+            value.push(quote);
+            line = rest;
         }
         value.extend([line, "\n"]);
     }
     None
+}
+
+fn unescape(quote: char, value: &str) -> String {
+    if quote == '\'' {
+        return value.replace(r"\'", "'");
+    }
+    let decode = |part: &str| part.replace(r#"\""#, "\"").replace(r"\n", "\n").replace(r"\t", "\t").replace(r"\$", "$");
+    value.split(r"\\").map(decode).collect::<Vec<_>>().join(r"\")
 }
 
 #[cfg(test)]
@@ -69,15 +134,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_usual_forms_are_read() {
-        let text = "\u{feff}# note\r\nA=1 # $x\r\n\r\nexport B=\"it's\" \r\nKEY='line1\r\nYWJj=='\r\nC=";
-        assert_eq!(parse(text).unwrap(), ["env=KEY:=line1\nYWJj==", "env=A=1 # $x\nB=it's\nC="]);
-        assert!(parse("# nothing\n").unwrap().is_empty());
+    fn each_form_has_its_value_and_warnings() {
+        for (line, value, warnings) in [
+            ("A=a#b$", "a#b$", &[][..]),
+            ("A=", "", &[]),
+            ("export\tA = 1 ", "1", &[]),
+            ("A: 1", "1", &[]),
+            ("A=8080 # the port", "8080 # the port", &[COMMENT]),
+            ("A= ${B}", " ${B}", &[VARIABLE, SPACES]),
+            ("export A=\"it's\" # note", "it's", &[QUOTES]),
+            ("A='$line1\r\nYWJj=='", "$line1\nYWJj==", &[QUOTES]),
+            (r#"A="C:\new\""#, r"C:\new\", &[BACKSLASH, QUOTES]),
+            (r#"A="{\"a\": \"b\\n\"}\n""#, "{\"a\": \"b\\n\"}\n", &[QUOTES]),
+            (r"A='it\'s'", "it's", &[QUOTES]),
+            ("NO_SUCH_VARIABLE", "earlier", &[UNSET]),
+        ] {
+            let file = parse(&format!("A=earlier\r\n# note\r\n\r\n{line}\r\n")).unwrap();
+            assert_eq!(file.variables, [("A".to_owned(), value.to_owned())].into(), "{line}");
+            assert_eq!(file.warnings, warnings.iter().map(|warning| (*warning, vec![4])).collect(), "{line}");
+        }
+        assert_eq!(parse("PATH").unwrap().variables["PATH"], std::env::var("PATH").unwrap());
     }
 
     #[test]
     fn errors_name_the_line() {
-        for text in ["A=1\nB", "A=1\nB = 2", "A=1\nB='2\nC=3", "A=1\nB='2' x\nC='3'"] {
+        for text in ["A=1\nB C", "A=1\n=2", "A=1\nB='2\nC=3", "A=1\nB='2' x\nC='3'"] {
             assert!(parse(text).unwrap_err().starts_with("line 2: invalid"), "{text}");
         }
     }

@@ -2,6 +2,7 @@
 
 use super::{cancel_one, read_key_values};
 use crate::failure::{Failure, at};
+use crate::pack::{self, Holes};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -11,7 +12,6 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout_at};
 
 /// Input up to this size goes into the log, and is all that a cluster with older rules accepts.
@@ -35,11 +35,8 @@ pub(super) fn archive(dir: &Path) -> io::Result<InputSource> {
     }
     // Fail early, before the job is submitted.
     std::fs::read_dir(dir)?;
-    let (sender, receiver) = pipe::pipe()?;
-    let (mut tar, dir) = (tar::Builder::new(std::fs::File::from(sender.into_blocking_fd()?)), dir.to_owned());
-    tar.follow_symlinks(false);
-    let archiver = tokio::task::spawn_blocking(move || tar.append_dir_all(".", dir).and_then(|()| tar.finish()));
-    Ok((Box::new(receiver), async move { archiver.await.map_err(io::Error::other)? }.boxed()))
+    let (archive, packed) = pack::stream(dir, Holes::Skipped)?;
+    Ok((Box::new(archive), packed.boxed()))
 }
 
 /// True if the job's input has been closed as complete.

@@ -10,7 +10,7 @@ mod simulated;
 use crate::failure::{Failure, at, explain, read_error_log};
 use crate::files::{cat, quote_attribute};
 use crate::output::print;
-use crate::unknown_node;
+use crate::warnings;
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;
@@ -44,7 +44,7 @@ pub struct Run {
     /// Send standard input to the job
     #[arg(short = 'i', long, conflicts_with = "files")]
     stdin: bool,
-    /// Copy this directory's contents, or unpack this tar archive (plain, gzip or zstd), into the job's working
+    /// Copy this directory's contents, or unpack this tar archive (plain or compressed), into the job's working
     /// directory; at most 1 GiB as an archive, and it must fit in disk=
     #[arg(long, value_name = "PATH")]
     files: Option<PathBuf>,
@@ -87,10 +87,10 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
         return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
     }
     let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
-    words.extend(attrs.iter().map(|word| quote_attribute(word)));
     for path in &run.env_file {
         words.extend(env_file::read(path)?.iter().map(|word| quote_attribute(word)));
     }
+    words.extend(attrs.iter().map(|word| quote_attribute(word)));
     if !has("in=") {
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
         words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());
@@ -112,7 +112,7 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
         if !run.follow {
             print(&number)?;
         }
-        unknown_node::warn(client, "jobs/new", line.as_bytes()).await;
+        warnings::after_write(client, "jobs/new", line.as_bytes()).await;
         simulated::warn(client).await;
         feed_and_follow(client, &job, source, run.follow).await
     };

@@ -4,11 +4,12 @@ use super::wait::{self, Goal};
 use super::{Status, parse_duration, write};
 use crate::failure::{Failure, at};
 use crate::files::quote_attribute;
-use crate::output::print;
-use crate::unknown_node;
+use crate::output::{print, warn};
+use crate::{userdata, warnings};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
-use blixard_text::{attrs::shown, userdata};
+use blixard_text::attrs::shown;
+use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
@@ -26,6 +27,9 @@ pub struct Launch {
     /// A file of cloud-init user data, #cloud-config or a script; '-' is the standard input
     #[arg(long, value_name = "FILE")]
     userdata: Option<PathBuf>,
+    /// Store the user data as it is, even if cloud-init 22.4 would not read it
+    #[arg(long, requires = "userdata")]
+    unchecked: bool,
     /// Fail if the guest is not ready after this long; the VM keeps running
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "15m")]
     timeout: Duration,
@@ -36,7 +40,7 @@ pub struct Launch {
 
 pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure> {
     let spec = spec_line(launch)?;
-    let userdata = launch.userdata.as_deref().map(read_userdata).transpose()?;
+    let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, path)).transpose()?;
     let id = create(client, &spec).await?;
     if let Err(failure) = start(client, &id, userdata.as_deref()).await {
         return Err(roll_back(client, &id, failure).await);
@@ -68,15 +72,19 @@ fn spec_line(launch: &Launch) -> Result<String, Failure> {
     Ok(words.collect::<Vec<_>>().join(" ") + "\n")
 }
 
-fn read_userdata(path: &Path) -> Result<String, Failure> {
-    let read = || {
+fn read_userdata(launch: &Launch, path: &Path) -> Result<String, Failure> {
+    let mut input = if launch.unchecked { format!("{UNCHECKED}\n").into_bytes() } else { Vec::new() };
+    let mut read = || {
         let source: Box<dyn Read> =
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
-        let mut bytes = Vec::new();
-        source.take(userdata::BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        userdata::normalize(&bytes).map_err(io::Error::other)
+        source.take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut input)
     };
-    read().map_err(|error| Failure::Vm(format!("{}: {error}", path.display())))
+    read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })?;
+    let userdata = userdata::check(path.display(), &input)?;
+    if userdata.advice.omits_default_user && launch.attrs.iter().any(|word| word.starts_with("ssh-key=")) {
+        warn(format!("{}: 'users:' lacks the entry 'default', which is the user for ssh-key=", path.display()));
+    }
+    Ok(String::from_utf8_lossy(&blixard_userdata::verbatim(userdata.text.as_bytes())).into_owned())
 }
 
 /// Returns the VM's number.
@@ -84,7 +92,7 @@ pub(super) async fn create(client: &Client, spec: &str) -> Result<String, Failur
     let path = "vms/new";
     let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
     let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;
-    unknown_node::warn(client, path, spec.as_bytes()).await;
+    warnings::after_new(client, "vms", spec, &number).await;
     Ok(String::from_utf8_lossy(&number).trim().to_owned())
 }
 

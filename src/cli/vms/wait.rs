@@ -2,10 +2,10 @@
 
 use super::Status;
 use crate::failure::{Failure, at};
+use crate::output::warn;
 use crate::progress;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
-use std::io::{self, Write};
 use std::time::Duration;
 
 /// The time for one request, so that a VM that has reached its goal is not reported as timed out.
@@ -48,7 +48,10 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
     }
     let status = Status::read(client, vm).await?;
     if state == "stopped" && status.get("error").starts_with("killed ") {
-        let _ignored = writeln!(io::stderr(), "blixard: warning: VM {vm} was {}", status.get("error"));
+        warn(format!("VM {vm} was {}", status.get("error")));
+    }
+    if goal == Goal::Ready && !status.get("cloud-init-warnings").is_empty() {
+        warn(format!("cloud-init in VM {}: {}", label(&status), status.get("cloud-init-warnings")));
     }
     let cloud_init_failed = goal == Goal::Ready && status.get("cloud-init") == "error";
     if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(Failure::Vm(explain(&status))) }

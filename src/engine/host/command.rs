@@ -35,6 +35,7 @@ pub async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError
 /// The Debian package that provides a program.
 pub fn package(program: &str) -> &str {
     match program {
+        "bsdtar" => "libarchive-tools",
         "dnsmasq" => "dnsmasq-base",
         "nft" => "nftables",
         "qemu-img" => "qemu-utils",

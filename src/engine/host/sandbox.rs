@@ -130,6 +130,8 @@ impl Sandbox<'_> {
     fn command(&self, writable_input: Option<&str>) -> Command {
         let mut command = Command::new("setpriv");
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("MALLOC_ARENA_MAX", "2");
+        // bsdtar cannot list names outside ASCII without it.
+        command.env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
         command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER_SCRIPT, "sandbox"]);
@@ -176,7 +178,7 @@ impl Sandboxed {
     }
 }
 
-/// Other programs report the cause only as text. The sandbox's empty environment keeps that text in English.
+/// Other programs report the cause only as text. The sandbox's locale keeps that text in English.
 fn classify(program: String, status: ExitStatus, stderr: &str) -> SandboxError {
     let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     if status.code() == Some(EXIT_SETUP) || stderr.starts_with("unshare:") {

@@ -91,7 +91,7 @@ pub use job::table::Jobs;
 pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
 pub use machine::entry::{Entry, EntryId, Outcome, Principal, Reply};
 pub use machine::{entry, uncommitted};
-pub use network::{AllowRule, PortForward, Protocol};
+pub use network::{AllowRule, PUBLISHED_PORTS_MAX, PortForward, Protocol};
 pub use node::health::{NodePart, NodeProblem};
 pub use node::lease::{ConsistencyChecksum, Lease};
 pub use node::membership::{Invite, NodeRole, NodeVerb, RaftId};

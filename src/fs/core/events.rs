@@ -8,7 +8,7 @@ use crate::access::privacy::{Clearance, Reader};
 use blixard_engine::{AuditLines, Engine, Events};
 use blixard_engine_state::{AccessTarget, Event, EventKind, HookId, JobId, NodeId, State, Subject, VmId};
 use blixard_fs_tree::{Caller, Handle, OpenMode};
-use blixard_text::{Refusal, time::rfc3339};
+use blixard_text::{Refusal, escaped, time::rfc3339};
 use futures::future::BoxFuture;
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -78,20 +78,26 @@ impl Subscriber {
                 }
                 _ => !reader.is_anonymous(),
             };
-            if is_whole { format!("{event}\n") } else { line_without_message(event) }
+            let line = if is_whole {
+                event.seen_by(state, &self.caller.user).to_string()
+            } else {
+                line_without_message(event)
+            };
+            format!("{}\n", escaped(&line))
         };
         events.map(line).collect()
     }
 }
 
 fn line_without_message(event: &Event) -> String {
-    let names_a_node = matches!(event.kind, EventKind::Moving(_) | EventKind::Migrating(_) | EventKind::Migrated(_));
-    if *event.kind.without_message() == event.kind && !names_a_node {
-        return format!("{event}\n");
+    use EventKind::{DiskFound, Migrated, Migrating, Moving, Tofu};
+    let has_details = matches!(event.kind, Moving(_) | Migrating(_) | Migrated(_) | DiskFound(_) | Tofu(_));
+    if *event.kind.without_message() == event.kind && !has_details {
+        return event.to_string();
     }
     let description = event.kind.to_string();
     let word = description.split(' ').next().unwrap_or_default();
-    format!("{} {} {} {word}\n", event.seq, rfc3339(event.at.millis()), event.subject)
+    format!("{} {} {} {word}", event.seq, rfc3339(event.at.millis()), event.subject)
 }
 
 /// `/events`.

@@ -9,8 +9,9 @@ use super::handles::slice;
 use super::server::Extension;
 use super::streams::StreamHandle;
 use super::table::RequestContext;
-use crate::access::privacy::Clearance;
-use blixard_engine::{AuditLines, Engine};
+use crate::access::privacy::{Clearance, is_node};
+use blixard_engine::{AuditLines, AuditView, Engine};
+use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::{Completion, Handle, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -32,19 +33,28 @@ pub(super) fn heading(first_seq: u64) -> String {
 #[derive(Clone)]
 pub(super) struct Trail {
     engine: Engine,
-    is_redacted: bool,
+    view: AuditView,
 }
 
 impl Trail {
     pub(super) fn of(request: &RequestContext<'_>) -> Trail {
-        let is_redacted = request.reader().clearance(None) < Clearance::Admin;
-        Trail { engine: request.server.engine().clone(), is_redacted }
+        let view = match request.reader().clearance(None) {
+            Clearance::Admin if is_node(request.caller) => AuditView::Whole,
+            Clearance::Admin
+                if request.state.may(&request.caller.user, AccessTarget::Cluster, Permission::Administer) =>
+            {
+                AuditView::Whole
+            }
+            Clearance::Admin => AuditView::Open,
+            _ => AuditView::Private,
+        };
+        Trail { engine: request.server.engine().clone(), view }
     }
 
     /// At most `max` lines after the entry `seq`.
     pub(super) async fn after(&self, seq: u64, max: usize) -> Result<AuditLines, Refusal> {
         let lines = self.engine.audit_after(seq, max).await?;
-        Ok(if self.is_redacted { lines.redacted() } else { lines })
+        Ok(lines.shown(self.view))
     }
 }
 
@@ -157,14 +167,19 @@ type SharedIndex = Arc<Mutex<LogIndex>>;
 #[derive(Default)]
 pub(crate) struct LogIndexCache {
     whole: Mutex<Option<SharedIndex>>,
-    redacted: Mutex<Option<SharedIndex>>,
+    open: Mutex<Option<SharedIndex>>,
+    private: Mutex<Option<SharedIndex>>,
 }
 
 impl Extension for LogIndexCache {}
 
 impl LogIndexCache {
     async fn current(&self, trail: &Trail) -> Result<SharedIndex, Refusal> {
-        let slot = if trail.is_redacted { &self.redacted } else { &self.whole };
+        let slot = match trail.view {
+            AuditView::Whole => &self.whole,
+            AuditView::Open => &self.open,
+            AuditView::Private => &self.private,
+        };
         let mut cached = slot.lock().await;
         let mut index = LogIndex::new(trail.after(0, 1).await?.first_seq);
         if let Some(shared) = &*cached {

@@ -3,7 +3,7 @@
 
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::Caller;
-use blixard_text::{Refusal, time::rfc3339};
+use blixard_text::{Refusal, one_line, time::rfc3339};
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
@@ -38,7 +38,7 @@ impl RecentErrors {
         if user_errors.messages.len() >= MESSAGES_MAX {
             user_errors.messages.pop_front();
         }
-        let message = refusal.message.replace(['\n', '\r'], " ");
+        let message = one_line(&refusal.message);
         let truncated: String = message.chars().take(MESSAGE_BYTES_MAX / 4).collect();
         user_errors.messages.push_back((caller.from.clone(), format!("{time} {truncated}\n")));
     }

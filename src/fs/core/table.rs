@@ -235,6 +235,30 @@ pub(crate) struct KindTable {
 }
 
 impl KindTable {
+    /// A directory in the root that has only files. They count as changed whenever an object of `entity` changes.
+    pub(crate) const fn without_objects(
+        number: u8,
+        name: &'static str,
+        files: &'static [FileDef],
+        entity: ObjectKind,
+    ) -> KindTable {
+        KindTable {
+            number,
+            name,
+            parent: None,
+            files,
+            object_files: &[],
+            subdirectories: &[],
+            numbered: false,
+            find: |_, _| None,
+            object: |_, _| None,
+            after: |_, _| Box::new(std::iter::empty()),
+            linked_after: |_, _| Box::new(std::iter::empty()),
+            entity,
+            delete: |_, _| None,
+        }
+    }
+
     /// The subdirectory that a qid path of this kind refers to or lies in.
     pub(super) fn subdirectory_at(&self, parts: QidParts) -> Option<&'static Subdirectory> {
         self.subdirectories.iter().copied().filter(|_| parts.object != 0).find(|directory| {

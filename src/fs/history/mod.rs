@@ -49,20 +49,5 @@ static FILES: &[FileDef] = &[
     },
 ];
 
-/// A directory with files and no objects.
-pub(super) static KIND: KindTable = KindTable {
-    number: kind::HISTORY,
-    name: "history",
-    parent: None,
-    files: FILES,
-    object_files: &[],
-    subdirectories: &[],
-    numbered: false,
-    find: |_, _| None,
-    object: |_, _| None,
-    after: |_, _| Box::new(std::iter::empty()),
-    linked_after: |_, _| Box::new(std::iter::empty()),
-    // Only the files' times depend on this, and most rows come from jobs.
-    entity: ObjectKind::Job,
-    delete: |_, _| None,
-};
+/// Most rows come from jobs.
+pub(super) static KIND: KindTable = KindTable::without_objects(kind::HISTORY, "history", FILES, ObjectKind::Job);

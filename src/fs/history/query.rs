@@ -13,7 +13,7 @@ use blixard_engine::storage::archive::{Archive, Query};
 use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
-use blixard_text::{Code, Refusal, attrs};
+use blixard_text::{Code, Refusal, attrs, sql};
 use blixard_util::blocking;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) const USAGE: &str = "\
 # Write one SELECT statement, then read its rows from the same open:
 #   exec 3<>history/query; echo 'select * from jobs limit 5' >&3; cat <&3
-# The statement may take several writes. The first read runs it, and fails if it is invalid: see err.
+# The statement may take several writes. The first read runs it, and fails if it is invalid: see err,
+# which also has a warning about a time or a size that the tables hold in another form.
 # history/schema describes the tables. Users see their own rows, and admins all rows.
 ";
 
@@ -133,6 +134,9 @@ impl Execution {
             return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
         }
         let query = Query { sql: attrs::utf8(&self.sql)?.to_owned(), viewer: viewer.clone() };
+        if let Some(warning) = sql::warning(&query.sql) {
+            open.server.record_error_for(&open.caller, &Refusal::invalid(format!("warning: {warning}")));
+        }
         let text = match open.server.engine().archive() {
             None => forwarding::run_on_member(open, query.sql, format).await?,
             Some(archive) if open.caller.authenticated_by == AUTH_BY_NODE => {

@@ -100,18 +100,11 @@ fn write_columns(rows: &Rows, out: &mut impl Write) -> io::Result<()> {
 
 /// Escapes the characters that could forge a line, control the reader's terminal or reverse the text's direction.
 fn column_cell(text: &str) -> Cow<'_, str> {
-    let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    if text.is_empty() {
-        return "-".into();
+    match blixard_text::escaped(text) {
+        none if none.is_empty() => "-".into(),
+        text if text.contains('\t') => text.replace('\t', "\\t").into(),
+        text => text,
     }
-    if !text.contains(needs_escape) {
-        return text.into();
-    }
-    let mut escaped = String::new();
-    for c in text.chars() {
-        if needs_escape(c) { escaped.extend(c.escape_default()) } else { escaped.push(c) }
-    }
-    escaped.into()
 }
 
 fn write_csv(rows: &Rows, out: &mut impl Write) -> io::Result<()> {

@@ -1,5 +1,6 @@
 //! `/images`: the images that VMs boot from.
 
+pub(super) mod catalogue;
 mod data;
 mod new;
 

@@ -12,15 +12,16 @@ use blixard_text::{Attr, Refusal, attrs::shown, size};
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
 /// The attributes that the file accepts.
-pub(crate) fn attribute_docs() -> [AttributeDoc; 8] {
-    let entries: Vec<&str> = catalogue::CATALOGUE.iter().map(|entry| entry.name).collect();
+pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
     [
         AttributeDoc::new("name", "NAME", "required"),
         AttributeDoc::new("url", "URL", "the node downloads it over HTTP or HTTPS; admins only"),
-        AttributeDoc::new("catalogue", &entries.join("|"), "the node downloads it"),
-        AttributeDoc::new("mirror", "URL", "replaces the server of a catalogue entry; admins only"),
+        AttributeDoc::new("catalogue", "NAME", "the node downloads this entry of /catalogue/list, such as debian-13"),
+        AttributeDoc::new("mirror", "URL", "replaces the server of a built-in entry; admins only"),
         AttributeDoc::new("from", "VM/NAME", "copies a snapshot of a VM; firmware= defaults to the VM's"),
         AttributeDoc::new("sha256", "HASH", "of the file as it is sent; the import fails if it differs"),
+        AttributeDoc::new("sha512", "HASH", "like sha256="),
+        AttributeDoc::new("member", "PATH", "the file to take from an archive that has several disks"),
         AttributeDoc::new(
             "size",
             "SIZE",
@@ -47,13 +48,15 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
             return Err(Refusal::invalid("invalid from=: it cannot be combined with url=, catalogue= or mirror="));
         }
         Some(from) => snapshot_source(context.state, from)?,
-        None => (source(&attributes)?, Firmware::default()),
+        None => source(context.state, &attributes)?,
     };
     let request = ImportRequest {
         source,
         sha256: attributes.text("sha256").map(str::to_ascii_lowercase),
         size_bytes: if size_follows { None } else { attributes.parsed("size", size::parse)? },
         size_follows,
+        sha512: attributes.text("sha512").map(str::to_ascii_lowercase),
+        member: attributes.text("member").map(str::to_owned),
         firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
     };
     Ok(Command::ImageImport { name: name.to_owned(), request })
@@ -68,13 +71,16 @@ fn snapshot_source(state: &State, from: &str) -> Result<(ImageSource, Firmware),
     Ok((ImageSource::Snapshot { vm: vm.id, name: name.to_owned() }, vm.spec.firmware.unwrap_or_default()))
 }
 
-fn source(attributes: &Attributes<'_>) -> Result<ImageSource, Refusal> {
+fn source(state: &State, attributes: &Attributes<'_>) -> Result<(ImageSource, Firmware), Refusal> {
     let url = |key| attributes.parsed(key, |text| parse_url(text).map(String::from));
     match (url("url")?, attributes.text("catalogue"), url("mirror")?) {
-        (None, None, None) => Ok(ImageSource::Upload),
-        (Some(url), None, None) => Ok(ImageSource::Url { url }),
+        (None, None, None) => Ok((ImageSource::Upload, Firmware::default())),
+        (Some(url), None, None) => Ok((ImageSource::Url { url }, Firmware::default())),
+        (None, Some(entry), Some(_)) if state.images.catalogue().contains_key(entry) => {
+            Err(Refusal::invalid("invalid mirror=: it is only for built-in entries; give url= instead"))
+        }
         (None, Some(entry), mirror) => {
-            Ok(ImageSource::Catalogue { entry: catalogue::find(entry)?.name.to_owned(), mirror })
+            Ok((ImageSource::Catalogue { entry: entry.to_owned(), mirror }, catalogue::find(state, entry)?.firmware))
         }
         (Some(_), Some(_), _) => Err(Refusal::invalid("invalid image: give url= or catalogue=, not both")),
         (_, None, Some(_)) => Err(Refusal::invalid("invalid mirror=: it needs catalogue=")),

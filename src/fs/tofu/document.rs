@@ -1,6 +1,6 @@
 //! State documents: JSON objects of up to 64 MiB. They are checked without building a tree, and never re-serialized.
 
-use blixard_text::Refusal;
+use blixard_text::{Refusal, attrs};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
@@ -23,10 +23,11 @@ pub(super) struct Summary {
 impl Summary {
     /// Checks that the bytes are one whole state. Errors never quote them, because states hold secrets.
     pub(super) fn of(document: &[u8]) -> Result<Summary, Refusal> {
-        let text = std::str::from_utf8(document).map_err(|_| invalid("it is not UTF-8"))?;
+        let text = std::str::from_utf8(document).map_err(|_| invalid(attrs::not_utf8_reason(document)))?;
         match text.trim_ascii_start().chars().next() {
             None => return Err(invalid("it is empty")),
             Some('{') => {}
+            Some('\u{feff}') => return Err(invalid("it starts with a byte order mark (BOM); save it without one")),
             Some(_) => return Err(invalid("it is not a JSON object")),
         }
         let summary: Summary = serde_json::from_str(text).map_err(|error| match error.classify() {

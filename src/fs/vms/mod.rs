@@ -16,6 +16,7 @@ mod render;
 mod snapshots;
 mod stats;
 pub(super) mod userdata;
+mod warning;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
@@ -214,7 +215,7 @@ pub(super) static KIND: KindTable = KindTable {
             name: vm.name.as_deref().map(str::to_owned),
             owner: Some(vm.owner.to_string()),
             changed: vm.changed,
-            changed_seq: vm.changed_seq,
+            changed_seq: warning::changed_seq(state, vm),
         })
     },
     after: |state, after| Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),

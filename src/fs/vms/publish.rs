@@ -1,28 +1,33 @@
 //! The checks of `publish=` that the replicated state cannot make, because they depend on the host.
 
 use crate::core::table::RequestContext;
+use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{Command, VmVerb};
 use blixard_text::Refusal;
 
 /// Passes a command on, unless it publishes a port that cannot work.
 ///
 /// Only this host can be probed. A VM that starts or runs on another node is checked there.
-pub(super) fn checked(request: &RequestContext<'_>, command: Command) -> Result<Command, Refusal> {
+pub(super) fn checked(request: &RequestContext<'_>, mut command: Command) -> Result<Command, Refusal> {
     let state = request.state;
-    let (forwards, pool, node) = match &command {
-        Command::VmNew { spec, .. } => (spec.publish.as_slice(), spec.pool(), None),
+    let (pool, forwards, node) = match &mut command {
+        Command::VmNew { spec, .. } => (state.ipam.pool(spec.pool()), &mut spec.publish, None),
         Command::Vm { vm, verb: VmVerb::Set { changes, .. }, .. } => {
-            let Some((vm, forwards)) = state.vms.get(*vm).zip(changes.publish.as_deref()) else { return Ok(command) };
-            (forwards, vm.spec.pool(), vm.node.filter(|_| vm.is_active()))
+            let Some((vm, forwards)) = state.vms.get(*vm).zip(changes.publish.as_mut()) else { return Ok(command) };
+            (state.ipam.pool(vm.spec.pool()), forwards, vm.node.filter(|_| vm.is_active()))
         }
         _ => return Ok(command),
     };
-    if let Some((ports, pool)) = request.server.host().ports().zip(state.ipam.pool(pool)) {
-        let is_local = node.map_or(state.nodes.iter().len() == 1, |node| node == request.server.node());
-        for forward in forwards {
+    let Some(network) = pool.map(|pool| pool.network().ip()) else { return Ok(command) };
+    let is_local = node.map_or(state.nodes.iter().len() == 1, |node| node == request.server.node());
+    for forward in forwards {
+        // Only the other family's wildcard is stored, for the warning in `status`.
+        if state.rules() < RULES_VOLUMES || forward.wildcard().is_some_and(|any| any.is_ipv4() == network.is_ipv4()) {
+            forward.address = forward.only_address();
+        }
+        if let Some(ports) = request.server.host().ports() {
             // The state machine decides between VMs, and its refusal names the other one.
-            let probe = is_local && !state.vms.is_published(forward);
-            ports.check(forward, pool.network().ip(), probe)?;
+            ports.check(forward, network, is_local && !state.vms.is_published(forward))?;
         }
     }
     Ok(command)

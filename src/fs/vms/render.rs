@@ -1,6 +1,6 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
-use super::migration;
+use super::{migration, warning};
 use crate::core::listing::{Listing, ListingFormat};
 use crate::core::table::RequestContext;
 use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
@@ -83,8 +83,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let current = vm.effective_spec();
     let guest = if vm.run.guest_ready { "ready" } else { "silent" };
     // They may quote the user data.
-    let cloud_init_errors =
-        vm.cloud_init_shown().map(|report| &report.errors).filter(|_| request.reader().sees_data_of(&vm.owner));
+    let messages = vm.cloud_init_shown().filter(|_| request.reader().sees_data_of(&vm.owner));
     let text = KeyValues::new()
         .line("id", vm.id)
         .optional_line("name", vm.name.as_deref())
@@ -114,7 +113,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("health", vm.health())
         .optional_line("health-action", health_action(vm))
         .optional_line("cloud-init", vm.cloud_init_shown().map(|report| report.status))
-        .optional_line("cloud-init-errors", cloud_init_errors.filter(|text| !text.is_empty()))
+        .optional_line("cloud-init-errors", messages.map(|report| &report.errors).filter(|text| !text.is_empty()))
+        .optional_line("cloud-init-warnings", messages.map(|report| &report.warnings).filter(|text| !text.is_empty()))
         .line("generation", vm.generation)
         .line("version", vm.version)
         .line("image", &current.image)
@@ -142,6 +142,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("changed", rfc3339(vm.changed.millis()))
         .optional_line("failures", Some(vm.retries.failures).filter(|n| *n > 0))
         .optional_line("retry", vm.retries.due_ms.map(rfc3339))
+        .optional_line("warning", warning::of(request.state, vm))
         .optional_line("error", vm.error.as_deref());
     Ok(text.print())
 }

@@ -11,7 +11,8 @@ use crate::core::server::{Extension, Server};
 use crate::core::table::{BlobFile, RequestContext};
 use blixard_engine_state::{Command, Conditions, Principal, State, VmId, VmVerb};
 use blixard_fs_tree::{Caller, Completion, Handle, OpenMode, gone};
-use blixard_text::{Refusal, userdata};
+use blixard_text::Refusal;
+use blixard_userdata::{self as userdata, Userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use futures::stream::FuturesUnordered;
@@ -172,7 +173,7 @@ impl Draft {
         let stored = stored(&state, self.vm)?;
         let append = self.position.appends(offset, self.contents.as_ref().map_or(stored.len(), Vec::len))?;
         if let Some(contents) = self.contents.as_mut().filter(|contents| !contents.is_empty()) {
-            userdata::check_size(contents.len() + data.len())?;
+            userdata::check_length(contents.len() + data.len())?;
             contents.extend_from_slice(data);
             return Ok(());
         }
@@ -183,10 +184,10 @@ impl Draft {
 
     /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
     fn close(mut self, server: &Server, drafts: &Drafts) {
-        match self.contents.as_deref().map(userdata::normalize) {
+        match self.contents.as_deref().map(userdata::parse) {
             None => {}
             Some(Err(error)) => self.finish(server, Err(error)),
-            Some(Ok(text)) => {
+            Some(Ok(Userdata { text, .. })) => {
                 self.length = Some(drafts.publish_length(self.vm, text.len()));
                 self.contents = Some(text.into_bytes());
                 if let Err(full) = drafts.closed.try_send(self) {

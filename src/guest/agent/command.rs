@@ -27,7 +27,7 @@ static REAPER: TaskKind = TaskKind::new("command-reaper");
 
 /// The default environment, which a command can override.
 const DEFAULT_ENV: &[(&str, &str)] = &[
-    ("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin"),
+    ("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin"),
     ("TMPDIR", "/tmp"),
     ("USER", "root"),
     ("LOGNAME", "root"),

@@ -2,7 +2,9 @@
 
 use super::harness::{Cluster, read_all, read_next, resolve};
 use blixard::engine::state::rules::RULES_STORED_INPUT;
+use blixard::engine::state::tofu::TofuVerb;
 use blixard::engine::state::{CloudInit, CloudInitStatus, Command, JobId, JobReport, VmId, VmReport};
+use blixard::engine::state::{HookId, Principal};
 use blixard::fs::core::tree::{FileKind, Handle, OpenMode, StreamRequest, Tree};
 use blixard::text::Code;
 use std::collections::BTreeSet;
@@ -23,7 +25,7 @@ async fn populated() -> Cluster {
     cluster.write_as(&ann, "vms/new", "name=web image=tiny memory=64M").await.unwrap();
     cluster.write_as(&ann, "vms/1/ctl", "start").await.unwrap();
     cluster.write_as(&ann, "jobs/new", r"cmd=deploy env=A=hunter2 env='KEY:=it''s\nhunter2'").await.unwrap();
-    let cloud_init = VmReport::CloudInit(CloudInit::new(CloudInitStatus::Error, "bad key hunter2"));
+    let cloud_init = VmReport::CloudInit(CloudInit::new(CloudInitStatus::Error, "bad key hunter2", "odd key hunter2"));
     for report in [VmReport::Started { pid: 7 }, VmReport::GuestReady, cloud_init] {
         cluster.report(Command::VmReport { vm: VmId(1), generation: 1, report }).await;
     }
@@ -182,4 +184,58 @@ async fn a_cluster_with_older_rules_is_not_private_and_warns() {
     assert!(read(&cluster, NONE, "log").await.contains("cluster init"));
     let refusal = cluster.write("ctl", "set private=yes").await.unwrap_err();
     assert!(refusal.message.contains("upgrade"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_of_locks_and_tokens_are_private() {
+    let cluster = populated().await;
+    let ann = cluster.caller(ANN);
+    cluster.write_as(&ann, "tofu/new", "name=prod").await.unwrap();
+    cluster.write_as(&cluster.caller(BOB), "hooks/new", "url=https://chat.example/ events=*.locked").await.unwrap();
+    let live = [ANN, BOB, NONE].map(|uid| (uid, open(&cluster, uid, "events")));
+    cluster.write_as(&ann, "tofu/prod/ctl", "lock lock=marker").await.unwrap();
+    cluster.write_as(&ann, "tofu/prod/ctl", "lock lock=other").await.unwrap_err();
+    assert!(read(&cluster, ANN, "tofu/prod/lock.json").await.contains(r#""Operation":"manual""#));
+    for (uid, events) in live {
+        assert_eq!(read_next(&*events).await.contains("marker"), uid == ANN, "for {uid}");
+    }
+    let state = cluster.engine.state();
+    let message = &state.hooks.get(HookId(1)).unwrap().spool.get(1).unwrap().content;
+    assert_eq!(message.description_for(&state, "bob"), "locked lock=(hidden) user=ann");
+
+    let tokens = cluster.open(&cluster.root(), "users/ann/tokens", OpenMode { write: true, ..READ }).unwrap().handle;
+    resolve(tokens.write(0, "issue comment=laptop".into())).await.unwrap();
+    assert!(read(&cluster, VIC, "log").await.contains("issue token=(hidden) comment=(hidden)"));
+    for setting in ["set private=yes", "set private=no"] {
+        cluster.write("ctl", setting).await.unwrap();
+        assert!(read(&cluster, ROOT, "log").await.contains("marker"));
+        for (path, text) in readable(&cluster, VIC).await {
+            assert!(!text.contains("marker"), "{setting}: {path}: {text}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_line_has_characters_that_control_a_terminal() {
+    const TEXT: &str = "a\x1b[2K\u{9b}\u{202e}";
+    let cluster = populated().await;
+    let events = open(&cluster, ROOT, "events");
+    cluster.write("tofu/new", "name=prod").await.unwrap();
+    let lock = Command::Tofu { name: "prod".into(), verb: TofuVerb::Lock { id: TEXT.into(), info: "{}".into() } };
+    cluster.engine.submit(Principal::User("root".into()), vec![lock]).await.unwrap();
+    cluster.write("tofu/prod/ctl", "lock").await.unwrap_err();
+    cluster.write("jobs/new", "cmd=\u{202e} id=\u{202e}").await.unwrap();
+    cluster.write("vms/1/ctl", "set check=exec:\u{202e}").await.unwrap();
+    let report = JobReport::Refused { message: TEXT.to_owned(), may_retry: false };
+    cluster.report(Command::JobReport { job: JobId(1), attempt: 1, report }).await;
+    let report = VmReport::Trouble { message: TEXT.to_owned() };
+    cluster.report(Command::VmReport { vm: VmId(1), generation: 1, report }).await;
+
+    let events = read_next(&*events).await;
+    assert!(events.contains(r"a\u{1b}[2K\u{9b}\u{202e}"), "{events}");
+    for (path, text) in readable(&cluster, ROOT).await {
+        // Programs read these, and need the exact values.
+        let is_data = ["json", "spec", "backup", "work"].iter().any(|name| path.ends_with(name));
+        assert!(is_data || !text.contains(['\x1b', '\u{9b}', '\u{202e}']), "{path}: {text:?}");
+    }
 }

@@ -87,10 +87,25 @@ fn userdata_is_written_like_a_file() {
             "#cloud-config\na: [1,2]\n",
         ),
         ("blixard write $f < ../long.yaml", &long),
+        ("gzip < ../long.yaml | dd of=$f bs=1 status=none", &long),
+        ("{ echo '#unchecked'; echo '{\"ignition\": 1}'; } > $f", "{\"ignition\": 1}\n"),
         ("echo > $f", ""),
     ] {
         assert!(succeeds(&node, &format!("f=vms/web/userdata; {line}; cat $f")) == expected, "{line}");
     }
+}
+
+#[test]
+fn launch_warns_of_likely_mistakes_and_can_skip_the_check() {
+    let node = node_with(&[]);
+    let unreadable = "printf '#cloud-config\\na: !b' | blixard launch cloud web --userdata -";
+    assert!(fails(&node, unreadable).contains("line 2, column 4"));
+    succeeds(&node, &format!("{unreadable} --unchecked"));
+    assert_eq!(seed_file(&node, "user-data").unwrap(), b"#cloud-config\na: !b");
+
+    let launch = format!("blixard launch cloud db --userdata - 'ssh-key=no-pty {KEY}' 2>&1");
+    let output = succeeds(&node, &format!("printf '#cloud-config\\nusers: [a]\\nusers: [b]' | {launch}"));
+    assert!(output.contains("'users' is given twice") && output.contains("lacks the entry 'default'"), "{output}");
 }
 
 #[test]

@@ -105,8 +105,37 @@ fn every_listing_has_a_json_form() {
 fn run_reads_variables_from_a_file() {
     let node = simulated();
     let file = node.dir().join("variables");
-    std::fs::write(&file, "# note\r\nA=1\r\nB='two words'\r\n").unwrap();
-    succeeds(&node, &format!("blixard run true --env-file {}", file.display()));
+    std::fs::write(&file, "# note\r\nA=0 # old\r\nB='two words'\r\n").unwrap();
+    let output = succeeds(&node, &format!("blixard run true --env-file {} env=A=1 2>&1", file.display()));
+    assert!(output.contains("line 2: the comment is part of the value"), "{output}");
     let job: serde_json::Value = serde_json::from_str(&node.read("jobs/1/json")).unwrap();
     assert_eq!(job["spec"]["env"], serde_json::json!([["A", "1"], ["B", "two words"]]));
+}
+
+#[test]
+fn valid_but_misleading_input_gets_a_warning() {
+    let node = simulated();
+    for (line, warning) in [
+        ("new vms image=tiny 'publish=[::]:8085:80'", "serves only IPv4"),
+        ("write vms/1/ctl 'set labels=prod publish=0.0.0.0:8085:80'", "no node with labels=prod"),
+        ("run true need=gpu", "no node with the label 'gpu'"),
+        ("usage --since 90d", "the history starts at 2"),
+        ("sql \"select * from jobs where ended >= '2026-12-27T07:23:30.888Z'\"", "write datetime("),
+    ] {
+        let stderr = succeeds(&node, &format!("blixard {line} 2>&1 >/dev/null"));
+        assert!(stderr.contains(warning), "{line}: {stderr}");
+    }
+    assert!(node.read("err").contains("warning: times are compared as text"));
+    assert_eq!(succeeds(&node, "blixard usage --since 0s 2>&1 >/dev/null"), "");
+    assert!(node.value("vms/1/status", "warning").unwrap().contains("labels=prod"));
+    succeeds(&node, "echo set labels=prod | tee nodes/*/ctl");
+    assert_eq!(node.value("vms/1/status", "warning"), None);
+    assert_eq!(node.value("vms/1/status", "publish").unwrap(), "8085:80");
+}
+
+#[test]
+fn a_byte_order_mark_in_a_state_is_named() {
+    let line =
+        r#"blixard new tofu name=a; ! printf '\xef\xbb\xbf{"version":4,"serial":1}' | blixard write tofu/a/state 2>&1"#;
+    assert!(succeeds(&simulated(), line).contains("byte order mark"));
 }

@@ -151,8 +151,7 @@ fn a_writing_guest_pauses_until_there_is_space_and_loses_nothing() {
     let (pid, ballast) = (status(&node, "pid"), node.data().join("ballast"));
     run(&node, &format!("fallocate -l $(($(df -m --output=avail {:?} | tail -1) - 20))M {ballast:?}", disk.0));
     // More than the free space and the reserve together. A plain `sync` would not flush the disk's write cache.
-    let write =
-        "head -c 1048576 /dev/urandom >/tmp/block; for i in $(seq 100); do cat /tmp/block; done >/dev/vda; sync /dev/vda";
+    let write = "head -c 1048576 /dev/urandom >/tmp/block; for i in $(seq 100); do cat /tmp/block; done >/dev/vda; sync /dev/vda";
     run(
         &node,
         &format!(

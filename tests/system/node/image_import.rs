@@ -70,6 +70,7 @@ fn serve(root: &Path) -> String {
     let (listener, root) = (TcpListener::bind("127.0.0.1:0").unwrap(), root.to_owned());
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
+        let mut broken = std::collections::BTreeMap::new();
         for mut client in listener.incoming().flatten() {
             let lines = BufReader::new(&client).lines().map_while(Result::ok);
             let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
@@ -77,7 +78,10 @@ fn serve(root: &Path) -> String {
             let (head, body) = match (path, std::fs::read(root.join(&path[1..]))) {
                 ("/moved", _) => ("302 Found\r\nLocation: /a.qcow2".to_owned(), Vec::new()),
                 ("/loop", _) => ("302 Found\r\nLocation: /loop".to_owned(), Vec::new()),
-                ("/cut", _) => ("200 OK\r\nContent-Length: 1024".to_owned(), vec![0; 512]),
+                ("/busy" | "/resume" | "/restart" | "/changed", _) => {
+                    let attempt = *broken.entry(path.to_owned()).and_modify(|count| *count += 1).or_insert(1);
+                    unreliable(path, attempt, &request, std::fs::read(root.join("a.raw")).unwrap())
+                }
                 (_, Ok(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
                 (_, Err(_)) => ("404 Not Found".to_owned(), b"<html>not found</html>".to_vec()),
             };
@@ -86,6 +90,23 @@ fn serve(root: &Path) -> String {
         }
     });
     url
+}
+
+/// The head and body of a response that fails at the first attempt. Only `/resume` takes a range, and requires it.
+fn unreliable(path: &str, attempt: u32, request: &[String], mut file: Vec<u8>) -> (String, Vec<u8>) {
+    let whole = format!("200 OK\r\nETag: \"a\"\r\nContent-Length: {}", file.len());
+    match (path, attempt) {
+        ("/busy", 1) => return ("503 Service Unavailable".to_owned(), Vec::new()),
+        (_, 1) => file.truncate(100_000),
+        ("/changed", _) => file[0] ^= 1,
+        ("/resume", _) => {
+            let range = request.iter().find_map(|line| line.strip_prefix("range: bytes=")).unwrap();
+            let head = format!("206 Partial Content\r\nContent-Range: bytes {range}{}/*", file.len() - 1);
+            return (head, file.split_off(range.trim_end_matches('-').parse().unwrap()));
+        }
+        _ => {}
+    }
+    (whole, file)
 }
 
 #[test]
@@ -135,34 +156,63 @@ fn compressed_and_foreign_formats_are_unpacked() {
         ("gz", "gzip -1 <$F/a.raw >$F/in", "raw"),
         ("xz", "xz -0 <$F/a.qcow2 >$F/in", "qcow2"),
         ("vmdk", "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized $F/a.raw $F/in", "qcow2"),
+        ("trailer", "{ gzip -1 <a.raw; echo '# signature'; } >in", "raw"),
+        ("bz2", "bzip2 -1 <a.raw >in", "raw"),
+        ("lzma", "xz -0 --format=lzma <a.raw >in", "raw"),
+        ("lz4", "lz4 -c <a.raw >in", "raw"),
+        ("lzo", "lzop <a.raw >in", "raw"),
+        ("pzstd", "pzstd -c <a.raw >in", "raw"),
+        ("long", "cat a.raw | zstd --long=30 >in", "raw"),
+        ("sparse", "echo notes >README; tar --format=oldgnu -SJcf in README ./a.raw", "raw"),
+        ("zip", "cp a.qcow2 './-Büro [1].qcow2'; LC_ALL=C.UTF-8 bsdtar --format zip -cf in -- README -B*", "qcow2"),
+        ("seven", "cp a.raw disk; bsdtar --format 7zip -cf in disk", "raw"),
+        ("ova", "qemu-img convert -O vmdk a.raw d.vmdk; gzip d.vmdk; tar -cf in README d.vmdk.gz", "qcow2"),
+        ("flat", "qemu-img convert -O vmdk -o subformat=monolithicFlat a.raw f.vmdk; tar -cf in f*.vmdk", "raw"),
+        ("vhd", "qemu-img convert -O vpc -o force_size a.raw in", "qcow2"),
+        ("fixed", "qemu-img convert -O vpc -o force_size,subformat=fixed a.raw in", "qcow2"),
+        ("qed", "qemu-img convert -O qed a.raw in", "qcow2"),
+        ("parallels", "qemu-img convert -O parallels a.raw in", "qcow2"),
         ("vdi", "qemu-img convert -f raw -O vdi $F/a.raw $F/in", "qcow2"),
         ("vhdx-zstd", "qemu-img convert -f raw -O vhdx $F/a.raw $F/x; zstd <$F/x >$F/in", "qcow2"),
     ];
     for (name, make, format) in cases {
-        run(&node, &format!("{make}; blixard image import {name} $F/in"));
+        run(&node, &format!("cd $F; rm -f in; {make}; blixard image import {name} $F/in"));
         assert_eq!(status(&node, name, "format"), format);
+        assert_eq!(status(&node, name, "virtual-size"), "8M", "{name}");
         let blob = format!("$F/data/blobs/{}", status(&node, name, "sha256"));
         run(&node, &format!("qemu-img compare -f raw -F {format} $F/a.raw {blob}"));
     }
+    let import = "blixard image import two $F/in sha512=$(sha512sum <$F/in | cut -c-128)";
+    run(&node, &format!("tar -C $F -czf $F/in a.raw a.qcow2; {import} member=a.qcow2; cmp $F/a.qcow2 images/two/data"));
     assert_eq!(run(&node, "ls $F/data/blobs/tmp"), "");
 }
 
 #[test]
 fn bad_files_are_refused_and_leave_nothing() {
     let node = node_with_disk();
-    let cut = |format: &str| format!("qemu-img convert -f raw -O {format} $F/a.raw $F/in; truncate -s -100K $F/in");
+    let cut = |format: &str| format!("qemu-img convert -f raw -O {format} $F/a.raw $F/in; truncate -s -30000 $F/in");
     let cases = [
         (cut("qcow2"), "qcow2 image is truncated"),
+        (cut("vpc"), "vhd image is truncated"),
+        (cut("qed"), "qed image is truncated"),
+        (cut("parallels"), "parallels image is truncated"),
+        (cut("vhdx"), "invalid image"),
+        (cut("vmdk -o subformat=streamOptimized") + "; truncate -s -60000 $F/in", "vmdk image is truncated"),
+        ("mke2fs -q $F/in 8M; truncate -s 4M $F/in".to_owned(), "raw image is truncated"),
+        ("printf 'VMA\\0' >$F/x; truncate -s 1M $F/x; zstd <$F/x >$F/in".to_owned(), "Proxmox backup"),
+        ("tar -C / -cf $F/in etc/passwd".to_owned(), "root file system"),
+        ("tar -C $F -cf $F/in a.raw; truncate -s 4M $F/in".to_owned(), "Truncated"),
+        ("cd $F; qemu-img create -qf vmdk -o subformat=twoGbMaxExtentSparse s 3G; mv s-s001 in".to_owned(), "one part"),
         (cut("qcow2 -c"), "qcow2 image is truncated"),
         (cut("vmdk"), "vmdk image is truncated"),
         (cut("vdi"), "vdi image is truncated"),
         (format!("head -c 100K {IPXE} >$F/in"), "ISO image is truncated"),
         ("head -c 5000 $F/a.raw >$F/in".to_owned(), "not whole sectors"),
         ("gzip -1 <$F/a.raw >$F/in; truncate -s -100K $F/in".to_owned(), "unexpected end of file"),
-        ("gzip -1 <$F/a.raw | gzip -1 >$F/in".to_owned(), "packed twice"),
+        ("gzip -1 <$F/a.raw | zstd | zstd | zstd | zstd >$F/in".to_owned(), "packed more than 4 times"),
         ("echo '<!DOCTYPE html><h1>404</h1>' >$F/in".to_owned(), "HTML"),
         (": >$F/in".to_owned(), "empty"),
-        ("tar -C $F -cf $F/in a.qcow2".to_owned(), "tar archive"),
+        ("tar -C $F -cf $F/in a.qcow2 a.raw".to_owned(), "member=: a.qcow2, a.raw"),
         ("qemu-img create -q -f qcow2 -b $F/a.raw -F raw $F/in".to_owned(), "backing file"),
         ("qemu-img create -q -f qcow2 -o data_file=$F/x $F/in 1M".to_owned(), "external data file"),
         ("qemu-img create -q -f vmdk -o subformat=monolithicFlat $F/in 1M".to_owned(), "names other files"),
@@ -175,6 +225,8 @@ fn bad_files_are_refused_and_leave_nothing() {
         assert!(!node.mount().join("images/bad").exists());
     }
     assert_refused(&node, &format!("blixard image import bad $F/a.raw sha256={}", "0".repeat(64)), "was expected");
+    assert_refused(&node, &format!("blixard image import bad $F/a.raw sha512={}", "0".repeat(128)), "but sha512= has");
+    assert_refused(&node, "tar -C $F -c a.raw | blixard image import bad - member=b.raw", "no archive has the file");
     assert_refused(&node, "blixard image import bad $F/a.raw sha256=abc", "64 hexadecimal digits");
     assert_refused(&node, "blixard image import bad $F/a.raw size=1M", "exceeds size=");
     assert_refused(&node, "blixard image import bad $F/missing", "No such file");
@@ -280,7 +332,10 @@ fn a_url_is_downloaded_by_the_node() {
     let url = serve(node.dir());
     run(&node, &format!("blixard image import a '{url}/moved?token=secret'; cmp $F/a.qcow2 images/a/data"));
     assert_eq!(status(&node, "a", "source"), format!("url={url}/moved"));
-    for (path, message) in [("missing", "404 Not Found"), ("loop", "redirects"), ("cut", "cannot download")] {
+    for path in ["busy", "resume", "restart"] {
+        run(&node, &format!("blixard image import b {url}/{path}; cmp $F/a.raw images/b/data; blixard image rm b"));
+    }
+    for (path, message) in [("missing", "404 Not Found"), ("loop", "redirects"), ("changed", "changed on the server")] {
         assert_refused(&node, &format!("blixard image import bad {url}/{path}"), message);
     }
     run(&node, "blixard image rm a");
@@ -301,6 +356,24 @@ fn the_catalogue_verifies_the_checksum_file_of_a_mirror() {
     assert_refused(&node, &import, "does not list");
     assert_refused(&node, "blixard image import no-such-system", "debian-12, ");
     await_empty_store(&node);
+}
+
+#[test]
+fn an_admin_extends_the_catalogue() {
+    let mut node = node_with_disk();
+    let url = serve(node.dir());
+    for released in ["debian-12", "debian-13", "ubuntu-24.04", "fedora-43", "alpine-3.22"] {
+        assert_refused(&node, &format!("blixard image import {released} mirror={url}"), "404 Not Found");
+    }
+    run(&node, "cd $F; sha256sum ./a.* >SUMS");
+    node.write("catalogue/ctl", &format!("add name=ours url={url}/a.raw?key checksums={url}/SUMS firmware=uefi"))
+        .unwrap();
+    node.stop();
+    node.start();
+    assert_eq!(run(&node, "grep ^ours catalogue/list | xargs"), format!("ours added uefi {url}/a.raw {url}/SUMS"));
+    run(&node, "blixard image import ours; cmp $F/a.raw images/ours/data; echo remove name=ours >catalogue/ctl");
+    assert_eq!(status(&node, "ours", "firmware"), "uefi");
+    assert!(!node.read("catalogue/list").contains("ours"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Makes text from users and guests safe to print.
 
+pub use blixard_text::is_unprintable;
+
 const TAB_WIDTH: usize = 8;
 
 /// One line, with its control characters made visible, as by `cat -v`.
@@ -18,11 +20,6 @@ pub fn printable(line: &str) -> String {
         }
     }
     shown
-}
-
-/// Whether a terminal would act on the character: controls, line separators and bidirectional overrides.
-pub fn is_unprintable(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// A line of a console's log without its colours, resets and cursor movements, which would bury the text.

@@ -21,7 +21,8 @@ pub(super) async fn write_userdata(
 ) -> Result<(), Failure> {
     if let Some(userdata) = &manifest.userdata {
         let (path, text) = (format!("vms/{id}/userdata"), store.chunk(userdata)?);
-        Upload::open(client, &path).await?.send(&text).await?;
+        // The release that stored it may have checked less.
+        Upload::open(client, &path).await?.send(&blixard_userdata::verbatim(&text)).await?;
         // The close cannot report an error. A read waits for its commit.
         if read(client, &path).await?.is_empty() {
             return Err(Failure::Vm("the user data was not saved; see 'blixard cat err'".to_owned()));

@@ -1,86 +1,138 @@
-//! The catalogue of vendors' cloud images.
+//! The catalogue: vendors' cloud images for x86-64, and the entries that admins have added.
 
 use super::checksum::Checksum;
 use super::download;
 use super::source::Source;
-use blixard_text::Refusal;
+use blixard_engine_state::image::{CatalogueEntry, public_url};
+use blixard_engine_state::{Firmware, State};
 use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal};
+use std::collections::BTreeMap;
 
-/// A vendor's image for x86-64.
-#[derive(Debug)]
-pub struct CatalogueEntry {
-    /// Its name in `catalogue=`.
-    pub name: &'static str,
-    /// The URL that `mirror=` replaces.
-    base: &'static str,
+/// In its paths, `{v}` is the version of a release, and `{b}` its code name or build.
+struct Vendor {
+    name: &'static str,
+    /// The URL that `mirror=` replaces, and then the one to which ended releases move.
+    bases: &'static [&'static str],
     directory: &'static str,
     file: &'static str,
-    /// The checksum file in the same directory.
     checksums: &'static str,
+    /// The values of `{v}` and `{b}`. Scripts may name any release, so none is ever removed.
+    releases: &'static [(&'static str, &'static str)],
 }
 
-pub const CATALOGUE: &[CatalogueEntry] = &[
-    CatalogueEntry {
-        name: "debian-12",
-        base: "https://cloud.debian.org/images/cloud",
-        directory: "bookworm/latest",
-        file: "debian-12-genericcloud-amd64.qcow2",
+const VENDORS: &[Vendor] = &[
+    Vendor {
+        name: "debian",
+        bases: &["https://cloud.debian.org/images/cloud"],
+        directory: "{b}/latest",
+        file: "debian-{v}-genericcloud-amd64.qcow2",
         checksums: "SHA512SUMS",
+        releases: &[("12", "bookworm"), ("13", "trixie")],
     },
-    CatalogueEntry {
-        name: "debian-13",
-        base: "https://cloud.debian.org/images/cloud",
-        directory: "trixie/latest",
-        file: "debian-13-genericcloud-amd64.qcow2",
-        checksums: "SHA512SUMS",
-    },
-    CatalogueEntry {
-        name: "ubuntu-24.04",
-        base: "https://cloud-images.ubuntu.com",
-        directory: "releases/noble/release",
-        file: "ubuntu-24.04-server-cloudimg-amd64.img",
+    Vendor {
+        name: "ubuntu",
+        bases: &["https://cloud-images.ubuntu.com"],
+        directory: "releases/{b}/release",
+        file: "ubuntu-{v}-server-cloudimg-amd64.img",
         checksums: "SHA256SUMS",
+        releases: &[("24.04", "noble"), ("26.04", "resolute")],
     },
-    CatalogueEntry {
-        name: "fedora-43",
-        base: "https://dl.fedoraproject.org/pub/fedora/linux",
-        directory: "releases/43/Cloud/x86_64/images",
-        file: "Fedora-Cloud-Base-Generic-43-1.6.x86_64.qcow2",
-        checksums: "Fedora-Cloud-43-1.6-x86_64-CHECKSUM",
+    Vendor {
+        name: "fedora",
+        bases: &[
+            "https://dl.fedoraproject.org/pub/fedora/linux",
+            "https://dl.fedoraproject.org/pub/archive/fedora/linux",
+        ],
+        directory: "releases/{v}/Cloud/x86_64/images",
+        file: "Fedora-Cloud-Base-Generic-{v}-{b}.x86_64.qcow2",
+        checksums: "Fedora-Cloud-{v}-{b}-x86_64-CHECKSUM",
+        releases: &[("43", "1.6"), ("44", "1.7"), ("45", "1.4")],
     },
-    CatalogueEntry {
-        name: "alpine-3.22",
-        base: "https://dl-cdn.alpinelinux.org/alpine",
-        directory: "v3.22/releases/cloud",
-        file: "generic_alpine-3.22.0-x86_64-bios-cloudinit-r0.qcow2",
-        checksums: "generic_alpine-3.22.0-x86_64-bios-cloudinit-r0.qcow2.sha512",
+    Vendor {
+        name: "rocky",
+        bases: &["https://dl.rockylinux.org/pub/rocky"],
+        directory: "{v}/images/x86_64",
+        file: "Rocky-{v}-GenericCloud-Base.latest.x86_64.qcow2",
+        checksums: "Rocky-{v}-GenericCloud-Base.latest.x86_64.qcow2.CHECKSUM",
+        releases: &[("9", ""), ("10", "")],
+    },
+    Vendor {
+        name: "alma",
+        bases: &["https://repo.almalinux.org/almalinux"],
+        directory: "{v}/cloud/x86_64/images",
+        file: "AlmaLinux-{v}-GenericCloud-latest.x86_64.qcow2",
+        checksums: "CHECKSUM",
+        releases: &[("9", ""), ("10", "")],
+    },
+    Vendor {
+        name: "alpine",
+        bases: &["https://dl-cdn.alpinelinux.org/alpine"],
+        directory: "v{v}/releases/cloud",
+        file: "generic_alpine-{v}.{b}-x86_64-bios-cloudinit-r0.qcow2",
+        checksums: "generic_alpine-{v}.{b}-x86_64-bios-cloudinit-r0.qcow2.sha512",
+        releases: &[("3.22", "0"), ("3.24", "1")],
     },
 ];
 
-/// The names of all entries, for messages.
-fn names() -> String {
-    CATALOGUE.iter().map(|entry| entry.name).collect::<Vec<_>>().join(", ")
+/// All entries by name. An added one hides a built-in one.
+pub fn entries(state: &State) -> BTreeMap<String, CatalogueEntry> {
+    built_in(None).into_iter().rev().chain(state.images.catalogue().clone()).collect()
 }
 
 /// Looks an entry up.
 ///
 /// # Errors
 /// ENOENT with the names that exist.
-pub fn find(name: &str) -> Result<&'static CatalogueEntry, Refusal> {
-    CATALOGUE.iter().find(|entry| entry.name == name).ok_or_else(|| {
-        let (name, names) = (shown(name), names());
+pub fn find(state: &State, name: &str) -> Result<CatalogueEntry, Refusal> {
+    let mut entries = entries(state);
+    entries.remove(name).ok_or_else(|| {
+        let name = shown(name);
+        let names = entries.into_keys().collect::<Vec<_>>().join(", ");
         Refusal::not_found(format!("'{name}' was not found in the catalogue; give a file or a URL, or one of {names}"))
     })
 }
 
-impl CatalogueEntry {
-    /// Downloads the checksum file and starts the download of the image.
-    pub(super) async fn open(&self, mirror: Option<&str>) -> Result<Source, Refusal> {
-        let base = mirror.unwrap_or(self.base).trim_end_matches('/');
-        let url = |file: &str| format!("{base}/{}/{file}", self.directory);
-        let checksum = Checksum::find(&download::text(&url(self.checksums)).await?, self.file).ok_or_else(|| {
-            Refusal::invalid(format!("invalid checksum file {}: it does not list {}", url(self.checksums), self.file))
-        })?;
-        Ok(Source { checksum: Some(checksum), ..download::open(&url(self.file)).await? })
+/// Each release once for each of its servers.
+fn built_in(mirror: Option<&str>) -> Vec<(String, CatalogueEntry)> {
+    let mut entries = Vec::new();
+    for vendor in VENDORS {
+        for (version, build) in vendor.releases {
+            for base in if mirror.is_some() { mirror.as_slice() } else { vendor.bases } {
+                let url =
+                    |file| format!("{base}/{}/{file}", vendor.directory).replace("{v}", version).replace("{b}", build);
+                let entry = CatalogueEntry {
+                    url: url(vendor.file),
+                    checksums: Some(url(vendor.checksums)),
+                    firmware: Firmware::default(),
+                };
+                entries.push((format!("{}-{version}", vendor.name), entry));
+            }
+        }
     }
+    entries
+}
+
+/// Starts the download from the first server that has the image.
+pub(super) async fn open(state: &State, name: &str, mirror: Option<&str>) -> Result<Source, Refusal> {
+    if let Some(entry) = state.images.catalogue().get(name) {
+        return open_entry(entry).await;
+    }
+    let mut missing = Refusal::not_found(format!("'{name}' was not found in this node's catalogue"));
+    for (_, entry) in built_in(mirror.map(|url| url.trim_end_matches('/'))).iter().filter(|(known, _)| known == name) {
+        match open_entry(entry).await {
+            Err(refusal) if refusal.code == Code::NotFound => missing = refusal,
+            opened => return opened,
+        }
+    }
+    Err(missing)
+}
+
+async fn open_entry(entry: &CatalogueEntry) -> Result<Source, Refusal> {
+    let Some(checksums) = &entry.checksums else { return download::open(&entry.url).await };
+    let file = public_url(&entry.url).rsplit('/').next().unwrap_or_default();
+    let checksum = Checksum::find(&download::text(checksums).await?, file).ok_or_else(|| {
+        Refusal::invalid(format!("invalid checksum file {}: it does not list {file}", public_url(checksums)))
+    })?;
+    Ok(Source { checksum: Some(checksum), ..download::open(&entry.url).await? })
 }

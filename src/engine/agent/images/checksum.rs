@@ -2,7 +2,7 @@
 
 use super::error::storage_error;
 use blixard_engine::storage::blobs::StagedBlob;
-use blixard_text::{Refusal, hex};
+use blixard_text::{Refusal, attrs::without_bom, hex};
 use blixard_util::blocking;
 use sha2::{Digest, Sha512};
 use std::fs::File;
@@ -17,14 +17,27 @@ pub(super) enum Checksum {
 }
 
 impl Checksum {
-    /// Reads lines of the forms `HASH  FILE`, `HASH *FILE` and `SHA256 (FILE) = HASH`, or a file with only a hash.
+    /// Reads the lines of coreutils, BSD and OpenSSL, or a file with only a hash. A name may include a directory.
     pub(super) fn find(text: &str, file: &str) -> Option<Checksum> {
-        let of_line = |line: &str| match line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            [hash, name] if name.trim_start_matches('*') == file => Checksum::parse(hash),
-            [_, name, "=", hash] if name.trim_matches(['(', ')']) == file => Checksum::parse(hash),
-            _ => None,
+        let text = without_bom(text).trim();
+        let entries = || text.lines().filter_map(Checksum::parse_line);
+        let exact = entries().find(|(name, _)| name.trim_start_matches("./") == file);
+        let found = exact.or_else(|| entries().find(|(name, _)| name.rsplit('/').next() == Some(file)));
+        found.map(|(_, checksum)| checksum).or_else(|| Checksum::parse(text.trim_end_matches([' ', '*', '-'])))
+    }
+
+    /// `HASH  FILE`, `HASH *FILE`, `SHA256 (FILE) = HASH` or `SHA2-256(FILE)= HASH`.
+    fn parse_line(line: &str) -> Option<(&str, Checksum)> {
+        let tagged = || {
+            let (algorithm, rest) = line.split_once('(')?;
+            let (name, hash) = rest.rsplit_once(')')?;
+            let is_sha2 = ["SHA256", "SHA512", "SHA2-256", "SHA2-512"].contains(&algorithm.trim());
+            Some((name, Checksum::parse(hash.trim_matches([' ', '='])).filter(|_| is_sha2)?))
         };
-        text.lines().find_map(of_line).or_else(|| Checksum::parse(text.trim()))
+        tagged().or_else(|| {
+            let (hash, name) = line.trim().split_once([' ', '\t'])?;
+            Some((name.trim_start_matches([' ', '*']), Checksum::parse(hash)?))
+        })
     }
 
     fn parse(hash: &str) -> Option<Checksum> {
@@ -36,7 +49,8 @@ impl Checksum {
         }
     }
 
-    pub(super) async fn verify(&self, blob: &StagedBlob) -> Result<(), Refusal> {
+    /// `origin` names where the checksum came from.
+    pub(super) async fn verify(&self, blob: &StagedBlob, origin: &str) -> Result<(), Refusal> {
         let (expected, actual) = match self {
             Checksum::Sha256(expected) => (expected, blob.sha256.clone()),
             Checksum::Sha512(expected) => {
@@ -48,7 +62,7 @@ impl Checksum {
         if *expected == actual {
             return Ok(());
         }
-        Err(Refusal::invalid(format!("invalid image: its hash is {actual}, but the checksum file has {expected}")))
+        Err(Refusal::invalid(format!("invalid image: its hash is {actual}, but {origin} has {expected}")))
     }
 }
 
@@ -75,6 +89,9 @@ mod tests {
         assert_eq!(find(format!("{other}  x.img.json\n{long}  x.img\n")), sha512);
         assert_eq!(find(format!("{short} *x.img\r\n")), sha256);
         assert_eq!(find(format!("Hash: SHA256\n\n# x.img: 5 bytes\nSHA256 (x.img) = {short}\n")), sha256);
+        assert_eq!(find(format!("\u{feff}{other}  old/x.img\n{short}  ./x.img")), sha256);
+        assert_eq!(find(format!("SHA3-256(x.img)= {other}\nSHA2-256(/build/x.img)= {short}")), sha256);
+        assert_eq!(find(format!("{short}  -\n")), sha256);
         assert_eq!(find(format!("{long}\n")), sha512);
         assert_eq!(find(format!("{other}  y.img\n")), None);
         assert_eq!(find("<html>x.img</html>".to_owned()), None);

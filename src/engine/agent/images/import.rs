@@ -1,6 +1,7 @@
 //! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
 
 use super::catalogue;
+use super::checksum::Checksum;
 use super::error::storage_error;
 use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
@@ -93,7 +94,9 @@ impl Importer<'_> {
             }
             ImageSource::Snapshot { vm, name } => snapshot::open(self.store, *vm, name).await,
             ImageSource::Url { url } => download::open(url).await,
-            ImageSource::Catalogue { entry, mirror } => catalogue::find(entry)?.open(mirror.as_deref()).await,
+            ImageSource::Catalogue { entry, mirror } => {
+                catalogue::open(&self.store.engine.state(), entry, mirror.as_deref()).await
+            }
         }
     }
 
@@ -101,9 +104,14 @@ impl Importer<'_> {
         let received = self.receive(source).await?;
         self.verify(&received)?;
         if let Some(checksum) = &source.checksum {
-            checksum.verify(&received).await?;
+            checksum.verify(&received, "the checksum file").await?;
         }
-        let (blob, format, virtual_bytes) = unpack::unpack(self.store, received).await?;
+        if let Some(sha512) = &self.request.sha512 {
+            Checksum::Sha512(sha512.clone()).verify(&received, "sha512=").await?;
+        }
+        let earlier = self.store.engine.state().images.get(self.id.image).and_then(|image| image.disk.clone());
+        let (blob, format, virtual_bytes) =
+            unpack::unpack(self.store, received, self.request.member.as_deref(), earlier.as_ref()).await?;
         let disk = DiskImage { sha256: blob.sha256.clone(), format, virtual_bytes, firmware: self.request.firmware };
         let ready = ImportReport::Ready { disk, size_bytes: blob.size_bytes };
         Ok((ready, self.store.blobs.commit(blob).await.map_err(storage_error)?))

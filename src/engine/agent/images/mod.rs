@@ -6,11 +6,13 @@
 //!   reads a `source` from `upload`, `download`, `catalogue` or `snapshot`, and `unpack` turns the result into the
 //!   stored file.
 
+mod archive;
 pub mod catalogue;
 mod checksum;
 mod download;
 mod error;
 mod fetch;
+mod http;
 mod import;
 mod kernel;
 mod reconciler;
@@ -23,7 +25,7 @@ mod upload;
 mod verify;
 mod watch;
 
-pub use download::parse_url;
+pub use http::parse_url;
 pub(super) use kernel::KernelImages;
 pub(super) use registration::{Registration, scan_images};
 pub use store::{ImageStore, ImportProgress, PeerReader};

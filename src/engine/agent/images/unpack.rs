@@ -1,68 +1,201 @@
-//! Turns a received file into the file that is stored: decompresses it, and converts foreign formats to qcow2.
+//! Turns a received file into the file that is stored: decompresses it, extracts it, and converts it to qcow2.
 //!
 //! The programs that do this run in a sandbox. Their output is as untrusted as their input and is inspected again.
 
+use super::archive;
 use super::error::storage_error;
 use super::store::ImageStore;
 use blixard_engine::storage::blobs::StagedBlob;
+use blixard_engine_host::command::package;
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
-use blixard_engine_state::DiskFormat;
 use blixard_engine_state::image::IMAGE_BYTES_MAX;
+use blixard_engine_state::{DiskFormat, DiskImage};
 use blixard_engine_volumes::dir::format::{self, DetectedFormat};
 use blixard_text::Refusal;
 use blixard_util::blocking;
 use bytes::BytesMut;
+use serde_json::Value;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
+use tokio::process::ChildStdout;
 
 /// A file may expand to this many times its size, plus [`EXPANSION_BASE_BYTES`]. Cloud images expand 3 to 50 times.
 const EXPANSION_MAX: u64 = 500;
 const EXPANSION_BASE_BYTES: u64 = 256 << 20;
+/// Enough for a compressed vmdk in an OVA in a zip file.
+const LAYERS_MAX: usize = 4;
 /// A program gets this long, plus one second for each MiB of its input.
 const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_BYTES: usize = 1 << 20;
+/// The listing of an archive with about 100,000 files.
+const LISTING_BYTES_MAX: u64 = 16 << 20;
+/// Exit codes that are no failure: data after the compressed stream, leaked clusters, and a format without a check.
+const HARMLESS_EXITS: &[(&str, i32)] = &[("gzip", 2), ("lzop", 2), ("qemu-img", 3), ("qemu-img", 63)];
+const EXIT_NOT_FOUND: i32 = 127;
+
+/// Returns the file to store, with its format and virtual size.
+///
+/// `earlier` is what the image had before its last copy was lost. An older release may have unpacked less.
+pub(super) async fn unpack(
+    store: &ImageStore,
+    mut blob: StagedBlob,
+    mut member: Option<&str>,
+    earlier: Option<&DiskImage>,
+) -> Result<(StagedBlob, DiskFormat, u64), Refusal> {
+    let limit = blob.size_bytes.saturating_mul(EXPANSION_MAX).saturating_add(EXPANSION_BASE_BYTES).min(IMAGE_BYTES_MAX);
+    for _ in 0..=LAYERS_MAX {
+        if let Some(earlier) = earlier.filter(|earlier| earlier.sha256 == blob.sha256) {
+            return Ok((blob, earlier.format, earlier.virtual_bytes));
+        }
+        let path = blob.path().to_owned();
+        let detected = blocking::run(move || format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)?;
+        let bytes = blob.size_bytes;
+        let layer = Layer { store, inputs: [("input", blob.path())], bytes, limit };
+        blob = match detected {
+            DetectedFormat::Compressed(program) => layer.decompress(program).await?,
+            DetectedFormat::Archive => layer.extract(&mut member).await?,
+            _ if member.is_some() => return Err(invalid("no archive has the file that member= names")),
+            DetectedFormat::Foreign(format) => {
+                let output = store.blobs.temp_file().map_err(storage_error)?;
+                layer.convert(format, output.path()).await?;
+                drop(blob);
+                stage(store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, limit).await?
+            }
+            DetectedFormat::Qcow2 => {
+                let virtual_bytes = layer.virtual_size("qcow2").await?;
+                return Ok((blob, DiskFormat::Qcow2, virtual_bytes));
+            }
+            DetectedFormat::Raw => return Ok((blob, DiskFormat::Raw, bytes)),
+            DetectedFormat::Iso => return Ok((blob, DiskFormat::Iso, bytes)),
+        };
+    }
+    Err(invalid(format!("it is packed more than {LAYERS_MAX} times; unpack it first")))
+}
+
+/// A file, which programs see at `/input`.
+struct Layer<'a> {
+    store: &'a ImageStore,
+    inputs: [(&'a str, &'a Path); 1],
+    bytes: u64,
+    /// The largest size of its contents.
+    limit: u64,
+}
+
+impl Layer<'_> {
+    async fn decompress(&self, program: &str) -> Result<StagedBlob, Refusal> {
+        let long_window = (program == "zstd").then_some("--long=31");
+        let arguments: Vec<&str> = long_window.into_iter().chain(["-dc", "/input"]).collect();
+        self.run(program, &arguments, |output| stage(self.store, output, self.limit)).await
+    }
+
+    /// Takes `wanted` if this archive has it. Otherwise it may be in an inner one.
+    async fn extract(&self, wanted: &mut Option<&str>) -> Result<StagedBlob, Refusal> {
+        let listing = self.run("bsdtar", &["--numeric-owner", "-tvf", "/input"], read_listing).await?;
+        let member = match archive::choose(&listing, *wanted) {
+            Ok(member) => {
+                *wanted = None;
+                member
+            }
+            Err(error) => archive::choose(&listing, None).map_err(|_| invalid(error))?,
+        };
+        let arguments = ["-xOnf", "/input", "--", &member.pattern()];
+        let blob = self.run("bsdtar", &arguments, |output| stage(self.store, output, self.limit)).await?;
+        if blob.size_bytes == member.bytes {
+            Ok(blob)
+        } else {
+            Err(invalid("the archive has its disk twice, or in part"))
+        }
+    }
+
+    /// Has qemu-img open the image, which must not have a parent.
+    async fn virtual_size(&self, format: &str) -> Result<u64, Refusal> {
+        let info =
+            self.run("qemu-img", &["info", "--output=json", "--image-opts", &options(format)], read_listing).await?;
+        let info: Value = serde_json::from_str(&info).map_err(invalid)?;
+        if info.get("backing-filename").is_some() {
+            return Err(invalid(format!(
+                "the {format} image has a backing file; flatten it with qemu-img convert first"
+            )));
+        }
+        let bytes = info.get("virtual-size").and_then(Value::as_u64);
+        bytes.filter(|bytes| *bytes > 0).ok_or_else(|| invalid("its virtual size is 0"))
+    }
+
+    async fn convert(&self, format: &str, output: &Path) -> Result<(), Refusal> {
+        let damaged = |error: &dyn Display| invalid(format!("the {format} image is truncated or corrupt: {error}"));
+        let source = options(format);
+        self.virtual_size(format).await?;
+        let checked = self.sandbox().run("qemu-img", &["check", "-q", "--image-opts", &source]).await;
+        checked.err().filter(|error| !is_harmless(error)).map_or(Ok(()), |error| Err(damaged(&error)))?;
+        // QEMU reads zeros beyond the end of a file, and its check looks only at where each block starts.
+        let needed = self.run("qemu-img", &["map", "--output=json", "--image-opts", &source], end_of_data).await?;
+        format::check_length(needed, self.bytes, format).map_err(invalid)?;
+
+        if let Some((uid, gid)) = self.store.sandbox_ids {
+            std::os::unix::fs::chown(output, Some(uid), Some(gid)).map_err(storage_error)?;
+        }
+        let available = self.store.blobs.available_bytes().map_err(storage_error)?;
+        let sandbox = Sandbox { output: Some((output, available.min(self.limit))), ..self.sandbox() };
+        let converted = sandbox.run("qemu-img", &["convert", "-O", "qcow2", "--image-opts", &source, "/output"]).await;
+        converted.map(drop).map_err(|error| match error {
+            SandboxError::OutputTooLarge { .. } if available < self.limit => {
+                storage_error(io::ErrorKind::StorageFull.into())
+            }
+            SandboxError::OutputTooLarge { .. } => bomb(self.limit),
+            other => damaged(&other),
+        })
+    }
+
+    fn sandbox(&self) -> Sandbox<'_> {
+        let timeout = BASE_TIMEOUT + Duration::from_secs(self.bytes >> 20);
+        Sandbox { run_as: self.store.sandbox_ids, inputs: &self.inputs, output: None, timeout }
+    }
+
+    async fn run<T, F>(
+        &self,
+        program: &str,
+        arguments: &[&str],
+        read: impl FnOnce(ChildStdout) -> F,
+    ) -> Result<T, Refusal>
+    where
+        F: Future<Output = Result<T, Refusal>>,
+    {
+        let sandbox = self.sandbox();
+        let run = async {
+            let (process, stdout) =
+                sandbox.spawn(program, arguments).await.map_err(|e| Refusal::fault(e.to_string()))?;
+            let exit = async {
+                match process.wait().await {
+                    Err(SandboxError::Failed { status, .. }) if status.code() == Some(EXIT_NOT_FOUND) => {
+                        Err(Refusal::fault(format!("the node lacks {program}: apt-get install {}", package(program))))
+                    }
+                    Err(error) if !is_harmless(&error) => Err(invalid(error)),
+                    _ => Ok(()),
+                }
+            };
+            tokio::try_join!(read(stdout), exit).map(|(output, ())| output)
+        };
+        let timed_out = |_| Err(invalid(format!("{program} timed out after {}s", sandbox.timeout.as_secs())));
+        tokio::time::timeout(sandbox.timeout, run).await.unwrap_or_else(timed_out)
+    }
+}
+
+/// How qemu-img opens the input. By default it would round the size of a VHD down to its geometry.
+fn options(format: &str) -> String {
+    let driver = if format == "vhd" { "vpc,force_size_calc=current_size" } else { format };
+    format!("driver={driver},file.filename=/input")
+}
+
+fn is_harmless(error: &SandboxError) -> bool {
+    let SandboxError::Failed { program, status, .. } = error else { return false };
+    status.code().is_some_and(|code| HARMLESS_EXITS.contains(&(program, code)))
+}
 
 fn invalid(reason: impl Display) -> Refusal {
     Refusal::invalid(format!("invalid image: {reason}"))
-}
-
-/// Returns the file to store, with its format and virtual size.
-pub(super) async fn unpack(store: &ImageStore, mut blob: StagedBlob) -> Result<(StagedBlob, DiskFormat, u64), Refusal> {
-    let mut detected = inspect(&blob).await?;
-    if let DetectedFormat::Compressed(program) = detected {
-        blob = decompress(store, &blob, program).await?;
-        detected = inspect(&blob).await?;
-    }
-    if let DetectedFormat::Foreign(format) = detected {
-        blob = convert(store, blob, format).await?;
-        detected = inspect(&blob).await?;
-    }
-    let (format, virtual_bytes) = match detected {
-        DetectedFormat::Qcow2 => (DiskFormat::Qcow2, virtual_size(store, &blob, "qcow2").await?),
-        DetectedFormat::Raw => (DiskFormat::Raw, blob.size_bytes),
-        DetectedFormat::Iso => (DiskFormat::Iso, blob.size_bytes),
-        DetectedFormat::Compressed(_) | DetectedFormat::Foreign(_) => {
-            return Err(invalid("it is packed twice; unpack it first"));
-        }
-    };
-    Ok((blob, format, virtual_bytes))
-}
-
-async fn inspect(blob: &StagedBlob) -> Result<DetectedFormat, Refusal> {
-    let path = blob.path().to_owned();
-    blocking::run(move || format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)
-}
-
-fn sandbox<'a>(store: &ImageStore, inputs: &'a [(&'a str, &'a Path)], input_bytes: u64) -> Sandbox<'a> {
-    let timeout = BASE_TIMEOUT + Duration::from_secs(input_bytes >> 20);
-    Sandbox { run_as: store.sandbox_ids, inputs, output: None, timeout }
-}
-
-fn expansion_limit(blob: &StagedBlob) -> u64 {
-    blob.size_bytes.saturating_mul(EXPANSION_MAX).saturating_add(EXPANSION_BASE_BYTES).min(IMAGE_BYTES_MAX)
 }
 
 fn bomb(limit: u64) -> Refusal {
@@ -72,17 +205,29 @@ fn bomb(limit: u64) -> Refusal {
     ))
 }
 
-async fn decompress(store: &ImageStore, blob: &StagedBlob, program: &str) -> Result<StagedBlob, Refusal> {
-    let inputs = [("input", blob.path())];
-    let sandbox = sandbox(store, &inputs, blob.size_bytes);
-    let run = async {
-        let (process, stdout) =
-            sandbox.spawn(program, &["-dcq", "/input"]).await.map_err(|e| Refusal::fault(e.to_string()))?;
-        let exit = async { process.wait().await.map_err(invalid) };
-        tokio::try_join!(stage(store, stdout, expansion_limit(blob)), exit).map(|(output, ())| output)
-    };
-    let timed_out = |_| Err(invalid(format!("{program} timed out after {}s", sandbox.timeout.as_secs())));
-    tokio::time::timeout(sandbox.timeout, run).await.unwrap_or_else(timed_out)
+async fn read_listing(output: ChildStdout) -> Result<String, Refusal> {
+    let mut bytes = Vec::new();
+    let count = output.take(LISTING_BYTES_MAX).read_to_end(&mut bytes).await.map_err(storage_error)?;
+    if count as u64 == LISTING_BYTES_MAX {
+        return Err(invalid("it has too many entries; extract the disk first"));
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The highest file offset in the output of `qemu-img map`, which has one extent on each line.
+async fn end_of_data(output: ChildStdout) -> Result<u64, Refusal> {
+    let mut output = BufReader::new(output);
+    let mut line = String::new();
+    let mut end = 0;
+    while (&mut output).take(READ_BYTES as u64).read_line(&mut line).await.map_err(storage_error)? > 0 {
+        let extent: Value = serde_json::from_str(line.trim_matches(['[', ']', ',', '\n'])).unwrap_or_default();
+        let number = |key| extent.get(key).and_then(Value::as_u64);
+        if let (Some(offset), Some(length)) = (number("offset"), number("length")) {
+            end = offset.saturating_add(length).max(end);
+        }
+        line.clear();
+    }
+    Ok(end)
 }
 
 /// Copies a program's output into the store.
@@ -99,39 +244,4 @@ async fn stage(store: &ImageStore, mut output: impl AsyncRead + Unpin, limit: u6
         }
         writer = writer.append(buffer.freeze()).await.map_err(storage_error)?;
     }
-}
-
-/// Has qemu-img open the image, which must not have a parent.
-async fn virtual_size(store: &ImageStore, blob: &StagedBlob, format: &str) -> Result<u64, Refusal> {
-    let inputs = [("input", blob.path())];
-    let arguments = ["info", "--output=json", "-f", format, "/input"];
-    let info = sandbox(store, &inputs, 0).run("qemu-img", &arguments).await.map_err(invalid)?;
-    let info: serde_json::Value = serde_json::from_slice(&info).map_err(invalid)?;
-    if info.get("backing-filename").is_some() {
-        return Err(invalid(format!("the {format} image has a backing file; flatten it with qemu-img convert first")));
-    }
-    let bytes = info.get("virtual-size").and_then(serde_json::Value::as_u64);
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| invalid("its virtual size is 0"))
-}
-
-async fn convert(store: &ImageStore, blob: StagedBlob, format: &str) -> Result<StagedBlob, Refusal> {
-    virtual_size(store, &blob, format).await?;
-    let inputs = [("input", blob.path())];
-    let sandbox = sandbox(store, &inputs, blob.size_bytes);
-    let damaged = |error| invalid(format!("the {format} image is truncated or corrupt: {error}"));
-    sandbox.run("qemu-img", &["check", "-q", "-f", format, "/input"]).await.map_err(damaged)?;
-    let output = store.blobs.temp_file().map_err(storage_error)?;
-    if let Some((uid, gid)) = store.sandbox_ids {
-        std::os::unix::fs::chown(output.path(), Some(uid), Some(gid)).map_err(storage_error)?;
-    }
-    let (available, limit) = (store.blobs.available_bytes().map_err(storage_error)?, expansion_limit(&blob));
-    let sandbox = Sandbox { output: Some((output.path(), available.min(limit))), ..sandbox };
-    let converted = sandbox.run("qemu-img", &["convert", "-f", format, "-O", "qcow2", "/input", "/output"]).await;
-    converted.map_err(|error| match error {
-        SandboxError::OutputTooLarge { .. } if available < limit => storage_error(io::ErrorKind::StorageFull.into()),
-        SandboxError::OutputTooLarge { .. } => bomb(limit),
-        other => invalid(other),
-    })?;
-    drop(blob);
-    stage(store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, limit).await
 }

@@ -18,8 +18,8 @@ const SIGNATURES: &[(&[u8], &str, bool)] = &[
     (b"\x28\xb5\x2f\xfd", "zstd", true),
     // pzstd starts with a skippable frame.
     (b"\x50\x2a\x4d\x18", "zstd", true),
-    (b"\xfd7zXZ\0", "xz", false),
-    (b"BZh91AY&SY", "bzip2", false),
+    (b"\xfd7zXZ\0", "xz", true),
+    (b"BZh91AY&SY", "bzip2", true),
     (b"PK\x03\x04", "zip", false),
 ];
 
@@ -28,9 +28,9 @@ pub(super) fn decompressor(start: &[u8]) -> Result<Option<&'static str>, String>
     match SIGNATURES.iter().find(|(signature, ..)| start.starts_with(signature)) {
         None => Ok(None),
         Some((_, program, true)) => Ok(Some(program)),
-        Some((_, format, false)) => {
-            Err(format!("its files are in {format} format; send a tar archive, plain or compressed with gzip or zstd"))
-        }
+        Some((_, format, false)) => Err(format!(
+            "its files are in {format} format; send a tar archive, plain or compressed with gzip, zstd, xz or bzip2"
+        )),
     }
 }
 

@@ -97,7 +97,7 @@ impl DesiredNetwork {
         let address = vm.ip.filter(|_| is_here || self.is_incoming(vm))?;
         let pool = state.ipam.pool(vm.spec.pool())?.id();
         // Published ports stay with the source of a migration until the switch-over.
-        let ports = vm.spec.publish.iter().filter(|_| is_here).map(|forward| port(forward, address)).collect();
+        let ports = vm.spec.publish.iter().filter(|_| is_here).flat_map(|forward| ports(forward, address)).collect();
         let allowed = vm.spec.allow.iter().map(allowed_port).collect();
         // Without a filter the checks need no rule, and changing them needs no pass.
         let checks = vm.spec.checks.iter().filter(|_| !vm.spec.allow.is_empty());
@@ -106,16 +106,17 @@ impl DesiredNetwork {
     }
 }
 
-/// The host's form of a published port, for a guest with an address like `guest`.
-pub(super) fn port(forward: &PortForward, guest: IpAddr) -> Port {
-    let address = forward.address.unwrap_or_else(|| Port::any_address_like(guest));
+/// The host's form of each port of a mapping, for a guest with an address like `guest`.
+pub(super) fn ports(forward: &PortForward, guest: IpAddr) -> impl Iterator<Item = Port> + use<> {
+    let address = forward.only_address().unwrap_or_else(|| Port::any_address_like(guest));
     let transport = transport(forward.protocol);
-    Port { host: SocketAddr::new(address, forward.host_port), guest_port: forward.guest_port, transport }
+    let pairs = forward.host_ports().zip(forward.guest_ports());
+    pairs.map(move |(host_port, guest_port)| Port { host: SocketAddr::new(address, host_port), guest_port, transport })
 }
 
 /// The host's form of an `allow=` rule.
 pub(super) fn allowed_port(rule: &AllowRule) -> AllowedPort {
-    AllowedPort { port: rule.port, transport: transport(rule.protocol), source: rule.source }
+    AllowedPort { ports: rule.ports(), transport: transport(rule.protocol), source: rule.source }
 }
 
 fn transport(protocol: Protocol) -> Transport {

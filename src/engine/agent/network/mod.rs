@@ -17,7 +17,7 @@ use blixard_engine::{Engine, PortCheck};
 use blixard_engine_host::net::{DOMAIN, PortError, Report, ServiceMode, Services, Topology};
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{HypervisorError, Nic};
-use blixard_engine_state::{NodeId, PortForward, State, VmId};
+use blixard_engine_state::{NodeId, PUBLISHED_PORTS_MAX, PortForward, State, VmId};
 use blixard_ipam::Pool;
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
@@ -140,9 +140,11 @@ impl GuestNetwork {
 
 impl PortCheck for GuestNetwork {
     fn check(&self, forward: &PortForward, network: IpAddr, probe: bool) -> Result<(), Refusal> {
-        let port = desired::port(forward, network);
-        let probe = probe && self.reconciler.is_some() && !self.status.borrow().own_ports.contains(&forward.host_port);
-        let checked = port.check_family(network).and_then(|()| if probe { port.reserve().map(drop) } else { Ok(()) });
+        let checked = desired::ports(forward, network).take(PUBLISHED_PORTS_MAX).try_for_each(|port| {
+            port.check_family(network)?;
+            let is_own = self.status.borrow().own_ports.contains(&port.host.port());
+            if probe && self.reconciler.is_some() && !is_own { port.reserve().map(drop) } else { Ok(()) }
+        });
         checked.map_err(|error| {
             let code = match error {
                 PortError::InUse(_) => Code::Exists,
@@ -264,7 +266,7 @@ fn check_user_mode_restrictions(state: &State, vm: u64) -> Result<(), Hypervisor
     if services.isolate_pools || services.isolate_host {
         return Err(HypervisorError::Transient(user_mode::CANNOT_ISOLATE.to_owned()));
     }
-    let ports: Vec<_> = vm.spec.publish.iter().map(|forward| desired::port(forward, address)).collect();
+    let ports: Vec<_> = vm.spec.publish.iter().flat_map(|forward| desired::ports(forward, address)).collect();
     let allowed: Vec<_> = vm.spec.allow.iter().map(desired::allowed_port).collect();
     user_mode::check_sources(&ports, &allowed).map_err(HypervisorError::Transient)
 }
@@ -281,7 +283,7 @@ fn check_late_ports(network: &GuestNetwork, vm: u64) -> Result<(), HypervisorErr
         None => is_user_mode,
     };
     let failed = |reason: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {reason}"));
-    for port in vm.spec.publish.iter().map(|forward| desired::port(forward, address)) {
+    for port in vm.spec.publish.iter().flat_map(|forward| desired::ports(forward, address)) {
         if is_user_mode && port.host.is_ipv6() {
             return Err(failed(&"user-mode networking publishes only IPv4 ports; run the node as root"));
         }

@@ -60,7 +60,7 @@ impl UserMode {
 }
 
 fn leads_to(port: &Port, rule: &AllowedPort) -> bool {
-    (port.guest_port, port.transport) == (rule.port, rule.transport)
+    rule.ports.contains(&port.guest_port) && port.transport == rule.transport
 }
 
 fn is_open_to_all(port: &Port, allowed: &[AllowedPort]) -> bool {
@@ -86,10 +86,11 @@ mod tests {
 
     #[test]
     fn a_port_is_forwarded_only_if_it_is_open_to_all() {
-        let port = desired::port(&"8080:80".parse().unwrap(), [10, 42, 0, 2].into());
+        let port = desired::ports(&"8079-8080:79-80".parse().unwrap(), [10, 42, 0, 2].into()).last().unwrap();
         for (rules, is_forwarded, is_enforceable) in [
             ("", true, true),
             ("80", true, true),
+            ("70-90", true, true),
             ("8080 80/udp 22@192.0.2.7", false, true),
             ("80@192.0.2.7", false, false),
             ("80@192.0.2.7 80", true, true),

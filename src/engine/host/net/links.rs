@@ -13,7 +13,7 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
-use rtnetlink::{Error, Handle, LinkBridge, LinkUnspec};
+use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec};
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, SocketType, netdevice, socket_with};
 use std::io;
@@ -160,6 +160,14 @@ pub(super) fn set_state(name: &str, up: bool) -> Result<(), HostError> {
     let link = if up { link.up() } else { link.down() };
     let changed = request(|handle| handle.link().set(link.build()).execute());
     ignoring(Errno::NODEV, changed).map_err(failed(format_args!("bring {name} {}", if up { "up" } else { "down" })))
+}
+
+/// Sets whether a bridge sends a frame back through the port on which it arrived, if that port exists.
+pub(super) fn set_hairpin(name: &str, is_on: bool) -> Result<(), HostError> {
+    let Some(link) = get(name).ok().flatten().filter(|link| link.controller.is_some()) else { return Ok(()) };
+    let changed =
+        request(|handle| handle.link().set_port(LinkBridgePort::new(link.index).hairpin(is_on).build()).execute());
+    ignoring(Errno::NODEV, changed).map_err(failed(format_args!("set the hairpin mode of {name}")))
 }
 
 /// Deletes a link, if it exists.

@@ -10,7 +10,7 @@
 
 use super::names::Names;
 use super::nft_syntax::{any_of, base_chain, chain, family};
-use super::topology::Topology;
+use super::topology::{AllowedPort, Topology};
 use ipnetwork::IpNetwork;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,20 +60,28 @@ pub(super) fn table(names: &Names, topology: &Topology) -> Option<String> {
     Some(format!("table bridge {} {{\n{}}}\n", names.port_filter_table(), parts.concat()))
 }
 
-/// One rule per source network, for the ports of all guests.
+/// One rule per source network, for the single ports of all guests. Ranges may overlap, so each has its own rule.
 fn open_ports(names: &Names, topology: &Topology) -> Vec<String> {
     let mut by_source: BTreeMap<Option<IpNetwork>, BTreeSet<String>> = BTreeMap::new();
+    let from = |source: Option<IpNetwork>| {
+        source.map(|network| format!("{} saddr {network} ", family(network.ip()))).unwrap_or_default()
+    };
+    let mut ranges = Vec::new();
     for (vm, guest) in &topology.guests {
-        for allowed in &guest.allowed {
-            let element = format!("\"{}\" . {} . {}", names.tap(*vm), allowed.transport, allowed.port);
-            by_source.entry(allowed.source).or_default().insert(element);
+        let tap = names.tap(*vm);
+        for AllowedPort { ports, transport, source } in &guest.allowed {
+            let (first, last) = ports.clone().into_inner();
+            if first == last {
+                by_source.entry(*source).or_default().insert(format!("\"{tap}\" . {transport} . {first}"));
+            } else {
+                ranges.push(format!("{}oifname \"{tap}\" {transport} dport {first}-{last} accept", from(*source)));
+            }
         }
     }
     let rules = by_source.into_iter().filter_map(|(source, ports)| {
-        let source = source.map(|network| format!("{} saddr {network} ", family(network.ip()))).unwrap_or_default();
-        Some(format!("{source}oifname . meta l4proto . th dport {} accept", any_of(ports)?))
+        Some(format!("{}oifname . meta l4proto . th dport {} accept", from(source), any_of(ports)?))
     });
-    rules.chain(checked_ports(names, topology)).collect()
+    rules.chain(ranges).chain(checked_ports(names, topology)).collect()
 }
 
 /// Lets health checks through. Only a packet from a socket on this host has a uid, and the daemon is root.

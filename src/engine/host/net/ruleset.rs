@@ -5,7 +5,7 @@
 //! table without a purpose is left out.
 
 use super::names::{DEVICE_PREFIX, Names};
-use super::nft_syntax::{base_chain, chain, family, set};
+use super::nft_syntax::{any_of, base_chain, chain, family, set};
 use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
 use super::{isolation, overlay, port_filter};
@@ -73,7 +73,7 @@ impl Ruleset<'_> {
             let body = Some(parts.iter().flatten().cloned().collect::<String>()).filter(|body| !body.is_empty());
             body.map(|body| format!("table {family} {} {{\n{body}}}\n", self.names.table())).unwrap_or_default()
         };
-        let bridge = [self.guards(), overlay::rules::frame_chains(self.names, self.topology)];
+        let bridge = [self.guards(), self.hairpins(), overlay::rules::frame_chains(self.names, self.topology)];
         let tunnel_port = overlay::rules::port_chains(self.names, self.topology, self.nodes);
         let inet = [self.routing(), isolation::chains(self.names, self.topology), tunnel_port];
         let filter = port_filter::table(self.names, self.topology).unwrap_or_default();
@@ -116,6 +116,15 @@ impl Ruleset<'_> {
             base_chain("prerouting", "filter hook prerouting priority -300", vec![entry]),
         ];
         Some(parts.concat())
+    }
+
+    /// The tap of a guest with published ports is in hairpin mode. The guest must not get its own broadcasts back, or
+    /// it would take its address for a duplicate.
+    fn hairpins(&self) -> Option<String> {
+        let publishers = self.topology.guests.iter().filter(|(_, guest)| !guest.ports.is_empty());
+        let pairs = any_of(publishers.map(|(vm, _)| format!("\"{0}\" . \"{0}\"", self.names.tap(*vm))))?;
+        let rule = format!("meta pkttype {{ broadcast, multicast }} iifname . oifname {pairs} drop");
+        Some(base_chain("hairpin", "filter hook forward priority -300", vec![rule]))
     }
 
     fn routing(&self) -> Option<String> {
@@ -277,7 +286,7 @@ mod tests {
         let rules = render(&topology, &EnabledForwarding::default());
         assert!(rules.contains("ip daddr 192.0.2.1 udp dport 53 dnat ip to 10.42.0.7:5353"), "{rules}");
         assert!(rules.contains("iifname \"bxabcde-*\" ip daddr 127.0.0.0/8 drop"), "{rules}");
-        assert!(!rules.contains("table bridge") && !rules.contains("@ip_pools"), "{rules}");
+        assert!(!rules.contains("guard") && !rules.contains("@ip_pools"), "{rules}");
     }
 
     #[test]
@@ -292,7 +301,11 @@ mod tests {
     #[test]
     fn allowed_ports_need_no_service_and_share_a_rule_per_source() {
         let mut topology = topology(false);
-        let tcp = |port, source: &str| AllowedPort { port, transport: Transport::Tcp, source: source.parse().ok() };
+        let tcp = |port, source: &str| AllowedPort {
+            ports: port..=port,
+            transport: Transport::Tcp,
+            source: source.parse().ok(),
+        };
         let unfiltered = topology.guests[&7].clone();
         topology.guests.insert(8, Guest { allowed: vec![tcp(80, ""), tcp(22, "fd00::/8")], ..unfiltered.clone() });
         topology.guests.insert(9, Guest { allowed: vec![tcp(81, ""), tcp(81, "")], ..unfiltered });

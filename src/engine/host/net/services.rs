@@ -63,6 +63,8 @@ pub struct Services {
     sysctls: Sysctls,
     firewall: Firewall,
     udp_forwards: UdpForwards,
+    /// The taps that are in hairpin mode.
+    hairpins: BTreeSet<String>,
     tunnels: Tunnels,
     servers: Servers,
     /// The guests that were migrating to this host at the last pass.
@@ -80,6 +82,7 @@ impl Services {
             sysctls: Sysctls::open(data),
             firewall: Firewall::new(&options.names, data),
             udp_forwards: UdpForwards::new(),
+            hairpins: BTreeSet::new(),
             tunnels: Tunnels::new(&options.names),
             servers: Servers::new(options.names.clone(), options.dns_upstream.clone()),
             incoming: BTreeSet::new(),
@@ -149,7 +152,17 @@ impl Services {
         self.firewall.load(&ruleset.render()).await?;
         warn(self.sysctls.apply(&plan));
         warn(self.redirect_udp_flows(topology).await);
+        warn(self.set_hairpins(topology).await);
         Ok(())
+    }
+
+    /// With br_netfilter, a guest's connection to its own published port is bridged, and leaves by the same tap.
+    async fn set_hairpins(&mut self, topology: &Topology) -> Result<(), HostError> {
+        let publishers = topology.guests.iter().filter(|(_, guest)| !guest.ports.is_empty());
+        let wanted: BTreeSet<String> = publishers.map(|(vm, _)| self.names.tap(*vm)).collect();
+        let before = std::mem::replace(&mut self.hairpins, wanted.clone());
+        // A restart of a VM replaces its tap, so the unchanged ones are set too.
+        blocking(move || wanted.union(&before).try_for_each(|tap| links::set_hairpin(tap, wanted.contains(tap)))).await
     }
 
     /// Fails closed: the tap of a guest with `allow=` or isolation is down for as long as the rules are not loaded.

@@ -4,6 +4,7 @@ use super::{Port, Transport};
 use ipnetwork::IpNetwork;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 /// The pools of the cluster and the guests of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,10 +99,10 @@ pub struct Guest {
     pub checked: Vec<u16>,
 }
 
-/// An open incoming port of a guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Open incoming ports of a guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AllowedPort {
-    pub port: u16,
+    pub ports: RangeInclusive<u16>,
     pub transport: Transport,
     /// The clients that may use the port; None: all.
     pub source: Option<IpNetwork>,

@@ -339,6 +339,8 @@ pub enum Command {
     OperationNew(super::OperationRequest),
     /// Applies a ctl verb to an operation.
     Operation { operation: super::OperationId, verb: super::OperationVerb },
+    /// Sets or removes an entry of the image catalogue.
+    Catalogue { name: String, entry: Option<super::image::CatalogueEntry> },
 }
 
 impl Command {
@@ -419,6 +421,7 @@ impl Command {
             | Command::SettingsSet { .. }
             | Command::HistoryPrune { .. }
             | Command::PoolSet { .. }
+            | Command::Catalogue { .. }
             | Command::ImageImport { .. }
             | Command::ImageSetSize { .. }
             | Command::ImageReport { .. }
@@ -456,7 +459,7 @@ impl Command {
             Command::Tofu { verb, .. } => verb.since(),
             Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
             Command::Token { .. } => RULES_MONITORING,
-            Command::OperationNew(_) | Command::Operation { .. } => RULES_VOLUMES,
+            Command::OperationNew(_) | Command::Operation { .. } | Command::Catalogue { .. } => RULES_VOLUMES,
             Command::NodePlatform(platform) if platform.shared_bytes.is_some() => RULES_VOLUMES,
             Command::NodePlatform(_) => RULES_MIGRATION,
             Command::NodeHealth { problems } => {

@@ -45,6 +45,8 @@ impl fmt::Display for Command {
             Command::ImageRegister { name, size_bytes, sha256 } => {
                 write!(f, "images/{name} register size={} sha256={sha256}", size::print(*size_bytes))
             }
+            Command::Catalogue { name, entry: Some(entry) } => write!(f, "catalogue add name={} {entry}", quote(name)),
+            Command::Catalogue { name, entry: None } => write!(f, "catalogue remove name={}", quote(name)),
             Command::ImageImport { name, request } => write!(f, "images/new name={} {request}", quote(name)),
             Command::ImageSetSize { name, size_bytes } => write!(f, "images/{} set size={size_bytes}", quote(name)),
             Command::ImageReport { name, attempt, report } => {

@@ -218,6 +218,7 @@ impl VmReport {
             | VmReport::GuestReset
             | VmReport::DiskLate { .. }
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
+            VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
             VmReport::DiskJob { operation: Some(_), .. }

@@ -4,6 +4,7 @@
 //! new sub-state is appended whole, as one `added` field.
 
 use crate::hook::table::Hooks;
+use crate::image::CatalogueEntry;
 use crate::job::eviction::EvictedJobs;
 use crate::job::quota::{JobQuotaUsage, RetainedInputs};
 use crate::job::stored_input::StoredInput;
@@ -78,6 +79,8 @@ pub(crate) struct StoredState {
     operations: Operations,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     deleted_volumes: DeletedVolumes,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub(crate) catalogue: OrdMap<String, CatalogueEntry>,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use super::pattern::EventType;
 use crate::{AccessTarget, Event, Permission, State, Subject};
+use blixard_text::escaped;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -65,7 +66,11 @@ impl Content {
                     && state.settings().private
                     && *event.kind.without_message() != event.kind
                     && !state.users.allows(user, AccessTarget::Cluster, owner.as_deref(), Permission::Control);
-                if is_hidden { self.event_type().event.to_owned() } else { event.kind.to_string() }
+                if is_hidden {
+                    self.event_type().event.to_owned()
+                } else {
+                    escaped(&event.seen_by(state, user).kind.to_string()).into_owned()
+                }
             }
             Content::Gap(gap) => format!("{} events were dropped, because the spool was full", gap.count),
             Content::Test => "test".to_owned(),

@@ -12,10 +12,11 @@
 
 use super::SHA256_DIGITS;
 use crate::event::truncate_message;
-use crate::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS};
+use crate::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS, RULES_VOLUMES};
 use crate::{DiskImage, Firmware, Image, NodeId, VmId};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, name, size};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ use std::sync::Arc;
 pub const IMAGE_BYTES_MAX: u64 = 1 << 40;
 /// The longest URL. Signed URLs of object stores need about half of it.
 const URL_BYTES_MAX: usize = 4_096;
+/// The longest name of a file in an archive.
+const MEMBER_BYTES_MAX: usize = 1_024;
 /// The longest reason for a failure.
 const REASON_BYTES_MAX: usize = 1_024;
 
@@ -61,6 +64,12 @@ pub struct ImportRequest {
     pub size_follows: bool,
     /// The default firmware of the image's VMs.
     pub firmware: Firmware,
+    /// Like `sha256`.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub sha512: Option<String>,
+    /// The file to take from an archive.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub member: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +184,7 @@ impl ImportRequest {
     /// The rules that it needs.
     pub(crate) fn since(&self) -> u8 {
         match self.source {
+            _ if self.sha512.is_some() || self.member.is_some() => RULES_VOLUMES,
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
             ImageSource::Snapshot { .. } => RULES_SNAPSHOTS,
         }
@@ -182,6 +192,10 @@ impl ImportRequest {
 
     pub(super) fn check(&self) -> Result<(), Refusal> {
         self.sha256.as_deref().map(check_sha256).transpose()?;
+        self.sha512.iter().try_for_each(|hash| check_hash("sha512", hash, 2 * SHA256_DIGITS))?;
+        if self.member.as_ref().is_some_and(|member| !(1..=MEMBER_BYTES_MAX).contains(&member.len())) {
+            return Err(Refusal::invalid(format!("invalid member=: give a name of up to {MEMBER_BYTES_MAX} bytes")));
+        }
         self.size_bytes.map(check_size).transpose()?;
         match &self.source {
             ImageSource::Upload => Ok(()),
@@ -196,10 +210,14 @@ impl ImportRequest {
 }
 
 pub(super) fn check_sha256(sha256: &str) -> Result<(), Refusal> {
-    if sha256.len() == SHA256_DIGITS && sha256.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+    check_hash("sha256", sha256, SHA256_DIGITS)
+}
+
+fn check_hash(key: &str, hash: &str, digits: usize) -> Result<(), Refusal> {
+    if hash.len() == digits && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("invalid sha256={}: it must have {SHA256_DIGITS} hexadecimal digits", shown(sha256))))
+    Err(Refusal::invalid(format!("invalid {key}={}: it must have {digits} hexadecimal digits", shown(hash))))
 }
 
 pub(super) fn check_size(bytes: u64) -> Result<(), Refusal> {
@@ -210,7 +228,7 @@ pub(super) fn check_size(bytes: u64) -> Result<(), Refusal> {
     Err(Refusal::invalid(format!("invalid size={given}: an image cannot be empty or larger than {limit}")))
 }
 
-fn check_url_length(url: &str) -> Result<(), Refusal> {
+pub(super) fn check_url_length(url: &str) -> Result<(), Refusal> {
     if url.len() <= URL_BYTES_MAX {
         return Ok(());
     }
@@ -242,7 +260,9 @@ impl fmt::Display for ImportRequest {
         if self.source != ImageSource::Upload {
             write!(f, " {}", self.source)?;
         }
-        self.sha256.iter().try_for_each(|sha256| write!(f, " sha256={}", quote(sha256)))?;
+        for (key, value) in [("sha256", &self.sha256), ("sha512", &self.sha512), ("member", &self.member)] {
+            value.iter().try_for_each(|value| write!(f, " {key}={}", quote(value)))?;
+        }
         self.size_bytes.iter().try_for_each(|bytes| write!(f, " size={}", size::print(*bytes)))?;
         if self.size_follows { f.write_str(" size=later") } else { Ok(()) }
     }

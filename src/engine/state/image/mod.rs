@@ -1,11 +1,13 @@
 //! Images that VMs boot from.
 
 pub(super) mod apply;
+pub(super) mod catalogue;
 mod copies;
 mod import;
 pub(super) mod invariants;
 pub(super) mod table;
 
+pub use catalogue::CatalogueEntry;
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
 
 use super::{ImageId, NodeId};

@@ -1,6 +1,6 @@
 //! The images of the cluster.
 
-use super::IMAGES_MAX;
+use super::{CatalogueEntry, IMAGES_MAX};
 use crate::format::stored::stored_as;
 use crate::machine::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
@@ -15,10 +15,12 @@ use std::sync::Arc;
 pub struct Images {
     pub(super) all: OrdMap<String, Image>,
     pub(super) last_id: u64,
+    pub(super) catalogue: OrdMap<String, CatalogueEntry>,
     pub(super) by_owner: UsageByOwner,
 }
 
-stored_as!(Images { all: images, last_id: last_image } derived { by_owner: Images::count_usage });
+stored_as!(Images { all: images, last_id: last_image, catalogue: catalogue }
+    derived { by_owner: Images::count_usage });
 
 /// Maximum number of names listed in an error message.
 const LISTED_MAX: usize = 8;
@@ -30,6 +32,11 @@ impl Images {
 
     pub fn named(&self, name: &str) -> Option<&Image> {
         self.all.get(name)
+    }
+
+    /// The entries that admins have added to the catalogue.
+    pub fn catalogue(&self) -> &OrdMap<String, CatalogueEntry> {
+        &self.catalogue
     }
 
     /// All images, in name order.

@@ -9,6 +9,7 @@ use crate::image::apply::{
     check_image_owner, delete_image, image_removed_from_node, import_image, import_report, record_image_copy,
     register_image, set_upload_size,
 };
+use crate::image::catalogue;
 use crate::job::adapters::{adapter_verb, announce_adapters};
 use crate::job::apply::{append_job_input, create_job, job_report, job_verb, resume_drains, store_job_input};
 use crate::job::eviction::recall::{recall_job, recall_members};
@@ -126,6 +127,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::HookNew { .. } => create("hooks/new"),
         Command::ImageRegister { .. } if *tx.by == Principal::Agent => Ok(()),
         Command::ImageRegister { .. } => administer("images"),
+        Command::Catalogue { .. } => administer("catalogue/ctl"),
         Command::SettingsSet { .. } => administer("ctl"),
         Command::InviteNew { .. } => administer("nodes/new"),
         Command::PoolNew { .. } => administer("ipam/new"),
@@ -227,6 +229,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::ImageRegister { name, size_bytes, sha256 } => register_image(tx, name, *size_bytes, sha256),
         Command::ImageForget { name } if *tx.by == Principal::Agent => image_removed_from_node(tx, name),
         Command::ImageForget { name } => check_image_owner(tx, name).and_then(|()| delete_image(tx, name)),
+        Command::Catalogue { name, entry } => catalogue::set_entry(tx, name, entry.as_ref()),
         Command::ImageImport { name, request } => import_image(tx, name, request),
         Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
         Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),

@@ -1,22 +1,34 @@
 //! `allow=PORT[/udp][@NETWORK]`: an incoming port that stays open while a VM's other ports are closed.
 
 use super::port_forward::Protocol;
+use super::port_range;
 use blixard_text::{Refusal, attrs::shown};
+use blixard_util::added;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 /// The most rules of one VM.
 pub const ALLOW_RULES_MAX: usize = 64;
 
-/// One open port of a guest.
+/// One open port or range of a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllowRule {
     pub port: u16,
     pub protocol: Protocol,
     /// The clients that may use the port; None: all.
     pub source: Option<IpNetwork>,
+    /// The ports of a range after its first.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub further_ports: u16,
+}
+
+impl AllowRule {
+    pub fn ports(&self) -> RangeInclusive<u16> {
+        port_range::of(self.port, self.further_ports)
+    }
 }
 
 impl FromStr for AllowRule {
@@ -26,8 +38,8 @@ impl FromStr for AllowRule {
         let invalid = |reason: &str| Refusal::invalid(format!("invalid port rule '{}': {reason}", shown(text)));
         let (service, source) = text.split_once('@').map_or((text, None), |(service, source)| (service, Some(source)));
         let (port, protocol) = service.split_once('/').unwrap_or((service, "tcp"));
-        let port = port.parse::<u16>().ok().filter(|port| *port != 0).ok_or_else(|| {
-            invalid("the form is PORT[/udp][@NETWORK], with one port from 1 to 65535, as in 22@192.0.2.0/24")
+        let (port, further_ports) = port_range::parse(port).ok_or_else(|| {
+            invalid("the form is PORT[/udp][@NETWORK], with a port or a range from 1 to 65535, as in 22@192.0.2.0/24")
         })?;
         let network = |text: &str| {
             let malformed = |_| invalid("the network must look like 192.0.2.0/24, 192.0.2.7 or 2001:db8::/32");
@@ -41,6 +53,7 @@ impl FromStr for AllowRule {
         };
         Ok(AllowRule {
             port,
+            further_ports,
             protocol: protocol.to_ascii_lowercase().parse()?,
             source: source.map(network).transpose()?,
         })
@@ -49,7 +62,7 @@ impl FromStr for AllowRule {
 
 impl fmt::Display for AllowRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.port)?;
+        port_range::print(f, self.ports())?;
         if self.protocol == Protocol::Udp {
             f.write_str("/udp")?;
         }
@@ -68,7 +81,8 @@ mod tests {
     #[test]
     fn rules_print_in_canonical_form() {
         let printed = |text: &str| text.parse::<AllowRule>().unwrap().to_string();
-        for text in ["22", "53/udp", "22@192.0.2.0/24", "22@192.0.2.7", "53/udp@2001:db8::/32", "1@::1", "1@0.0.0.0/0"]
+        for text in
+            ["22", "53-60/udp", "22@192.0.2.0/24", "22@192.0.2.7", "53/udp@2001:db8::/32", "1@::1", "1@0.0.0.0/0"]
         {
             assert_eq!(printed(text), text);
         }
@@ -80,7 +94,7 @@ mod tests {
         for (text, remedy) in [
             ("0", "from 1 to 65535"),
             ("65536", "from 1 to 65535"),
-            ("80-90", "one port"),
+            ("90-80", "a range"),
             ("@192.0.2.7", "PORT[/udp][@NETWORK]"),
             ("22/sctp", "udp"),
             ("22@", "must look like"),

@@ -4,9 +4,10 @@ mod allow_rule;
 pub(super) mod apply;
 pub(super) mod attachment;
 mod port_forward;
+mod port_range;
 
 pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};
-pub use port_forward::{PORT_FORWARDS_MAX, PortForward, Protocol};
+pub use port_forward::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward, Protocol};
 
 use super::{AccessTarget, Permission, State};
 use blixard_ipam::{Pool, PoolServices};
@@ -26,12 +27,13 @@ impl State {
 pub(super) fn check_service_ports(state: &State, forwards: &[PortForward]) -> Result<(), Refusal> {
     for (forward, pool) in forwards.iter().flat_map(|forward| state.ipam.pools().map(move |pool| (forward, pool))) {
         let services = state.pool_services(pool);
-        let service = match (forward.host_port, forward.protocol) {
-            (53, _) if services.dns => "DNS",
-            (67 | 547, Protocol::Udp) if services.dhcp => "DHCP",
+        let has = |port| forward.host_ports().contains(&port);
+        let service = match forward.protocol {
+            _ if services.dns && has(53) => "DNS",
+            Protocol::Udp if services.dhcp && (has(67) || has(547)) => "DHCP",
             _ => continue,
         };
-        if forward.address.is_none_or(|address| Some(address) == pool.gateway()) {
+        if forward.only_address().is_none_or(|address| Some(address) == pool.gateway()) {
             return Err(Refusal::exists(format!(
                 "publish={forward}: the port exists already as {service} of the pool '{}'; name an outside \
                  address of the host, as in ADDRESS:{}:{}",

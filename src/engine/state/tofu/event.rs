@@ -1,8 +1,10 @@
 //! The events of workspaces. All users can read them, so they never describe a state's content.
 
-use super::AcceptedChange;
+use super::{AcceptedChange, WorkspaceAccess};
+use crate::{Event, EventKind, State, Subject};
 use blixard_text::attrs::quote;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -45,7 +47,32 @@ pub enum TofuEvent {
     },
 }
 
+impl Event {
+    /// The event without its lock id, unless the user may read the workspace.
+    pub fn seen_by(&self, state: &State, user: &str) -> Cow<'_, Event> {
+        match (&self.subject, &self.kind) {
+            (Subject::Workspace(name), EventKind::Tofu(event))
+                if state.workspace_for(user, name, WorkspaceAccess::Read).is_err() =>
+            {
+                Cow::Owned(Event { kind: TofuEvent::clone(event).without_lock_id().into(), ..self.clone() })
+            }
+            _ => Cow::Borrowed(self),
+        }
+    }
+}
+
 impl TofuEvent {
+    fn without_lock_id(mut self) -> TofuEvent {
+        if let TofuEvent::Locked { lock, .. }
+        | TofuEvent::Unlocked { lock, .. }
+        | TofuEvent::LockBroken { lock, .. }
+        | TofuEvent::Written { lock: Some(lock), .. } = &mut self
+        {
+            *lock = "(hidden)".into();
+        }
+        self
+    }
+
     /// Its name in hook patterns.
     pub(crate) fn word(&self) -> &'static str {
         match self {

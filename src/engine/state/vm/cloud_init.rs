@@ -5,6 +5,7 @@ use crate::event::truncate_message;
 use crate::support::keyword_enum::words;
 use crate::{EventKind, OperationKind};
 use blixard_text::{Refusal, userdata};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -28,12 +29,16 @@ pub struct CloudInit {
     pub status: CloudInitStatus,
     /// Its error messages on one line; empty if there are none.
     pub errors: Arc<str>,
+    /// The warnings in its log, likewise.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub warnings: Arc<str>,
 }
 
 impl CloudInit {
-    /// A report with its errors cut to the length that is stored.
-    pub fn new(status: CloudInitStatus, errors: &str) -> CloudInit {
-        CloudInit { status, errors: truncate_message(errors, ERROR_BYTES_MAX) }
+    /// A report with its messages cut to the length that is stored.
+    pub fn new(status: CloudInitStatus, errors: &str, warnings: &str) -> CloudInit {
+        let [errors, warnings] = [errors, warnings].map(|text| truncate_message(text, ERROR_BYTES_MAX));
+        CloudInit { status, errors, warnings }
     }
 }
 
@@ -78,7 +83,7 @@ impl Vm {
     }
 
     pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> VmTransition {
-        let report = CloudInit::new(report.status, &report.errors);
+        let report = CloudInit::new(report.status, &report.errors, &report.warnings);
         if self.run.started.is_none() || self.run.cloud_init.as_ref() == Some(&report) {
             return VmTransition::Unchanged;
         }

@@ -188,8 +188,8 @@ impl Vms {
     }
 
     fn publishers(&self, forward: &PortForward) -> impl Iterator<Item = &Vm> {
-        let port = forward.host_port;
-        let users = self.published_ports.range((port, VmId(0))..=(port, VmId(u64::MAX)));
+        let (first, last) = forward.host_ports().into_inner();
+        let users = self.published_ports.range((first, VmId(0))..=(last, VmId(u64::MAX)));
         let users = users.filter_map(|(_, id)| self.all.get(id)).map(|vm| &**vm);
         users.filter(|vm| vm.spec.publish.iter().any(|own| own.conflicts_with(forward)))
     }
@@ -201,7 +201,14 @@ impl Vms {
             if let Some(other) = self.publishers(forward).find(|other| other.id != vm) {
                 return Err(Refusal::exists(format!(
                     "publish={forward}: port {} exists already on {}; choose another host port",
-                    forward.host_port,
+                    other
+                        .spec
+                        .publish
+                        .iter()
+                        .find(|own| own.conflicts_with(forward))
+                        .unwrap_or(forward)
+                        .host_port
+                        .max(forward.host_port),
                     other.display_name()
                 )));
             }
@@ -383,6 +390,6 @@ impl Vm {
 
     /// Its keys in the index of published ports.
     pub(super) fn published_ports(&self) -> impl Iterator<Item = (u16, VmId)> {
-        self.spec.publish.iter().map(|forward| (forward.host_port, self.id))
+        self.spec.publish.iter().flat_map(PortForward::host_ports).map(|port| (port, self.id))
     }
 }

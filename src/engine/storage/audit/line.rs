@@ -3,7 +3,9 @@
 use crate::storage::replica::AppliedRecord;
 use blixard_engine_state::{Command, Principal, Reply};
 use blixard_text::attrs::{escape_from, quote};
+use blixard_text::escaped;
 use blixard_text::time::rfc3339;
+use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 /// A transaction's commands are written out until they reach this size. The rest are only counted.
@@ -12,8 +14,12 @@ const COMMANDS_TEXT_MAX: usize = 64 * 1024;
 /// Appends `SEQ TIME user=U node=N id=N.B.N result=R [reason=S] command=C`, without a newline. An entry that was
 /// appended twice has two lines, the second with `result=repeated`, so that every sequence number appears in the trail.
 pub(super) fn add(lines: &mut String, step: &AppliedRecord) {
+    let start = lines.len();
     // Writing to a `String` cannot fail.
     let _infallible = write(lines, step);
+    if let Some(Cow::Owned(line)) = lines.get(start..).map(escaped) {
+        lines.replace_range(start.., &line);
+    }
 }
 
 fn write(lines: &mut String, step: &AppliedRecord) -> fmt::Result {

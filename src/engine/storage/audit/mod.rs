@@ -13,6 +13,8 @@ mod files;
 mod line;
 mod redact;
 
+pub use redact::AuditView;
+
 use super::replica::AppliedRecord;
 use blixard_engine_state::{Command, HookVerb};
 use blixard_util::blocking;
@@ -52,10 +54,10 @@ pub struct AuditLines {
 }
 
 impl AuditLines {
-    /// The same page without jobs' environments and without messages that may quote private data.
+    /// The same page as a reader sees it.
     #[must_use]
-    pub fn redacted(self) -> AuditLines {
-        AuditLines { first_seq: self.first_seq, lines: self.lines.into_iter().map(redact::redact).collect() }
+    pub fn shown(self, view: AuditView) -> AuditLines {
+        AuditLines { first_seq: self.first_seq, lines: self.lines.iter().map(|line| view.show(line)).collect() }
     }
 
     /// Whether this is a note in place of damaged lines.

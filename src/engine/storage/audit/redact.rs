@@ -2,39 +2,62 @@
 //! setting `private`, so lines are redacted when they are read.
 
 use super::line::DAMAGED_PREFIX;
+use blixard_text::escaped;
 
-/// The attributes whose values are hidden: a job's environment, messages that may quote it or the job's input,
-/// and health checks, which may have commands.
-const PRIVATE_ATTRIBUTES: [&str; 4] = ["check=", "env=", "why=", "error="];
+/// How much of the trail a reader sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuditView {
+    Whole,
+    /// The cluster is not private, but the locks of workspaces always are.
+    Open,
+    Private,
+}
+
 const HIDDEN: &str = "(hidden)";
 const COMMAND_PREFIX: &str = "command='";
 
-/// Hides the private values of a line or note.
-pub(super) fn redact(line: String) -> String {
-    if line.starts_with(DAMAGED_PREFIX) {
-        return format!("{}: {HIDDEN}", line.split(':').next().unwrap_or_default());
+impl AuditView {
+    /// The attributes whose values are hidden. A message may quote a job's environment or input, and a health check
+    /// may have a command.
+    fn hidden_attributes(self) -> &'static [&'static str] {
+        match self {
+            AuditView::Whole => &[],
+            AuditView::Open => &["lock="],
+            AuditView::Private => &["lock=", "token=", "comment=", "check=", "env=", "why=", "error="],
+        }
     }
-    if !PRIVATE_ATTRIBUTES.iter().any(|attribute| line.contains(attribute)) {
-        return line;
+
+    /// Hides the private values of a line or note. It also escapes the line, which older releases did not.
+    pub(super) fn show(self, line: &str) -> String {
+        let line = escaped(line);
+        if self != AuditView::Whole && line.starts_with(DAMAGED_PREFIX) {
+            return format!("{}: {HIDDEN}", line.split(':').next().unwrap_or_default());
+        }
+        let hidden = self.hidden_attributes();
+        if !hidden.iter().any(|attribute| line.contains(attribute)) {
+            return line.into_owned();
+        }
+        // If the quotes do not pair up, the end of a value is unknown. Only the sequence number and the time remain.
+        redact_fields(&line, hidden)
+            .unwrap_or_else(|| line.split(' ').take(2).chain([HIDDEN]).collect::<Vec<_>>().join(" "))
     }
-    // If the quotes do not pair up, the end of a value is unknown. Only the sequence number and the time remain.
-    redact_fields(&line).unwrap_or_else(|| line.split(' ').take(2).chain([HIDDEN]).collect::<Vec<_>>().join(" "))
 }
 
-fn redact_fields(line: &str) -> Option<String> {
+fn redact_fields(line: &str, hidden: &[&str]) -> Option<String> {
     let fields = words(line, "'")?;
     let (command, others) = fields.split_last()?;
     // The commands are quoted as a whole, which doubles their own quotes.
     let commands = words(command.strip_prefix(COMMAND_PREFIX)?.strip_suffix('\'')?, "''")?;
-    let redacted: Vec<String> = commands.into_iter().map(redact_word).collect();
-    Some(format!("{} {COMMAND_PREFIX}{}'", others.join(" "), redacted.join(" ")))
+    // The reason for a refusal may quote a hidden value.
+    Some(format!("{} {COMMAND_PREFIX}{}'", redact_words(others, &["reason="]), redact_words(&commands, hidden)))
 }
 
-fn redact_word(word: &str) -> String {
-    match PRIVATE_ATTRIBUTES.iter().find(|attribute| word.starts_with(**attribute)) {
+fn redact_words(words: &[&str], hidden: &[&str]) -> String {
+    let redact = |word: &&str| match hidden.iter().find(|attribute| word.starts_with(**attribute)) {
         Some(attribute) => format!("{attribute}{HIDDEN}{}", if word.ends_with(';') { ";" } else { "" }),
-        None => word.to_owned(),
-    }
+        None => (*word).to_owned(),
+    };
+    words.iter().map(redact).collect::<Vec<_>>().join(" ")
 }
 
 /// Splits at the spaces that are not between quotes. `None` if a quote stays open.
@@ -59,6 +82,10 @@ mod tests {
     use blixard_engine_state::{Command, JobSpec};
     use blixard_text::attrs::quote;
     use proptest::prelude::*;
+
+    fn redact(line: String) -> String {
+        AuditView::Private.show(&line)
+    }
 
     fn line(command: &str, value: &str) -> String {
         let env = [("A".to_owned(), value.to_owned())].into_iter().collect();

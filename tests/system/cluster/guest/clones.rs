@@ -4,7 +4,7 @@ use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::support::boot_counter;
 use crate::support::wait::wait_for;
 
-const USERDATA: &str = "#cloud-config\n{}\n";
+const USERDATA: &str = "#cloud-config\na: !b\n";
 
 #[track_caller]
 fn ctl(node: &Node, vm: &str, line: &str, state: &str) {
@@ -27,7 +27,7 @@ fn clones_and_images_boot_from_the_snapshot_of_a_running_vm() {
     let image = boot_counter::build(lab.dir());
     alpha.blixard(&["image", "import", "counter", image.to_str().unwrap()]);
     alpha.new_object("vms/new", "name=web image=counter memory=32M disk=8M node=beta").unwrap();
-    alpha.write("vms/web/userdata", USERDATA).unwrap();
+    alpha.write("vms/web/userdata", &format!("#unchecked\n{USERDATA}")).unwrap();
     ctl(alpha, "web", "start", "running");
     await_boot(alpha, "web", 1);
     ctl(alpha, "web", "snapshot name=base", "running");

@@ -13,6 +13,7 @@ use std::process::{Child, Command, Stdio};
 /// The lab's second host acts as the outside world. It has no route to the guests.
 const OUTSIDE: usize = 1;
 const OUTSIDE_ADDRESS: &str = "10.98.0.2";
+const KEY_OPTIONS: &str = r#"from="10.0.0.0/8",no-pty"#;
 
 const USERDATA: &str = "\
 #cloud-config
@@ -59,6 +60,31 @@ mod soak {
     }
 
     #[test]
+    fn a_guest_reboots_during_cloud_init_and_is_cloned_with_a_mounted_loop_device() {
+        let lab = Lab::new(1);
+        let userdata =
+            "#cloud-config\nusers: [ann]\nssh_deletekeys: maybe\nruncmd: ['mkdir /once && reboot && sleep 999']\n";
+        let web = Web::launch_with(&lab, cluster_with_config("", "qemu", &lab, 1).remove(0), userdata);
+        let warnings = web.status("cloud-init-warnings");
+        assert!(warnings.contains("previous boot ended") && warnings.contains("Invalid cloud-config"), "{warnings}");
+        assert_eq!(web.exec("ls /home; find /home -name authorized_keys -size +0"), "ann\n");
+
+        web.exec("mkfs.ext4 -q /loop 16M; mount /loop /mnt; echo unsynced > /mnt/file");
+        web.node.blixard(&["snapshot", "create", "web", "mounted"]);
+        assert!(web.node.read("vms/web/json").contains(r#""frozen":true"#));
+        let source_id = web.exec("touch /mnt/thawed; cat /etc/machine-id");
+        web.node.blixard(&["kill", "web"]);
+        web.node.write("vms/web/ctl", "set name=source\n").unwrap();
+        web.node.blixard(&["clone", "source/mounted", "web"]);
+        web.node.blixard(&["start", "--ready", "web"]);
+        assert_eq!(web.exec("mount /loop /mnt; cat /mnt/file"), "unsynced\n");
+        assert_ne!(web.exec("cat /etc/machine-id"), source_id);
+        let logged = "journalctl -b -n 1 -o cat --output-fields _MACHINE_ID; systemctl is-system-running --wait";
+        assert_eq!(web.exec(logged), web.exec("cat /etc/machine-id") + "running\n");
+        web.node.blixard(&["kill", "web"]);
+    }
+
+    #[test]
     fn a_restored_cloud_image_does_not_repeat_its_first_boot() {
         let lab = Lab::new(1);
         let web = Web::launch(&lab, cluster_with_config("", "qemu", &lab, 1).remove(0));
@@ -86,11 +112,15 @@ struct Web {
 
 impl Web {
     fn launch(lab: &Lab, node: Node) -> Web {
+        Web::launch_with(lab, node, USERDATA)
+    }
+
+    fn launch_with(lab: &Lab, node: Node, text: &str) -> Web {
         let web = Web { node, namespace: lab.namespace(0), directory: lab.dir().to_owned() };
         let (key, userdata) = (web.file("key"), web.file("web.yaml"));
         output_of(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-C", "ann's key", "-f", &key]));
-        let ssh_key = format!("ssh-key={}", std::fs::read_to_string(web.file("key.pub")).unwrap().trim());
-        std::fs::write(&userdata, USERDATA).unwrap();
+        let ssh_key = format!("ssh-key={KEY_OPTIONS} {}", std::fs::read_to_string(web.file("key.pub")).unwrap().trim());
+        std::fs::write(&userdata, text).unwrap();
 
         web.node.blixard(&["image", "import", "debian", crate::support::images::cloud_image().to_str().unwrap()]);
         let attributes = ["memory=1G", "disk=10G", &ssh_key, "publish=8080:80"];
@@ -102,6 +132,8 @@ impl Web {
     fn is_configured_by_cloud_init(&self) {
         assert_eq!(self.status("cloud-init"), "done", "{}", self.node.read("vms/web/status"));
         assert_eq!(self.ssh("hostname; id -un; cat /srv/index.html"), "web\ndebian\nserved by the guest");
+        assert!(self.ssh("cat .ssh/authorized_keys").starts_with(KEY_OPTIONS));
+        assert_eq!(self.status("cloud-init-warnings"), "");
         let root_gib: u64 = self.exec("df --output=size -BG / | tail -n 1 | tr -dc 0-9").parse().unwrap();
         assert_eq!(root_gib, 10, "the root file system has grown from 2 GiB");
         assert_eq!(self.exec("systemctl is-system-running --wait || systemctl --failed"), "running\n");

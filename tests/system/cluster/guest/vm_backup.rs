@@ -118,7 +118,8 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     let counts = |summary: &str| ["chunks", "fetched"].map(|key| kv::value(summary, key).unwrap().to_owned());
     alpha.blixard(&["image", "import", "counter", image.to_str().unwrap()]);
     alpha.new_object("vms/new", &format!("name=web image=counter memory=128M disk={DISK_MIB}M node=beta")).unwrap();
-    alpha.write("vms/web/userdata", "#!/bin/sh\n").unwrap();
+    // Older releases accepted this.
+    alpha.write("vms/web/userdata", "#unchecked\n#cloud-config\na: !b\n").unwrap();
     boot(alpha, 1);
     ctl(alpha, "kill", "stopped");
     let variables = std::fs::read("/usr/share/OVMF/OVMF_VARS_4M.fd").unwrap();
@@ -184,7 +185,7 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     assert_restored(&gamma, "first", &first_disk);
     gamma.blixard(&["restore-vm", dir]);
     assert_restored(&gamma, "web", &export(alpha, "second.qcow2"));
-    assert_eq!(gamma.read("vms/web/userdata"), "#!/bin/sh\n");
+    assert_eq!(gamma.read("vms/web/userdata"), "#cloud-config\na: !b\n");
     assert!(std::fs::read(gamma.path("vms/web/efivars")).unwrap() == variables);
     boot(&gamma, 3);
     ctl(&gamma, "kill", "stopped");

@@ -79,14 +79,19 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     wait_for("the repair", || host.sh("nft list ruleset").contains("dport 7007"));
 
     let _host_program = host.call(|| TcpListener::bind("127.0.0.1:7009")).unwrap();
-    assert_eq!(node.write("vms/web/ctl", "set publish=7009:7").unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(node.write("vms/web/ctl", "set publish=7008-7010:6-8").unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert!(node.read("err").contains("a listener on port 7009/tcp exists already on this host"));
-    node.write("vms/web/ctl", "set publish=7008:7").unwrap();
+    node.write(
+        "vms/web/ctl",
+        "set publish=6900-7006:20-126/udp publish=7008:7 publish=7010-7012:5-7 allow=6-9 allow=7-8",
+    )
+    .unwrap();
     wait_for("the new port", || public(7008).is_ok());
     assert_echoes(&mut public(7008).unwrap());
+    assert_echoes(&mut public(7012).unwrap());
     assert_eq!(public(7007).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 
-    node.write("vms/web/ctl", "set publish=").unwrap();
+    node.write("vms/web/ctl", "set publish= allow=").unwrap();
     node.write("ctl", "set network-services=no").unwrap();
     wait_for("the services to stop", || host.sh("nft list ruleset").is_empty() && host.dnsmasqs().is_empty());
     node.write("ipam/default/ctl", "set nat=yes").unwrap();

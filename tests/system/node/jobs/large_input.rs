@@ -124,7 +124,7 @@ fn files_are_a_directory_or_a_plain_or_compressed_archive() {
         ("head -c -8 a.tar.gz", "not a complete gzip archive"),
         ("head -c 2000000 a.tar | gzip", "not a complete tar archive"),
         ("truncate -s 5G huge; tar -c huge | head -c 10240 | gzip", "exceed the limit of 4G when unpacked"),
-        ("printf '\\3757zXZ\\0 and so on'", "in xz format"),
+        ("printf 'PK\\3\\4 and so on'", "in zip format"),
     ];
     for (make, reason) in bad_archives {
         assert_eq!(shell(&node, dir.path(), &format!("cd $D; {make} > bad")).0, 0);

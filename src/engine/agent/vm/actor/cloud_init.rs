@@ -3,6 +3,7 @@
 use super::{VM_RETRY_DELAY, VmActor};
 use crate::AgentShared;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
 use blixard_guest::cloud_init::{CloudInitProgress, CloudInitWatch};
 use blixard_util::backoff::Backoff;
@@ -66,13 +67,15 @@ impl CloudInitFollower {
     }
 
     async fn report(&self, progress: &CloudInitProgress) {
-        let (status, errors) = match progress {
-            CloudInitProgress::Running => (CloudInitStatus::Running, String::new()),
-            CloudInitProgress::Absent => (CloudInitStatus::Absent, String::new()),
-            CloudInitProgress::Finished(errors) if errors.is_empty() => (CloudInitStatus::Done, String::new()),
-            CloudInitProgress::Finished(errors) => (CloudInitStatus::Error, errors.join("; ")),
-        };
-        let report = VmReport::CloudInit(CloudInit::new(status, &errors));
+        let report = VmReport::CloudInit(match progress {
+            CloudInitProgress::Running => CloudInit::new(CloudInitStatus::Running, "", ""),
+            CloudInitProgress::Absent => CloudInit::new(CloudInitStatus::Absent, "", ""),
+            CloudInitProgress::Finished { errors, warnings } => {
+                let status = if errors.is_empty() { CloudInitStatus::Done } else { CloudInitStatus::Error };
+                let warnings = (self.shared.engine.state().rules() >= RULES_VOLUMES).then(|| warnings.join("; "));
+                CloudInit::new(status, &errors.join("; "), &warnings.unwrap_or_default())
+            }
+        });
         let command = Command::VmReport { vm: self.vm, generation: self.generation, report };
         if let Err(refusal) = self.shared.report(command).await {
             blixard_util::debug!(vm = %self.vm, %refusal, "the cloud-init report arrived after its run had ended");

@@ -25,6 +25,18 @@ configure_resolver() {
     fi
 }
 
+# A clone starts with the machine id of its source, by which DHCP clients, journals and cluster software tell hosts
+# apart. D-Bus has not started yet, but systemd and journald have read the old id.
+renew_machine_id() {
+    id=$(printf %s "${INSTANCE_ID%-clone}" | tr -d -)
+    marker=/var/lib/cloud/instance/blixard-machine-id
+    [ -s /etc/machine-id ] && [ ! -e "$marker" ] || return 0
+    echo "$id" > /etc/machine-id || return
+    [ ! -f /var/lib/dbus/machine-id ] || echo "$id" > /var/lib/dbus/machine-id
+    touch "$marker"
+    [ ! -d /run/systemd/system ] || { systemctl daemon-reexec && systemctl restart --no-block systemd-journald; }
+}
+
 # cloud-init runs before sysinit.target, so the unit must not wait for that target.
 start_with_systemd() {
     cat > /run/systemd/system/blixard-guest.service <<END
@@ -56,6 +68,7 @@ start_without_systemd() {
 }
 
 [ ! -e "$agent" ] || exit 0
+case ${INSTANCE_ID-} in *-clone) renew_machine_id || true ;; esac
 modprobe virtio_console 2>/dev/null || true
 # /run itself is often mounted noexec.
 mkdir -p "$dir"

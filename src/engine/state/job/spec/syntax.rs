@@ -91,7 +91,8 @@ impl Syntax<Box<[String]>> for Argv {
     }
 }
 
-/// Environment variables, one `NAME=VALUE` per line. The value of `NAME:=VALUE` includes all remaining lines.
+/// Environment variables, one `NAME=VALUE` per line. The value of `NAME:=VALUE` includes all remaining lines. The
+/// last value of a name wins.
 pub(super) struct Environment;
 
 impl Syntax<ThinVec<(String, String)>> for Environment {
@@ -104,10 +105,14 @@ impl Syntax<ThinVec<(String, String)>> for Environment {
     }
 
     fn merge(&self, env: &mut ThinVec<(String, String)>, more: ThinVec<(String, String)>) {
-        env.extend(more);
-        // A longer list is refused anyway, and sorting it after every word would take quadratic time.
-        if env.len() <= ENV_MAX {
-            env.sort();
+        for variable in more {
+            // A longer list is refused anyway, and keeping it sorted would take quadratic time.
+            if env.len() > ENV_MAX {
+                env.push(variable);
+            } else {
+                env.retain(|(name, _)| *name != variable.0);
+                env.insert(env.partition_point(|(name, _)| *name < variable.0), variable);
+            }
         }
     }
 

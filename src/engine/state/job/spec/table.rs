@@ -92,7 +92,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
         "in",
         fixed!(input, Keyword(InputMode::WORDS)),
         "open: stdin is the data written to `in`, until it is closed or the verb go is sent; files: a tar archive \
-         (plain, gzip or zstd) written to `in` is unpacked into the working directory",
+         (plain or compressed) written to `in` is unpacked into the working directory",
     )
     .default_text("open if a single job's number is read back, else none"),
     row("timeout", routable!(timeout_ms, Optional(Duration(1..=30 * DAY_MS))), "how long an attempt may run")

@@ -8,9 +8,10 @@ mod tests;
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use crate::attr_table::syntax::check_range;
 use crate::attr_table::{Table, spec_and_changes};
+use crate::rules::RULES_VOLUMES;
 use crate::support::keyword_enum::words;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
-use blixard_text::{Refusal, duration};
+use blixard_text::{Refusal, duration, ssh_key};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -131,7 +132,7 @@ impl VmSpec {
 
     /// The rules that this spec needs.
     pub(crate) fn since(&self) -> u8 {
-        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN)
+        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values_since(&self.publish, &self.allow, &self.ssh_keys))
     }
 
     /// The memory and CPUs that a start needs.
@@ -181,8 +182,18 @@ impl fmt::Display for VmSpec {
 impl SpecChanges {
     /// The rules that these changes need.
     pub(crate) fn since(&self) -> u8 {
-        VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN)
+        let values =
+            values_since(self.publish.as_deref().unwrap_or_default(), self.allow.as_deref().unwrap_or_default(), &[]);
+        VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(values)
     }
+}
+
+/// The rules for the forms of value that are newer than their attributes.
+fn values_since(publish: &[PortForward], allow: &[AllowRule], ssh_keys: &[String]) -> u8 {
+    let is_newer = publish.iter().any(|forward| forward.further_ports > 0 || forward.wildcard().is_some())
+        || allow.iter().any(|rule| rule.further_ports > 0)
+        || !ssh_keys.iter().all(|key| ssh_key::is_plain(key));
+    if is_newer { RULES_VOLUMES } else { ENTRY_FORMAT_MIN }
 }
 
 /// The attributes of `set`, each after a space.

@@ -1,7 +1,7 @@
 //! The kinds of value that only VM attributes have.
 
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PortForward};
+use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
 use blixard_text::{Refusal, ssh_key};
 use serde_json::Value;
@@ -52,13 +52,7 @@ impl Syntax<Vec<String>> for SshKeys {
     }
 
     fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
-        let lines = word.text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let keys: Vec<String> = lines.map(str::to_owned).collect();
-        // An empty value comes from `ssh-key="$(cat FILE)"` with a missing file, and would lock the user out.
-        if keys.is_empty() {
-            ssh_key::check("")?;
-        }
-        Ok(keys)
+        ssh_key::parse_file(word.text)
     }
 
     fn merge(&self, keys: &mut Vec<String>, more: Vec<String>) {
@@ -97,6 +91,12 @@ impl Syntax<Vec<PortForward>> for PortForwards {
 
     fn check(&self, name: &str, forwards: &Vec<PortForward>) -> Result<(), Refusal> {
         check_count(name, forwards.len(), PORT_FORWARDS_MAX)?;
+        let ports: usize = forwards.iter().map(|forward| forward.host_ports().len()).sum();
+        if ports > PUBLISHED_PORTS_MAX {
+            return Err(Refusal::invalid(format!(
+                "invalid {name}=: it has {ports} ports, and the limit is {PUBLISHED_PORTS_MAX}; use a bridged pool"
+            )));
+        }
         for (position, forward) in forwards.iter().enumerate() {
             if let Some(earlier) = forwards.iter().take(position).find(|earlier| earlier.conflicts_with(forward)) {
                 let message = format!("invalid {name}={forward}: {name}={earlier} has the same host port");

@@ -95,12 +95,17 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .default_text("the image's")
         .at_next_start(),
     row("cdrom", settable!(cdrom, Clearable(Name)), "an ISO image to attach").since(RULES_DISK_IMAGES).at_next_start(),
-    row("publish", settable!(publish, PortForwards), "forward a host port to the guest").since(RULES_DISK_IMAGES),
+    row("publish", settable!(publish, PortForwards), "forward a host port, or FIRST-LAST, to the guest")
+        .since(RULES_DISK_IMAGES),
     row("ssh-key", fixed!(ssh_keys, SshKeys), "an SSH key that cloud-init authorises")
         .since(RULES_DISK_IMAGES)
         .json_key("ssh_keys"),
-    row("allow", settable!(allow, AllowRules), "keep an incoming port open, and close all that are not listed")
-        .since(RULES_SHARING),
+    row(
+        "allow",
+        settable!(allow, AllowRules),
+        "keep an incoming port or range open, and close all that are not listed",
+    )
+    .since(RULES_SHARING),
     row("check", settable!(checks, HealthChecks), "a health check: tcp:PORT, http:PORT/PATH, exec:COMMAND or agent")
         .since(RULES_MONITORING)
         .json_key("checks"),

@@ -24,6 +24,8 @@ pub(crate) fn clone_vm(
     // The MAC address, the UUID and the cloud-init instance derive from the new id.
     let spec = VmSpec { ip: None, publish: Vec::new(), protect: None, ..VmSpec::clone(&source.spec) };
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
+    // The seed's boothook gives such an instance its own machine id.
+    clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());
     clone.volume.shared_storage = source.volume.shared_storage.clone();
     clone.volume.is_self_contained = source.volume.is_self_contained;
     clone.volume.is_unfinished_clone = true;

@@ -84,3 +84,5 @@ CREATE TABLE IF NOT EXISTS events (
     event       TEXT NOT NULL,       -- the event's type, as in a webhook: created, running, failed and so on
     message     TEXT                 -- the event's text, if it says more than the type
 );
+
+-- The view `coverage` has one row. Its column `since` is the time of the oldest event of any user; NULL without one.

@@ -4,6 +4,7 @@
 //! The errors are messages for the user.
 
 pub mod qcow2_check;
+mod signatures;
 
 use super::qcow2;
 use std::fs::File;
@@ -15,6 +16,7 @@ const SECTOR_BYTES: u64 = 512;
 const ISO_DESCRIPTOR: usize = 32_768;
 /// How much of a file is needed to detect its format.
 const HEAD_BYTES: u64 = 36_864;
+const VHD_MAGIC: &[u8] = b"conectix";
 
 /// A format that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,22 +27,13 @@ pub enum DetectedFormat {
     Raw,
     /// ISO 9660.
     Iso,
-    /// A format that qemu-img converts, by qemu-img's name for it.
+    /// A format that qemu-img converts, by its name.
     Foreign(&'static str),
     /// A compressed file, by the name of the program that reads it.
     Compressed(&'static str),
+    /// An archive that libarchive reads.
+    Archive,
 }
-
-/// Signatures of formats that are not imported, with their offsets.
-const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
-    (0, b"PK\x03\x04", "a zip archive; extract the disk from it"),
-    (257, b"ustar", "a tar archive or an OVA; extract the disk from it"),
-    (0, b"BZh", "compressed with bzip2; decompress it first"),
-    (0, b"conectix", "a VHD; convert it with qemu-img first"),
-    (0, b"QED\0", "a QED image; convert it with qemu-img first"),
-    (0, b"COWD", "a vmdk of version 3; convert it with qemu-img first"),
-    (0, b"# Disk DescriptorFile", "a vmdk descriptor that names other files; convert it to a single file first"),
-];
 
 /// Detects the format of a file and checks that the file is complete and self-contained, as far as its headers show.
 pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
@@ -48,21 +41,23 @@ pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     let len = file.metadata().map_err(unreadable)?.len();
     let head = read_at(&file, 0, len.min(HEAD_BYTES))?;
     let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
-    let compressions = [(&b"\x1f\x8b\x08"[..], "gzip"), (b"\xfd7zXZ\0", "xz"), (b"\x28\xb5\x2f\xfd", "zstd")];
-    if let Some((_, program)) = compressions.into_iter().find(|(magic, _)| has(0, magic)) {
-        Ok(DetectedFormat::Compressed(program))
+    let tail = read_at(&file, len.saturating_sub(SECTOR_BYTES), len.min(SECTOR_BYTES))?;
+    if let Some((.., format)) = signatures::PACKED.iter().find(|(offset, magic, _)| has(*offset, magic)) {
+        Ok(*format)
     } else if has(0, qcow2::MAGIC) {
         qcow2_check::check(&file).map(|_| DetectedFormat::Qcow2)
     } else if has(0, b"KDMV") {
         check_vmdk(&head).map(|()| DetectedFormat::Foreign("vmdk"))
-    } else if has(0, b"vhdxfile") {
-        Ok(DetectedFormat::Foreign("vhdx"))
     } else if has(64, b"\x7f\x10\xda\xbe") {
         check_length(vdi_bytes(&head), len, "vdi").map(|()| DetectedFormat::Foreign("vdi"))
-    } else if let Some((.., description)) = UNSUPPORTED.iter().find(|(offset, magic, _)| has(*offset, magic)) {
-        Err(format!("the file is {description}"))
+    } else if has(0, VHD_MAGIC) || tail.starts_with(VHD_MAGIC) {
+        check_vhd(&tail).map(|()| DetectedFormat::Foreign("vhd"))
     } else if has(ISO_DESCRIPTOR, b"\x01CD001") {
         check_length(iso_bytes(&head), len, "ISO").map(|()| DetectedFormat::Iso)
+    } else if tail.starts_with(b"koly") {
+        Err("the file is an Apple disk image; convert it with qemu-img first".to_owned())
+    } else if let Some((.., description)) = signatures::REFUSED.iter().find(|(offset, magic, _)| has(*offset, magic)) {
+        Err(format!("the file is {description}"))
     } else {
         check_raw(&head, len).map(|()| DetectedFormat::Raw)
     }
@@ -84,7 +79,8 @@ fn little_endian(bytes: &[u8], offset: usize, width: usize) -> u64 {
     field.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-fn check_length(needed: u64, len: u64, format: &str) -> Result<(), String> {
+/// Refuses an image of `len` bytes that refers to data beyond its end.
+pub fn check_length(needed: u64, len: u64, format: &str) -> Result<(), String> {
     if needed <= len {
         return Ok(());
     }
@@ -93,9 +89,23 @@ fn check_length(needed: u64, len: u64, format: &str) -> Result<(), String> {
 
 /// QEMU reads a sparse vmdk without a capacity as a descriptor of extents in other files.
 fn check_vmdk(head: &[u8]) -> Result<(), String> {
+    let descriptor = usize::try_from(little_endian(head, 28, 8).saturating_mul(SECTOR_BYTES)).unwrap_or(usize::MAX);
     match little_endian(head, 12, 8) {
+        1.. if descriptor == 0 || head.get(descriptor) == Some(&0) => {
+            Err("the vmdk image is one part of a split disk; join the parts with qemu-img convert first".to_owned())
+        }
         0 => Err("the vmdk image names other files as its extents; convert it to a single file first".to_owned()),
         _ => Ok(()),
+    }
+}
+
+/// QEMU needs no footer, and reads a differencing disk as if its parent were empty.
+fn check_vhd(footer: &[u8]) -> Result<(), String> {
+    const DIFFERENCING: u8 = 4;
+    match footer.get(63).filter(|_| footer.starts_with(VHD_MAGIC)) {
+        None => Err("the vhd image is truncated: it has no footer".to_owned()),
+        Some(&DIFFERENCING) => Err("the vhd image has a parent; merge them first".to_owned()),
+        Some(_) => Ok(()),
     }
 }
 
@@ -111,7 +121,7 @@ fn iso_bytes(head: &[u8]) -> u64 {
 
 /// A raw disk has no signature, so this only rejects files that cannot be one.
 fn check_raw(head: &[u8], len: u64) -> Result<(), String> {
-    const FORMATS: &str = "expected qcow2, raw, ISO, vmdk, vhdx or vdi, plain or in gz, xz or zstd";
+    const FORMATS: &str = "expected qcow2, raw, ISO, vmdk, vhd, vhdx or vdi, plain, compressed or in an archive";
     if len == 0 {
         return Err("the file is empty".to_owned());
     }
@@ -122,11 +132,22 @@ fn check_raw(head: &[u8], len: u64) -> Result<(), String> {
         let description = if is_markup { "an HTML or XML page" } else { "text" };
         return Err(format!("the file is {description}, not a disk image; {FORMATS}"));
     }
-    check_length(partitioned_bytes(head), len, "raw")?;
+    let needed = Some(partitioned_bytes(head)).filter(|bytes| *bytes > 0).unwrap_or_else(|| ext4_bytes(head));
+    check_length(needed, len, "raw")?;
     if !len.is_multiple_of(SECTOR_BYTES) {
         return Err(format!("the file is truncated or not a disk image: {len} bytes are not whole sectors; {FORMATS}"));
     }
     Ok(())
+}
+
+/// The size of an ext2, ext3 or ext4 file system on the whole disk; 0 without one.
+fn ext4_bytes(head: &[u8]) -> u64 {
+    let block_bits = 10 + little_endian(head, 1048, 4);
+    if little_endian(head, 1080, 2) == 0xef53 && block_bits <= 16 {
+        little_endian(head, 1028, 4) << block_bits
+    } else {
+        0
+    }
 }
 
 /// The size that the partition table needs; 0 without one.

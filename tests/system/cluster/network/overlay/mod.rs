@@ -277,7 +277,7 @@ fn without_anti_spoofing_further_addresses_and_macs_are_reachable() {
 fn only_nodes_reach_the_tunnels_and_filters_hold_across_them() {
     let mut fixture = Fixture::new("10.42.0.", 16, "10.98.0.");
     let (first, second) = (fixture.start(1, 1), fixture.start(2, 2));
-    let open = AllowedPort { port: 80, transport: Transport::Tcp, source: None };
+    let open = AllowedPort { ports: 80..=80, transport: Transport::Tcp, source: None };
     fixture.cluster.guests.get_mut(&2).unwrap().allowed.push(open);
     fixture.apply();
     let [alpha, beta, gamma] = [0, 1, 2].map(|machine| Namespace::of(&fixture.lab, machine));

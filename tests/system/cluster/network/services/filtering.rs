@@ -68,7 +68,11 @@ fn at(address: &str, port: u16) -> String {
 
 /// Sets a guest's rules. An empty source stands for all clients.
 fn allow(fixture: &mut Fixture, vm: u64, rules: &[(u16, Transport, &str)]) {
-    let rule = |&(port, transport, source): &(_, _, &str)| AllowedPort { port, transport, source: source.parse().ok() };
+    let rule = |&(port, transport, source): &(_, _, &str)| AllowedPort {
+        ports: port..=port,
+        transport,
+        source: source.parse().ok(),
+    };
     fixture.topology.guests.get_mut(&vm).unwrap().allowed = rules.iter().map(rule).collect();
 }
 

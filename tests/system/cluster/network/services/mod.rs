@@ -358,6 +358,7 @@ fn a_published_port_is_reachable_from_everywhere() {
         let (server, public) = (listen(&guest, "0.0.0.0:80"), format!("{HOST_ADDRESS}:8080"));
         assert_eq!(source_seen(&fixture.outside, &public, &server), ip(OUTSIDE_ADDRESS));
         assert_eq!(source_seen(&other, &public, &server), ip("10.42.0.1"));
+        assert_eq!(source_seen(&guest, &public, &server), ip("10.42.0.1"));
         assert_eq!(source_seen(&other, "10.42.0.2:80", &server), ip("10.42.0.3"));
         for address in [&public, "127.0.0.1:8080", "127.0.0.1:8081"] {
             source_seen(&fixture.host, address, &server);

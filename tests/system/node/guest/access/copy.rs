@@ -25,8 +25,8 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
     assert_eq!(links, "old\n");
     f.fails("blixard cp tree web:/tmp/other", 1, "use -r");
     f.fails("blixard cp web:/tmp/tree other", 1, "use -r");
-    f.fails("blixard cp -r tree web:/tmp", 1, "exists");
-    f.fails("blixard cp -r web:/tmp/tree back", 1, "exists");
+    copies_are_named_and_merged_as_by_cp(&f);
+    changing_and_special_files_get_a_warning(&f);
     f.fails("blixard cp no-such web:/tmp", 1, "No such file");
     f.fails("blixard cp data web:/no/such/", 1, "no such directory");
     f.fails("blixard cp data no-such/", 1, "VM:PATH");
@@ -50,4 +50,31 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
     assert_eq!(download.wait().unwrap().code(), Some(143));
     assert!(!f.ok("cmp data back/data; ls -A . back").contains(".blixard-cp"));
     f.wait_for_no_sessions();
+}
+
+fn copies_are_named_and_merged_as_by_cp(f: &Fixture) {
+    let listing = f.ok("mkdir -p site/sub down; echo 1 | tee x y site/.a site/sub/b >/dev/null
+        blixard cp x y web:~; blixard cp web:~/x web:~root/y down; cat down/x down/y
+        blixard exec web mkdir /www; blixard cp -r site/. web:/www; blixard cp -r web:/www/. down
+        blixard exec web sh -c 'chown 7:8 /www/sub/b; chmod 600 /www/sub/b; touch /www/sub/kept'
+        echo 2 | tee site/.a site/sub/b >/dev/null; blixard cp -r site/. web:/www; blixard cp -r web:/www/. down
+        blixard exec web stat -c '%u:%g %a' /www/sub/b; cd down; cat .a sub/b; find * .[a-z]* -type f | LC_ALL=C sort");
+    assert_eq!(listing, "1\n1\n7:8 600\n2\n2\n.a\nsub/b\nsub/kept\nx\ny\n");
+    f.ok("blixard cp -r tree web:/tmp; blixard cp -r web:/tmp/tree back; diff -r --no-dereference tree back/tree");
+    f.fails("blixard cp x y web:/root/x", 1, "no such directory");
+    f.fails("blixard cp web:x web:y x", 1, "must be a directory");
+    f.fails("blixard cp x down/x web:/tmp", 1, "the same name");
+    f.fails("mkdir -p clash/.a; blixard cp -r clash/. web:/www", 1, "is not a directory");
+
+    f.ok("mkdir outside; rm -r down/sub down/.a; ln -s ../outside down/sub; ln -s ../outside/a down/.a");
+    f.fails("blixard cp -r web:/www/. down", 1, "is not a directory");
+    f.fails("blixard cp -r web:/www/sub down", 1, "is not a directory");
+    assert_eq!(f.ok("rm down/sub; blixard cp -r web:/www/. down; ls -A outside; cat down/.a"), "2\n");
+}
+
+fn changing_and_special_files_get_a_warning(f: &Fixture) {
+    f.fails("mkfifo site/pipe; blixard cp -r site web:/tmp", 0, "site/pipe is a special file");
+    f.ok("blixard exec web sh -c 'cd /tmp/site; mkfifo pipe; (while [ ! -e /stop ]; do echo; done >log &)'");
+    let warnings = f.ok("blixard cp -r web:/tmp/site again 2>&1; blixard exec web touch /stop; cmp {site,again}/sub/b");
+    assert!(warnings.contains("./log changed") && warnings.contains("pipe is a special file"), "{warnings}");
 }

@@ -23,8 +23,8 @@ fn streams_statuses_and_signals_pass_through() {
     let arguments = r#"blixard exec web printf '[%s]' '' 'a b' "it's" '$HOME' $'\e\n\r\\' -t"#;
     assert_eq!(f.ok(arguments), "[][a b][it's][$HOME][\x1b\n\r\\][-t]");
     assert_eq!(
-        f.ok("blixard exec web -- sh -c 'echo $HOME $PWD $USER ${PATH%%:*}'"),
-        "/root /root root /usr/local/sbin\n"
+        f.ok("blixard exec web -- sh -c 'echo $HOME $PWD $USER ${PATH%%:*} ${PATH##*:}'"),
+        "/root /root root /usr/local/sbin /snap/bin\n"
     );
     assert_eq!(f.ok("blixard exec web --env A='x y' --cwd /tmp -- sh -c 'echo $A $PWD'"), "x y /tmp\n");
     assert_eq!(f.ok("echo 'echo $((6 * 7))' | blixard exec web"), "42\n");
@@ -40,9 +40,11 @@ fn streams_statuses_and_signals_pass_through() {
     f.fails("blixard exec db -- true", 125, "VM 'db' was not found");
     f.fails("blixard exec web -- yes | head -n 1", 141, "");
 
-    let mut child = spawn(&f, "trap 'exit 9' INT; echo started; while :; do sleep 1; done");
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(9));
+    for (signal, code) in [(Signal::INT, 9), (Signal::TERM, 8)] {
+        let mut child = spawn(&f, "trap 'exit 9' INT; trap 'exit 8' TERM; echo started; while :; do sleep 1; done");
+        kill_process(Pid::from_child(&child), signal).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(code));
+    }
 
     // The command gets SIGHUP when its client dies.
     let mut child = spawn(&f, "trap 'touch /tmp/hangup; exit' HUP; echo started; while :; do sleep 1; done");
@@ -52,6 +54,7 @@ fn streams_statuses_and_signals_pass_through() {
 
     // More commands than either side keeps at a time.
     f.ok("for i in $(seq 70); do blixard exec web true; done");
+    f.fails("blixard exec web sh -c 'sleep 2; reboot -f'", 125, "rebooted");
     f.wait_for_no_sessions();
 }
 

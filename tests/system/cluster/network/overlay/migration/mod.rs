@@ -50,7 +50,7 @@ fn connections_from_every_node_and_from_a_guest_survive() {
         // Without NAT the hosts do not forward, which would hide a frame for the wrong MAC.
         (fixture.pool().nat, fixture.pool().isolate_host) = (false, true);
         let (guest, other) = (fixture.start(1, 1), fixture.start(2, 2));
-        let open = AllowedPort { port: 80, transport: Transport::Tcp, source: None };
+        let open = AllowedPort { ports: 80..=80, transport: Transport::Tcp, source: None };
         fixture.cluster.guests.get_mut(&1).unwrap().allowed.push(open);
         fixture.apply();
         let address = (fixture.address(11), 80);

@@ -17,6 +17,8 @@ use std::path::Path;
 
 /// The tables of `schema.sql`. Each has the column `user`.
 const PUBLIC_TABLES: [&str; 4] = ["jobs", "attempts", "vm_runs", "events"];
+/// The view that shows every user where the history starts.
+const COVERAGE: &str = "coverage";
 /// The functions that reach beyond their arguments.
 const DENIED_FUNCTIONS: [&str; 3] = ["load_extension", "fts3_tokenizer", "rtreecheck"];
 
@@ -78,6 +80,8 @@ fn create_views(connection: &Connection, schema: &str, user: Option<&str>) -> Re
         let source = if is_public { format!("{schema}.{name} {filter}") } else { format!("main.{name}") };
         connection.execute_batch(&format!("CREATE TEMP VIEW {name} AS SELECT * FROM {source}"))?;
     }
+    let oldest = format!("SELECT time FROM {schema}.events ORDER BY rowid LIMIT 1");
+    connection.execute_batch(&format!("CREATE TEMP VIEW {COVERAGE} AS SELECT ({oldest}) AS since"))?;
     connection.execute_batch("PRAGMA writable_schema = OFF")
 }
 
@@ -87,7 +91,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
         AuthAction::Function { function_name } => !DENIED_FUNCTIONS.contains(&function_name),
         // A table or a CTE whose rows are only counted.
         AuthAction::Read { column_name: "", .. } => true,
-        AuthAction::Read { table_name, .. } => PUBLIC_TABLES.contains(&table_name),
+        AuthAction::Read { table_name, .. } => PUBLIC_TABLES.contains(&table_name) || table_name == COVERAGE,
         _ => false,
     };
     if is_allowed { Authorization::Allow } else { Authorization::Deny }

@@ -1,0 +1,126 @@
+//! Streams a directory as a tar archive, while other programs may be changing its files.
+
+use crate::output::warn;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use tar::{Builder, Header};
+use tokio::net::unix::pipe;
+
+/// A file up to this size is read before its header is written, so its entry has the length that was read.
+const BUFFERED_BYTES_MAX: u64 = 8 << 20;
+
+/// How a large file's holes are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holes {
+    /// In GNU tar's sparse format, which busybox cannot extract.
+    Skipped,
+    Filled,
+}
+
+/// Returns the archive, and a future to await at its end, which fails if the archive is incomplete.
+pub(super) fn stream(
+    directory: &Path,
+    holes: Holes,
+) -> io::Result<(pipe::Receiver, impl Future<Output = io::Result<()>> + use<>)> {
+    let (sender, receiver) = pipe::pipe()?;
+    let output = File::from(sender.into_blocking_fd()?);
+    let directory = directory.to_owned();
+    let packer = tokio::task::spawn_blocking(move || pack(&directory, holes, output));
+    Ok((receiver, async { packer.await.map_err(io::Error::other)? }))
+}
+
+fn pack(root: &Path, holes: Holes, output: impl Write) -> io::Result<()> {
+    let mut archive = Builder::new(output);
+    archive.follow_symlinks(false);
+    let mut pending = vec![Path::new(".").to_owned()];
+    while let Some(name) = pending.pop() {
+        let path = root.join(name.strip_prefix(".").unwrap_or(&name));
+        let added = fs::symlink_metadata(&path).and_then(|metadata| {
+            if metadata.is_dir() {
+                for entry in fs::read_dir(&path)? {
+                    pending.push(name.join(entry?.file_name()));
+                }
+                archive.append_dir(&name, &path)
+            } else if metadata.is_symlink() {
+                archive.append_path_with_name(&path, &name)
+            } else if metadata.is_file() {
+                add_file(&mut archive, &path, &name, holes)
+            } else {
+                warn(format!("{} is a special file, and is skipped", path.display()));
+                Ok(())
+            }
+        });
+        match added {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                warn(format!("{} was removed during the copy", path.display()));
+            }
+            added => added.map_err(|error| io::Error::new(error.kind(), format!("{name:?}: {error}")))?,
+        }
+    }
+    archive.finish()
+}
+
+fn add_file(archive: &mut Builder<impl Write>, path: &Path, name: &Path, holes: Holes) -> io::Result<()> {
+    let mut file = File::open(path)?;
+    let before = file.metadata()?;
+    let mut header = Header::new_gnu();
+    header.set_metadata(&before);
+    if before.len() <= BUFFERED_BYTES_MAX {
+        let mut data = Vec::new();
+        (&file).take(BUFFERED_BYTES_MAX).read_to_end(&mut data)?;
+        header.set_size(data.len() as u64);
+        archive.append_data(&mut header, name, data.as_slice())?;
+    } else if holes == Holes::Skipped && before.blocks() * 512 < before.len() {
+        archive.append_file(name, &mut file)?;
+        if file.metadata()?.len() != before.len() {
+            return Err(io::Error::other("this sparse file changed its size while it was read; try again"));
+        }
+    } else {
+        archive.append_data(&mut header, name, (&file).chain(io::repeat(0)).take(before.len()))?;
+    }
+    let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
+    if version(&file.metadata()?) != version(&before) {
+        warn(format!("{} changed during the copy", path.display()));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Resizes a file once its data is being written.
+    struct Resizer<'a>(&'a mut Vec<u8>, File, u64);
+
+    impl Write for Resizer<'_> {
+        fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+            if self.0.len() > 1 << 20 {
+                self.1.set_len(self.2)?;
+            }
+            self.0.write(data)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_file_that_grows_or_shrinks_does_not_affect_the_others() {
+        for length in [20 << 20, 10] {
+            let root = tempfile::tempdir().unwrap();
+            let write = |name: u8| fs::write(root.path().join(name.to_string()), "small").unwrap();
+            (0..20).for_each(write);
+            let log = File::create(root.path().join("log")).unwrap();
+            log.set_len(10 << 20).unwrap();
+            (20..40).for_each(write);
+            let mut bytes = Vec::new();
+            pack(root.path(), Holes::Filled, Resizer(&mut bytes, log, length)).unwrap();
+            let mut archive = tar::Archive::new(bytes.as_slice());
+            let texts = archive.entries().unwrap().map(|entry| io::read_to_string(entry.unwrap()).unwrap());
+            assert_eq!(texts.filter(|text| text == "small").count(), 40);
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Requests over HTTP and HTTPS, with timeouts, a redirect limit, and a guard against metadata services.
+
+use blixard_text::Refusal;
+use blixard_text::attrs::shown;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::HeaderMap;
+use reqwest::redirect::{Action, Attempt, Policy};
+use reqwest::{Client, Response, StatusCode, Url};
+use std::error::Error;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a server may send nothing.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const REDIRECTS_MAX: usize = 10;
+/// Metadata services of cloud providers that are outside the link-local ranges.
+const METADATA_ADDRESSES: [IpAddr; 4] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// Parses a URL that a node may download from.
+///
+/// # Errors
+/// EINVAL with the reason.
+pub fn parse_url(text: &str) -> Result<Url, Refusal> {
+    let url = Url::parse(text).map_err(|error| Refusal::invalid(format!("invalid URL '{}': {error}", shown(text))))?;
+    check_url(&url).map_err(|reason| Refusal::invalid(format!("invalid URL: {reason}")))?;
+    Ok(url)
+}
+
+fn check_url(url: &Url) -> Result<(), String> {
+    if !["http", "https"].contains(&url.scheme()) {
+        return Err("it must start with http:// or https://".to_owned());
+    }
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err("a user name or password would be stored in the log; download the file and upload it".to_owned());
+    }
+    literal_address(url).map_or(Ok(()), check_address)
+}
+
+fn literal_address(url: &Url) -> Option<IpAddr> {
+    url.host_str()?.trim_matches(['[', ']']).parse().ok()
+}
+
+/// Private and loopback addresses are allowed: mirrors are there, and only admins choose URLs.
+fn check_address(address: IpAddr) -> Result<(), String> {
+    let address = address.to_canonical();
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    if is_link_local || address.is_unspecified() || address.is_multicast() || METADATA_ADDRESSES.contains(&address) {
+        return Err(format!("{address} is a link-local, metadata, multicast or unspecified address"));
+    }
+    Ok(())
+}
+
+fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String> {
+    if previous.len() > REDIRECTS_MAX {
+        return Err(format!("more than {REDIRECTS_MAX} redirects"));
+    }
+    if next.scheme() == "http" && previous.iter().any(|url| url.scheme() == "https") {
+        return Err("a redirect from HTTPS to HTTP".to_owned());
+    }
+    check_url(next)
+}
+
+fn redirect(attempt: Attempt<'_>) -> Action {
+    match check_redirect(attempt.previous(), attempt.url()) {
+        Ok(()) => attempt.follow(),
+        Err(reason) => attempt.error(reason),
+    }
+}
+
+/// Checks the resolved addresses, so that a host name cannot bypass the guard.
+struct GuardedResolver;
+
+impl Resolve for GuardedResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let addresses: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            addresses.iter().try_for_each(|address| check_address(address.ip()))?;
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HttpError {
+    #[error("{}", with_causes(.0))]
+    Request(reqwest::Error),
+    #[error("the server answered {0}")]
+    Status(StatusCode),
+    #[error("the server did not send the rest of the file")]
+    Incomplete,
+    #[error("the file changed on the server during the download; import it again")]
+    Changed,
+}
+
+impl From<reqwest::Error> for HttpError {
+    fn from(error: reqwest::Error) -> HttpError {
+        HttpError::Request(error.without_url())
+    }
+}
+
+impl HttpError {
+    /// Whether a retry could succeed.
+    pub(super) fn may_pass(&self) -> bool {
+        match self {
+            HttpError::Request(error) => !error.is_redirect() && !error.is_builder(),
+            HttpError::Status(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) | HttpError::Incomplete => {
+                true
+            }
+            HttpError::Status(status) => status.is_server_error(),
+            HttpError::Changed => false,
+        }
+    }
+}
+
+/// reqwest's own message omits the causes.
+fn with_causes(error: &(dyn Error + 'static)) -> String {
+    std::iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+pub(super) async fn get(url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
+    let mut client = Client::builder()
+        .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .redirect(Policy::custom(redirect))
+        .referer(false)
+        .dns_resolver(GuardedResolver);
+    if url.host_str() == Some("localhost") || literal_address(url).is_some_and(|address| address.is_loopback()) {
+        client = client.no_proxy();
+    }
+    Ok(client.build()?.get(url.clone()).headers(headers).send().await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_checked_without_a_connection() {
+        for allowed in ["https://example.org/a.qcow2?signature=1", "http://127.0.0.1:8/a", "http://[fd12::1]/a"] {
+            assert!(parse_url(allowed).is_ok(), "{allowed}");
+        }
+        let refused = [
+            "http://169.254.169.254/a",
+            "http://0xa9fea9fe/a",
+            "http://[::ffff:169.254.169.254]/a",
+            "http://[fe80::1]/a",
+            "http://[fd00:ec2::254]/a",
+            "http://0.0.0.0/a",
+            "https://ann:secret@example.org/a",
+            "file:///a",
+            "a.qcow2",
+        ];
+        for url in refused {
+            let message = parse_url(url).unwrap_err().message;
+            assert!(message.starts_with("invalid URL") && !message.contains("secret"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_is_checked_like_the_first_url() {
+        let url = |text| Url::parse(text).unwrap();
+        let (secure, plain) = (url("https://example.org/a"), url("http://example.org/a"));
+        assert_eq!(check_redirect(std::slice::from_ref(&plain), &secure), Ok(()));
+        assert!(check_redirect(std::slice::from_ref(&secure), &plain).is_err());
+        assert!(check_redirect(&[plain], &url("http://169.254.0.1/")).is_err());
+        assert!(check_redirect(&vec![secure.clone(); REDIRECTS_MAX + 1], &secure).is_err());
+    }
+}

@@ -1,0 +1,47 @@
+//! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
+
+use blixard_engine_state::{ObjectKind, State, Vm};
+
+pub(super) fn of(state: &State, vm: &Vm) -> Option<String> {
+    let warnings: Vec<String> = unmet_constraint(state, vm).into_iter().chain(other_family(vm)).collect();
+    (!warnings.is_empty()).then(|| warnings.join("; "))
+}
+
+/// The last entry that changed the VM or its warning.
+pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
+    let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
+    vm.changed_seq.max(nodes_changed.unwrap_or(0))
+}
+
+fn is_constrained(vm: &Vm) -> bool {
+    let wanted = &vm.spec.constraints;
+    wanted.node.is_some() || wanted.arch.is_some() || !wanted.labels.is_empty()
+}
+
+fn unmet_constraint(state: &State, vm: &Vm) -> Option<String> {
+    let wanted = &vm.spec.constraints;
+    let is_met = state.nodes.iter().any(|node| {
+        wanted.node.as_ref().is_none_or(|name| *name == node.name)
+            && wanted.arch.as_ref().is_none_or(|arch| *arch == node.arch)
+            && wanted.labels.iter().all(|label| node.labels.contains(label))
+    });
+    (!is_met).then(|| {
+        let name = wanted.node.as_ref().map(|name| format!(" '{name}'")).unwrap_or_default();
+        let arch = wanted.arch.as_ref().map(|arch| format!(" of arch={arch}")).unwrap_or_default();
+        let (labels, remedy) = match wanted.labels.join(",") {
+            none if none.is_empty() => (none, "see nodes/list"),
+            labels => (format!(" with labels={labels}"), "labels= selects nodes, and 'set labels=' removes it"),
+        };
+        format!("there is no node{name}{arch}{labels}, so the VM cannot start: {remedy}")
+    })
+}
+
+fn other_family(vm: &Vm) -> Option<String> {
+    let is_ipv4 = vm.ip?.is_ipv4();
+    let forward =
+        vm.spec.publish.iter().find(|forward| forward.wildcard().is_some_and(|any| any.is_ipv4() != is_ipv4))?;
+    Some(format!(
+        "publish={forward} serves only IPv{} clients, as the VM has no other address",
+        if is_ipv4 { 4 } else { 6 }
+    ))
+}
