@@ -3,7 +3,6 @@
 use crate::output::warn;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tar::{Builder, Header};
 use tokio::net::unix::pipe;
@@ -72,7 +71,7 @@ fn add_file(archive: &mut Builder<impl Write>, path: &Path, name: &Path, holes: 
         (&file).take(BUFFERED_BYTES_MAX).read_to_end(&mut data)?;
         header.set_size(data.len() as u64);
         archive.append_data(&mut header, name, data.as_slice())?;
-    } else if holes == Holes::Skipped && before.blocks() * 512 < before.len() {
+    } else if holes == Holes::Skipped && has_hole(&file, before.len())? {
         archive.append_file(name, &mut file)?;
         if file.metadata()?.len() != before.len() {
             return Err(io::Error::other("this sparse file changed its size while it was read; try again"));
@@ -85,6 +84,13 @@ fn add_file(archive: &mut Builder<impl Write>, path: &Path, name: &Path, holes: 
         warn(format!("{} changed during the copy", path.display()));
     }
     Ok(())
+}
+
+/// The count of blocks does not show that, because the file system may compress.
+fn has_hole(file: &File, length: u64) -> io::Result<bool> {
+    let first = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0));
+    rustix::fs::seek(file, rustix::fs::SeekFrom::Start(0))?;
+    Ok(first.is_ok_and(|offset| offset < length))
 }
 
 #[cfg(test)]

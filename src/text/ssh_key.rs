@@ -50,6 +50,8 @@ pub fn parse_file(text: &str) -> Result<Vec<String>, Refusal> {
             line => line.to_owned(),
         };
         let key = key_type(&line).map(|kind| format!("{kind} {line}")).unwrap_or(line);
+        // sshd takes these names for an RSA key, but cloud-init drops the line.
+        let key = key.replace("rsa-sha2-256 AAAA", "ssh-rsa AAAA").replace("rsa-sha2-512 AAAA", "ssh-rsa AAAA");
         check(&key)?;
         keys.push(key);
     }
@@ -68,8 +70,12 @@ pub fn check(line: &str) -> Result<(), Refusal> {
 
 /// Whether a valid line has the only form that older releases accept.
 pub fn is_plain(line: &str) -> bool {
-    let is_plain = line.len() <= PLAIN_BYTES_MAX && !line.contains('\t') && !line.starts_with("rsa-");
+    let is_plain = line.len() <= PLAIN_BYTES_MAX && !line.contains('\t');
     is_plain && check_key(line).is_ok() || check_line(line).is_err()
+}
+
+pub fn has_options(line: &str) -> bool {
+    check_key(line).is_err()
 }
 
 fn check_line(line: &str) -> Result<(), String> {
@@ -96,8 +102,7 @@ fn check_key(key: &str) -> Result<(), &'static str> {
         words.next().zip(words.next()).ok_or("expected a type and a key, as in 'ssh-ed25519 AAAA...'")?;
     STANDARD.decode(encoded).map_err(|_| "the key is not complete base64")?;
     let inner = key_type(encoded).ok_or("the key is truncated")?;
-    let is_alias = inner == "ssh-rsa" && matches!(kind, "rsa-sha2-256" | "rsa-sha2-512");
-    if inner == kind || is_alias { Ok(()) } else { Err("the key is not of the type that precedes it") }
+    if inner == kind { Ok(()) } else { Err("the key is not of the type that precedes it") }
 }
 
 /// None if the options are malformed.

@@ -144,6 +144,7 @@ mod tests {
             (b"\n#cloud-config\r\na: 1\r\nb: *hunter2\r\n", "line 4"),
             (b"#cloud-config\nusers:\n\t- hunter2\n", "line 3"),
             (b"#cloud-config\nruncmd:\n  - hunter2\n\t\n", "line 4, column 1: invalid YAML: replace the tab"),
+            (b"#cloud-config\nruncmd:\n- hunter2 \\\t\n", "replace the tab"),
             (b"#cloud-config\npassword: !hunter2\n", "line 2, column 11: invalid YAML: quote a value"),
             (b"#cloud-config\n- hunter2\n", "line 2, column 1: invalid YAML: expected 'key: value'"),
             (b"#cloud-config\npassword:hunter2\n", "line 2, column 1: invalid YAML: expected 'key: value'"),
@@ -175,6 +176,12 @@ mod tests {
         for text in ["#cloud-config\na: !b\n", "\n{}\r\n", "#unchecked\n", &"x".repeat(BYTES_MAX), "#!/bin/sh\n"] {
             assert!(stored(verbatim(text.as_bytes())) == text);
         }
+    }
+
+    #[test]
+    fn text_that_cloud_init_would_escape_is_pointed_out() {
+        let mime = "Content-Type: text/x-shellscript\nMIME-Version: 1.0\n\n#!/bin/sh\necho ✓\n";
+        assert_eq!(parse(mime.as_bytes()).unwrap().advice.escaped_line, Some(5));
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub struct Advice {
     pub repeated_keys: BTreeSet<String>,
     /// `users:` replaces the user who would get the VM's SSH keys.
     pub omits_default_user: bool,
+    /// The first line of a MIME message in which cloud-init replaces a character with its `\u` escape.
+    pub escaped_line: Option<usize>,
 }
 
 #[derive(Default)]
@@ -34,6 +36,7 @@ pub(crate) fn check(text: &str) -> Result<Advice> {
     let mut checker = Checker::default();
     if format::is_mime(text) {
         check_seven_bit(text)?;
+        checker.advice.escaped_line = text.lines().position(|line| !line.is_ascii()).map(|index| index + 1);
     }
     match Format::of_text(text) {
         Some(format) => checker.part(format, text)?,
@@ -154,7 +157,8 @@ impl Checker {
             bytes = format::gunzip(&bytes, PARTS_BYTES_MAX + 1)?;
         }
         let content = String::from_utf8(bytes).map_err(|_| Error::on_line(1, "this part is not UTF-8"));
-        let is_guessed = is_compressed || matches!(mime_type, "text/plain" | "text/x-shellscript");
+        let is_guessed =
+            is_compressed || matches!(mime_type, "text/plain" | "text/x-shellscript" | "text/x-not-multipart");
         let guessed = content.as_deref().ok().filter(|_| is_guessed).and_then(Format::of_text);
         let encoding = part.headers.get_first_value("Content-Transfer-Encoding").unwrap_or_default();
         let is_encoded = ["base64", "quoted-printable"].iter().any(|name| encoding.eq_ignore_ascii_case(name));

@@ -19,5 +19,7 @@ esac
 # Busybox does not notice that a file grows.
 versions() { find . -type f -exec stat -c '%s,%Y %n' {} +; }
 before=$(versions)
-tar -c -f - . || exit
+tar -c -f - .
+status=$?
 printf '%s\n' "$before" "$(versions)" | sort | uniq -u | sed 's/[^ ]* //; s/$/ changed during the copy/' | sort -u >&2
+exit "$status"

@@ -15,13 +15,19 @@ install() {
         [ "$4" = "$6" ] || chmod "$6" "$1"
     elif [ -L "$2" ]; then
         rm "$2"
+    elif [ -g "${2%/*}/" ]; then
+        # It was not created there, so it has not inherited the group.
+        chgrp -hR "$(stat -c %g "${2%/*}/")" "$1"
+        find "$1" -type d -exec chmod g+s {} +
     fi
     mv -f "$1" "$2"
+    [ ! -e /sys/fs/selinux/enforce ] || restorecon -R "$2" || true
 }
 
 check() {
     if is_directory "$2"; then fail "$2 is a directory"; fi
     if is_directory "$1" && { [ -e "$2" ] || [ -L "$2" ]; }; then fail "$2 is not a directory"; fi
+    if [ ! -L "$1" ] && [ ! -f "$2" ] && { [ -e "$2" ] || [ -L "$2" ]; }; then fail "$2 is not a regular file"; fi
 }
 
 # merge ACTION NEW OLD: descends through the directories that both have, and calls ACTION for everything else in NEW.

@@ -46,7 +46,7 @@ fn wait_for_result(directory: &Path, output: &mut impl Write) -> io::Result<Vec<
     }
 }
 
-/// The warnings since the last boot that cloud-init completed before this one. Older versions have them only in the log.
+/// The warnings since the last boot that cloud-init completed before this one. Older versions only log them.
 fn warnings(log: impl BufRead) -> Vec<String> {
     let mut warnings: Vec<String> = Vec::new();
     let mut has_finished = true;

@@ -49,9 +49,11 @@ fn masked(text: &str) -> String {
         let follows_word = masked.ends_with(|last: char| last.is_alphanumeric());
         is_in_tag = c == '!' && !follows_word || is_in_tag && !c.is_whitespace() && !"\"{}".contains(c);
         match c {
-            '\t' if masked.ends_with('\\') => masked.push('t'),
+            '\t' if masked.ends_with('\\') => masked.extend(["t", TAB]),
             '\t' => masked.push_str(TAB),
             ',' if is_in_tag => masked.push_str(" ,"),
+            // The library would take this comma for the key.
+            ',' if masked.ends_with(" ?") => masked.push_str(" ~,"),
             _ => masked.push(c),
         }
     }

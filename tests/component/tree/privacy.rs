@@ -209,9 +209,11 @@ async fn ids_of_locks_and_tokens_are_private() {
     for setting in ["set private=yes", "set private=no"] {
         cluster.write("ctl", setting).await.unwrap();
         assert!(read(&cluster, ROOT, "log").await.contains("marker"));
-        for (path, text) in readable(&cluster, VIC).await {
+        for path in ["log", "tofu/list", "tofu/prod/status"] {
+            let text = read(&cluster, VIC, path).await;
             assert!(!text.contains("marker"), "{setting}: {path}: {text}");
         }
+        assert!(cluster.open(&cluster.caller(VIC), "tofu/prod/lock", READ).is_err());
     }
 }
 
@@ -221,8 +223,11 @@ async fn no_line_has_characters_that_control_a_terminal() {
     let cluster = populated().await;
     let events = open(&cluster, ROOT, "events");
     cluster.write("tofu/new", "name=prod").await.unwrap();
-    let lock = Command::Tofu { name: "prod".into(), verb: TofuVerb::Lock { id: TEXT.into(), info: "{}".into() } };
-    cluster.engine.submit(Principal::User("root".into()), vec![lock]).await.unwrap();
+    // The log has refused commands too.
+    for (id, is_valid) in [(TEXT, false), ("a\u{9b}\u{202e}", true)] {
+        let lock = Command::Tofu { name: "prod".into(), verb: TofuVerb::Lock { id: id.into(), info: "{}".into() } };
+        assert_eq!(cluster.engine.submit(Principal::User("root".into()), vec![lock]).await.is_ok(), is_valid);
+    }
     cluster.write("tofu/prod/ctl", "lock").await.unwrap_err();
     cluster.write("jobs/new", "cmd=\u{202e} id=\u{202e}").await.unwrap();
     cluster.write("vms/1/ctl", "set check=exec:\u{202e}").await.unwrap();

@@ -95,7 +95,8 @@ async fn env_is_repeatable_and_takes_values_of_several_lines() {
     let json: serde_json::Value = serde_json::from_str(&cluster.read("jobs/2/json").await).unwrap();
     let expected = serde_json::json!([["A", "1"], ["B", "2"], ["KEY", "line1\nYWJj==\n"], ["Z", "a:=b"]]);
     assert_eq!(json["spec"]["env"], expected);
-    assert_invalid(&cluster, "jobs/new", "cmd=true env=A=1 env=B=2 env=A:=3", "'A' is given twice").await;
+    cluster.write("jobs/new", "cmd=true env=A=1 env=B=2 env=A:=3").await.unwrap();
+    assert_contains(&cluster, "jobs/3/spec", r"env='A=3\nB=2' ").await;
     assert_invalid(&cluster, "jobs/new", r"cmd=true env='KEY=-----BEGIN\nYWJj'", "NAME:=VALUE").await;
 }
 

@@ -94,6 +94,9 @@ const TABLE: &str = "
 /ipam/default       ld  l   l   l   -
 /ipam/default/ctl   rw  r   r   r   -
 /ipam/default/*     r   r   r   r   -
+/catalogue          l   l   l   l   -
+/catalogue/ctl      rw  r   r   r   -
+/catalogue/list     r   r   r   r   -
 /images             l   l   l   l   -
 /images/list        r   r   r   r   -
 /images/new         rw  rw  r   r   -

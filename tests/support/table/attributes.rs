@@ -129,8 +129,10 @@ pub fn cases() -> Vec<Case> {
             cases.push(Case::new(Write, path, format!("{prefix}{input}"), Refused(Invalid, expected_text)));
         };
         for (key, value) in *attributes {
-            refused(format!("{key}={value} {key}={value}"), "given twice");
-            // `env=` is repeatable, though not with the same variable.
+            // `env=` is repeatable.
+            if *key != "env" {
+                refused(format!("{key}={value} {key}={value}"), "given twice");
+            }
             refused(format!("{key}={value} {key}=''"), if *key == "env" { "NAME=VALUE" } else { "given twice" });
             refused(format!("!{key}={value}"), "not a secret");
             // `restart` is a verb as well.

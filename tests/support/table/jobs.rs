@@ -55,7 +55,6 @@ const VALUES: Rows = &[
     ("env=A", Invalid, "one NAME=VALUE per line"),
     ("env=1A=2", Invalid, "a variable name"),
     ("env=A-B=2", Invalid, "a variable name"),
-    ("env=\"A=1\\nA=2\"", Invalid, "is given twice"),
     ("env=BLIXARD_JOB=7", Invalid, "BLIXARD_"),
     ("argv=ls", Invalid, "not both"),
     ("queue=''", Invalid, "it is empty"),

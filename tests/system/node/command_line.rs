@@ -65,7 +65,7 @@ fn cut_output_is_reported() {
 #[test]
 fn follow_prints_why_a_job_waits() {
     let node = simulated();
-    let line = "blixard run true need=gpu -f 2>&1 | { grep -m 1 -v simulated; blixard cancel 1; cat > /dev/null; }";
+    let line = "blixard run true need=gpu -f 2>&1 | { grep -m 1 started; blixard cancel 1; cat > /dev/null; }";
     let reason = succeeds(&node, line);
     assert!(reason.starts_with("blixard: job 1 has not started: "), "{reason}");
     assert_eq!(succeeds(&node, "blixard run 'echo hello' -f 2>&1 | grep -v simulated"), "hello\n");

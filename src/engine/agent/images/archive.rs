@@ -1,6 +1,6 @@
 //! Chooses the disk among the files of an archive.
 
-use blixard_text::attrs::shown;
+use blixard_text::escaped;
 
 const DISK_EXTENSIONS: &[&str] =
     &["img", "raw", "qcow2", "qcow", "qed", "vmdk", "vdi", "vhd", "vhdx", "hds", "ova", "vma"];
@@ -51,6 +51,8 @@ pub(super) enum NoDisk {
     OtherKind(&'static str),
     #[error("the archive has no files")]
     Empty,
+    #[error("the newest data is in Hyper-V checkpoints; delete them, which merges them, and export the VM again")]
+    Checkpoints,
     #[error("choose one file of the archive with member=: {0}")]
     Ambiguous(String),
 }
@@ -65,6 +67,9 @@ pub(super) fn choose<'l>(listing: &'l str, wanted: Option<&str>) -> Result<Membe
     if let Some((_, kind)) = OTHER_KINDS.iter().find(|(name, _)| position(name).is_some()) {
         return Err(NoDisk::OtherKind(kind));
     }
+    if members.iter().any(|member| member.has_extension(&["avhd", "avhdx"])) {
+        return Err(NoDisk::Checkpoints);
+    }
     // An appliance may bring an ISO beside its disk.
     let best =
         [DISK_EXTENSIONS, &["iso"]].into_iter().find(|kind| members.iter().any(|member| member.has_extension(kind)));
@@ -72,6 +77,19 @@ pub(super) fn choose<'l>(listing: &'l str, wanted: Option<&str>) -> Result<Membe
     if members.len() <= 1 && wanted.is_none() {
         return members.pop().ok_or(NoDisk::Empty);
     }
-    let names: Vec<String> = members.iter().take(LISTED_MAX).map(|member| shown(member.name)).collect();
+    let names: Vec<_> = members.iter().take(LISTED_MAX).map(|member| escaped(member.name)).collect();
     Err(NoDisk::Ambiguous(names.join(", ") + if members.len() > LISTED_MAX { ", ..." } else { "" }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_of_a_checkpoint_is_chosen_only_by_name() {
+        let listing =
+            ["a.vhdx", "a_1.avhdx"].map(|name| format!("-rw-r--r-- 0 0 0 99999 Jan 1 2026 {name}\n")).concat();
+        assert!(matches!(choose(&listing, None), Err(NoDisk::Checkpoints)));
+        assert_eq!(choose(&listing, Some("a.vhdx")).unwrap().name, "a.vhdx");
+    }
 }

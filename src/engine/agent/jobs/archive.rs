@@ -19,7 +19,7 @@ const SIGNATURES: &[(&[u8], &str, bool)] = &[
     // pzstd starts with a skippable frame.
     (b"\x50\x2a\x4d\x18", "zstd", true),
     (b"\xfd7zXZ\0", "xz", true),
-    (b"BZh91AY&SY", "bzip2", true),
+    (b"BZh", "bzip2", true),
     (b"PK\x03\x04", "zip", false),
 ];
 

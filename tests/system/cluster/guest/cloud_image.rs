@@ -133,6 +133,7 @@ impl Web {
         assert_eq!(self.status("cloud-init"), "done", "{}", self.node.read("vms/web/status"));
         assert_eq!(self.ssh("hostname; id -un; cat /srv/index.html"), "web\ndebian\nserved by the guest");
         assert!(self.ssh("cat .ssh/authorized_keys").starts_with(KEY_OPTIONS));
+        assert_eq!(self.exec("find /root -name authorized_keys -size +0"), "");
         assert_eq!(self.status("cloud-init-warnings"), "");
         let root_gib: u64 = self.exec("df --output=size -BG / | tail -n 1 | tr -dc 0-9").parse().unwrap();
         assert_eq!(root_gib, 10, "the root file system has grown from 2 GiB");

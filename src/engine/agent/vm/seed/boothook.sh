@@ -77,6 +77,7 @@ mkdir "$dir/seed"
 mount -t vfat -o ro LABEL=CIDATA "$dir/seed"
 trap 'umount "$dir/seed"' EXIT
 
+cat "$dir/seed/restricted-keys" >> /run/cloud-init/cloud.cfg || true
 [ -d /run/systemd/system ] || configure_resolver
 if [ ! -f "$dir/seed/blixard-guest.gz" ] && [ ! -f "$dir/seed/blixard-guest" ]; then
     echo "blixard: the seed has no guest agent; see the node's status" > /dev/console

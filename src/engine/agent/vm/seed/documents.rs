@@ -2,6 +2,7 @@
 //! value.
 
 use blixard_engine_hypervisor::Nic;
+use blixard_text::ssh_key::has_options;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 
@@ -28,8 +29,18 @@ pub(super) fn meta_data(instance_id: &str, hostname: &str, ssh_keys: &[String]) 
     yaml(&json!({
         "instance-id": instance_id,
         "local-hostname": hostname,
-        "public-keys": ssh_keys,
+        "public-keys": Vec::from_iter(ssh_keys.iter().filter(|key| !has_options(key))),
     }))
+}
+
+/// A setting that gives the keys with options to the default user alone. With `disable_root: false`, cloud-init would
+/// give those of the metadata to root too, without their options.
+pub(super) fn restricted_keys(ssh_keys: &[String]) -> String {
+    let keys = Vec::from_iter(ssh_keys.iter().filter(|key| has_options(key)));
+    if keys.is_empty() {
+        return String::new();
+    }
+    format!("system_info: {}", yaml(&json!({ "default_user": { "ssh_authorized_keys": keys } })))
 }
 
 /// A version 2 network configuration. With a tap, the addresses are static. QEMU's user-mode network serves IPv4 by

@@ -88,6 +88,7 @@ impl SeedInputs {
             ("network-config", documents::network_config(nic).into()),
             ("user-data", self.userdata.as_deref().unwrap_or(documents::NO_USER_DATA).into()),
             ("vendor-data", documents::VENDOR_DATA.into()),
+            ("restricted-keys", documents::restricted_keys(&self.ssh_keys).into()),
             ("resolv.conf", documents::resolv_conf(nic).into()),
         ];
         files.extend(agent.read().await.map(|executable| (executable.name, executable.bytes)));

@@ -45,9 +45,10 @@ fn every_row_round_trips() {
 fn bounds_are_enforced() {
     TABLE.assert_bounds_are_enforced();
     VmSpec::default().check().unwrap();
-    for line in ["memory=32769K", "arch=X", "cpu-model=max,+vmx", "publish=80:80 publish=80:81", "ssh-key=x"] {
+    for line in ["memory=32769K", "arch=X", "cpu-model=max,+vmx", "publish=80:80 publish=80:81"] {
         assert!(spec(line).check().is_err(), "{line}");
     }
+    VmSpec { ssh_keys: vec!["x".to_owned()], ..VmSpec::default() }.check().unwrap_err();
 }
 
 #[test]
