@@ -2,9 +2,9 @@
 
 use crate::cluster::{Cluster, NODE, VM_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
 use blixard::engine::state::{
-    ActualState, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, HaPolicy,
-    NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Outcome, Principal, Reply, RestartPolicy, SpecChanges,
-    State, Vm, VmId, VmReport, VmSpec, VmVerb,
+    ActualState, Command, Conditions, ConstraintChanges, Constraints, DesiredState, ENTRY_FORMAT, Entry, EntryId,
+    HaPolicy, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Outcome, Principal, Reply, RestartPolicy,
+    SpecChanges, State, Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::Code;
 use blixard::util::clock::HybridTime;
@@ -608,7 +608,10 @@ fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
     }
     for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none())
     {
-        let runs = |vm: &Vm| matches!(vm.actual, ActualState::Running | ActualState::Starting);
+        // A VM that is about to pause stays, like a paused one.
+        let runs = |vm: &Vm| {
+            matches!(vm.actual, ActualState::Running | ActualState::Starting) && vm.desired != DesiredState::Paused
+        };
         let has_disk = |vm: &Vm| !vm.is_diskless() && node.is_live();
         let is_idle = |vm: &Vm| {
             vm.actual == ActualState::Stopped || vm.actual == ActualState::Failed && vm.retries.due_ms.is_none()
