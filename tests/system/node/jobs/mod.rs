@@ -5,6 +5,7 @@ mod daemon_crash;
 mod doc_examples;
 mod guest;
 mod large_input;
+mod power_cut;
 mod sandbox;
 mod secrets;
 

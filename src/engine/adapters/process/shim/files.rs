@@ -38,7 +38,7 @@ pub(crate) fn is_empty(dir: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(!entries.any(|entry| entry.is_ok_and(|e| !is_dots(e.file_name()))))
 }
 
-fn is_dots(name: &CStr) -> bool {
+pub(super) fn is_dots(name: &CStr) -> bool {
     matches!(name.to_bytes(), b"." | b"..")
 }
 

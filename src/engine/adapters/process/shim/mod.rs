@@ -14,6 +14,7 @@
 mod capped_output;
 pub(super) mod client;
 mod connection;
+mod durable;
 mod event_loop;
 mod files;
 mod init;
@@ -254,7 +255,10 @@ impl SupervisedJob {
         let outcome =
             vm_exit.unforced_exit().or(stop_reason).or_else(|| vm_exit.outcome()).unwrap_or_else(|| outcome_of(status));
         let usage = self.cgroup.usage();
-        let files_lost = [vm_exit.files_lost, self.save_files()].concat();
+        let mut files_lost = [vm_exit.files_lost, self.save_files()].concat();
+        if let Err(error) = durable::sync_results(self.run_dir.as_fd()) {
+            files_lost.push(format!("the job's output and files may not have reached the disk: {error}"));
+        }
         let started_ms = self.event_loop.clock_started_ms().unwrap_or(self.started_ms);
         let out_of_memory = usage.oom_kills > 0 || vm_exit.out_of_memory;
         let (cpu_ms, memory_peak_bytes) = match vm_exit.usage {
