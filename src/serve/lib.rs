@@ -11,6 +11,7 @@ mod address_change;
 mod archive_transfer;
 mod cert_renewal;
 mod cluster_keys;
+mod connectivity;
 mod decommission;
 mod disk_fetch;
 mod disk_space;

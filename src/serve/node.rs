@@ -9,7 +9,7 @@ use super::error::NodeExitReason;
 use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
 use super::tasks::{NO_RESTART, start_once};
-use super::{ServeError, cluster_keys, disk_fetch, disk_space, rejoin, shutdown};
+use super::{ServeError, cluster_keys, connectivity, disk_fetch, disk_space, rejoin, shutdown};
 use blixard_cluster::member_file::Member;
 use blixard_cluster::{bootstrap, ca};
 use blixard_config::Config;
@@ -116,6 +116,7 @@ impl NodeRuntime<'_> {
         self.start_membership_sync(peer_service)?;
         self.start_ca_key_fetcher(peer_service)?;
         self.watch_disk_space()?;
+        self.store.map_or(Ok(()), |log| connectivity::start(supervisor, engine.clone(), log.clone()))?;
         let reach = Command::NodeReach {
             address: self.member.address.clone(),
             entry_format: self.entry_format,

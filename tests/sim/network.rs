@@ -9,6 +9,8 @@ pub struct Network {
     cut: BTreeSet<(usize, usize)>,
     /// Nodes that can neither send nor receive.
     isolated: BTreeSet<usize>,
+    /// A node that gets responses but no requests, as behind a firewall.
+    pub firewalled: Option<usize>,
     /// Message loss, in percent.
     pub loss_percent: u64,
     pub delay_max_ms: u64,

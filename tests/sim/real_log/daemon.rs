@@ -75,6 +75,8 @@ impl Daemon {
         }
         self.start_backend(&engine);
         tokio::spawn(reconcile_membership(cluster.clone(), log.clone()));
+        let surveyor = log.clone();
+        tokio::spawn(async move { surveyor.keep_leader_connected().await });
         tokio::select! {
             reason = engine.failed() => return Err(format!("has failed: {reason}")),
             () = self.stop.notified() => {}

@@ -20,6 +20,7 @@ pub enum RaftRequest {
     Transfer(Vote),
     SnapshotChunk(u64),
     Install(Vote),
+    Probe,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -37,6 +38,8 @@ pub enum RaftResponse {
     ChunkReceived,
     Installed(Vote),
     Refused(String),
+    AtGate,
+    Unreachable(Vec<u64>),
 }
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]
@@ -71,6 +74,7 @@ impl std::fmt::Display for RaftRequest {
             RaftRequest::Transfer(vote) => write!(f, "transfer {vote:?}"),
             RaftRequest::SnapshotChunk(offset) => write!(f, "snapshot chunk at {offset}"),
             RaftRequest::Install(vote) => write!(f, "install {vote:?}"),
+            RaftRequest::Probe => write!(f, "probe"),
         }
     }
 }

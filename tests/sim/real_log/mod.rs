@@ -24,6 +24,8 @@ use tofu::Clients;
 
 /// The time limit for each step of the recovery after the last fault. A leader waits 60 s for a snapshot install.
 const SETTLE_TIMEOUT_MS: u64 = 90_000;
+/// How long after a cut a command that was already sent may still commit.
+const IN_FLIGHT_MS: u64 = 500;
 /// The hosts that may join later.
 const SPARES: usize = 2;
 /// With OpenTofu clients, the chance of a calm period before each fault.
@@ -73,7 +75,8 @@ impl Simulation {
         self.run_with_faults()?;
         self.heal();
         let healed_ms = self.world.now();
-        self.run_until("no progress after the last fault", |all| all.stalled_since(healed_ms))?;
+        self.run_until("no progress after the last fault", |all| all.stalled_since(healed_ms, None))?;
+        self.run_with_partial_partition()?;
         // Every acknowledged record must also survive the loss of all page caches at one instant.
         self.world.busy.store(false, Ordering::Relaxed);
         self.hosts.iter_mut().try_for_each(|host| host.crash(Crash::PowerFailure, 0))?;
@@ -107,6 +110,22 @@ impl Simulation {
             let fault = enabled[random.index(enabled.len())];
             faults::inject(&self.cluster, &mut self.hosts, fault, &mut random)?;
         }
+        Ok(())
+    }
+
+    /// Puts a firewall before the leader, or cuts its link to one voter. Only a firewalled node may stop committing.
+    fn run_with_partial_partition(&mut self) -> Result<(), BoxError> {
+        let voters = self.cluster.hosts_with(&[WantedRole::Voter]);
+        let leader = voters.iter().position(|host| self.hosts[*host].is_leader());
+        let Some(leader) = leader.filter(|_| voters.len() >= 3) else { return Ok(()) };
+        let firewalled = self.world.random().percent(50).then_some(voters[leader]);
+        match firewalled {
+            Some(_) => self.cluster.packets().network.firewalled = firewalled,
+            None => self.cluster.packets().network.cut_both(voters[leader], voters[(leader + 1) % voters.len()]),
+        }
+        let since_ms = self.world.now() + IN_FLIGHT_MS;
+        self.run_until("no progress in a partial partition", |all| all.stalled_since(since_ms, firewalled))?;
+        faults::heal(&self.cluster);
         Ok(())
     }
 
@@ -163,8 +182,8 @@ impl Simulation {
     }
 
     /// Describes a member that has not committed a command since this time, or lacks the wanted membership.
-    fn stalled_since(&self, since_ms: u64) -> Option<String> {
-        self.members().into_iter().find_map(|host| {
+    fn stalled_since(&self, since_ms: u64, exempt: Option<usize>) -> Option<String> {
+        self.members().into_iter().filter(|host| Some(*host) != exempt).find_map(|host| {
             let daemon = self.hosts[host].daemon();
             let Some(daemon) = daemon.filter(|daemon| daemon.last_commit_ms.load(Ordering::Relaxed) > since_ms) else {
                 return Some(format!("node {} commits nothing", host + 1));

@@ -65,6 +65,9 @@ impl Packets {
 
 pub fn send(cluster: &Cluster, packet: Packet, extra_delay_ms: u64) {
     let mut packets = cluster.packets();
+    if matches!(packet.body, Body::Request(_)) && packets.network.firewalled == Some(packet.to) {
+        return;
+    }
     let delay_ms = packets.network.transmit(packet.from, packet.to, &mut cluster.world.random());
     if let Some(delay_ms) = delay_ms {
         packets.sent += 1;

@@ -98,6 +98,25 @@ fn one_way_partition_does_not_block_other_nodes() {
 }
 
 #[test]
+fn the_leadership_moves_away_from_a_broken_link_and_from_a_firewall() {
+    let lab = Lab::new(3);
+    let nodes = cluster(&lab, 3);
+    let first = leader(&nodes);
+    let (cut_off, middle) = ((first + 1) % 3, (first + 2) % 3);
+    let await_writes = |round: &str| {
+        for index in [first, cut_off] {
+            wait_for(round, || nodes[index].accepts_write(&format!("{round}{index}")));
+        }
+    };
+    lab.drop_traffic(&[(first, cut_off), (cut_off, first)]);
+    await_writes("link");
+    lab.drop_inbound(middle);
+    await_writes("firewall");
+    lab.heal();
+    await_convergence(&nodes);
+}
+
+#[test]
 fn frozen_leader_catches_up() {
     freeze_leader(Duration::ZERO);
 }

@@ -91,6 +91,12 @@ impl Lab {
         self.nft(&rules);
     }
 
+    /// Drops the TCP packets for a host's peer port. Its own connections keep working.
+    pub fn drop_inbound(&self, host: usize) {
+        self.drop_traffic(&[]);
+        self.nft(&format!("add rule bridge lab carry oifname \"port{host}\" tcp dport 5640 drop\n"));
+    }
+
     /// Moves the address of host `from` to host `to`, which also keeps its own.
     pub fn move_address(&self, from: usize, to: usize) {
         let address = format!("10.98.0.{}/24", from + 1);

@@ -84,7 +84,7 @@ impl RaftLog {
         origin: RequestOrigin,
     ) -> Result<LeaderResponse, AppendError> {
         let no_transport = || AppendError::NotDone("no connection to the leader".to_owned());
-        let transport = self.transport.as_ref().ok_or_else(no_transport)?;
+        let transport = self.network.transport.as_ref().ok_or_else(no_transport)?;
         tokio::select! {
             biased;
             response = transport.forward(leader, request, origin) => response,

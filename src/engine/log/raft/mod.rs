@@ -9,11 +9,12 @@
 //!   speculative apply before that ([`precommit_feed`]).
 //! - Cluster: RPCs between members ([`network`], [`wire`], [`snapshot_receiver`]), routing to the leader
 //!   ([`leader_routing`]) and membership ([`members`]).
-//!   Elections also succeed on slow disks ([`slow_votes`]).
+//!   Elections also succeed on slow disks ([`slow_votes`]), and the leadership avoids broken links ([`connectivity`]).
 //! - Safeguards: the watermark that detects lost records ([`watermark`]) and the disk space reserve ([`space`]).
 
 #[cfg(test)]
 mod conformance;
+mod connectivity;
 mod disk;
 mod errors;
 mod frame;
@@ -157,7 +158,7 @@ pub struct RaftLog {
     rpc_handler: RaftRpcHandler,
     store: RaftStore,
     shared: SequencerShared,
-    transport: Option<Arc<dyn MemberTransport>>,
+    network: RaftClientFactory,
     dir: DiskPath,
     watermark_file: WatermarkFile,
     options: RaftOptions,
@@ -229,24 +230,22 @@ impl RaftLog {
             transport: member.transport.clone(),
             rpc_handler: member.rpc_handler.clone(),
         };
-        let raft =
-            match Raft::new(member.raft_id, Arc::new(config(options.heartbeat)), network, store.clone(), state_machine)
-                .await
-            {
-                Ok(raft) => raft,
-                Err(error) => {
-                    store.close().await;
-                    return Err(damaged(&dir, error.to_string()));
-                }
-            };
-        member.rpc_handler.open(secret, member.raft_id, raft.clone(), options.snapshot_gate.clone());
+        let config = Arc::new(config(options.heartbeat));
+        let raft = match Raft::new(member.raft_id, config, network.clone(), store.clone(), state_machine).await {
+            Ok(raft) => raft,
+            Err(error) => {
+                store.close().await;
+                return Err(damaged(&dir, error.to_string()));
+            }
+        };
+        member.rpc_handler.open(&network, member.raft_id, raft.clone(), options.snapshot_gate.clone());
         let log = RaftLog {
             raft,
             own_id: member.raft_id,
             rpc_handler: member.rpc_handler.clone(),
             store,
             shared,
-            transport: member.transport.clone(),
+            network,
             dir,
             watermark_file,
             options,
@@ -323,7 +322,7 @@ impl RaftLog {
 
     /// Keeps asking the other members to add this node, while it is not a Raft member.
     async fn request_join(&self, others: &[u64]) -> std::convert::Infallible {
-        let Some(transport) = &self.transport else { return std::future::pending().await };
+        let Some(transport) = &self.network.transport else { return std::future::pending().await };
         let is_outside = |metrics: &RaftMetrics<RaftTypes>| !members::is_raft_member(metrics, self.own_id);
         while self.raft.wait(None).metrics(is_outside, "this node to be outside the membership").await.is_ok() {
             for other in others {

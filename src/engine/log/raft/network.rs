@@ -5,6 +5,7 @@
 //! impersonating a member. The id keeps a node that has rejoined from responding for its old id, whose log it no longer
 //! has.
 
+use super::connectivity::unreachable_among;
 use super::disk::DiskPath;
 use super::slow_votes::{ElectionPause, VOTE_TIMEOUT, VoteTally, conclude_election};
 use super::snapshot_receiver::{INSTALL_TIMEOUT, SnapshotReceiver};
@@ -49,7 +50,7 @@ pub struct RaftRpcHandler(Arc<OnceLock<RaftRpcServer>>, LeaderContact);
 type LeaderContact = Arc<watch::Sender<Option<Instant>>>;
 
 struct RaftRpcServer {
-    secret: [u8; SECRET_BYTES],
+    network: RaftClientFactory,
     own_id: u64,
     raft: Raft<RaftTypes, RaftSequencer>,
     snapshots: SnapshotReceiver,
@@ -61,13 +62,14 @@ struct RaftRpcServer {
 impl RaftRpcHandler {
     pub(super) fn open(
         &self,
-        secret: [u8; SECRET_BYTES],
+        network: &RaftClientFactory,
         own_id: u64,
         raft: Raft<RaftTypes, RaftSequencer>,
         gate: Option<Arc<dyn SnapshotGate>>,
     ) {
         let _first = self.0.set(RaftRpcServer {
-            secret,
+            // It only sends probes, and must not keep this handler alive.
+            network: RaftClientFactory { rpc_handler: RaftRpcHandler::default(), ..network.clone() },
             own_id,
             raft,
             snapshots: SnapshotReceiver::new(gate),
@@ -90,7 +92,7 @@ impl RaftRpcHandler {
 
     /// The secret that the members share, which proves membership to other services too. None until the log is open.
     pub fn secret(&self) -> Option<[u8; SECRET_BYTES]> {
-        self.0.get().map(|server| server.secret)
+        self.0.get().map(|server| server.network.secret)
     }
 
     /// Whether this is the members' secret. False until the log is open.
@@ -122,7 +124,7 @@ impl RaftRpcHandler {
 impl RaftRpcServer {
     /// Compares in constant time.
     fn is_secret(&self, secret: &[u8; SECRET_BYTES]) -> bool {
-        secret.iter().zip(self.secret).fold(0, |differs, (one, other)| differs | (one ^ other)) == 0
+        secret.iter().zip(self.network.secret).fold(0, |differs, (one, other)| differs | (one ^ other)) == 0
     }
 
     async fn execute(&self, message: RaftRequest) -> Result<RaftResponse, String> {
@@ -156,6 +158,9 @@ impl RaftRpcServer {
                 self.snapshots.add_chunk(offset, bytes)?;
                 RaftResponse::ChunkReceived
             }
+            RaftRequest::Probe { members, timeout } => {
+                RaftResponse::Unreachable(unreachable_among(&self.network, members, timeout).await)
+            }
             RaftRequest::Install(vote) => {
                 let vote = Vote::from(vote);
                 let Some(packed) = self.snapshots.admitted(vote).await? else { return Ok(RaftResponse::AtGate) };
@@ -184,6 +189,10 @@ pub(super) struct RaftClientFactory {
 }
 
 impl RaftClientFactory {
+    pub(super) fn client(&self, target: u64) -> RaftClient {
+        RaftClient { target, network: self.clone() }
+    }
+
     /// This node's server. None while Raft is starting.
     fn server(&self) -> Option<&RaftRpcServer> {
         self.rpc_handler.0.get()
@@ -203,7 +212,7 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: u64, _node: &()) -> RaftClient {
-        RaftClient { target, network: self.clone() }
+        self.client(target)
     }
 }
 
@@ -212,7 +221,11 @@ fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
 }
 
 impl RaftClient {
-    async fn call(&self, message: &RaftRequest, timeout: Duration) -> Result<RaftResponse, RPCError<RaftTypes>> {
+    pub(super) async fn call(
+        &self,
+        message: &RaftRequest,
+        timeout: Duration,
+    ) -> Result<RaftResponse, RPCError<RaftTypes>> {
         let transport = self.network.transport.as_ref().ok_or_else(|| unreachable("this node is standalone"))?;
         let head = [self.network.secret.as_slice(), &self.target.to_le_bytes()].concat();
         let bytes = postcard::to_extend(message, head).map_err(|error| unreachable(error.to_string()))?;
@@ -348,7 +361,7 @@ mod tests {
     async fn a_message_with_a_wrong_secret_is_ignored() {
         let (dir, member) = (tempfile::tempdir().unwrap(), RaftMember::standalone(1));
         let (log, _committed) = RaftLog::open(dir.path(), &member, RaftOptions::default()).await.unwrap();
-        let (right, term) = (member.rpc_handler.0.get().unwrap().secret, log.health().term);
+        let (right, term) = (member.rpc_handler.0.get().unwrap().network.secret, log.health().term);
         let message_with = |secret: [u8; SECRET_BYTES]| {
             let vote = Vote::new_committed(term + 1, 2);
             let append =

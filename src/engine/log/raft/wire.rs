@@ -11,6 +11,7 @@ use openraft::type_config::alias::LeaderIdOf;
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum RaftRequest {
@@ -22,6 +23,11 @@ pub(super) enum RaftRequest {
     SnapshotChunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
     /// All chunks are sent: install the snapshot.
     Install(Vote),
+    /// Which of these members does the recipient fail to call within the time?
+    Probe {
+        members: BTreeSet<u64>,
+        timeout: Duration,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -36,6 +42,7 @@ pub(super) enum RaftResponse {
     Refused(String),
     /// The snapshot is waiting at the recipient's gate: repeat `Install`.
     AtGate,
+    Unreachable(BTreeSet<u64>),
 }
 
 #[derive(Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use super::invariants::{eventually, in_namespace, tap_name};
 use super::schedule::{Fault, Round};
 use super::testbed::{NODES, Testbed};
-use crate::cluster::lab::NAMES;
+use crate::cluster::lab::{NAMES, leader};
 use crate::cluster::processes::qemu_processes;
 use crate::support::random::Random;
 use rustix::net::{SendFlags, SocketAddrUnix, getpeername, getsockname, send};
@@ -68,6 +68,16 @@ pub fn inject(testbed: &mut Testbed, round: &Round) -> Injected {
         }
         Fault::Partition => {
             testbed.lab.partition(&[index]);
+            Injected::Partition
+        }
+        Fault::LeaderLink | Fault::LeaderFirewall => {
+            let leader = leader(&testbed.nodes);
+            let follower = (leader + 1) % NODES;
+            match round.fault {
+                Fault::LeaderLink => testbed.lab.drop_traffic(&[(leader, follower), (follower, leader)]),
+                _ => testbed.lab.drop_inbound(leader),
+            }
+            eventually("a read through the follower", || testbed.nodes[follower].try_read("sync"));
             Injected::Partition
         }
         Fault::OneWayPartition => {

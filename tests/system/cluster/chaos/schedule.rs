@@ -23,10 +23,12 @@ pub enum Fault {
     FlushFirewall,
     Partition,
     OneWayPartition,
+    LeaderLink,
+    LeaderFirewall,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 11] = [
+    pub const ALL: [Fault; 13] = [
         Fault::KillDaemon,
         Fault::FreezeDaemon,
         Fault::KillQemu,
@@ -38,6 +40,8 @@ impl Fault {
         Fault::FlushFirewall,
         Fault::Partition,
         Fault::OneWayPartition,
+        Fault::LeaderLink,
+        Fault::LeaderFirewall,
     ];
 
     fn name(self) -> &'static str {
@@ -53,6 +57,8 @@ impl Fault {
             Fault::FlushFirewall => "flush-nftables",
             Fault::Partition => "partition",
             Fault::OneWayPartition => "one-way-partition",
+            Fault::LeaderLink => "leader-link",
+            Fault::LeaderFirewall => "leader-firewall",
         }
     }
 
