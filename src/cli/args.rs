@@ -85,6 +85,9 @@ pub(super) enum Command {
     /// Supervise a VM's process and kill it when the node's lease expires (internal)
     #[command(hide = true)]
     Fence(FenceArgs),
+    /// Power off the guests of a node whose daemon is not running (internal)
+    #[command(hide = true)]
+    PowerOffGuests(NodeFlags),
     /// Fork a shim for each job that the node requests on stdin (internal)
     #[command(hide = true)]
     Shim,

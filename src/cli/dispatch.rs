@@ -29,6 +29,8 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
                 Err(message) => Err(message),
             }
         }
+        Command::PowerOffGuests(flags) => load_config(flags)
+            .and_then(|config| blixard_serve::power_off_guests(&config).map_err(|error| error.to_string())),
         Command::Shim => return shim::run(),
         Command::RunQuery => return archive::query_main(),
         Command::Machine { command, .. } => return runner::run(&command),

@@ -1,6 +1,9 @@
 //! The agent's part of an orderly shutdown, in cooperation with systemd.
 
-use blixard_engine_agent::Agent;
+use super::{QEMU, ServeError, logging};
+use blixard_config::Config;
+use blixard_engine_agent::{Agent, power_off_recorded_guests};
+use blixard_engine_hypervisor::Qemu;
 use blixard_util::signals::ShutdownSignals;
 use std::pin::pin;
 use std::time::Duration;
@@ -42,6 +45,15 @@ pub(super) async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
         Ok(Err(error)) => blixard_util::warn!(%error, "cannot remove unused bridges"),
         Err(_) => blixard_util::warn!("cannot remove unused bridges: timed out"),
     }
+}
+
+/// Powers off the node's guests. Its daemon must not be running.
+pub fn power_off_guests(config: &Config) -> Result<(), ServeError> {
+    logging::init(config)?;
+    super::raise_descriptor_limit();
+    let runtime = tokio::runtime::Runtime::new().map_err(|error| ServeError::Io("cannot create the runtime", error))?;
+    let done = runtime.block_on(power_off_recorded_guests(&config.data_dir, &Qemu::new(QEMU)));
+    done.map_err(|error| ServeError::Io("cannot list the guests", error))
 }
 
 /// Whether the host is shutting down. Always false without systemd.

@@ -3,10 +3,12 @@
 
 use super::Agent;
 use super::vm::actor::VM_RETRY_DELAY;
-use blixard_engine_hypervisor::{HypervisorError, Instance};
+use crate::record::VmRecords;
+use blixard_engine_hypervisor::{Hypervisor, HypervisorError, Instance, VcpuState};
 use blixard_engine_state::VmId;
 use futures::FutureExt;
 use futures::future::join_all;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +37,41 @@ impl Agent {
     }
 }
 
+/// Powers off the guests of a data directory whose daemon is not running.
+pub async fn power_off_recorded_guests(data_dir: &Path, hypervisor: &dyn Hypervisor) -> std::io::Result<()> {
+    if !data_dir.join("vms").exists() {
+        return Ok(());
+    }
+    let records = &VmRecords::open(data_dir)?;
+    let power_off_one = |vm: u64| async move {
+        match adopt_running(records, hypervisor, vm).await {
+            Ok(instance) => power_off(VmId(vm), instance, GUEST_SHUTDOWN_TIMEOUT).await,
+            Err(HypervisorError::Gone) => {}
+            Err(error) => {
+                blixard_util::warn!(vm, %error, "cannot power the guest off; it will be killed with its host")
+            }
+        }
+    };
+    join_all(records.vms()?.into_iter().map(power_off_one)).await;
+    Ok(())
+}
+
+async fn adopt_running(
+    records: &VmRecords,
+    hypervisor: &dyn Hypervisor,
+    vm: u64,
+) -> Result<Arc<dyn Instance>, HypervisorError> {
+    let record = records.read(vm).map_err(|error| HypervisorError::Permanent(error.to_string()))?;
+    let record = record.ok_or(HypervisorError::Gone)?;
+    let instance = hypervisor.adopt(&record.machine, record.process.as_ref()).await?;
+    instance.abort_migration().await?;
+    match instance.vcpu_state().await? {
+        VcpuState::Running => Ok(instance),
+        // It may be a migration's copy of a guest that runs elsewhere. Only the log could tell.
+        _ => Err(HypervisorError::Permanent("it is paused".to_owned())),
+    }
+}
+
 async fn power_off(vm: VmId, instance: Arc<dyn Instance>, timeout: Duration) {
     let requesting = async {
         request_power_down(&*instance).await;
@@ -57,8 +94,10 @@ async fn power_off(vm: VmId, instance: Arc<dyn Instance>, timeout: Duration) {
             instance.discard().await;
         }
         () = requesting => {}
-        () = tokio::time::sleep(timeout) => blixard_util::warn!(%vm,
-            "the guest did not power off in time, and will be killed with its host"),
+        () = tokio::time::sleep(timeout) => {
+            blixard_util::warn!(%vm, "the guest did not power off in time; ending it");
+            instance.discard().await;
+        }
     }
 }
 

@@ -60,7 +60,7 @@ pub use decommission::decommission;
 pub use error::AgentError;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
-pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
+pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
 pub use images::{ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, catalogue, parse_url};
 pub use inputs::{InputRead, InputStore, read_input};
 pub use operations::transfer::OpenRemoteDisk;

@@ -79,6 +79,8 @@ const REMOVE_BACKOFF: Backoff = Backoff::new(Duration::from_micros(100), Duratio
 /// Attempts to recreate the parent directory that all nodes on a host share.
 const CREATE_BASE_ATTEMPTS: u32 = 16;
 const MOUNT: &str = "/sys/fs/cgroup";
+/// The cgroup that systemd delegates to the node.
+const DELEGATED: &str = "blixard.slice/blixard-guests.service";
 /// The v1 hierarchies that each cgroup joins.
 const V1_CONTROLLERS: &[&str] = &["memory", "pids", "cpu", "cpuacct"];
 /// The v2 controllers to enable, if the host has them.
@@ -150,7 +152,10 @@ impl CgroupTree {
         let controllers = std::fs::read_to_string(mount.join("cgroup.controllers")).unwrap_or_default();
         let has = |name: &str| controllers.split_whitespace().any(|c| c == name);
         let (roots, version, controllers): (Vec<PathBuf>, u8, Vec<&str>) = if has("memory") && has("pids") {
-            (vec![mount.to_owned()], 2, V2_CONTROLLERS.iter().copied().filter(|c| has(c)).collect())
+            // Guests from before the unit was installed must be found where they are.
+            let is_delegated = mount.join(DELEGATED).exists() && !mount.join("blixard").join(name).exists();
+            let root = if is_delegated { mount.join(DELEGATED) } else { mount.to_owned() };
+            (vec![root], 2, V2_CONTROLLERS.iter().copied().filter(|c| has(c)).collect())
         } else {
             let mounted: Vec<_> =
                 V1_CONTROLLERS.iter().copied().filter(|c| mount.join(c).join("cgroup.procs").exists()).collect();
@@ -286,7 +291,7 @@ impl CgroupTree {
 }
 
 /// Enables the v2 controllers for the children of `base`. A cgroup can enable only the controllers that its parent has
-/// enabled, so start at the root.
+/// enabled, so start at the root or at the delegated cgroup.
 fn enable_controllers(base: &Path, controllers: &[&str]) -> Result<(), HostError> {
     let enabled: Vec<String> = controllers.iter().map(|c| format!("+{c}")).collect();
     let dirs: Vec<&Path> = base.ancestors().take(3).collect();

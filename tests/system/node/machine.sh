@@ -11,13 +11,13 @@ trap 'rm -rf "$root"' EXIT
 mkdir -p "$root/usr/bin"
 strip -o "$root/usr/bin/blixard" "$1"
 if [ $# -gt 1 ]; then
-    programs+=" qemu-img qemu-system-x86_64 systemctl"
+    programs+=" nproc qemu-img qemu-system-x86_64 systemctl"
     units=$root/usr/lib/systemd/system
     mkdir -p "$units" "$root/usr/share" "$root/usr/local/bin"
     mv "$root/usr/bin/blixard" "$root/usr/local/bin/"
     cp /lib/systemd/systemd{,-shutdown} "$root/usr/lib/systemd/"
     cp /lib/systemd/system/{*.target,*.slice,systemd-reboot.service} "$units/"
-    cp "$here/../../../setup/blixard.service" "$units/"
+    cp "$here"/../../../setup/*.service "$units/"
     cp -rL /usr/share/{qemu,seabios} "$root/usr/share/"
     # The TCG accelerator module, at the path where QEMU looks for it.
     (cd /usr/lib && cp --parents ./*/qemu/accel-tcg-*.so "$root/usr/lib/")

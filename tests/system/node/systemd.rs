@@ -84,6 +84,9 @@ grep -m 1 on $tree/jobs/$job/out
 until grep -q '^pid [0-9]' $tree/jobs/$job/status; do sleep 1; done
 state first
 before=$(pids)
+for pid in $(of MainPID) $before; do echo $(cat /proc/$pid/oom_score_adj) $(sed 's/service.*//' /proc/$pid/cgroup); done
+[ "$(systemctl show --value --property CPUWeight blixard.slice)" = "$(nproc)00" ] && echo weighted
+systemctl restart blixard-guests
 # Under nested emulation the guest would use most of the CPU time.
 echo pause > $tree/vms/web/ctl
 kill -KILL $(systemctl show --value --property MainPID blixard)
@@ -140,6 +143,8 @@ mod guest {
             "\nfirst: active, web running\n",
             "\nkilled: active, web paused\n",
             "\nstopped: active, web paused\n",
+            "\n-900 0::/system.slice/blixard.\n0 0::/blixard.slice/blixard-guests.\n0 0::/blixard.slice/blixard-guests.\n",
+            "\nweighted\n",
             "\nthey are the same\n",
             "\nfailed\non\nit read so\nexit code 5\n",
             "\nwithout a cluster: 78, 0 restarts\n",

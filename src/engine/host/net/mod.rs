@@ -33,7 +33,7 @@ mod tap_watch;
 mod topology;
 
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
-pub use dnsmasq::DOMAIN;
+pub use dnsmasq::{DOMAIN, SavedServers};
 pub use names::Names;
 pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};

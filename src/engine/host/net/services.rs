@@ -131,7 +131,7 @@ impl Services {
 
     /// Stops DHCP and DNS. The rules stay for the guests that keep running.
     pub async fn stop_servers(&mut self) {
-        self.servers.update(&Topology::default(), &HostNames::default()).await;
+        self.servers.stop_all().await;
     }
 
     /// Removes everything. Fails if a table or a setting is left behind.

@@ -216,6 +216,9 @@ fn sees_same_dir(pid: u32, dir: &Path) -> bool {
     }
 }
 
+/// A shell command that gives up the daemon's protection from the OOM killer. It fails only if there is none.
+pub const RESET_OOM_SCORE: &str = "echo 0 2>/dev/null >/proc/self/oom_score_adj || :";
+
 #[cfg(test)]
 mod tests {
     use super::*;

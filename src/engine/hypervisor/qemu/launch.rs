@@ -20,7 +20,7 @@ use super::sockets::{connect, listen, open_run_dir};
 use super::{Accelerator, disk_links, files, setpriv_prefix, stderr};
 use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error};
 use blixard_engine_host::command::package;
-use blixard_engine_host::process::boot_id;
+use blixard_engine_host::process::{RESET_OOM_SCORE, boot_id};
 use blixard_util::blocking;
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -237,7 +237,7 @@ fn chown_run_dir(run_dir: &Path, uid: u32, gid: u32) -> Result<(), HypervisorErr
 fn open_files(spec: &LaunchSpec) -> Vec<OsString> {
     let inherited = inherited_files(spec);
     let opens: String = inherited.iter().map(|(fd, _)| format!("exec {fd}<\"$1\"; shift; ")).collect();
-    let script = format!("exec {CHANNEL_FD}<&2 2>{}; {opens}exec \"$@\"", files::STDERR);
+    let script = format!("exec {CHANNEL_FD}<&2 2>{}; {RESET_OOM_SCORE}; {opens}exec \"$@\"", files::STDERR);
     let shell = ["/bin/sh", "-c", script.as_str(), "sh"].map(OsString::from);
     shell.into_iter().chain(inherited.iter().map(|(_, path)| path.into())).collect()
 }

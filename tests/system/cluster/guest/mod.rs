@@ -12,6 +12,7 @@ mod disks;
 mod exec;
 mod failover;
 pub(super) mod migration;
+mod no_quorum;
 mod recovery;
 mod root_disks;
 mod shared_storage;

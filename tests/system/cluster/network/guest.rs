@@ -26,7 +26,7 @@ pub(super) fn control(node: &Node, vm: &str, verb: &str) -> String {
 }
 
 /// Kills the guests of a node whose test has failed.
-pub(super) struct KillGuests(pub(super) std::path::PathBuf);
+pub struct KillGuests(pub std::path::PathBuf);
 
 impl Drop for KillGuests {
     fn drop(&mut self) {

@@ -1,6 +1,6 @@
 //! Guest networking. The host is machine 0 of a lab, and the outside world is machine 1.
 
-mod guest;
+pub(super) mod guest;
 mod host_bridge;
 mod overlay;
 mod services;
@@ -35,7 +35,7 @@ impl Namespace {
         command
     }
 
-    fn try_sh(&self, script: &str) -> Output {
+    pub fn try_sh(&self, script: &str) -> Output {
         self.command("sh").args(["-ec", script]).output().unwrap()
     }
 

@@ -143,6 +143,8 @@ pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Re
     rustix::process::setsid()?;
     // Shims set file modes explicitly.
     rustix::process::umask(Mode::empty());
+    // Jobs must not inherit the daemon's protection from the OOM killer. This fails only if there is none.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     restrict_privileges()?;
     let daemon = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?;
     redirect_stdio_to_null()?;

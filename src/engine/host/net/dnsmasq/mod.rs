@@ -4,8 +4,10 @@
 
 mod config;
 mod process;
+mod saved;
 
 pub use config::DOMAIN;
+pub use saved::SavedServers;
 
 use super::links;
 use super::names::Names;
@@ -63,6 +65,8 @@ impl Servers {
         let unneeded: Vec<u64> = self.running.keys().copied().filter(|id| !served.contains_key(id)).collect();
         for id in unneeded {
             self.stop(id).await;
+            // A file that stays only makes the next run serve a pool without guests.
+            let _ = std::fs::remove_file(saved::command_file(&self.names, id));
         }
         if served.is_empty() {
             self.remove_files();
@@ -74,6 +78,13 @@ impl Servers {
             }
         }
         warnings
+    }
+
+    /// Keeps the files, for [`SavedServers`].
+    pub(super) async fn stop_all(&mut self) {
+        while let Some((_, server)) = self.running.pop_first() {
+            server.process.stop().await;
+        }
     }
 
     /// Resolves when a process has exited.
@@ -120,7 +131,9 @@ impl Servers {
             server.leased.extend(leased);
         } else {
             let leased = leased.collect();
-            let process = Dnsmasq::start(&arguments, config::capabilities(pool)).await?;
+            let capabilities = config::capabilities(pool);
+            self.write(&saved::command_file(&self.names, id), &saved::command_text(&arguments, capabilities))?;
+            let process = Dnsmasq::start(&arguments, capabilities).await?;
             self.running.insert(id, Server { process, arguments, bridge, dhcp_hosts, names_version, leased });
         }
         Ok(())

@@ -171,6 +171,7 @@ impl Fixture {
 impl Drop for Fixture {
     fn drop(&mut self) {
         self.runtime.block_on(self.services.stop_servers());
+        let _ = std::fs::remove_dir_all(self.options.names.run_dir());
     }
 }
 
