@@ -16,9 +16,10 @@ const GROW_FAILED: &str = "its disk cannot be grown: ";
 const KILL_FAILED: &str = "one of its processes cannot be killed: ";
 const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
 const AWAITING_IMAGE: &str = "waiting for image '";
+const AWAITING_LOCK: &str = "waiting for the disk's lock";
 const WRITE_FAILED: &str = "its disk cannot be written: ";
 
-const PREFIXES: [&str; 9] = [
+const PREFIXES: [&str; 10] = [
     RECORD_UNREADABLE,
     ADOPTION_FAILED,
     PAUSE_FAILED,
@@ -27,6 +28,7 @@ const PREFIXES: [&str; 9] = [
     KILL_FAILED,
     ACTOR_GIVEN_UP,
     AWAITING_IMAGE,
+    AWAITING_LOCK,
     WRITE_FAILED,
 ];
 
@@ -50,6 +52,7 @@ pub(super) enum Condition {
     ActorGivenUp { reason: String },
     FetchingImage { image: String },
     ImageFetchFailed { image: String, reason: String },
+    DiskLocked,
     WriteFailed(WriteFault),
 }
 
@@ -78,6 +81,9 @@ impl fmt::Display for Condition {
                     f,
                     "{WRITE_FAILED}check the host's storage and quotas; the guest is paused until a retry succeeds"
                 )
+            }
+            Condition::DiskLocked => {
+                write!(f, "{AWAITING_LOCK}: another process holds it, or the file server keeps it for a lost node")
             }
             Condition::FetchingImage { image } => write!(f, "{AWAITING_IMAGE}{image}', which this node is fetching"),
             Condition::ImageFetchFailed { image, reason } => {

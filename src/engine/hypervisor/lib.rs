@@ -127,6 +127,14 @@ pub enum HypervisorError {
     NoLease,
 }
 
+impl HypervisorError {
+    /// Whether QEMU or qemu-img found the disk locked by another process. Only their message shows that.
+    pub fn is_disk_locked(&self) -> bool {
+        let message = self.to_string();
+        message.contains("\" lock") || message.contains("Failed to lock byte")
+    }
+}
+
 /// The hypervisor's capabilities on this host, shown in `/nodes/NAME/status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Capabilities {

@@ -12,8 +12,10 @@ use std::time::Duration;
 
 static TRIMMER: TaskKind = TaskKind::new("stderr-trimmer");
 
+/// Enough for a line that quotes the longest option.
+const TAIL_BYTES_MAX: u64 = 32 * 1024;
 /// How much of QEMU's stderr goes into an error message.
-const TAIL_BYTES_MAX: u64 = 400;
+const MESSAGE_BYTES_MAX: usize = 400;
 /// How much of each file stays on disk.
 const KEPT_BYTES: u64 = 256 * 1024;
 /// The minimum interval between two trims of a growing file.
@@ -56,8 +58,34 @@ pub(super) fn tail(run_dir: &Path) -> Option<String> {
         file.seek(SeekFrom::Start(skip))?;
         file.take(TAIL_BYTES_MAX).read_to_end(&mut text)
     });
-    let stderr = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
+    let stderr = summarize(&String::from_utf8_lossy(&text));
     read.ok().map(|_| stderr).filter(|stderr| !stderr.is_empty())
+}
+
+/// The last lines that fit into a message, with the warnings after the errors.
+fn summarize(stderr: &str) -> String {
+    let mut length = 0;
+    let has_room = |line: &String| {
+        let is_last = length == 0;
+        length += line.len() + "; ".len();
+        is_last || length <= MESSAGE_BYTES_MAX
+    };
+    let mut lines: Vec<String> = stderr.trim().lines().rev().map(cause_first).take_while(has_room).collect();
+    lines.reverse();
+    lines.sort_by_key(|line| line.contains("warning: "));
+    let mut message = lines.join("; ");
+    message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+    message
+}
+
+/// Turns `qemu: -OPTION VALUE: CAUSE` into `CAUSE (-OPTION)`. The value can be a page of JSON, which has no spaces.
+fn cause_first(line: &str) -> String {
+    match *line.splitn(3, ": ").collect::<Vec<_>>() {
+        [_program, argument, cause] if argument.starts_with('-') => {
+            format!("{cause} ({})", argument.split(' ').next().unwrap_or(argument))
+        }
+        _ => line.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -66,6 +94,13 @@ mod tests {
     use std::io::Write;
     use std::os::unix::fs::MetadataExt;
     use tokio::time::{sleep, timeout};
+
+    #[test]
+    fn the_cause_comes_first() {
+        let option = r#"{"driver":"qcow2"}"#.repeat(99);
+        let stderr = format!("qemu: warning: old\nqemu: -blockdev {option}: no lock: busy\nIs it in use?\n");
+        assert_eq!(summarize(&stderr), "no lock: busy (-blockdev); Is it in use?; qemu: warning: old");
+    }
 
     #[tokio::test]
     async fn stderr_is_bounded_on_disk() {

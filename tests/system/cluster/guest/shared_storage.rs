@@ -269,3 +269,21 @@ mod soak {
         assert!(!dir.exists());
     }
 }
+
+#[test]
+fn a_start_waits_for_the_lock_of_its_disk() {
+    let lab = Lab::new(1);
+    let (nodes, shared) = cluster(&lab, 1);
+    let alpha = &nodes[0];
+    alpha.new_object("vms/new", "name=web image=counter memory=32M disk=8M").unwrap();
+    ctl(alpha, "web", "start", "running");
+    ctl(alpha, "web", "kill", "stopped");
+    let disk = fs::File::open(entries(&shared.join("vms"))[0].join("disk.qcow2")).unwrap();
+    rustix::fs::fcntl_lock(&disk, rustix::fs::FlockOperation::LockShared).unwrap();
+    alpha.write("vms/web/ctl", "start\n").unwrap();
+    wait_for("the wait", || alpha.read("vms/web/status").contains("\nerror waiting for the disk's lock"));
+    drop(disk);
+    assert_eq!(alpha.settled_state("web"), "running");
+    assert_eq!(["generation", "error"].map(|key| alpha.value("vms/web/status", key)), [Some("2".to_owned()), None]);
+    delete(alpha, "web");
+}

@@ -2,6 +2,7 @@
 
 use super::owned::OwnedVm;
 use super::{VmActor, with_timeout};
+use crate::condition::Condition;
 use crate::network;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
@@ -34,6 +35,7 @@ impl VmActor {
             Ok(Some((machine, instance))) => {
                 let pid = instance.record().pid;
                 self.take_ownership(&machine, instance).await;
+                self.clear_condition().await?;
                 self.report_hardware().await?;
                 self.report(vm.generation, VmReport::Started { pid }).await
             }
@@ -44,6 +46,13 @@ impl VmActor {
                 // The start is retried once the lease is held, if the VM is still placed here.
                 blixard_util::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
                 self.clean_up_failed_start(stop).await.map(drop)
+            }
+            Err(error) if error.is_disk_locked() && vm.volume.shared_storage.is_some() => {
+                if self.clean_up_failed_start(stop).await? {
+                    self.set_condition(Condition::DiskLocked).await?;
+                    self.wait_to_retry(stop).await;
+                }
+                Ok(())
             }
             Err(error) => {
                 let may_retry = !matches!(error, HypervisorError::Permanent(_));
