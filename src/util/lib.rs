@@ -14,6 +14,7 @@ pub mod backoff;
 pub mod blocking;
 pub mod chunk_stream;
 pub mod clock;
+pub mod cpu_features;
 pub mod disk_reserve;
 pub mod failpoint;
 pub mod logging;

@@ -118,6 +118,7 @@ impl Hypervisor for SimHypervisor {
             memory_bytes: self.world.config.memory_bytes,
             machine_types: self.machine_type().into_iter().collect(),
             cpu_models: self.cpu(None).map(|cpu| cpu.model).into_iter().collect(),
+            cpu_features: Default::default(),
         }
     }
 
@@ -127,7 +128,7 @@ impl Hypervisor for SimHypervisor {
 
     fn cpu(&self, _model: Option<&str>) -> Option<CpuSpec> {
         let model = self.world.config.migration?.cpu_model(self.host);
-        Some(CpuSpec { accelerator: "simulated".to_owned(), model, memory_padding_bytes: 0 })
+        Some(CpuSpec { accelerator: "simulated".to_owned(), model, ..CpuSpec::default() })
     }
 
     async fn launch(

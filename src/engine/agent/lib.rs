@@ -120,7 +120,7 @@ struct AgentShared {
     engine: Engine,
     hypervisor: Arc<dyn Hypervisor>,
     host: HostParts,
-    capabilities: Capabilities,
+    capabilities: Mutex<Capabilities>,
     images: KernelImages,
     image_faults: Mutex<Vec<String>>,
     guest_agent: GuestAgent,
@@ -150,6 +150,10 @@ fn pool_ids(state: &State) -> Vec<u64> {
 impl AgentShared {
     async fn report(&self, command: Command) -> Result<(), Refusal> {
         report::report(&self.engine, &[command]).await
+    }
+
+    fn capabilities(&self) -> std::sync::MutexGuard<'_, Capabilities> {
+        self.capabilities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn image_faults(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
@@ -217,7 +221,7 @@ impl Agent {
             engine,
             hypervisor,
             host,
-            capabilities,
+            capabilities: Mutex::new(capabilities),
             images,
             image_faults: Mutex::new(image_faults),
             guest_agent: GuestAgent::new(&options.guest_agent),
@@ -241,7 +245,7 @@ impl Agent {
         vm::reconciler::clean_up_orphans(&agent.0).await?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
-        platform::report_after_upgrade(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
+        platform::start(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
     }
 

@@ -1,8 +1,8 @@
 //! Reports this node's platform. The log accepts each part of it only once the cluster has the rules for that part.
 
-use super::AgentShared;
 use super::vm::reconciler::wake_all;
 use super::volumes::Volumes;
+use super::{AgentShared, HOST_RETRY_DELAY};
 use blixard_engine_hypervisor::Capabilities;
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{Command, Platform};
@@ -18,6 +18,7 @@ pub(super) async fn command(capabilities: &Capabilities, volumes: &Volumes, rule
         cpu_models: capabilities.cpu_models.clone(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
         shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
+        cpu_features: if rules >= RULES_VOLUMES { capabilities.cpu_features.clone() } else { Default::default() },
     };
     (rules >= RULES_MIGRATION).then_some(Command::NodePlatform(platform))
 }
@@ -28,15 +29,8 @@ async fn shared_bytes(volumes: &Volumes) -> Option<u64> {
     measured.ok().filter(|bytes| *bytes > 0).or(volumes.engine.state().nodes.get(volumes.node)?.platform.shared_bytes)
 }
 
-/// Starts a task that reports the platform at the end of a rolling upgrade from these rules.
-pub(super) fn report_after_upgrade(
-    shared: &Arc<AgentShared>,
-    supervisor: &Supervisor,
-    rules: u8,
-) -> Result<(), String> {
-    if rules >= RULES_VOLUMES {
-        return Ok(());
-    }
+/// Starts a task that reports the platform again when the host changes, or when these rules are raised.
+pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor, rules: u8) -> Result<(), String> {
     let weak = Arc::downgrade(shared);
     supervisor.start("platform", RestartPolicy::ACTOR, move |stop: CancellationToken| {
         let shared = weak.upgrade();
@@ -49,18 +43,41 @@ pub(super) fn report_after_upgrade(
 
 async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
     let mut changes = shared.engine.coalesced_changes();
-    while rules < RULES_VOLUMES {
-        changes.mark_seen();
-        if shared.engine.state().rules() == rules {
-            changes.changed().await?;
-            continue;
+    loop {
+        let raised = async {
+            while shared.engine.state().rules() == rules {
+                changes.changed().await?;
+            }
+            Ok::<(), String>(())
+        };
+        tokio::select! {
+            biased;
+            raised = raised, if rules < RULES_VOLUMES => raised?,
+            () = probe_after_change(shared) => {}
         }
         rules = shared.engine.state().rules();
-        if let Some(report) = command(&shared.capabilities, &shared.volumes, rules).await {
+        let capabilities = shared.capabilities().clone();
+        if let Some(report) = command(&capabilities, &shared.volumes, rules).await {
             shared.report(report).await.map_err(|refusal| refusal.message)?;
             // The actors have held back the hardware of their VMs too.
             wake_all(shared);
         }
     }
-    Ok(())
+}
+
+async fn probe_after_change(shared: &AgentShared) {
+    // A node that has reported that it runs no guests needs a restart.
+    while shared.capabilities().can_run_guests() {
+        if let Err(error) = shared.hypervisor.host_changed().await {
+            blixard_util::warn!(error, "cannot watch for changes to QEMU and KVM; retrying");
+        } else {
+            let found = shared.hypervisor.probe(shared.host.guest_ids(0)).await;
+            if !found.machine_types.is_empty() {
+                *shared.capabilities() = found;
+                return;
+            }
+        }
+        tokio::time::sleep(HOST_RETRY_DELAY).await;
+    }
+    std::future::pending().await
 }

@@ -24,6 +24,7 @@ pub use qemu::Qemu;
 pub use simulated::Simulated;
 
 use async_trait::async_trait;
+use blixard_util::cpu_features::CpuFeatures;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -150,6 +151,8 @@ pub struct Capabilities {
     pub machine_types: Vec<String>,
     /// The CPU models that this host can run, including its default.
     pub cpu_models: Vec<String>,
+    /// Those of its default CPU.
+    pub cpu_features: CpuFeatures,
 }
 
 impl Capabilities {
@@ -181,6 +184,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Detects the capabilities available to VMs that run as this uid and gid (None: the daemon's own). Takes bounded
     /// time and may be called repeatedly.
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities;
+
+    /// Resolves when another probe may find something new. Fails if the host cannot be watched.
+    async fn host_changed(&self) -> Result<(), String> {
+        std::future::pending().await
+    }
 
     /// The newest versioned machine type that the probe found, such as `pc-q35-7.2`.
     fn machine_type(&self) -> Option<String> {

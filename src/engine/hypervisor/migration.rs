@@ -1,6 +1,7 @@
 //! The types through which the agent drives a live migration, and the errors that all hypervisors share.
 
 use super::HypervisorError;
+use blixard_util::cpu_features::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::Duration;
@@ -41,14 +42,22 @@ pub struct TransferProgress {
 pub type ProgressCallback<'a> = &'a (dyn Fn(TransferProgress) + Send + Sync + 'a);
 
 /// The virtual CPU that a guest was started with. The target of a migration must reproduce it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuSpec {
     /// `kvm`, `tcg` or `simulated`.
     pub accelerator: String,
-    /// One of QEMU's model names, or `host-HASH` for the default CPU of hosts whose features have this hash.
+    /// A model's name, or `host-HASH` for the default CPU of hosts whose features have this hash.
     pub model: String,
     /// Added to the guest's memory, because older emulators lose dirty pages at round sizes.
     pub memory_padding_bytes: u64,
+    /// If known, the guest gets its host's CPU, reduced to these.
+    #[serde(default)]
+    pub features: CpuFeatures,
+}
+
+impl CpuSpec {
+    /// The model whose features the caller reduces to those that all nodes have.
+    pub const BASELINE: &str = "baseline";
 }
 
 pub(super) fn stall_error() -> HypervisorError {

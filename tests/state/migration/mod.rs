@@ -21,12 +21,12 @@ pub const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrig
 
 pub fn platform() -> Platform {
     let (machine_types, cpu_models) = (vec!["q35-7".to_owned()], vec!["Nehalem".to_owned()]);
-    Platform { accelerator: "kvm".to_owned(), machine_types, cpu_models, shared_storage: None, shared_bytes: None }
+    Platform { accelerator: "kvm".to_owned(), machine_types, cpu_models, ..Platform::default() }
 }
 
 pub fn hardware() -> VmReport {
     let [accelerator, machine_type, cpu_model] = ["kvm", "q35-7", "Nehalem"].map(str::to_owned);
-    VmReport::Hardware(VirtualHardware { accelerator, machine_type, cpu_model })
+    VmReport::Hardware(VirtualHardware { accelerator, machine_type, cpu_model, cpu_features: Default::default() })
 }
 
 pub fn set_platform(cluster: &mut Cluster, node: u64, platform: Platform) {

@@ -169,6 +169,8 @@ pub struct Node {
     pub program: PathBuf,
     /// The directory of kernel images, if it is not the one with `tiny`.
     pub images: Option<PathBuf>,
+    /// A directory that comes first in PATH.
+    pub programs: Option<PathBuf>,
     data: PathBuf,
     mount: PathBuf,
     log_file: PathBuf,
@@ -188,6 +190,7 @@ impl Node {
             clocks: ClockOffsets::default(),
             program: env!("CARGO_BIN_EXE_blixard").into(),
             images: None,
+            programs: None,
             data: dir.join("data"),
             mount: dir.join("n"),
             log_file: dir.join("trace"),
@@ -214,6 +217,9 @@ impl Node {
         command.arg(format!("--net=/run/netns/{}", self.namespace));
         self.clocks.wrap(&mut command);
         command.arg(program);
+        if let Some(dir) = &self.programs {
+            command.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
+        }
         command.args(arguments).stdin(Stdio::null());
         command.env("BLIXARD", format!("unix!{}/sock", self.data.display())).env("BLIXARD_DATA", &self.data);
         command

@@ -25,8 +25,8 @@ impl LocalNode for Agent {
         let shared = &self.0;
         let mut lines: Vec<(String, String)> = Vec::new();
         let mut line = |key: &str, value: String| lines.push((key.to_owned(), value));
-        line("hypervisor", shared.capabilities.version.clone());
-        line("accelerator", shared.capabilities.accelerator.clone());
+        line("hypervisor", shared.capabilities().version.clone());
+        line("accelerator", shared.capabilities().accelerator.clone());
         line("cgroups", shared.host.cgroups.describe());
         line("network", shared.host.net.describe());
         line("boot-id", process::boot_id().unwrap_or_default());
@@ -44,7 +44,7 @@ impl LocalNode for Agent {
         line("machines", shared.instances.count().to_string());
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();
-        for missing in shared.capabilities.warnings.iter().chain(&shared.host.missing) {
+        for missing in shared.capabilities().warnings.iter().chain(&shared.host.missing) {
             line("missing", format!("{missing} (detected at startup: restart this node after fixing it)"));
         }
         image_faults.into_iter().for_each(|fault| line("missing", fault));

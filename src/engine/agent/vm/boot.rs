@@ -1,9 +1,9 @@
-//! How a VM boots on this host: its kernel or firmware, and its pinned machine type.
+//! How a VM boots on this host: its kernel or firmware, its CPU, and its pinned machine type.
 
 use crate::images::KernelImages;
 use crate::volumes::Volumes;
-use blixard_engine_hypervisor::{Boot, FirmwareBoot, HypervisorError, KernelBoot};
-use blixard_engine_state::{Firmware, Vm};
+use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot};
+use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
 
 pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) -> Result<Boot, HypervisorError> {
@@ -21,4 +21,14 @@ pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) 
 pub(super) async fn machine_type(volumes: &Volumes, vm: &Vm, newest: String) -> Result<String, HypervisorError> {
     let failed = |error| format!("cannot create its machine-type file: {error}; fix that, then start the vm");
     volumes.pin_machine_type(vm, newest).await.map_err(failed).map_err(HypervisorError::Transient)
+}
+
+pub(super) fn cpu(hypervisor: &dyn Hypervisor, state: &State, vm: &Vm) -> Option<CpuSpec> {
+    let mut cpu = hypervisor.cpu(vm.spec.cpu_model.as_deref())?;
+    if cpu.model == CpuSpec::BASELINE {
+        for node in state.nodes.iter().filter(|node| node.platform.accelerator == cpu.accelerator) {
+            cpu.features = cpu.features.shared_with(&node.platform.cpu_features);
+        }
+    }
+    Some(cpu)
 }

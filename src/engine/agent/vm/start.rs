@@ -152,7 +152,7 @@ pub(super) fn plan(
         memory_bytes: vm.effective_spec().memory_bytes,
         boot: Boot::default(),
         machine_type: None,
-        cpu: shared.hypervisor.cpu(vm.spec.cpu_model.as_deref()),
+        cpu: boot::cpu(&*shared.hypervisor, state, vm),
         is_incoming: false,
         migration_epoch: vm.run.migration_epoch,
         devices: Devices { layout: vm.devices().layout, list: Vec::new() },

@@ -1,8 +1,9 @@
 //! Builds QEMU's command line, with a minimal set of devices and privileges.
 
+use super::cpu::host_model;
 use super::devices::{self, INITRD_FD, KERNEL_FD, flash, nic};
 use super::{Accelerator, JobVmSpec, files};
-use crate::{Boot, CpuSpec, LaunchSpec};
+use crate::{Boot, LaunchSpec};
 use blixard_engine_host::process::command_line::VM_NAME_PREFIX;
 use blixard_guest::CHANNEL_NAME_PREFIX;
 
@@ -12,19 +13,17 @@ const MONITOR_FD: u32 = 0;
 /// The alias of the newest machine type. A VM is pinned to the versioned type behind it.
 pub(super) const MACHINE_ALIAS: &str = "q35";
 
-/// A CPU model with this prefix stands for the host's default CPU.
-pub(super) const DEFAULT_CPU_PREFIX: &str = "host-";
-
 /// The limit on TCG's translation cache. The default of up to 1 GiB would not fit in the VM's cgroup.
 pub const TCG_CACHE_MIB: u64 = 128;
 
 /// The arguments after the program name. Files are given as descriptors or relative to the run directory, because the
 /// process may lack access to the parent directories.
-pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<String> {
+pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option<&str>) -> Vec<String> {
     let mut args = ArgList(Vec::new());
     args.add("-name", format!("{VM_NAME_PREFIX}{}", escape(&spec.run_dir.display().to_string())));
     args.add("-uuid", spec.uuid.clone());
-    args.base(accelerator, spec.memory_bytes, spec.cpus, spec.cpu.as_ref());
+    let padding_bytes = spec.cpu.as_ref().map_or(0, |cpu| cpu.memory_padding_bytes);
+    args.base(accelerator, spec.memory_bytes.saturating_add(padding_bytes), spec.cpus, cpu);
     if spec.is_incoming {
         args.flag("-S").add("-incoming", "defer");
     }
@@ -89,21 +88,17 @@ impl ArgList {
     }
 
     /// The sandbox, CPUs and memory of every guest.
-    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32, cpu: Option<&CpuSpec>) -> &mut ArgList {
+    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32, cpu: Option<&str>) -> &mut ArgList {
         self.flag("-nodefaults").flag("-no-user-config").add("-display", "none");
         self.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
-        let (accel, default_model) = match accelerator {
-            Accelerator::Kvm => ("kvm".to_owned(), "host"),
-            // Without SVM, QEMU omits the CPUID leaf with the address sizes. Linux then assumes 48 bits although it
-            // uses 5-level paging, and returns corrupt paths in /proc.
-            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TCG_CACHE_MIB}"), "max,min-xlevel=0x8000000a"),
+        let accel = match accelerator {
+            Accelerator::Kvm => "kvm".to_owned(),
+            Accelerator::Tcg => format!("tcg,thread=multi,tb-size={TCG_CACHE_MIB}"),
         };
-        let named = cpu.filter(|cpu| !cpu.model.starts_with(DEFAULT_CPU_PREFIX));
-        // Without `enforce`, QEMU drops the features that the host lacks, even if a migrated guest is using them.
-        let model = named.map_or_else(|| default_model.to_owned(), |cpu| format!("{},enforce=on", cpu.model));
-        let memory = match cpu.map_or(0, |cpu| cpu.memory_padding_bytes) {
+        let model = cpu.unwrap_or(host_model(accelerator));
+        let memory = match memory_bytes % (1 << 20) {
             0 => format!("{}M", memory_bytes >> 20),
-            padding_bytes => format!("{}K", memory_bytes.saturating_add(padding_bytes) >> 10),
+            _ => format!("{}K", memory_bytes >> 10),
         };
         // Nested virtualisation would expose much more of the host's kernel to an untrusted guest.
         self.add("-accel", accel).add("-cpu", format!("{model},vmx=off,svm=off"));
@@ -199,7 +194,8 @@ mod tests {
             };
             let spec = LaunchSpec { boot, cpus: 1, devices: parts.into(), ..LaunchSpec::default() };
             text += &format!("# {title}\n");
-            for pair in arguments(&spec, Accelerator::Kvm).windows(2).filter(|pair| visible.contains(&&*pair[0])) {
+            for pair in arguments(&spec, Accelerator::Kvm, None).windows(2).filter(|pair| visible.contains(&&*pair[0]))
+            {
                 let properties: Vec<_> = pair[1].split(',').filter(|property| !property.contains("error=")).collect();
                 text += &format!("{} {}\n", pair[0], properties.join(","));
             }
@@ -232,7 +228,7 @@ mod tests {
             cgroups: Vec::new(),
             ..LaunchSpec::default()
         };
-        let args = arguments(&spec, Accelerator::Kvm).join(" ");
+        let args = arguments(&spec, Accelerator::Kvm, None).join(" ");
         assert!(args.contains("guest=/a,,b/1 "), "{args}");
         assert!(args.contains(r#""filename":"disk.qcow2""#), "{args}");
         assert!(args.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{args}");
@@ -242,8 +238,11 @@ mod tests {
     #[test]
     fn no_guest_gets_nested_virtualisation() {
         let job = JobVmSpec { cpus: 1, memory_bytes: 1 << 30, kernel: "k", initrd: "i", cmdline: "", network: false };
-        let lines =
-            [arguments(&LaunchSpec::default(), Accelerator::Kvm), for_job(&job, Accelerator::Kvm), for_kvm_probe()];
+        let lines = [
+            arguments(&LaunchSpec::default(), Accelerator::Kvm, None),
+            for_job(&job, Accelerator::Kvm),
+            for_kvm_probe(),
+        ];
         for args in lines.map(|args| args.join(" ")) {
             assert!(args.contains("-cpu host,vmx=off,svm=off "), "{args}");
         }

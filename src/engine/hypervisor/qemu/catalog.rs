@@ -1,9 +1,10 @@
 //! The machine types and CPU models that QEMU can run on this host.
 
 use super::Accelerator;
-use super::arguments::{DEFAULT_CPU_PREFIX, MACHINE_ALIAS};
+use super::arguments::MACHINE_ALIAS;
+use super::cpu::{self, DEFAULT_CPU_PREFIX};
 use super::qmp::{self, CpuDefinition, CpuExpansion, reply_to, request};
-use crate::{CpuSpec, HypervisorError};
+use blixard_util::cpu_features::CpuFeatures;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -21,6 +22,7 @@ pub(super) struct Catalog {
     pub(super) machine_types: Vec<String>,
     /// `host-HASH`. Two hosts have the same name if their default CPUs are interchangeable.
     pub(super) default_cpu_model: String,
+    pub(super) default_cpu_features: CpuFeatures,
     pub(super) cpu_models: Vec<String>,
 }
 
@@ -37,31 +39,20 @@ impl Catalog {
         let machines = reply_to::<qmp::QueryMachines>(&messages)?;
         let newest = machines.iter().find(|machine| machine.alias.as_deref() == Some(MACHINE_ALIAS))?;
         let machine_types = machines.iter().map(|machine| &*machine.name).filter(|name| name.contains(MACHINE_ALIAS));
-        let default_cpu_model = default_cpu_name(&reply_to::<qmp::QueryCpuModelExpansion<'_>>(&messages)?, accelerator);
+        let default_cpu = reply_to::<qmp::QueryCpuModelExpansion<'_>>(&messages)?;
+        let default_cpu_model = default_cpu_name(&default_cpu, accelerator);
+        let default_cpu_features = features(&default_cpu, accelerator);
+        let own_models = [default_cpu_model.clone()].into_iter().chain(cpu::portable_models(&default_cpu_features));
         let models = reply_to::<qmp::QueryCpuDefinitions>(&messages)?;
         let named_models = names(models.iter().filter(|model| is_usable(model)).map(|model| &*model.name));
         Some(Catalog {
             newest_machine_type: newest.name.clone(),
             machine_types: names(machine_types).take(NAMES_MAX).collect(),
-            cpu_models: [default_cpu_model.clone()].into_iter().chain(named_models).take(NAMES_MAX).collect(),
+            cpu_models: own_models.chain(named_models).take(NAMES_MAX).collect(),
             default_cpu_model,
+            default_cpu_features,
         })
     }
-}
-
-/// Refuses a CPU that this host cannot reproduce. QEMU would not notice that another host's default differs.
-pub(super) fn check_cpu(
-    catalog: Option<&Catalog>,
-    accelerator: Accelerator,
-    cpu: &CpuSpec,
-) -> Result<(), HypervisorError> {
-    if cpu.accelerator == accelerator.name() && catalog.is_some_and(|catalog| catalog.cpu_models.contains(&cpu.model)) {
-        return Ok(());
-    }
-    Err(HypervisorError::Permanent(format!(
-        "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
-        cpu.model, cpu.accelerator
-    )))
 }
 
 /// Sorted, because QEMU's order is arbitrary.
@@ -89,13 +80,26 @@ fn default_cpu_name(expansion: &CpuExpansion, accelerator: Accelerator) -> Strin
     };
     let properties = expansion.model.props.iter().filter(matters);
     let mut lines: BTreeSet<String> = properties.map(|(name, value)| format!("{name}={value}\n")).collect();
-    if accelerator == Accelerator::Kvm {
-        // The guest sees the host's physical address width, which the expansion omits.
-        let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        lines.extend(info.lines().find(|line| line.starts_with("address sizes")).map(str::to_owned));
-    }
+    lines.extend(address_sizes(accelerator));
     let hash = xxhash_rust::xxh3::xxh3_64(String::from_iter(lines).as_bytes());
     format!("{DEFAULT_CPU_PREFIX}{hash:016x}")
+}
+
+fn features(expansion: &CpuExpansion, accelerator: Accelerator) -> CpuFeatures {
+    let words = expansion.model.props.iter().filter_map(|(name, value)| match value {
+        // No real CPU has pcommit, so no guest uses it, and newer emulators have dropped it.
+        _ if is_nested_virtualisation(name) || ["model-id", "pcommit"].contains(&name.as_str()) => None,
+        Value::Bool(is_on) => is_on.then(|| name.clone()),
+        _ => Some(format!("{name}={value}").replace(['"', ' '], "")),
+    });
+    let bits = address_sizes(accelerator).and_then(|line| line.split(' ').find_map(|word| word.parse::<u8>().ok()));
+    words.chain(bits.map(|bits| format!("{}={bits}", CpuFeatures::ADDRESS_BITS))).collect()
+}
+
+/// Under KVM the guest sees the host's physical address width, which the expansion omits.
+fn address_sizes(accelerator: Accelerator) -> Option<String> {
+    let info = std::fs::read_to_string("/proc/cpuinfo").ok().filter(|_| accelerator == Accelerator::Kvm)?;
+    info.lines().find(|line| line.starts_with("address sizes")).map(str::to_owned)
 }
 
 #[cfg(test)]

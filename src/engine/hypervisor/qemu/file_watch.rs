@@ -49,11 +49,21 @@ struct InotifyWatches {
 impl FileWatcher {
     /// Starts watching a file.
     pub(super) fn watch_file(&self, path: &Path) -> io::Result<WatchedFile> {
+        // The VM's user owns the directory and could replace the file with a symbolic link.
+        self.watch(path, WatchFlags::MODIFY | WatchFlags::DONT_FOLLOW)
+    }
+
+    /// Starts watching for entries that are added or get other permissions.
+    pub(super) fn watch_directory(&self, path: &Path) -> io::Result<WatchedFile> {
+        self.watch(path, WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::ATTRIB)
+    }
+
+    fn watch(&self, path: &Path, flags: WatchFlags) -> io::Result<WatchedFile> {
         let inotify_task = match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(inotify_task) if inotify_task.task.failure().is_none() => inotify_task.clone(),
             slot => slot.insert(Arc::new(InotifyTask::new()?)).clone(),
         };
-        Ok(WatchedFile { grown: inotify_task.files.add(path)?, inotify: inotify_task })
+        Ok(WatchedFile { grown: inotify_task.files.add(path, flags)?, inotify: inotify_task })
     }
 }
 
@@ -88,10 +98,9 @@ impl InotifyWatches {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, path: &Path) -> io::Result<watch::Receiver<()>> {
+    fn add(&self, path: &Path, flags: WatchFlags) -> io::Result<watch::Receiver<()>> {
         let mut watched = self.watched();
-        // The VM's user owns the directory and could replace the file with a symbolic link.
-        let descriptor = inotify::add_watch(&self.events, path, WatchFlags::MODIFY | WatchFlags::DONT_FOLLOW)?;
+        let descriptor = inotify::add_watch(&self.events, path, flags)?;
         Ok(watched.entry(descriptor).or_default().subscribe())
     }
 

@@ -33,6 +33,8 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Programs {
     pub(super) qemu: String,
+    /// QEMU's `-cpu`. None selects the host's CPU.
+    pub(super) cpu: Option<String>,
     /// The blixard binary that runs fences.
     pub(super) fence: Option<PathBuf>,
 }
@@ -214,7 +216,7 @@ fn command(
         args.extend(fence::die_with_parent_args().map(OsString::from));
     }
     args.push(programs.qemu.as_str().into());
-    args.extend(arguments(spec, accelerator).into_iter().map(OsString::from));
+    args.extend(arguments(spec, accelerator, programs.cpu.as_deref()).into_iter().map(OsString::from));
     if let Some(pipe) = pipe {
         args = fence::wrap_command(programs.fence.as_deref(), spec, pipe, args)?;
     }

@@ -1,18 +1,19 @@
 //! The QEMU hypervisor. Each VM is one process in its own session, which outlives the daemon.
 //!
-//! - `arguments`, `devices`, `firmware`: the command line, its devices, and UEFI
+//! - `arguments`, `cpu`, `devices`, `firmware`: the command line, its CPU and devices, and UEFI
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
 //! - `instance`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
 //! - `migration`: sends and receives a running guest
-//! - `probe`, `catalog`, `kvm`: the capabilities of this host
+//! - `probe`, `catalog`, `kvm`: the capabilities of this host; `host_watch` notices when they change
 
 mod arguments;
 mod boot_failure;
 mod catalog;
 mod console;
+mod cpu;
 mod devices;
 mod disk_chain;
 pub mod disk_links;
@@ -22,6 +23,7 @@ mod file_watch;
 mod files;
 mod firmware;
 mod guest_channel;
+mod host_watch;
 mod instance;
 mod kvm;
 mod launch;
@@ -39,20 +41,22 @@ pub use firmware::missing_firmware;
 
 use super::{Capabilities, CpuSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId};
 use async_trait::async_trait;
+use host_watch::Fingerprint;
 use processes::{find_unrecorded, record_of, vm_processes_below};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Under TCG, QEMU before 9.0 loses dirty pages in a migration if the size of memory is a multiple of 256 KiB. Newer
 /// versions get the padding too, because their guests may migrate to an older one and on from there.
 const TCG_MEMORY_PADDING_BYTES: u64 = 8 << 10;
 
 /// The accelerator that VMs run with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Accelerator {
     /// Hardware virtualisation.
     Kvm,
-    /// QEMU's software emulation.
+    /// QEMU's software emulation, which always works.
+    #[default]
     Tcg,
 }
 
@@ -71,11 +75,16 @@ pub struct Qemu {
     binary: String,
     /// The binary whose `fence` subcommand runs as the parent of fenced VMs.
     fence_binary: Option<PathBuf>,
-    /// Set by the first probe. Until then TCG is used, which always works.
-    accelerator: OnceLock<Accelerator>,
-    /// Set by the first probe that QEMU answers.
-    catalog: OnceLock<catalog::Catalog>,
+    probed: Mutex<Probed>,
     file_watcher: file_watch::FileWatcher,
+}
+
+/// The results of the last probe.
+#[derive(Debug, Default, Clone)]
+struct Probed {
+    accelerator: Accelerator,
+    catalog: Option<Arc<catalog::Catalog>>,
+    fingerprint: Fingerprint,
 }
 
 impl Qemu {
@@ -84,8 +93,7 @@ impl Qemu {
         Qemu {
             binary: binary.into(),
             fence_binary: None,
-            accelerator: OnceLock::new(),
-            catalog: OnceLock::new(),
+            probed: Mutex::default(),
             file_watcher: file_watch::FileWatcher::default(),
         }
     }
@@ -115,7 +123,11 @@ impl Qemu {
     }
 
     fn accelerator(&self) -> Accelerator {
-        self.accelerator.get().copied().unwrap_or(Accelerator::Tcg)
+        self.probed().accelerator
+    }
+
+    fn probed(&self) -> MutexGuard<'_, Probed> {
+        self.probed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -170,31 +182,42 @@ impl Hypervisor for Qemu {
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
+        let fingerprint = Fingerprint::take(&self.binary);
         let (accelerator, catalog, capabilities) = probe::probe(&self.binary, run_as).await;
-        if let Some(catalog) = catalog {
-            self.catalog.get_or_init(|| catalog);
+        let mut probed = self.probed();
+        // QEMU may fail in the middle of its upgrade. The probe then stays outdated.
+        if catalog.is_some() || probed.catalog.is_none() {
+            *probed = Probed { accelerator, catalog: catalog.map(Arc::new), fingerprint };
         }
-        // Running VMs keep their accelerator, so a later probe does not change it until the daemon restarts.
-        let _ = self.accelerator.set(accelerator);
         capabilities
     }
 
+    async fn host_changed(&self) -> Result<(), String> {
+        let fingerprint = self.probed().fingerprint.clone();
+        fingerprint.outdated(&self.binary, &self.file_watcher).await
+    }
+
     fn machine_type(&self) -> Option<String> {
-        Some(self.catalog.get()?.newest_machine_type.clone())
+        Some(self.probed().catalog.as_ref()?.newest_machine_type.clone())
     }
 
     fn cpu(&self, model: Option<&str>) -> Option<CpuSpec> {
-        let model = model.or(self.catalog.get().map(|catalog| catalog.default_cpu_model.as_str()))?.to_owned();
-        let memory_padding_bytes = if self.accelerator() == Accelerator::Tcg { TCG_MEMORY_PADDING_BYTES } else { 0 };
-        Some(CpuSpec { accelerator: self.accelerator().name().to_owned(), model, memory_padding_bytes })
+        let Probed { accelerator, catalog, .. } = &*self.probed();
+        let model = model.or(catalog.as_ref().map(|catalog| catalog.default_cpu_model.as_str()))?;
+        let own = catalog.as_ref().filter(|catalog| model == catalog.default_cpu_model || model == CpuSpec::BASELINE);
+        Some(CpuSpec {
+            accelerator: accelerator.name().to_owned(),
+            model: model.to_owned(),
+            memory_padding_bytes: if *accelerator == Accelerator::Tcg { TCG_MEMORY_PADDING_BYTES } else { 0 },
+            features: own.map(|catalog| catalog.default_cpu_features.clone()).unwrap_or_default(),
+        })
     }
 
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
-        if let Some(cpu) = &vm.cpu {
-            catalog::check_cpu(self.catalog.get(), self.accelerator(), cpu)?;
-        }
-        let programs = launch::Programs { qemu: self.binary.clone(), fence: self.fence_binary.clone() };
-        launch::launch(&programs, self.accelerator(), &self.file_watcher, vm, on_spawn).await
+        let Probed { accelerator, catalog, .. } = self.probed().clone();
+        let cpu = vm.cpu.as_ref().map(|cpu| cpu::argument(catalog.as_deref(), accelerator, cpu)).transpose()?;
+        let programs = launch::Programs { qemu: self.binary.clone(), cpu, fence: self.fence_binary.clone() };
+        launch::launch(&programs, accelerator, &self.file_watcher, vm, on_spawn).await
     }
 
     async fn adopt(&self, vm: &LaunchSpec, record: Option<&VmProcessId>) -> Result<Arc<dyn Instance>, HypervisorError> {

@@ -22,7 +22,7 @@ const GUEST_ARCH: &str = "x86_64";
 const STDERR_CHARS_MAX: usize = 400;
 /// One of these modules is loaded if KVM uses hardware virtualisation. Other providers of /dev/kvm (pvm) run the
 /// firmware, but fail on instructions that ordinary kernels use.
-const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
+pub(super) const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
 /// The host keeps 1/8 of its memory for itself.
 const HOST_MEMORY_DIVISOR: u64 = 8;
 
@@ -48,6 +48,7 @@ pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelera
         Ok(catalog) => {
             capabilities.machine_types.clone_from(&catalog.machine_types);
             capabilities.cpu_models.clone_from(&catalog.cpu_models);
+            capabilities.cpu_features.clone_from(&catalog.default_cpu_features);
         }
         Err(reason) => capabilities.warnings.push(format!("live migration and cpu-model are unavailable: {reason}")),
     }

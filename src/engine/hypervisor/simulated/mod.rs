@@ -197,6 +197,7 @@ impl Hypervisor for Simulated {
             memory_bytes: MEMORY_BYTES,
             machine_types: vec![MACHINE_TYPE.to_owned()],
             cpu_models: CPU_MODELS.map(str::to_owned).into(),
+            cpu_features: Default::default(),
         }
     }
 
@@ -206,7 +207,7 @@ impl Hypervisor for Simulated {
 
     fn cpu(&self, model: Option<&str>) -> Option<CpuSpec> {
         let model = model.unwrap_or(DEFAULT_CPU_MODEL).to_owned();
-        Some(CpuSpec { accelerator: "simulated".to_owned(), model, memory_padding_bytes: 0 })
+        Some(CpuSpec { accelerator: "simulated".to_owned(), model, ..CpuSpec::default() })
     }
 
     async fn launch(

@@ -460,7 +460,9 @@ impl Command {
             Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
             Command::Token { .. } => RULES_MONITORING,
             Command::OperationNew(_) | Command::Operation { .. } | Command::Catalogue { .. } => RULES_VOLUMES,
-            Command::NodePlatform(platform) if platform.shared_bytes.is_some() => RULES_VOLUMES,
+            Command::NodePlatform(platform) if platform.shared_bytes.is_some() || platform.cpu_features.is_known() => {
+                RULES_VOLUMES
+            }
             Command::NodePlatform(_) => RULES_MIGRATION,
             Command::NodeHealth { problems } => {
                 problems.iter().map(super::NodeProblem::since).fold(RULES_MONITORING, u8::max)

@@ -227,6 +227,7 @@ impl VmReport {
             | VmReport::VolumeMissing { .. }
             | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
+            VmReport::Hardware(hardware) if hardware.cpu_features.is_known() => RULES_VOLUMES,
             VmReport::Hardware(_) | VmReport::Migration { .. } => RULES_MIGRATION,
         }
     }

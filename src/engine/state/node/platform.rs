@@ -5,6 +5,7 @@ use crate::scheduler::capacity::capacity_freed;
 use crate::{Nodes, ObjectKind, Reply};
 use blixard_text::Refusal;
 use blixard_util::added;
+use blixard_util::cpu_features::CpuFeatures;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use std::sync::Arc;
 const NAMES_MAX: usize = 512;
 const NAME_BYTES_MAX: usize = 64;
 
-/// A node's abilities, as its daemon found them at startup. Empty until it has reported them.
+/// A node's abilities, as its daemon last found them. Empty until it has reported them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     /// `kvm`, `tcg` or `simulated`.
@@ -25,6 +26,9 @@ pub struct Platform {
     /// The size of the file system with that directory, if it is known.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub shared_bytes: Option<u64>,
+    /// Those of its own CPU.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub cpu_features: CpuFeatures,
 }
 
 /// The hardware that a VM was started with. A live migration must not change it.
@@ -33,13 +37,21 @@ pub struct VirtualHardware {
     pub accelerator: String,
     pub machine_type: String,
     pub cpu_model: String,
+    /// Known for a CPU that derives from its first host's. The name of any other model determines them.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub cpu_features: CpuFeatures,
 }
 
 impl VirtualHardware {
     /// Checks the lengths of the names (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
+        check_features(&self.cpu_features)?;
         check_names([&self.accelerator, &self.machine_type, &self.cpu_model].into_iter().map(String::as_str))
     }
+}
+
+fn check_features(features: &CpuFeatures) -> Result<(), Refusal> {
+    check_names(features.as_str().split(' ').collect::<Vec<_>>().into_iter())
 }
 
 fn check_names<'n>(mut names: impl ExactSizeIterator<Item = &'n str>) -> Result<(), Refusal> {
@@ -58,6 +70,7 @@ impl Nodes {
 
 /// Replaces the platform of the submitting node. It accompanies `NodeUp`, so it has no event of its own.
 pub(crate) fn report_platform(tx: &mut Transaction<'_>, platform: &Platform) -> Result<Reply, Refusal> {
+    check_features(&platform.cpu_features)?;
     check_names(platform.machine_types.iter().map(String::as_str))?;
     check_names(platform.cpu_models.iter().map(String::as_str))?;
     check_names([platform.accelerator.as_str(), platform.shared_storage.as_deref().unwrap_or_default()].into_iter())?;

@@ -22,11 +22,15 @@ pub(super) fn boot_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<
 /// Why the running VM cannot continue on the node.
 pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
     let (platform, hardware) = (&node.platform, vm.run.hardware.as_ref()?);
+    let has_cpu = match hardware.cpu_features.is_known() && platform.cpu_features.is_known() {
+        true => platform.cpu_features.covers(&hardware.cpu_features),
+        false => platform.cpu_models.contains(&hardware.cpu_model),
+    };
     if platform.accelerator != hardware.accelerator {
         Some(FilterReason::Accelerator(&hardware.accelerator))
     } else if !platform.machine_types.contains(&hardware.machine_type) {
         Some(FilterReason::MachineType(&hardware.machine_type))
-    } else if !platform.cpu_models.contains(&hardware.cpu_model) {
+    } else if !has_cpu {
         Some(FilterReason::CpuModel(&hardware.cpu_model))
     } else {
         None

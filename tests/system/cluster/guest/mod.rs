@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 mod clones;
 mod cloud_image;
+mod cpus;
 mod devices;
 mod disks;
 mod exec;

@@ -7,7 +7,7 @@ use crate::network;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState};
-use blixard_engine_state::rules::RULES_MIGRATION;
+use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -84,12 +84,16 @@ impl VmActor {
     pub(super) async fn report_hardware(&self) -> Result<(), String> {
         let Some(OwnedVm { generation, hardware: Some(hardware), .. }) = &self.owned else { return Ok(()) };
         let state = self.shared.engine.state();
-        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.run.hardware.as_deref() == Some(hardware));
+        let mut hardware = (**hardware).clone();
+        if state.rules() < RULES_VOLUMES {
+            hardware.cpu_features = Default::default();
+        }
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.run.hardware.as_deref() == Some(&hardware));
         if is_known || state.rules() < RULES_MIGRATION || !self.should_keep_running(*generation) {
             return Ok(());
         }
         drop(state);
-        self.report(*generation, VmReport::Hardware((**hardware).clone())).await
+        self.report(*generation, VmReport::Hardware(hardware)).await
     }
 
     pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {

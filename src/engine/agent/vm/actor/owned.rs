@@ -48,9 +48,13 @@ pub(super) struct OwnedVm {
 
 impl OwnedVm {
     pub(super) fn new(machine: &LaunchSpec, instance: Arc<dyn Instance>, running: VcpuState) -> OwnedVm {
-        let hardware = machine.cpu.clone().zip(machine.machine_type.clone()).map(|(cpu, machine_type)| {
-            VirtualHardware { accelerator: cpu.accelerator, machine_type, cpu_model: cpu.model }
-        });
+        let hardware =
+            machine.cpu.clone().zip(machine.machine_type.clone()).map(|(cpu, machine_type)| VirtualHardware {
+                accelerator: cpu.accelerator,
+                machine_type,
+                cpu_model: cpu.model,
+                cpu_features: cpu.features,
+            });
         OwnedVm {
             generation: machine.generation,
             migration_epoch: machine.migration_epoch,

@@ -30,7 +30,7 @@ impl Syntax<String> for CpuModel {
             return Ok(());
         }
         Err(Refusal::invalid(format!(
-            "invalid {name}=: expected 1 to {CPU_MODEL_BYTES_MAX} letters, digits, '-', '_' and '.', such as Nehalem"
+            "invalid {name}=: expected 1 to {CPU_MODEL_BYTES_MAX} letters, digits, '-', '_' and '.', such as baseline"
         )))
     }
 

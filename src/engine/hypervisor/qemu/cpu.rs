@@ -1,0 +1,69 @@
+//! The value of `-cpu`: the host's CPU, a reduction of it, a level of the x86-64 psABI, or one of QEMU's models.
+
+use super::Accelerator;
+use super::catalog::Catalog;
+use crate::{CpuSpec, HypervisorError};
+use blixard_util::cpu_features::CpuFeatures;
+
+/// A CPU model with this prefix stands for the host's default CPU.
+pub(super) const DEFAULT_CPU_PREFIX: &str = "host-";
+
+/// The flags that each level adds to `qemu64`. Running guests depend on them, so a row never changes.
+const LEVELS: [(&str, &str); 2] = [
+    ("x86-64-v2", "popcnt sse4.1 sse4.2 ssse3"),
+    ("x86-64-v3", "popcnt sse4.1 sse4.2 ssse3 abm aes avx avx2 bmi1 bmi2 f16c fma movbe pclmulqdq xsave"),
+];
+
+/// The numbers that a guest keeps from its first host.
+const IDENTITY: [&str; 6] = ["family", "model", "stepping", "min-level", "min-xlevel", CpuFeatures::ADDRESS_BITS];
+
+/// The models that a host offers beside its default and QEMU's.
+pub(super) fn portable_models(host: &CpuFeatures) -> Vec<String> {
+    let flags = host.flags();
+    let levels = LEVELS.into_iter().filter(|(_, needed)| needed.split(' ').all(|flag| flags.contains(flag)));
+    [CpuSpec::BASELINE].into_iter().chain(levels.map(|(name, _)| name)).map(str::to_owned).collect()
+}
+
+pub(super) fn host_model(accelerator: Accelerator) -> &'static str {
+    match accelerator {
+        Accelerator::Kvm => "host",
+        // Without SVM, QEMU omits the CPUID leaf with the address sizes. Linux then assumes 48 bits although it uses
+        // 5-level paging, and returns corrupt paths in /proc.
+        Accelerator::Tcg => "max,min-xlevel=0x8000000a",
+    }
+}
+
+/// Refuses a CPU that this host cannot reproduce. QEMU would not notice that another host's default differs.
+pub(super) fn argument(
+    catalog: Option<&Catalog>,
+    accelerator: Accelerator,
+    cpu: &CpuSpec,
+) -> Result<String, HypervisorError> {
+    let can_run = |catalog: &&Catalog| match cpu.features.is_known() {
+        true => catalog.default_cpu_features.covers(&cpu.features),
+        false => catalog.cpu_models.contains(&cpu.model),
+    };
+    let Some(catalog) = catalog.filter(can_run).filter(|_| cpu.accelerator == accelerator.name()) else {
+        return Err(HypervisorError::Permanent(format!(
+            "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
+            cpu.model, cpu.accelerator
+        )));
+    };
+    // Without `enforce`, QEMU drops the features that the host lacks, even if a migrated guest is using them.
+    Ok(match LEVELS.iter().find(|(name, _)| *name == cpu.model) {
+        Some((_, flags)) => format!("qemu64,{}=on,enforce=on", flags.replace(' ', "=on,")),
+        None if cpu.model == catalog.default_cpu_model => host_model(accelerator).to_owned(),
+        None if cpu.features.is_known() => {
+            host_model(accelerator).to_owned() + &reduction(&catalog.default_cpu_features, cpu)
+        }
+        None => format!("{},enforce=on", cpu.model),
+    })
+}
+
+/// The properties that hide the differences between this host's CPU and the guest's.
+fn reduction(host: &CpuFeatures, guest: &CpuSpec) -> String {
+    let extra = (&host.flags() - &guest.features.flags()).into_iter().map(|flag| format!(",{flag}=off"));
+    let identity = IDENTITY.iter().filter_map(|key| Some(format!(",{key}={}", guest.features.number(key)?)));
+    // Performance counters differ between generations, and are not among the features.
+    extra.chain(identity).chain((guest.model == CpuSpec::BASELINE).then(|| ",pmu=off".to_owned())).collect()
+}
