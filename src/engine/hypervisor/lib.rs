@@ -181,6 +181,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// ran.
     fn console_log(&self, run_dir: &std::path::Path) -> std::io::Result<Vec<u8>>;
 
+    /// Stores the earlier output of a guest that has migrated here. [`Hypervisor::console_log`] then starts with it.
+    fn prepend_console_log(&self, _run_dir: &std::path::Path, _text: &[u8]) -> std::io::Result<()> {
+        Ok(())
+    }
+
     /// Detects the capabilities available to VMs that run as this uid and gid (None: the daemon's own). Takes bounded
     /// time and may be called repeatedly.
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities;

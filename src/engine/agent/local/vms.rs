@@ -13,11 +13,7 @@ use futures::future::BoxFuture;
 impl LocalVms for Agent {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
         let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
-        let mut text = Vec::new();
-        for run_dir in self.0.records.run_dirs(vm.0) {
-            text.extend(self.0.hypervisor.console_log(&run_dir).map_err(unreadable)?);
-        }
-        Ok(text.into())
+        self.0.records.console_log(&*self.0.hypervisor, vm.0).map(Bytes::from).map_err(unreadable)
     }
 
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {

@@ -1,9 +1,10 @@
 //! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
 use super::overlay;
-use blixard_engine_host::net::{AllowedPort, Guest, HostNames, Pool, Port, Topology, Transport};
+use blixard_engine_host::net::{AllowedPort, Guest, HostNames, MigratedGuest, Pool, Port, Topology, Transport};
 use blixard_engine_state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
 use blixard_ipam::PoolServices;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -42,6 +43,10 @@ impl DesiredNetwork {
             changed |= match now.is_some_and(|vm| self.is_incoming(vm)) {
                 true => self.topology.incoming.insert(id),
                 false => self.topology.incoming.remove(&id),
+            };
+            changed |= match now.and_then(|vm| self.migrated_guest(&state, vm)) {
+                Some(guest) => self.topology.migrated.insert(id, guest.clone()) != Some(guest),
+                None => self.topology.migrated.remove(&id).is_some(),
             };
             changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
             let [old, new] = [before, now].map(|vm| vm.and_then(|vm| vm.name.clone().zip(vm.ip)));
@@ -89,6 +94,16 @@ impl DesiredNetwork {
 
     fn is_incoming(&self, vm: &Vm) -> bool {
         vm.operations.migration().is_some_and(|migration| migration.target == self.node)
+    }
+
+    fn migrated_guest(&self, state: &State, vm: &Vm) -> Option<MigratedGuest> {
+        let mut nodes: BTreeSet<u64> = vm.run.former_nodes.iter().chain(&vm.node).map(|node| node.0).collect();
+        let is_involved = nodes.remove(&self.node.0) || self.is_incoming(vm);
+        let address = vm.ip.filter(|_| is_involved && vm.is_active() && !nodes.is_empty())?;
+        let tcp = vm.spec.publish.iter().filter(|forward| forward.protocol == Protocol::Tcp);
+        let ports: BTreeSet<u16> = tcp.flat_map(|forward| forward.guest_ports()).collect();
+        let pool = state.ipam.pool(vm.spec.pool())?.id();
+        (!ports.is_empty()).then_some(MigratedGuest { pool, address, ports, nodes })
     }
 
     /// A VM counts from before its process is created until that is gone.

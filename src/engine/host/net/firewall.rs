@@ -107,8 +107,7 @@ impl Firewall {
         // Flushing removes the rules of the port filter, and keeps the UDP flows in its sets.
         let has_filter = ruleset.contains(&format!("table bridge {} ", self.port_filter_table));
         let script = [
-            reset("delete", "inet", &self.table),
-            reset("delete", "bridge", &self.table),
+            ["inet", "bridge", "ip", "ip6"].map(|family| reset("delete", family, &self.table)).concat(),
             reset(if has_filter { "flush" } else { "delete" }, "bridge", &self.port_filter_table),
             ruleset.to_owned(),
         ]

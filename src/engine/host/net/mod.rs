@@ -18,6 +18,7 @@ mod host_bridge;
 pub mod inventory;
 mod isolation;
 mod links;
+mod migrated;
 mod names;
 mod netlink;
 mod nft_syntax;
@@ -39,7 +40,9 @@ pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};
 pub use services::{Report, ServiceMode, ServiceOptions, Services};
 pub use tap_watch::{TapWatch, link_exists};
-pub use topology::{AllowedPort, Endpoint, Endpoints, Guest, HostNames, Overlay, Pool, Segment, Topology};
+pub use topology::{
+    AllowedPort, Endpoint, Endpoints, Guest, HostNames, MigratedGuest, Overlay, Pool, Segment, Topology,
+};
 
 use super::HostError;
 use async_trait::async_trait;

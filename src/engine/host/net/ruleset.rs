@@ -1,14 +1,14 @@
 //! Renders the node's nftables tables from the topology. Pure.
 //!
 //! The `bridge` table holds the anti-spoofing rules. The `inet` table holds NAT, published ports, the restriction of
-//! forwarding and the isolation of pools. Both have chains for the tunnels. The port filter has a table of its own. A
-//! table without a purpose is left out.
+//! forwarding and the isolation of pools. Both have chains for the tunnels. The port filter and the connections of
+//! migrated guests have tables of their own. A table without a purpose is left out.
 
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, chain, family, set};
 use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
-use super::{isolation, overlay, port_filter};
+use super::{isolation, migrated, overlay, port_filter};
 use std::net::{IpAddr, SocketAddr};
 
 /// The inputs of the rules.
@@ -77,7 +77,7 @@ impl Ruleset<'_> {
         let tunnel_port = overlay::rules::port_chains(self.names, self.topology, self.nodes);
         let inet = [self.routing(), isolation::chains(self.names, self.topology), tunnel_port];
         let filter = port_filter::table(self.names, self.topology).unwrap_or_default();
-        [table("bridge", &bridge), table("inet", &inet), filter].concat()
+        [table("bridge", &bridge), table("inet", &inet), filter, migrated::tables(self.names, self.topology)].concat()
     }
 
     fn guards(&self) -> Option<String> {
@@ -129,7 +129,8 @@ impl Ruleset<'_> {
 
     fn routing(&self) -> Option<String> {
         let published = self.published();
-        if published.is_empty() && self.topology.nat_pools().next().is_none() {
+        let is_publishing = !published.is_empty() || self.topology.migrated_guests().next().is_some();
+        if !is_publishing && self.topology.nat_pools().next().is_none() {
             return None;
         }
         let pools = |ipv4: bool| {
@@ -143,7 +144,7 @@ impl Ruleset<'_> {
             base_chain("forward", "filter hook forward priority 0", self.forward()),
             base_chain("postrouting", "nat hook postrouting priority 100", self.masquerade()),
         ];
-        if !published.is_empty() {
+        if is_publishing {
             parts.push(chain("published", published));
             parts.extend(self.publishing_hooks());
         }

@@ -103,7 +103,13 @@ impl Services {
         let removed = self.tunnels.retain(topology.tunnelled_pools().map(|(id, _)| id).collect()).await;
         report.warnings.extend(removed.err().map(|error| error.0));
         report.warnings.extend(self.tunnels.locate_nodes(&topology).await);
-        let routed = self.route(&topology, &mut report).await;
+        let mut routed = self.route(&topology, &mut report).await;
+        if routed.is_err() && !std::mem::take(&mut topology.migrated).is_empty() {
+            report
+                .warnings
+                .push("published connections break at a migration; does the kernel lack nft_dup_ipv4?".into());
+            routed = self.route(&topology, &mut report).await;
+        }
         if let Err(error) = &routed {
             // A host without nftables still runs guests. Elsewhere no guest may start without its rules.
             let fails_all = matches!(error, FirewallError::Failed(_));

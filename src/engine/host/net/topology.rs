@@ -15,7 +15,20 @@ pub struct Topology {
     pub guests: BTreeMap<u64, Guest>,
     /// The guests that are migrating to this host. Their traffic still goes to their source.
     pub incoming: BTreeSet<u64>,
+    /// The guests with published TCP ports that have migrated to or from this host, or are incoming, by id.
+    pub migrated: BTreeMap<u64, MigratedGuest>,
     pub overlay: Overlay,
+}
+
+/// A guest whose connections may have entered at several nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MigratedGuest {
+    pub pool: u64,
+    pub address: IpAddr,
+    /// The guest's side of its published TCP ports.
+    pub ports: BTreeSet<u16>,
+    /// Those nodes, except for this one.
+    pub nodes: BTreeSet<u64>,
 }
 
 /// The rest of the cluster, as far as overlay pools need it.
@@ -155,9 +168,16 @@ impl Topology {
         self.tunnelled_pools().next().is_some() || (has_overlay && self.active_pools().next().is_some())
     }
 
-    /// The pools that have a guest with a published port on this host.
+    /// The pools that have a guest with a published port on this host, or connections from when they had.
     pub(super) fn publishing_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
-        self.pools_of(|guest| !guest.ports.is_empty())
+        let current = self.pools_of(|guest| !guest.ports.is_empty()).map(|(id, _)| id);
+        let ids: BTreeSet<u64> = current.chain(self.migrated_guests().map(|(_, guest)| guest.pool)).collect();
+        self.routed_pools().filter(move |(id, _)| ids.contains(id))
+    }
+
+    /// Only an overlay can carry their connections.
+    pub(super) fn migrated_guests(&self) -> impl Iterator<Item = (u64, &MigratedGuest)> {
+        self.migrated.iter().map(|(vm, guest)| (*vm, guest)).filter(|(_, guest)| self.overlay.spans(guest.pool))
     }
 
     /// The active pools with NAT.

@@ -48,6 +48,8 @@ pub(super) const MONITOR: &str = "qmp";
 pub(super) const CONSOLE: &str = "console";
 pub(super) const CONSOLE_INPUT: &str = "console.in";
 pub(super) const CONSOLE_LOG: &str = "console.out";
+/// The console's output on the nodes that a migrated guest has left.
+pub(super) const EARLIER_CONSOLE_LOG: &str = "console.earlier";
 pub(super) const CHANNEL: &str = "channel";
 /// The prefix of the numbered sockets for jobs that exec in the VM.
 pub(super) const EXEC_SOCKET: &str = "visit";

@@ -43,6 +43,7 @@ use super::{Capabilities, CpuSpec, Hypervisor, HypervisorError, Instance, Launch
 use async_trait::async_trait;
 use host_watch::Fingerprint;
 use processes::{find_unrecorded, record_of, vm_processes_below};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -178,7 +179,12 @@ impl Hypervisor for Qemu {
     }
 
     fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
-        console::read_history(&run_dir.join(files::CONSOLE_LOG))
+        let read = |name| console::read_history(&run_dir.join(name));
+        Ok([read(files::EARLIER_CONSOLE_LOG)?, read(files::CONSOLE_LOG)?].concat())
+    }
+
+    fn prepend_console_log(&self, run_dir: &Path, text: &[u8]) -> std::io::Result<()> {
+        std::fs::File::create_new(run_dir.join(files::EARLIER_CONSOLE_LOG))?.write_all(text)
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {

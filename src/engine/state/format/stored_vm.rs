@@ -106,6 +106,8 @@ pub(crate) struct StoredVm {
     operations: Vec<Operation>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     devices: Option<Arc<Devices>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    former_nodes: Vec<NodeId>,
 }
 
 impl StoredVm {
@@ -179,6 +181,7 @@ impl From<StoredVm> for Vm {
                 stop_grace_ms: stored.stop_grace_ms,
                 cloud_init: stored.cloud_init,
                 migration_epoch: stored.migration_epoch,
+                former_nodes: stored.former_nodes,
                 hardware: stored.hardware,
             },
             retries: Retries {
@@ -235,6 +238,7 @@ impl From<Vm> for StoredVm {
             last_scheduled_ms: vm.volume.last_scheduled_ms,
             is_unfinished_clone: vm.volume.is_unfinished_clone,
             migration_epoch: vm.run.migration_epoch,
+            former_nodes: vm.run.former_nodes,
             failed_targets: vm.retries.failed_targets,
             hardware: vm.run.hardware,
             shared_storage: vm.volume.shared_storage,

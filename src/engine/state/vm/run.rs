@@ -30,9 +30,20 @@ pub struct Run {
     pub hardware: Option<Arc<VirtualHardware>>,
     /// The id of the VM's last successful migration; 0 if none. A process of another epoch is a stale copy.
     pub migration_epoch: u64,
+    /// The last nodes that it has migrated from, newest first. Connections to its published ports may still pass there.
+    pub former_nodes: Vec<NodeId>,
 }
 
 impl Run {
+    /// Each gets a copy of the guest's packets on those connections.
+    const FORMER_NODES_MAX: usize = 4;
+
+    pub(crate) fn record_move(&mut self, source: NodeId, target: NodeId) {
+        self.former_nodes.retain(|node| *node != target);
+        self.former_nodes.insert(0, source);
+        self.former_nodes.truncate(Run::FORMER_NODES_MAX);
+    }
+
     pub(crate) fn forget_process(&mut self) {
         self.pid = None;
         self.started = None;

@@ -9,7 +9,7 @@ use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
 use blixard_engine_state::{Migration, Vm};
-use blixard_util::failpoint;
+use blixard_util::{blocking, failpoint};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::pin::pin;
@@ -48,9 +48,17 @@ pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration)
         shared.lease.wait_until_held().await;
     }
     let mut control = receiver.connect(ChannelKind::Control).await?;
-    let offer = read_message(&mut control, FRAME_TIMEOUT).await?;
+    let offer: Offer = read_message(&mut control, FRAME_TIMEOUT).await?;
+    let has_log = offer.has_log;
     let seed = read_frame(&mut control, FRAME_TIMEOUT).await?;
     let (machine, instance) = confirmed(&mut control, receiver.transfer(offer, seed)).await?;
+    if has_log {
+        let log = read_frame(&mut control, FRAME_TIMEOUT).await?;
+        let (hypervisor, run_dir) = (shared.hypervisor.clone(), machine.run_dir.clone());
+        if let Err(error) = blocking::run(move || hypervisor.prepend_console_log(&run_dir, &log)).await? {
+            blixard_util::warn!(vm = %vm.id, %error, "cannot keep the console's log");
+        }
+    }
     Ok(Arrival { machine, instance, _control: control })
 }
 
@@ -128,7 +136,7 @@ impl Receiver<'_> {
     }
 
     async fn launch(&self, offer: Offer, mut seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
-        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap, absent_devices } = offer;
+        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap, absent_devices, .. } = offer;
         // The process runs only after a later entry of the log, so any epoch up to now is safe for its fence.
         let lease_epoch = self.shared.lease.lease_epoch();
         let planned = plan(self.shared, &self.shared.engine.state(), &self.vm, lease_epoch);

@@ -10,7 +10,7 @@ use blixard_engine_state::vm::device::Device;
 use blixard_engine_state::{
     Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
 };
-use blixard_util::failpoint;
+use blixard_util::{blocking, failpoint};
 use futures::TryStreamExt;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,6 +26,8 @@ const IMAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least time between reports of progress. Each is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How much of the console's log moves with the guest. It adds 2 ms to the downtime at 1 Gbit/s.
+const LOG_BYTES_MAX: usize = 256 << 10;
 
 struct Sender<'a> {
     shared: &'a AgentShared,
@@ -74,7 +76,15 @@ impl Sender<'_> {
         let written = write_message(&mut control, &outcome).await;
         outcome.and(written)?;
         let late = |_elapsed| format!("the target did not take over within {}s", SWITCHOVER_TIMEOUT.as_secs());
-        Err(timeout(SWITCHOVER_TIMEOUT, closed(&mut control)).await.unwrap_or_else(late))
+        timeout(SWITCHOVER_TIMEOUT, self.send_log(&mut control)).await.map_err(late)?
+    }
+
+    /// Sends the log, which is complete now that the guest is stopped, and waits for the end of the connection.
+    async fn send_log(&mut self, control: &mut Channel) -> Result<Infallible, String> {
+        let (records, hypervisor, vm) = (self.shared.records.clone(), self.shared.hypervisor.clone(), self.vm.id.0);
+        let log = blocking::run(move || records.console_log(&*hypervisor, vm).unwrap_or_default()).await?;
+        write_frame(control, log.rchunks(LOG_BYTES_MAX).next().unwrap_or_default()).await?;
+        Err(closed(control).await)
     }
 
     async fn accept(&mut self, kind: ChannelKind, limit: Duration) -> Result<Channel, String> {
@@ -95,6 +105,7 @@ impl Sender<'_> {
             absent_devices: self.vm.devices().list.iter().map(Device::name).filter(is_absent).collect(),
             machine_type: machine.machine_type,
             cpu: machine.cpu,
+            has_log: true,
         };
         write_message(control, offer).await?;
         write_frame(control, &seed).await

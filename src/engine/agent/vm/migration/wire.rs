@@ -44,6 +44,9 @@ pub(super) struct Offer {
     /// The VM's devices that the guest was started without, such as the drive of a lost ISO.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) absent_devices: Vec<String>,
+    /// A frame with the console's log follows a successful [`SendOutcome`].
+    #[serde(default)]
+    pub(super) has_log: bool,
 }
 
 /// The source's last message. `Ok` promises that its guest stays stopped until the log decides.

@@ -113,6 +113,9 @@ pub(crate) fn reported(
             tx.state.vms.annotate(tx.cx, vm);
         }
         MigrationReport::Received { pid } if is_target => {
+            if let Some(source) = vm.node.filter(|_| tx.moment().has_volumes && !vm.spec.publish.is_empty()) {
+                vm.run.record_move(source, from);
+            }
             let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
             store_vm(tx, vm, event);
         }

@@ -5,8 +5,8 @@ use crate::cluster::network::Namespace;
 use crate::cluster::network::guest::KillGuests;
 use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
@@ -37,14 +37,14 @@ fn assert_fails(output: Output, reason: &str) {
 
 #[test]
 fn the_console_exec_and_a_published_port_follow_the_vm() {
-    let lab = Lab::new(2);
+    let lab = Lab::new(3);
     let _guests = KillGuests(lab.dir().to_owned());
     let nodes = cluster_with_config("", "qemu", &lab, 2);
-    let (alpha, hosts) = (&nodes[0], [0, 1].map(|index| Namespace::of(&lab, index)));
+    let (alpha, hosts) = (&nodes[0], [0, 1, 2].map(|index| Namespace::of(&lab, index)));
     alpha.blixard(&["launch", "tiny", "web", "memory=128M", "node=alpha", "publish=8080:80", "allow=80"]);
     alpha.write("vms/web/ctl", "set node=\n").unwrap();
     let mut console = Console::open(alpha);
-    console.run("httpd -p 80", "serving");
+    console.run("(nc -ll -p 80 -e cat &); until netstat -ltn | grep -q :80; do sleep 0.1; done", "serving");
 
     assert_fails(alpha.command(&["migrate", "web", "omega"]).output().unwrap(), "'omega' was not found");
     let listener = hosts[1].call(|| TcpListener::bind("0.0.0.0:8080")).unwrap();
@@ -53,13 +53,21 @@ fn the_console_exec_and_a_published_port_follow_the_vm() {
     a_slow_migration_shows_and_is_cancelled(alpha);
 
     let is_published = |node: usize| hosts[1 - node].connect(&format!("{}:8080", nodes[node].address())).is_ok();
+    let mut connections = Vec::new();
     for target in [1, 0] {
+        connections.push(hosts[2].call(|| TcpStream::connect((format!("10.98.0.{}", 2 - target), 8080))).unwrap());
         assert_eq!(alpha.blixard(&["migrate", "web"]).trim(), NAMES[target]);
         console.run("true", NAMES[target]);
         assert_eq!(alpha.blixard(&["exec", "web", "--", "echo", "here"]), "here\n");
         wait_for("the log", || alpha.read("vms/web/log").contains(&format!("{}-42", NAMES[target])));
         wait_for("the port to move", || is_published(target) && !is_published(1 - target));
+        for mut connection in &connections {
+            connection.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            connection.write_all(b"echo").and_then(|()| connection.read_exact(&mut [0; 4])).unwrap();
+        }
+        assert_eq!(alpha.read("vms/web/log").matches("serving-42").count(), 1);
     }
+    wait_for("no leaks", || ["alpha", "beta"].iter().all(|name| alpha.read(&format!("nodes/{name}/leaks")).is_empty()));
     assert!(!alpha.read("vms/web/status").contains("migration"));
     alpha.blixard(&["kill", "web"]);
     wait_for("the end of the console", || console.lines.try_recv() == Err(std::sync::mpsc::TryRecvError::Disconnected));
