@@ -10,6 +10,11 @@ pub(super) struct Facts {
     pub(super) path_errors: Vec<String>,
     pub(super) node: NodeState,
     pub(super) qemu: Capabilities,
+    /// That of the running node.
+    pub(super) node_accelerator: Option<String>,
+    pub(super) sandbox: Result<(), String>,
+    /// The mount point, type and options of the shared directory's file system, if one is configured.
+    pub(super) shared_storage: Option<Result<String, String>>,
     pub(super) missing_firmware: Option<&'static str>,
     pub(super) missing_programs: Vec<Program>,
     pub(super) guest_agent: Result<GuestAgent, String>,

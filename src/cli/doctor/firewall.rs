@@ -1,7 +1,7 @@
 //! Evaluates other programs' firewall rules for the first packet of a connection from or to a guest. Pure.
 //!
-//! Only conditions on interfaces, the guest's address and the connection's state are understood. A rule with any other
-//! condition concerns only some connections, and is treated as not matching.
+//! Only conditions on interfaces, the guest's address, the connection's state and the ports of DHCP and DNS are
+//! understood. A rule with any other condition concerns only some connections, and is treated as not matching.
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
@@ -19,11 +19,20 @@ pub(super) enum Direction {
     ToGuest,
 }
 
-/// A packet between a pool's bridge and another interface.
+/// The path of a packet: through the host, or to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hook {
+    Forward,
+    Input,
+}
+
+/// A packet that enters or leaves a pool's bridge.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Packet {
     pub(super) direction: Direction,
     pub(super) pool: IpNetwork,
+    /// The UDP port, if it is for a service of the host.
+    pub(super) port: Option<u64>,
 }
 
 /// A table of nftables, or the filter table of legacy iptables.
@@ -37,8 +46,8 @@ pub(super) struct Table {
 
 #[derive(Debug, Default)]
 struct Chain {
-    /// The policy, if the chain is on the forward hook.
-    forward_policy: Option<Action>,
+    /// The hook and the policy of a base chain.
+    base: Option<(Hook, Action)>,
     rules: Vec<Rule>,
 }
 
@@ -61,6 +70,8 @@ enum Condition {
         side: Direction,
         networks: Vec<IpNetwork>,
     },
+    Udp,
+    Ports(Vec<u64>),
     Always,
     Unknown,
 }
@@ -84,8 +95,11 @@ impl Condition {
             Condition::Interface { is_negated, .. } => *is_negated,
             Condition::Address { side, networks } => {
                 let covers = |net: &IpNetwork| net.contains(packet.pool.ip()) && net.prefix() <= packet.pool.prefix();
-                *side == packet.direction && networks.iter().any(covers)
+                // A DHCP client has no address yet.
+                *side == packet.direction && networks.iter().any(covers) && packet.port.is_none_or(|port| port == 53)
             }
+            Condition::Udp => packet.port.is_some(),
+            Condition::Ports(ports) => packet.port.is_some_and(|port| ports.contains(&port)),
             Condition::Always => true,
             Condition::Unknown => false,
         }
@@ -93,13 +107,13 @@ impl Condition {
 }
 
 impl Table {
-    pub(super) fn forward_chains(&self) -> impl Iterator<Item = &str> {
-        self.chains.iter().filter(|(_, chain)| chain.forward_policy.is_some()).map(|(name, _)| name.as_str())
+    pub(super) fn base_chains(&self) -> impl Iterator<Item = (&str, Hook)> {
+        self.chains.iter().filter_map(|(name, chain)| Some((name.as_str(), chain.base.as_ref()?.0)))
     }
 
     pub(super) fn drops(&self, chain: &str, packet: Packet) -> bool {
         let family = if packet.pool.is_ipv4() { "ip" } else { "ip6" };
-        let policy = || self.chains.get(chain)?.forward_policy.as_ref();
+        let policy = || self.chains.get(chain)?.base.as_ref().map(|(_, policy)| policy);
         [family, "inet"].contains(&self.family.as_str())
             && self.verdict(chain, packet, 0).or_else(policy) == Some(&Action::Drop)
     }
@@ -112,6 +126,8 @@ impl Table {
                 Action::Accept | Action::Drop => return Some(&rule.action),
                 Action::Return => return None,
                 Action::Goto(target) => return self.verdict(target, packet, depth + 1),
+                // It drops packets for other hosts, by a condition that nft does not show.
+                Action::Jump(target) if target == "ufw-not-local" => {}
                 Action::Jump(target) => {
                     if let Some(verdict) = self.verdict(target, packet, depth + 1) {
                         return Some(verdict);
@@ -123,21 +139,27 @@ impl Table {
     }
 
     /// The commands that let guests' traffic through, for the program that manages the table.
-    pub(super) fn remedy(&self, chain: &str) -> String {
+    pub(super) fn remedy(&self, chain: &str, hook: Hook) -> String {
         let Table { family, name, .. } = self;
-        let iptables = self.legacy_program.unwrap_or(if family == "ip6" { "ip6tables" } else { "iptables" });
-        let insert = |chain| format!("{iptables} -I {chain} -i bx+ -j ACCEPT; {iptables} -I {chain} -o bx+ -j ACCEPT");
-        if self.chains.contains_key("ufw-user-forward") || self.chains.contains_key("ufw6-user-forward") {
-            "ufw route allow in on bx+; ufw route allow out on bx+".to_owned()
+        let has_chain = |name: &str| self.chains.contains_key(name);
+        let rules = |forward: &[&str], input: &[&str], command: &dyn Fn(&&str) -> String| {
+            if hook == Hook::Input { input } else { forward }.iter().map(command).collect::<Vec<_>>().join("; ")
+        };
+        if has_chain("ufw-user-forward") || has_chain("ufw6-user-forward") {
+            let input = ["53", "67 proto udp", "547 proto udp"].map(|to| format!("allow in on bx+ to any port {to}"));
+            format!("ufw route allow in on bx+; ufw route allow out on bx+; ufw {}", input.join("; ufw "))
         } else if name == "firewalld" {
             "firewall-cmd --permanent --zone=trusted --add-interface=bx+; firewall-cmd --reload".to_owned()
-        } else if self.chains.contains_key("DOCKER-USER") {
-            insert("DOCKER-USER")
-        } else if (name.as_str(), chain) == ("filter", "FORWARD") && family != "inet" {
-            insert(chain)
+        } else if name == "filter" && ["FORWARD", "INPUT"].contains(&chain) && family != "inet" {
+            let iptables = self.legacy_program.unwrap_or(if family == "ip6" { "ip6tables" } else { "iptables" });
+            let chain = if hook == Hook::Forward && has_chain("DOCKER-USER") { "DOCKER-USER" } else { chain };
+            let dhcp = if family == "ip6" { "-i bx+ -p udp --dport 547" } else { "-i bx+ -p udp --dport 67" };
+            let input = [dhcp, "-i bx+ -p udp --dport 53", "-i bx+ -p tcp --dport 53"];
+            rules(&["-i bx+", "-o bx+"], &input, &|rule| format!("{iptables} -I {chain} {rule} -j ACCEPT"))
         } else {
-            let rule = |key| format!("nft 'insert rule {family} {name} {chain} {key} \"bx*\" accept'");
-            format!("{}; {}", rule("iifname"), rule("oifname"))
+            let forward = [r#"iifname "bx*""#, r#"oifname "bx*""#];
+            let input = [r#"iifname "bx*" udp dport { 53, 67, 547 }"#, r#"iifname "bx*" tcp dport 53"#];
+            rules(&forward, &input, &|rule| format!("nft 'insert rule {family} {name} {chain} {rule} accept'"))
         }
     }
 
@@ -171,10 +193,18 @@ pub(super) fn parse_nftables(json: &[u8]) -> Result<Vec<Table>, String> {
             table.chain(text(object, "/chain")).rules.extend(parse_rule(list(object.get("expr"))));
         } else {
             let policy = if text(object, "/policy") == "drop" { Action::Drop } else { Action::Accept };
-            table.chain(text(object, "/name")).forward_policy = (text(object, "/hook") == "forward").then_some(policy);
+            table.chain(text(object, "/name")).base = hook_named(text(object, "/hook")).map(|hook| (hook, policy));
         }
     }
     Ok(tables.into_values().collect())
+}
+
+fn hook_named(name: &str) -> Option<Hook> {
+    match name {
+        "forward" | "FORWARD" => Some(Hook::Forward),
+        "input" | "INPUT" => Some(Hook::Input),
+        _ => None,
+    }
 }
 
 fn text<'v>(value: &'v Value, pointer: &str) -> &'v str {
@@ -219,6 +249,10 @@ fn parse_match(body: &Value) -> Condition {
         ("oifname" | "oif", ..) => Condition::Interface { side: Direction::ToGuest, names, is_negated },
         (_, "saddr", _) if !is_negated => Condition::Address { side: Direction::FromGuest, networks },
         (_, "daddr", _) if !is_negated => Condition::Address { side: Direction::ToGuest, networks },
+        ("l4proto", ..) | (_, "protocol", _) if names.iter().any(|name| name == "udp") != is_negated => Condition::Udp,
+        (_, "dport", _) if !is_negated && matches!(text(body, "/left/payload/protocol"), "udp" | "th") => {
+            Condition::Ports(values.iter().filter_map(Value::as_u64).collect())
+        }
         (.., "state") if names.iter().any(|state| state == "new") != is_negated => Condition::Always,
         _ => Condition::Unknown,
     }
@@ -230,7 +264,7 @@ pub(super) fn parse_legacy(program: &'static str, rules: &str) -> Table {
     let mut table = Table { family, name: "filter".to_owned(), legacy_program: Some(program), ..Table::default() };
     for line in rules.lines() {
         match line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            ["-P", "FORWARD", policy] => table.chain("FORWARD").forward_policy = Some(legacy_action(policy)),
+            ["-P", chain, policy] => table.chain(chain).base = hook_named(chain).zip(Some(legacy_action(policy))),
             ["-N", chain] => _ = table.chain(chain),
             ["-A", chain, words @ ..] => table.chain(chain).rules.extend(parse_legacy_rule(words)),
             _ => {}
@@ -259,6 +293,8 @@ fn parse_legacy_rule(mut words: &[&str]) -> Option<Rule> {
             "-g" => return Some(Rule { conditions, action: Action::Goto((*value).to_owned()) }),
             "-i" | "-o" => Condition::Interface { side, names: vec![value.replace('+', "*")], is_negated },
             "-s" | "-d" if !is_negated => Condition::Address { side, networks: value.parse().into_iter().collect() },
+            "-p" if *value == "udp" && !is_negated => Condition::Udp,
+            "--dport" | "--dports" if !is_negated => Condition::Ports(value.split(',').flat_map(str::parse).collect()),
             "-m" | "--comment" => Condition::Always,
             // The rule can never match.
             _ => return None,
@@ -274,7 +310,8 @@ mod tests {
     /// Whether connections from and to guests are dropped.
     fn drops(rules: &str) -> [bool; 2] {
         let (table, pool) = (parse_legacy("iptables-legacy", rules), "10.42.0.1/16".parse().unwrap());
-        [Direction::FromGuest, Direction::ToGuest].map(|direction| table.drops("FORWARD", Packet { direction, pool }))
+        [Direction::FromGuest, Direction::ToGuest]
+            .map(|direction| table.drops("FORWARD", Packet { direction, pool, port: None }))
     }
 
     #[test]

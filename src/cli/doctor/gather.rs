@@ -2,12 +2,13 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{self, Table};
-use crate::status_file::own_node_status;
+use crate::status_file::{own_node_status, status_value};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine_agent::find_guest_agent;
-use blixard_engine_host::command::run;
+use blixard_engine_host::command::{PROGRAM_TIMEOUT, run};
 use blixard_engine_host::net::probe;
+use blixard_engine_host::sandbox::Sandbox;
 use blixard_engine_host::{CgroupTree, GUEST_UID_BASE};
 use blixard_engine_hypervisor::{Hypervisor, Qemu, qemu};
 use blixard_engine_state::{DEFAULT_NETWORK, DEFAULT_POOL};
@@ -45,17 +46,29 @@ pub(super) async fn gather(config: &Config) -> Facts {
         (None, None) => NodeState::NoCluster,
     };
     let path_errors = config.check_paths().err();
+    let status = match &client {
+        Some(client) => own_node_status(client).await.unwrap_or_default(),
+        None => String::new(),
+    };
+    let run_as = is_root.then_some((GUEST_UID_BASE, GUEST_UID_BASE));
+    let sandbox = Sandbox { run_as, inputs: &[], output: None, timeout: PROGRAM_TIMEOUT };
     Facts {
         path_errors: path_errors.iter().flat_map(|errors| errors.iter()).map(ToString::to_string).collect(),
         node,
-        qemu: Qemu::new(QEMU).probe(is_root.then_some((GUEST_UID_BASE, GUEST_UID_BASE))).await,
+        qemu: Qemu::new(QEMU).probe(run_as).await,
+        node_accelerator: status_value(&status, "accelerator").map(str::to_owned),
+        sandbox: sandbox.run("true", &[]).await.map(drop).map_err(|error| error.to_string()),
+        shared_storage: match &config.shared_dir {
+            Some(dir) => Some(shared_storage(&dir.to_string_lossy(), is_root).await),
+            None => None,
+        },
         missing_firmware: qemu::missing_firmware(),
         missing_programs: missing_programs().await,
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
             .map(|agent| GuestAgent { is_dynamic: has_interpreter(&agent.bytes), path: agent.path }),
         fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
         ports: ports(config, member.as_ref()),
-        clock: clock(client.as_ref()).await,
+        clock: clock(&status).await,
         data_dir: config.data_dir.clone(),
         free_bytes: free_bytes(&config.data_dir),
         privileged: if is_root { Some(privileged(client.as_ref()).await) } else { None },
@@ -65,6 +78,18 @@ pub(super) async fn gather(config: &Config) -> Facts {
 /// Connects to the configured node through its Unix socket.
 async fn connect(config: &Config) -> Option<Client> {
     Client::connect(config.listen.iter().find(|dial| matches!(dial, Dial::Unix(_)))?).await.ok()
+}
+
+/// Other programs look at the directory, because a network file system can hang.
+async fn shared_storage(dir: &str, is_root: bool) -> Result<String, String> {
+    if is_root {
+        let id = GUEST_UID_BASE.to_string();
+        let entered =
+            run("setpriv", &["--reuid", &id, "--regid", &id, "--clear-groups", "env", "-C", dir, "true"]).await;
+        entered.map_err(|_| format!("guests cannot reach {dir}"))?;
+    }
+    let mounts = run("findmnt", &["--raw", "--output=TARGET,FSTYPE,OPTIONS", "--target", dir]).await;
+    Ok(String::from_utf8_lossy(&mounts.map_err(|error| error.0)?).lines().last().unwrap_or_default().to_owned())
 }
 
 async fn missing_programs() -> Vec<Program> {
@@ -118,13 +143,9 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
     socket.bind(address)
 }
 
-async fn clock(client: Option<&Client>) -> Clock {
+async fn clock(status: &str) -> Clock {
     // It reports the kernel's flag, which every time service sets.
     let reply = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
-    let status = match client {
-        Some(client) => own_node_status(client).await.unwrap_or_default(),
-        None => String::new(),
-    };
     let mut warnings = status.lines().filter_map(|line| line.strip_prefix("warning "));
     let offset_warning = warnings.find(|warning| warning.contains("host's clock")).map(str::to_owned);
     Clock { is_synchronized: reply.ok().map(|reply| reply.trim_ascii() == b"yes"), offset_warning }

@@ -1,7 +1,7 @@
 //! Turns the observations of a host into findings. Pure.
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
-use super::firewall::{Direction, Packet, Table};
+use super::firewall::{Direction, Hook, Packet, Table};
 use blixard_engine::storage::blobs;
 use blixard_engine_host::command::package;
 use blixard_engine_host::net::USE_ANOTHER_POOL;
@@ -76,9 +76,14 @@ impl Check {
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = config(&facts.path_errors, facts.node);
-    findings.extend([qemu(&facts.qemu), kvm(&facts.qemu), firmware(facts.missing_firmware)]);
+    findings.extend([
+        qemu(&facts.qemu),
+        kvm(&facts.qemu, facts.node_accelerator.as_deref()),
+        firmware(facts.missing_firmware),
+    ]);
     findings.extend(programs(&facts.missing_programs));
-    findings.extend([guest_agent(&facts.guest_agent), fuse(&facts.fuse)]);
+    findings.extend([guest_agent(&facts.guest_agent), fuse(&facts.fuse), sandbox(&facts.sandbox)]);
+    findings.extend(facts.shared_storage.iter().flat_map(shared_storage));
     findings.extend([clock(&facts.clock), disk(&facts.data_dir, &facts.free_bytes)]);
     findings.extend(facts.ports.iter().map(|found| port(found, facts.node)));
     match &facts.privileged {
@@ -125,8 +130,11 @@ fn qemu(found: &Capabilities) -> Finding {
     Check("qemu").failure(split_remedy(&found.warnings.join(", ")).0, remedy)
 }
 
-fn kvm(found: &Capabilities) -> Finding {
+fn kvm(found: &Capabilities, of_node: Option<&str>) -> Finding {
     match found.accelerator.as_str() {
+        "kvm" if of_node == Some("tcg") => {
+            Check("kvm").warning("a test VM ran with KVM, but the running node emulates its guests", "restart the node")
+        }
         "kvm" => Check("kvm").ok("a test VM ran with KVM"),
         "tcg" => Check("kvm").warning(
             found.warnings.join(", "),
@@ -171,6 +179,41 @@ fn fuse(found: &Result<(), String>) -> Finding {
         Ok(()) => Check("fuse").ok("the tree can be mounted"),
         Err((cause, remedy)) => Check("fuse").failure(cause, remedy.unwrap_or("modprobe fuse")),
     }
+}
+
+fn sandbox(found: &Result<(), String>) -> Finding {
+    match found {
+        Ok(()) => Check("namespaces").ok("qemu-img can be sandboxed"),
+        Err(error) => Check("namespaces").warning(
+            format!("{error}; images cannot be imported"),
+            "run the node as root, or allow user namespaces: see the sysctls user.max_user_namespaces and \
+             kernel.apparmor_restrict_unprivileged_userns",
+        ),
+    }
+}
+
+fn shared_storage(mount: &Result<String, String>) -> Vec<Finding> {
+    const NFS_REMEDY: &str = "mount it with vers=4.2,hard,lookupcache=none";
+    let check = Check("storage");
+    let words: Vec<&str> = match mount {
+        Ok(mount) => mount.trim().split([' ', ',']).collect(),
+        Err(error) => {
+            return vec![check.failure(error, "mount the shared directory, and chmod o+x it and all above it")];
+        }
+    };
+    let problem = |word: &&str| match *word {
+        "/" => Some(
+            check.warning("the shared directory is on the root file system", "mount it, unless this host exports it"),
+        ),
+        "ro" => Some(check.failure("the shared directory is read-only", "mount it with rw")),
+        "soft" | "softerr" => Some(check.failure(format!("with {word}, an outage fails writes"), NFS_REMEDY)),
+        "local_lock=all" | "local_lock=posix" => Some(check.failure("locks do not hold across nodes", NFS_REMEDY)),
+        "nfs" | "nfs4" if !words.contains(&"lookupcache=none") => {
+            Some(check.failure("this host may miss the files that other nodes rename", NFS_REMEDY))
+        }
+        _ => None,
+    };
+    check.all(words.iter().filter_map(problem), "the shared directory is mounted")
 }
 
 fn clock(found: &Clock) -> Finding {
@@ -300,24 +343,52 @@ fn firewall(tables: &[Table], pools: &[Pool]) -> Vec<Finding> {
     let check = Check("firewall");
     let mut problems = Vec::new();
     for table in tables {
-        for chain in table.forward_chains() {
-            let drops =
-                |direction| pools.iter().any(|pool| table.drops(chain, Packet { direction, pool: pool.gateway }));
-            let (is_failure, effect) = match (drops(Direction::FromGuest), drops(Direction::ToGuest)) {
-                (true, _) => (true, "from guests, so they cannot reach other hosts"),
-                (false, true) => (false, "to guests, so other hosts cannot reach their published ports"),
-                (false, false) => continue,
+        for (chain, hook) in table.base_chains() {
+            let drops = |direction, port: fn(&Pool) -> Option<u64>| {
+                pools.iter().any(|pool| table.drops(chain, Packet { direction, pool: pool.gateway, port: port(pool) }))
+            };
+            let dhcp = |pool: &Pool| Some(if pool.gateway.is_ipv4() { 67 } else { 547 });
+            let (is_failure, effect) = match hook {
+                Hook::Input if drops(Direction::FromGuest, |_| Some(53)) || drops(Direction::FromGuest, dhcp) => {
+                    (true, "from guests to this host's DHCP or DNS")
+                }
+                Hook::Forward if drops(Direction::FromGuest, |_| None) => {
+                    (true, "from guests, so they cannot reach other hosts")
+                }
+                Hook::Forward if drops(Direction::ToGuest, |_| None) => {
+                    (false, "to guests, so other hosts cannot reach their published ports")
+                }
+                _ => continue,
             };
             let detail = format!("chain {chain} of {table} drops connections {effect}");
-            problems.push(check.problem(is_failure, detail, table.remedy(chain)));
+            problems.push(check.problem(is_failure, detail, table.remedy(chain, hook)));
         }
     }
-    check.all(problems, "no other firewall drops forwarding for guests")
+    check.all(problems, "no other firewall drops guests' traffic")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_does_not_use_working_kvm_is_pointed_out() {
+        let found = Capabilities { accelerator: "kvm".to_owned(), ..Capabilities::default() };
+        assert_eq!(
+            [None, Some("kvm"), Some("tcg")].map(|node| kvm(&found, node).level),
+            [Level::Ok, Level::Ok, Level::Warning]
+        );
+    }
+
+    #[test]
+    fn unsafe_nfs_options_fail() {
+        let level = |options: &str| shared_storage(&Ok(format!("/srv nfs4 rw,{options}\n")))[0].level;
+        assert_eq!(level("hard,lookupcache=none,local_lock=none"), Level::Ok);
+        assert_eq!(
+            ["hard", "soft,lookupcache=none", "lookupcache=none,local_lock=all"].map(level),
+            [Level::Failure; 3]
+        );
+    }
 
     #[test]
     fn free_space_is_judged_by_the_daemons_reserves() {

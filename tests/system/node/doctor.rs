@@ -65,7 +65,8 @@ fn a_sound_host_passes_and_is_not_changed() {
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
     for check in
-        "config qemu firmware programs guest-agent fuse disk ports cgroups taps nftables subnets firewall".split(' ')
+        "config qemu firmware programs guest-agent fuse namespaces disk ports cgroups taps nftables subnets firewall"
+            .split(' ')
     {
         assert!(text.lines().any(|line| line.split_whitespace().take(2).eq(["ok", check])), "{check}: {text}");
     }
@@ -106,6 +107,7 @@ fn the_remedy_for_a_firewall_works() {
         (forward("policy drop"), "failure"),
         (format!("{zone}\n{}", forward("counter jump zone")), "failure"),
         (forward("policy drop; ip saddr 10.0.0.0/8 ct state new accept"), "warning"),
+        (forward("policy drop; udp dport 53 accept").replace("forward", "input"), "failure"),
     ] {
         load(&rules);
         sh(&expect(&findings(&mut doctor(dir.path())), "firewall", level, "chain routed of table inet host"));
