@@ -52,6 +52,7 @@ const PURE: &[&str] = &[
     "text",
     "userdata",
     "util::added",
+    "util::cpu_features",
     "util::backoff",
     "util::clock",
     "util::msgpack",

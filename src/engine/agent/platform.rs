@@ -3,7 +3,7 @@
 use super::vm::reconciler::wake_all;
 use super::volumes::Volumes;
 use super::{AgentShared, HOST_RETRY_DELAY};
-use blixard_engine_hypervisor::Capabilities;
+use blixard_engine_hypervisor::{Capabilities, CpuSpec};
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{Command, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
@@ -12,10 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 /// The report that these rules accept, if any.
 pub(super) async fn command(capabilities: &Capabilities, volumes: &Volumes, rules: u8) -> Option<Command> {
+    // A baseline needs the other nodes' features.
+    let is_offered = |model: &&String| rules >= RULES_VOLUMES || *model != CpuSpec::BASELINE;
     let platform = Platform {
         accelerator: capabilities.accelerator.clone(),
         machine_types: capabilities.machine_types.clone(),
-        cpu_models: capabilities.cpu_models.clone(),
+        cpu_models: capabilities.cpu_models.iter().filter(is_offered).cloned().collect(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
         shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
         cpu_features: if rules >= RULES_VOLUMES { capabilities.cpu_features.clone() } else { Default::default() },
@@ -72,7 +74,7 @@ async fn probe_after_change(shared: &AgentShared) {
             blixard_util::warn!(error, "cannot watch for changes to QEMU and KVM; retrying");
         } else {
             let found = shared.hypervisor.probe(shared.host.guest_ids(0)).await;
-            if !found.machine_types.is_empty() {
+            if found.can_run_guests() && found != *shared.capabilities() {
                 *shared.capabilities() = found;
                 return;
             }

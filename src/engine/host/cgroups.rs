@@ -152,8 +152,8 @@ impl CgroupTree {
         let controllers = std::fs::read_to_string(mount.join("cgroup.controllers")).unwrap_or_default();
         let has = |name: &str| controllers.split_whitespace().any(|c| c == name);
         let (roots, version, controllers): (Vec<PathBuf>, u8, Vec<&str>) = if has("memory") && has("pids") {
-            // Guests from before the unit was installed must be found where they are.
-            let is_delegated = mount.join(DELEGATED).exists() && !mount.join("blixard").join(name).exists();
+            // Guests from before the unit was installed must be found where they are, and jobs beside them.
+            let is_delegated = mount.join(DELEGATED).exists() && !mount.join("blixard").exists();
             let root = if is_delegated { mount.join(DELEGATED) } else { mount.to_owned() };
             (vec![root], 2, V2_CONTROLLERS.iter().copied().filter(|c| has(c)).collect())
         } else {

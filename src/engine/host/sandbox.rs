@@ -25,6 +25,7 @@ const EXIT_SETUP: i32 = 125;
 const ENTER_SCRIPT: &str = r#"
 set -eu
 trap 'exit 125' EXIT
+echo 0 2>/dev/null >/proc/self/oom_score_adj || :
 mount -n -t tmpfs -o size=64k,mode=755 sandbox /sys
 cd /sys
 for name in usr bin lib lib64; do

@@ -11,27 +11,35 @@ use super::topology::{MigratedGuest, Topology};
 pub(super) fn tables(names: &Names, topology: &Topology) -> String {
     let table = |ip: &str| {
         let guests = topology.migrated_guests().filter(|(_, guest)| family(guest.address) == ip);
-        let rules: Vec<String> = guests.filter_map(|(vm, guest)| rules(names, topology, vm, guest)).flatten().collect();
-        // After connection tracking, and before NAT.
-        let chain =
-            (!rules.is_empty()).then(|| base_chain("migrated", "filter hook prerouting priority -150", rules))?;
-        Some(format!("table {ip} {} {{\n{chain}}}\n", names.table()))
+        let (to_guests, from_guests): (Vec<_>, Vec<_>) =
+            guests.filter_map(|(vm, guest)| rules(names, topology, vm, guest)).unzip();
+        if to_guests.is_empty() {
+            return None;
+        }
+        // Connection tracking has the priority -200, and NAT -100.
+        let chains = base_chain("to_migrated", "filter hook prerouting priority -300", to_guests)
+            + &base_chain("from_migrated", "filter hook prerouting priority -150", from_guests.concat());
+        Some(format!("table {ip} {} {{\n{chains}}}\n", names.table()))
     };
     ["ip", "ip6"].into_iter().filter_map(table).collect()
 }
 
-fn rules(names: &Names, topology: &Topology, vm: u64, guest: &MigratedGuest) -> Option<Vec<String>> {
+/// The rule for packets to the guest, and those for its replies.
+fn rules(names: &Names, topology: &Topology, vm: u64, guest: &MigratedGuest) -> Option<(String, Vec<String>)> {
     let MigratedGuest { pool, address, ports, nodes } = guest;
-    let (ip, bridge, network) = (family(*address), names.bridge(*pool), topology.pools.get(pool)?.network);
-    let unknown = format!(
-        "iifname \"{bridge}\" {ip} saddr {address} {ip} daddr != {network} tcp sport {} tcp flags & syn == 0 \
-         ct state new,invalid",
-        any_of(ports.iter().map(u16::to_string))?
-    );
+    let (ip, bridge) = (family(*address), names.bridge(*pool));
+    // A host does not see both directions of a connection that is routed between pools.
+    let networks = topology.routed_pools().map(|(_, pool)| pool.network).filter(|network| family(network.ip()) == ip);
+    let pools = any_of(networks.map(|network| network.to_string()))?;
+    let ports = any_of(ports.iter().map(u16::to_string))?;
+    // With br_netfilter, these would make the connection known here.
+    let bridged = format!("iifname \"{bridge}\" {ip} daddr {address} {ip} saddr != {pools} tcp dport {ports} notrack");
+    let reply = format!("iifname \"{bridge}\" {ip} saddr {address} {ip} daddr != {pools} tcp sport {ports}");
+    let unknown = format!("{reply} tcp flags & syn == 0 ct state new,invalid");
     let node_addresses = &topology.overlay.segments.get(pool)?.node_addresses;
     // A copy has its node's MAC, so it is not copied again.
     let copy = |node: &u64| {
         Some(format!("{unknown} ether saddr {} dup to {}", topology.guests.get(&vm)?.mac, node_addresses.get(node)?))
     };
-    Some(nodes.iter().filter_map(copy).chain([format!("{unknown} drop")]).collect())
+    Some((bridged, nodes.iter().filter_map(copy).chain([format!("{unknown} drop")]).collect()))
 }

@@ -175,9 +175,10 @@ impl Topology {
         self.routed_pools().filter(move |(id, _)| ids.contains(id))
     }
 
-    /// Only an overlay can carry their connections.
+    /// Only an overlay can carry their connections. Without NAT, a connection that a host does not know may be routed.
     pub(super) fn migrated_guests(&self) -> impl Iterator<Item = (u64, &MigratedGuest)> {
-        self.migrated.iter().map(|(vm, guest)| (*vm, guest)).filter(|(_, guest)| self.overlay.spans(guest.pool))
+        let applies = |id| self.overlay.spans(id) && self.pools.get(&id).is_some_and(|pool| pool.nat);
+        self.migrated.iter().map(|(vm, guest)| (*vm, guest)).filter(move |(_, guest)| applies(guest.pool))
     }
 
     /// The active pools with NAT.

@@ -4,6 +4,7 @@ use super::Accelerator;
 use super::arguments::MACHINE_ALIAS;
 use super::cpu::{self, DEFAULT_CPU_PREFIX};
 use super::qmp::{self, CpuDefinition, CpuExpansion, reply_to, request};
+use crate::{CpuSpec, HypervisorError};
 use blixard_util::cpu_features::CpuFeatures;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -53,6 +54,25 @@ impl Catalog {
             default_cpu_features,
         })
     }
+}
+
+/// Refuses a CPU that this host cannot reproduce. QEMU would not notice that another host's default differs.
+pub(super) fn cpu_argument(
+    catalog: Option<&Catalog>,
+    accelerator: Accelerator,
+    cpu: &CpuSpec,
+) -> Result<String, HypervisorError> {
+    let can_run = |catalog: &&Catalog| match cpu.features.is_known() {
+        true => catalog.default_cpu_features.covers(&cpu.features),
+        false => catalog.cpu_models.contains(&cpu.model),
+    };
+    let Some(catalog) = catalog.filter(can_run).filter(|_| cpu.accelerator == accelerator.name()) else {
+        return Err(HypervisorError::Permanent(format!(
+            "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
+            cpu.model, cpu.accelerator
+        )));
+    };
+    Ok(cpu::argument(&catalog.default_cpu_features, accelerator, cpu))
 }
 
 /// Sorted, because QEMU's order is arbitrary.

@@ -1,8 +1,7 @@
 //! The value of `-cpu`: the host's CPU, a reduction of it, a level of the x86-64 psABI, or one of QEMU's models.
 
 use super::Accelerator;
-use super::catalog::Catalog;
-use crate::{CpuSpec, HypervisorError};
+use crate::CpuSpec;
 use blixard_util::cpu_features::CpuFeatures;
 
 /// A CPU model with this prefix stands for the host's default CPU.
@@ -33,31 +32,16 @@ pub(super) fn host_model(accelerator: Accelerator) -> &'static str {
     }
 }
 
-/// Refuses a CPU that this host cannot reproduce. QEMU would not notice that another host's default differs.
-pub(super) fn argument(
-    catalog: Option<&Catalog>,
-    accelerator: Accelerator,
-    cpu: &CpuSpec,
-) -> Result<String, HypervisorError> {
-    let can_run = |catalog: &&Catalog| match cpu.features.is_known() {
-        true => catalog.default_cpu_features.covers(&cpu.features),
-        false => catalog.cpu_models.contains(&cpu.model),
-    };
-    let Some(catalog) = catalog.filter(can_run).filter(|_| cpu.accelerator == accelerator.name()) else {
-        return Err(HypervisorError::Permanent(format!(
-            "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
-            cpu.model, cpu.accelerator
-        )));
-    };
+/// The host must be able to run this CPU.
+pub(super) fn argument(host: &CpuFeatures, accelerator: Accelerator, cpu: &CpuSpec) -> String {
+    let is_default = cpu.model.starts_with(DEFAULT_CPU_PREFIX) && (cpu.features == *host || !cpu.features.is_known());
     // Without `enforce`, QEMU drops the features that the host lacks, even if a migrated guest is using them.
-    Ok(match LEVELS.iter().find(|(name, _)| *name == cpu.model) {
+    match LEVELS.iter().find(|(name, _)| *name == cpu.model) {
         Some((_, flags)) => format!("qemu64,{}=on,enforce=on", flags.replace(' ', "=on,")),
-        None if cpu.model == catalog.default_cpu_model => host_model(accelerator).to_owned(),
-        None if cpu.features.is_known() => {
-            host_model(accelerator).to_owned() + &reduction(&catalog.default_cpu_features, cpu)
-        }
+        None if is_default => host_model(accelerator).to_owned(),
+        None if cpu.features.is_known() => host_model(accelerator).to_owned() + &reduction(host, cpu),
         None => format!("{},enforce=on", cpu.model),
-    })
+    }
 }
 
 /// The properties that hide the differences between this host's CPU and the guest's.

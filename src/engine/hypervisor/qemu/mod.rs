@@ -85,6 +85,7 @@ pub struct Qemu {
 struct Probed {
     accelerator: Accelerator,
     catalog: Option<Arc<catalog::Catalog>>,
+    capabilities: Capabilities,
     fingerprint: Fingerprint,
 }
 
@@ -192,10 +193,12 @@ impl Hypervisor for Qemu {
         let (accelerator, catalog, capabilities) = probe::probe(&self.binary, run_as).await;
         let mut probed = self.probed();
         // QEMU may fail in the middle of its upgrade. The probe then stays outdated.
-        if catalog.is_some() || probed.catalog.is_none() {
-            *probed = Probed { accelerator, catalog: catalog.map(Arc::new), fingerprint };
+        let has_lost_kvm = (probed.accelerator, accelerator) == (Accelerator::Kvm, Accelerator::Tcg);
+        let has_failed = catalog.is_none() || has_lost_kvm && Path::new(kvm::KVM).exists();
+        if !has_failed || probed.catalog.is_none() {
+            *probed = Probed { accelerator, catalog: catalog.map(Arc::new), capabilities, fingerprint };
         }
-        capabilities
+        probed.capabilities.clone()
     }
 
     async fn host_changed(&self) -> Result<(), String> {
@@ -221,7 +224,7 @@ impl Hypervisor for Qemu {
 
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
         let Probed { accelerator, catalog, .. } = self.probed().clone();
-        let cpu = vm.cpu.as_ref().map(|cpu| cpu::argument(catalog.as_deref(), accelerator, cpu)).transpose()?;
+        let cpu = vm.cpu.as_ref().map(|cpu| catalog::cpu_argument(catalog.as_deref(), accelerator, cpu)).transpose()?;
         let programs = launch::Programs { qemu: self.binary.clone(), cpu, fence: self.fence_binary.clone() };
         launch::launch(&programs, accelerator, &self.file_watcher, vm, on_spawn).await
     }

@@ -3,8 +3,6 @@
 //! Raft keeps a leader for as long as it can call a majority. But a member renews its lease only if it and the leader
 //! can call each other, so one broken link, or a firewall on the leader, would make healthy nodes count as lost.
 
-use super::network::RaftClientFactory;
-use super::wire::{RaftRequest, RaftResponse};
 use super::{RaftLog, members};
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -12,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// By default, two surveys and their pauses take 3 s. A lease has at least 6 s left when a link breaks.
-const PAUSE_HEARTBEATS: u32 = 5;
-const PING_HEARTBEATS: u32 = 10;
+const PAUSE: Duration = Duration::from_millis(500);
+const PING_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// For each member that has responded, the members that it cannot call.
 struct Survey(BTreeMap<u64, BTreeSet<u64>>);
@@ -38,8 +36,9 @@ impl RaftLog {
         let mut favourite = None;
         while metrics.wait_until(|now| now.state.is_leader() && now.membership_config.nodes().count() > 2).await.is_ok()
         {
-            tokio::time::sleep(self.options.heartbeat * PAUSE_HEARTBEATS).await;
-            let better = self.find_better_leader().await;
+            let last_index = members::metrics(&self.raft).last_log_index;
+            tokio::time::sleep(PAUSE).await;
+            let better = self.find_better_leader(last_index).await;
             // A single survey may have caught a member that was starting or stopping.
             match better.filter(|_| better == favourite) {
                 Some(next) => {
@@ -54,49 +53,29 @@ impl RaftLog {
         }
     }
 
-    async fn find_better_leader(&self) -> Option<u64> {
+    /// A voter that still lacks the entry `last_index` is too slow to win an election.
+    async fn find_better_leader(&self, last_index: Option<u64>) -> Option<u64> {
         // A former leader that nobody can call never learns of its successor.
         let metrics = members::metrics(&self.raft);
         let has_quorum = members::health(&metrics, self.options.heartbeat, &self.rpc_handler).quorum;
         let membership = members::membership(&metrics).filter(|_| has_quorum)?;
         let all = &(&membership.voters | &membership.learners);
-        let timeout = self.options.heartbeat * PING_HEARTBEATS;
+        let timeout = PING_TIMEOUT_MIN.max(2 * self.options.heartbeat);
         let ask = |member: u64| async move {
             if member != self.own_id {
-                probe(&self.network, member, BTreeSet::new(), timeout).await?;
+                self.network.probe(member, BTreeSet::new(), timeout).await?;
             }
             let others = all - &BTreeSet::from([member]);
             match member == self.own_id {
-                true => Some((member, unreachable_among(&self.network, others, timeout).await)),
-                false => Some((member, probe(&self.network, member, others, 2 * timeout).await?)),
+                true => Some((member, self.network.unreachable_among(others, timeout).await)),
+                false => Some((member, self.network.probe(member, others, 2 * timeout).await?)),
             }
         };
         let responses = join_all(all.iter().copied().map(ask)).await;
-        Survey(responses.into_iter().flatten().collect()).better_leader(self.own_id, &membership.voters)
+        let matched = |voter: &u64| Some(metrics.replication.as_ref()?.get(voter)?.as_ref()?.index());
+        let candidates = membership.voters.into_iter().filter(|voter| matched(voter) >= last_index).collect();
+        Survey(responses.into_iter().flatten().collect()).better_leader(self.own_id, &candidates)
     }
-}
-
-/// Asks a member which of `members` it cannot call, and gives it half of the time for that.
-async fn probe(
-    network: &RaftClientFactory,
-    member: u64,
-    members: BTreeSet<u64>,
-    timeout: Duration,
-) -> Option<BTreeSet<u64>> {
-    match network.client(member).call(&RaftRequest::Probe { members, timeout: timeout / 2 }, timeout).await {
-        Ok(RaftResponse::Unreachable(members)) => Some(members),
-        _ => None,
-    }
-}
-
-pub(super) async fn unreachable_among(
-    network: &RaftClientFactory,
-    members: BTreeSet<u64>,
-    timeout: Duration,
-) -> BTreeSet<u64> {
-    let pings: Vec<_> = members.iter().map(|member| probe(network, *member, BTreeSet::new(), timeout)).collect();
-    let responses = members.into_iter().zip(join_all(pings).await);
-    responses.filter_map(|(member, response)| response.is_none().then_some(member)).collect()
 }
 
 #[cfg(test)]

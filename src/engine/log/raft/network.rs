@@ -5,7 +5,6 @@
 //! impersonating a member. The id keeps a node that has rejoined from responding for its old id, whose log it no longer
 //! has.
 
-use super::connectivity::unreachable_among;
 use super::disk::DiskPath;
 use super::slow_votes::{ElectionPause, VOTE_TIMEOUT, VoteTally, conclude_election};
 use super::snapshot_receiver::{INSTALL_TIMEOUT, SnapshotReceiver};
@@ -16,6 +15,7 @@ use super::wire::{RaftRequest, RaftResponse};
 use crate::SnapshotGate;
 use crate::forward::MemberTransport;
 use blixard_util::task::TaskKind;
+use futures::future::join_all;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -25,6 +25,7 @@ use openraft::raft::{
 use openraft::storage::Snapshot;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, Raft};
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -159,7 +160,7 @@ impl RaftRpcServer {
                 RaftResponse::ChunkReceived
             }
             RaftRequest::Probe { members, timeout } => {
-                RaftResponse::Unreachable(unreachable_among(&self.network, members, timeout).await)
+                RaftResponse::Unreachable(self.network.unreachable_among(members, timeout).await)
             }
             RaftRequest::Install(vote) => {
                 let vote = Vote::from(vote);
@@ -189,7 +190,21 @@ pub(super) struct RaftClientFactory {
 }
 
 impl RaftClientFactory {
-    pub(super) fn client(&self, target: u64) -> RaftClient {
+    /// Asks a member which of `members` it cannot call, and gives it half of the time for that.
+    pub(super) async fn probe(&self, member: u64, members: BTreeSet<u64>, timeout: Duration) -> Option<BTreeSet<u64>> {
+        match self.client(member).call(&RaftRequest::Probe { members, timeout: timeout / 2 }, timeout).await {
+            Ok(RaftResponse::Unreachable(members)) => Some(members),
+            _ => None,
+        }
+    }
+
+    pub(super) async fn unreachable_among(&self, members: BTreeSet<u64>, timeout: Duration) -> BTreeSet<u64> {
+        let pings: Vec<_> = members.iter().map(|member| self.probe(*member, BTreeSet::new(), timeout)).collect();
+        let responses = members.into_iter().zip(join_all(pings).await);
+        responses.filter_map(|(member, response)| response.is_none().then_some(member)).collect()
+    }
+
+    fn client(&self, target: u64) -> RaftClient {
         RaftClient { target, network: self.clone() }
     }
 
@@ -221,11 +236,7 @@ fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
 }
 
 impl RaftClient {
-    pub(super) async fn call(
-        &self,
-        message: &RaftRequest,
-        timeout: Duration,
-    ) -> Result<RaftResponse, RPCError<RaftTypes>> {
+    async fn call(&self, message: &RaftRequest, timeout: Duration) -> Result<RaftResponse, RPCError<RaftTypes>> {
         let transport = self.network.transport.as_ref().ok_or_else(|| unreachable("this node is standalone"))?;
         let head = [self.network.secret.as_slice(), &self.target.to_le_bytes()].concat();
         let bytes = postcard::to_extend(message, head).map_err(|error| unreachable(error.to_string()))?;

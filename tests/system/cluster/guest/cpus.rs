@@ -1,14 +1,14 @@
-//! Real guests on nodes whose CPUs differ. A wrapper around QEMU hides one feature from a node's probe.
+//! Real guests on nodes whose CPUs differ. A wrapper around QEMU hides one feature from a node.
 
 use crate::cluster::lab::{Lab, Node, form_cluster};
 use crate::support::wait::wait_for;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-const OLDER_QEMU: &str = r#"#!/bin/sh
+const OLDER_QEMU: &str = r#"#!/bin/bash
 case "$*" in
     *"-machine none"*) /usr/bin/qemu-system-x86_64 "$@" | sed 's/"avx2": true/"avx2": false/' ;;
-    *) exec /usr/bin/qemu-system-x86_64 "$@" ;;
+    *) exec /usr/bin/qemu-system-x86_64 "${@/#max,/max,avx2=off,}" ;;
 esac
 "#;
 
@@ -37,10 +37,10 @@ fn a_guest_migrates_to_any_node_that_has_its_features() {
     for (name, attributes) in [("older", ["node=beta", "cpus=1"]), ("common", ["node=alpha", "cpu-model=baseline"])] {
         launch(name, &attributes);
         alpha.blixard(&["migrate", name]);
-        assert!(has(name, " bmi2 ") && (name == "older" || !has(name, " avx2 ")));
+        assert!(has(name, " bmi2 ") && !has(name, " avx2 "));
         let pid = alpha.value(&format!("vms/{name}/status"), "pid").unwrap();
         let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
-        assert_eq!(arguments.contains(",avx2=off"), name == "older");
+        assert!(arguments.contains(",avx2=off"), "{arguments}");
         alpha.blixard(&["kill", name]);
     }
 
@@ -50,7 +50,7 @@ fn a_guest_migrates_to_any_node_that_has_its_features() {
 
     launch("newer", &["node=alpha"]);
     alpha.write("vms/newer/ctl", "migrate node=beta\n").unwrap_err();
-    install_qemu(programs.path(), &OLDER_QEMU.replace("false", "true"));
+    install_qemu(programs.path(), &OLDER_QEMU.replace("false", "true").replace("=off", "=on"));
     wait_for("another probe", || alpha.value("nodes/beta/status", "cpu-models").unwrap().contains("x86-64-v3"));
     alpha.blixard(&["migrate", "newer", "beta"]);
     alpha.blixard(&["kill", "newer"]);

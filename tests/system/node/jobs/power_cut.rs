@@ -14,7 +14,7 @@ mkfifo ready
 "$0" serve --data "$PWD/data" --mount "$PWD/mnt" --images "$PWD/after" > ready &
 trap 'kill $!; wait' EXIT
 read -r _ < ready
-for files in 1 100; do
+for files in 1 200 300; do
     export BLIXARD="unix!$PWD/data/sock"
     job=$("$0" run "echo precious; mkdir d; ln -s x d/link; for i in \$(seq $files); do echo result > d/\$i; done")
     cat "mnt/jobs/$job/wait"
@@ -36,5 +36,5 @@ fn the_output_and_files_of_an_ended_job_are_on_the_disk() {
     let mut script = Command::new("unshare");
     script.args(["--mount", "sh", "-ec", SCRIPT, env!("CARGO_BIN_EXE_blixard")]).current_dir(node.dir());
     let output = script.output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "succeeded\nprecious\nresult\n".repeat(2), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "succeeded\nprecious\nresult\n".repeat(3), "{output:?}");
 }

@@ -7,7 +7,7 @@ use rustix::path::Arg;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Each fsync commits the journal. For more files, one syncfs is faster, although it flushes guests' disks too.
-const SEPARATE_SYNCS_MAX: usize = 32;
+const SEPARATE_SYNCS_MAX: usize = 256;
 
 pub(super) fn sync_results(run_dir: BorrowedFd<'_>) -> Result<()> {
     let mut files = Vec::new();

@@ -48,9 +48,13 @@ impl VmActor {
                 self.clean_up_failed_start(stop).await.map(drop)
             }
             Err(error) if error.is_disk_locked() && vm.volume.shared_storage.is_some() => {
+                blixard_util::info!(vm = %self.id, %error, "the disk is locked");
                 if self.clean_up_failed_start(stop).await? {
                     self.set_condition(Condition::DiskLocked).await?;
                     self.wait_to_retry(stop).await;
+                }
+                if !self.should_keep_running(vm.generation) {
+                    self.clear_condition().await?;
                 }
                 Ok(())
             }
