@@ -27,7 +27,8 @@ runcmd:
   - touch /ok
 """
 VALUES = r"""
-!Secret123 ; pa!ss ; *x ; &x ; &x y ; @x ; `x` ; %x ; = ; << ; - ; ? ; a: b ; a:b ; a: ; a #b ; a#b ; {{ a }} ; {a} ; ${a}
+!Secret123 ; pa!ss ; *x ; &x ; &x y ; @x ; `x` ; %x ; = ; << ; - ; ? ; a: b ; a:b ; a: ; a #b ; a#b
+{{ a }} ; {a} ; ${a}
 [a ; a] ; "a" b ; 'it's' ; 'it''s' ; "\d" ; "\/" ; "\x41\e" ; "C:\Users" ; http://a/?b=c ; http://a:80/ ; 2026-02-30
 2026-02-28 ; 2026-01-01 25:00:00 ; 0000-00-00 ; 08 ; 1:30 ; !!str 1 ; !!int x ; !!int 1 ; !!bool maybe ; !!binary aGk=
 !!binary aGk ; !!set {a} ; !!python/unicode a ; !!python/tuple [a] ; !Ref [a] ; ! a ; [!a, b] ; [!, -f] ; {a:[b]} ; [a:]
@@ -71,7 +72,7 @@ def variants():
         yield "#cloud-config-archive\n- content: |\n" + textwrap.indent(text, "    ")
     for text in [CONFIG, CONFIG + "a: b: c\n"]:
         yield from (mime(text, extra=""), mime(text, version=""), mime(text, end=""), "From nobody\n" + mime(text))
-        yield from (mime(text, kind) for kind in ["text/x-shellscript", "text/yaml", "text/jinja2", "Text/Cloud-Config"])
+        yield from (mime(text, name) for name in ["text/x-shellscript", "text/yml", "text/jinja2", "Text/Cloud-Config"])
         yield from (mime(text).replace('"B"', '"C"'), encoded(gzip.compress(text.encode()), "application/x-gzip"))
         yield from (gzip.compress(text.encode())[:-9], "MIME-Version: 1.0\nContent-Type: text/cloud-config\n\n" + text)
     for at in range(len("#cloud-config"), len(CONFIG)):
