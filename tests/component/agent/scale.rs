@@ -61,6 +61,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
         "lease",
         "lease-watch",
         "leftovers",
+        "platform",
         "reconciler",
         "volume-search",
     ]

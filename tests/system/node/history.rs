@@ -28,8 +28,9 @@ fn the_history_is_queried_through_every_frontend() {
         ("echo \"select '=1' a, -1 b\" | blixard sql --csv -", "a,b\n'=1,-1\n"),
         ("blixard sql --json 'select job, signal from attempts'", "[{\"job\":1,\"signal\":null}]\n"),
         ("for t in jobs attempts events; do blixard sql \"select * from $t\"; done | grep -c hunter2", "0\n"),
-        ("blixard usage --since 1h --csv | cut -d, -f1,4,8", "user,jobs,vms\nann,1,0\nroot,0,1\n"),
-        ("blixard usage --user ann | wc -l; blixard usage --until 1h | wc -l", "2\n1\n"),
+        ("blixard usage --since 1h --csv 2>/dev/null | cut -d, -f1,4,8", "user,jobs,vms\nann,1,0\nroot,0,1\n"),
+        ("blixard usage --since 1h 2>&1 | grep -c 'warning: the history starts at'", "1\n"),
+        ("{ blixard usage --user ann | wc -l; blixard usage --until 1h | wc -l; } 2>/dev/null", "2\n1\n"),
         (
             "get /tree/history/query.json -d 'select distinct user from events' -w '%{content_type}'",
             "[{\"user\":\"ann\"}]\napplication/json",

@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_key_comment_stays_text() {
-        let keys = ["ssh-ed25519 AAAA \"], dsmode: disabled # é\u{2028}\u{fffe}\\".to_owned()];
+        let keys = ["ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAAWE= \"], dsmode: disabled # é\u{2028}\u{fffe}\\".to_owned()];
         let text = meta_data("id", "no", &keys);
         assert!(text.is_ascii(), "{text}");
         let expected = json!({ "instance-id": "id", "local-hostname": "no", "public-keys": keys });
