@@ -63,7 +63,7 @@ mod soak {
     fn a_guest_reboots_during_cloud_init_and_is_cloned_with_a_mounted_loop_device() {
         let lab = Lab::new(1);
         let userdata =
-            "#cloud-config\nusers: [ann]\nssh_deletekeys: maybe\nruncmd: ['mkdir /once && reboot && sleep 999']\n";
+            "#cloud-config\nusers: [ann]\nssh_deletekeys: maybe\nruncmd: ['mkdir /a || exit 0; reboot; sleep 999']\n";
         let web = Web::launch_with(&lab, cluster_with_config("", "qemu", &lab, 1).remove(0), userdata);
         let warnings = web.status("cloud-init-warnings");
         assert!(warnings.contains("previous boot ended") && warnings.contains("Invalid cloud-config"), "{warnings}");
