@@ -12,8 +12,5 @@ pub(super) fn check(source: impl Display, input: &[u8]) -> Result<Userdata, Fail
     for key in &userdata.advice.repeated_keys {
         warn(format!("{source}: '{}' is given twice, and cloud-init reads only the last", shown(key)));
     }
-    if let Some(line) = userdata.advice.escaped_line {
-        warn(format!("{source}: line {line}: cloud-init turns non-ASCII text into escapes; encode the part in base64"));
-    }
     Ok(userdata)
 }

@@ -179,12 +179,6 @@ mod tests {
     }
 
     #[test]
-    fn text_that_cloud_init_would_escape_is_pointed_out() {
-        let mime = "Content-Type: text/x-shellscript\nMIME-Version: 1.0\n\n#!/bin/sh\necho ✓\n";
-        assert_eq!(parse(mime.as_bytes()).unwrap().advice.escaped_line, Some(5));
-    }
-
-    #[test]
     fn deep_nesting_is_refused() {
         let mime = (0..900).map(|n| format!("MIME-Version: 1\nContent-Type: multipart/x; boundary={n}x\n\n--{n}x\n"));
         let template = format!("## template: jinja\n#!{{{{ {} }}}}", "(".repeat(60_000));

@@ -20,8 +20,6 @@ pub struct Advice {
     pub repeated_keys: BTreeSet<String>,
     /// `users:` replaces the user who would get the VM's SSH keys.
     pub omits_default_user: bool,
-    /// The first line of a MIME message in which cloud-init replaces a character with its `\u` escape.
-    pub escaped_line: Option<usize>,
 }
 
 #[derive(Default)]
@@ -36,7 +34,6 @@ pub(crate) fn check(text: &str) -> Result<Advice> {
     let mut checker = Checker::default();
     if format::is_mime(text) {
         check_seven_bit(text)?;
-        checker.advice.escaped_line = text.lines().position(|line| !line.is_ascii()).map(|index| index + 1);
     }
     match Format::of_text(text) {
         Some(format) => checker.part(format, text)?,
@@ -47,10 +44,10 @@ pub(crate) fn check(text: &str) -> Result<Advice> {
     Ok(checker.advice)
 }
 
-/// In a MIME message, cloud-init converts these characters to Latin-1 and then fails to read them as UTF-8.
+/// In a MIME message, cloud-init fails on characters up to U+00FF, and replaces higher ones with their `\u` escapes.
 fn check_seven_bit(message: &str) -> Result {
     let reason = "cloud-init cannot read this character in a text with 'MIME-Version:'; encode the part in base64";
-    message.find(|c| ('\u{80}'..='\u{ff}').contains(&c)).map_or(Ok(()), |at| Err(Error::at(message, at, reason)))
+    message.find(|c: char| !c.is_ascii()).map_or(Ok(()), |at| Err(Error::at(message, at, reason)))
 }
 
 impl Checker {

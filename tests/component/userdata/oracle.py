@@ -101,6 +101,10 @@ def consume(data, paths):
     parts = user_data.UserDataProcessor(paths).process(data)
     if not parts.get_payload() and b"#cloud-config\n" in data:
         raise ValueError("cloud-init found no part")
+    if b"MIME-Version:" in data:
+        payloads = b"".join(part.get_payload(decode=True) for part in parts.get_payload())
+        if any(character.encode() not in payloads for character in data.decode() if not character.isascii()):
+            raise ValueError("cloud-init changed a character")
     context = {"handlers": registry, "data": None, "frequency": "always", "excluded": []}
     handlers.walk(parts, handlers.walker_callback, context)
 
