@@ -61,6 +61,27 @@ make_fixtures() {
     setup/make-opentofu "$TARGET"
 }
 
+# bootstrap_debian ROOT ARGUMENT...: installs a minimal system from this host's mirror. The arguments go to mmdebstrap.
+bootstrap_debian() {
+    local root=$1 sources output
+    # shellcheck disable=SC2016 # apt expands these
+    sources=$(apt-get indextargets --format 'deb $(REPO_URI) $(RELEASE) $(COMPONENT)' 'Identifier: Packages' \
+        'Origin: Debian' | sort -u)
+    [ -n "$sources" ] || die "apt has no lists of Debian's packages: run apt-get update on a Debian host"
+    apt-config dump | sed -nE '/^Acquire::(Check-|https?::Proxy)/p' > "$root.apt.conf"
+    output=$(unshare --mount mmdebstrap --mode=root --variant=apt --aptopt="$root.apt.conf" --dpkgopt=force-unsafe-io \
+        "${@:2}" "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)" "$root" - <<< "$sources" 2>&1) ||
+        die "mmdebstrap failed: $(tail -n 30 <<< "$output")"
+    rm -f "$root.apt.conf" "$root"/etc/apt/sources.list.d/* "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
+}
+
+# make_newer_package DEB DIR NEWER: unpacks a package into DIR, and packs it again with a higher version.
+make_newer_package() {
+    dpkg-deb --raw-extract "$1" "$2"
+    sed -i '/^Version:/s/$/+1/' "$2/DEBIAN/control"
+    dpkg-deb -Znone --build "$2" "$3" > /dev/null
+}
+
 # This builds the programs and the simulator too.
 build_test_binaries() {
     cargo nextest list --locked --workspace --list-type binaries-only --message-format json > "$TEST_BINARIES"
