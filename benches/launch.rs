@@ -127,7 +127,7 @@ fn launch_times(node: &Node, peers: &Peers) {
     let qemu = median(rounds.iter().map(|round| round.1).collect());
     println!("launch to the firmware's first output, median of {ROUNDS}");
     println!("  blixard        {ours:>8.0} ms");
-    println!("  plain QEMU     {qemu:>8.0} ms   blixard takes {:+.0} ms (target: at most +100)", ours - qemu);
+    println!("  plain QEMU     {qemu:>8.0} ms   blixard takes {:+.0} ms (target: at most +50)", ours - qemu);
     match rounds.iter().map(|round| round.2).collect::<Option<Vec<_>>>().map(median) {
         Some(libvirt) => println!("  virsh create   {libvirt:>8.0} ms   ratio {:.2} (target: below 1)", ours / libvirt),
         None => println!("  (libvirt is missing, or did not start the domain)"),
@@ -152,9 +152,7 @@ fn disk_space(node: &Node) {
 
 fn main() {
     let node = Node::start("qemu");
-    let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
-    let status = node.read(&format!("nodes/{name}/status"));
-    let peers = Peers::new(status.lines().any(|line| line.split_whitespace().eq(["accelerator", "kvm"])));
+    let peers = Peers::new(node.has_kvm());
     node.write("images/new", "name=grub\n");
     std::fs::write(node.at("images/grub/data"), std::fs::read(peers.file("image")).unwrap()).unwrap();
     assert_eq!(node.read("images/grub/wait"), "ready\n");

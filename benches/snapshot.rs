@@ -9,10 +9,8 @@
 mod peers;
 
 use peers::Node;
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::process::{Child, Command, Stdio};
+use peers::guest::{Console, Qemu, start_vm};
+use std::process::Command;
 use std::time::Duration;
 
 const ROUNDS: usize = 7;
@@ -32,100 +30,13 @@ probe() {
 }
 echo "re"ply $mounted"#;
 
-/// The serial console of a guest that runs `tiny`.
-struct Console {
-    input: Box<dyn Write>,
-    output: BufReader<Box<dyn Read>>,
-}
-
-impl Console {
-    fn new(input: impl Write + 'static, output: impl Read + 'static) -> Console {
-        Console { input: Box::new(input), output: BufReader::new(Box::new(output)) }
-    }
-
-    /// Returns the rest of the first line that contains `marker`.
-    fn read_until(&mut self, marker: &str) -> String {
-        let rest = |line: Vec<u8>| Some(String::from_utf8_lossy(&line).split_once(marker)?.1.trim().to_owned());
-        (&mut self.output).split(b'\n').map(Result::unwrap).find_map(rest).expect("the console closed")
-    }
-
-    fn request(&mut self, line: &str) -> f64 {
-        self.input.write_all(format!("{line}\n").as_bytes()).unwrap();
-        self.read_until("reply ").parse().unwrap()
-    }
-
-    fn set_up(&mut self) {
-        assert_eq!(self.request(SETUP), 0.0, "the guest did not mount its disk");
-    }
-
-    /// The longest time between two writes to `file` while `action` runs, in milliseconds.
-    fn pause_ms(&mut self, file: &str, action: impl FnOnce()) -> f64 {
-        self.request(&format!("probe {file}"));
-        std::thread::sleep(MARGIN);
-        action();
-        std::thread::sleep(MARGIN);
-        self.request("") / 1e3
-    }
-}
-
-/// Plain QEMU with the same kernel and kind of disk. Dropping it kills it.
-struct Qemu {
-    process: Child,
-    monitor: BufReader<UnixStream>,
-    _directory: tempfile::TempDir,
-}
-
-impl Qemu {
-    fn start(kvm: bool) -> (Qemu, Console) {
-        let directory = tempfile::tempdir().unwrap();
-        let mut create = Command::new("qemu-img");
-        create.args(["create", "-q", "-f", "qcow2", "disk", "64M"]).current_dir(directory.path());
-        assert!(create.status().unwrap().success());
-        let listener = UnixListener::bind(directory.path().join("qmp")).unwrap();
-        let tiny = std::fs::canonicalize(std::env::var("BLIXARD_IMAGES").unwrap()).unwrap().join("tiny");
-        let processor = if kvm { "-accel kvm -cpu host" } else { "-accel tcg,thread=multi,tb-size=128 -cpu max" };
-        // Without its port, the guest agent would restart every second.
-        let rest = "-nodefaults -no-user-config -display none -machine q35 -m 128M -serial stdio -qmp unix:qmp \
-            -drive id=disk,file=disk,format=qcow2,if=virtio -chardev null,id=agent -device virtio-serial-pci \
-            -device virtserialport,chardev=agent,name=org.blixard.agent.0";
-        let mut command = Command::new("qemu-system-x86_64");
-        command.args(processor.split(' ')).args(rest.split(' ')).current_dir(directory.path());
-        command.arg("-kernel").arg(tiny.join("kernel")).arg("-initrd").arg(tiny.join("initrd"));
-        command.args(["-append", "console=ttyS0 quiet mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1"]);
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut console = Console::new(process.stdin.take().unwrap(), process.stdout.take().unwrap());
-        console.read_until("blixard: ready");
-        let mut qemu = Qemu { process, monitor: BufReader::new(listener.accept().unwrap().0), _directory: directory };
-        qemu.execute("qmp_capabilities", serde_json::json!({}));
-        (qemu, console)
-    }
-
-    fn execute(&mut self, command: &str, arguments: serde_json::Value) {
-        writeln!(self.monitor.get_mut(), "{}", serde_json::json!({"execute": command, "arguments": arguments}))
-            .unwrap();
-        let is_reply = |line: &String| line.starts_with("{\"return\"") || line.starts_with("{\"error\"");
-        let reply = (&mut self.monitor).lines().map(Result::unwrap).find(is_reply).unwrap();
-        assert!(reply.starts_with("{\"return\""), "{command}: {reply}");
-    }
-
-    fn snapshot(&mut self, name: &str) {
-        self.execute("blockdev-snapshot-sync", serde_json::json!({"device": "disk", "snapshot-file": name}));
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-fn start_vm(node: &Node) -> Console {
-    node.new_vms("name=web image=tiny memory=128M disk=64M\n");
-    node.write("vms/web/ctl", "start\n");
-    assert_eq!(node.read("vms/web/ready"), "ready\n");
-    let console = File::options().read(true).write(true).open(node.at("vms/web/console")).unwrap();
-    Console::new(console.try_clone().unwrap(), console)
+/// The longest time between two writes to `file` while `action` runs, in milliseconds.
+fn pause_ms(guest: &mut Console, file: &str, action: impl FnOnce()) -> f64 {
+    guest.request(&format!("probe {file}"));
+    std::thread::sleep(MARGIN);
+    action();
+    std::thread::sleep(MARGIN);
+    guest.request("") / 1e3
 }
 
 fn snapshot(node: &Node, name: &str) {
@@ -183,18 +94,17 @@ fn report_writes(node: &Node) {
 
 fn main() {
     let node = Node::start("qemu");
-    let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
-    let mut ours = start_vm(&node);
-    let (mut qemu, mut theirs) =
-        Qemu::start(has_line(&node.read(&format!("nodes/{name}/status")), ["accelerator", "kvm"]));
-    ours.set_up();
-    theirs.set_up();
+    let mut ours = start_vm(&node, "64M");
+    let (mut qemu, mut theirs) = Qemu::start(node.has_kvm(), "64M", "-drive id=disk,file=disk,format=qcow2,if=virtio");
+    for guest in [&mut ours, &mut theirs] {
+        assert_eq!(guest.request(SETUP), 0.0, "the guest did not mount its disk");
+    }
     for (kind, file, process) in [("disk", "/mnt/file", "writes to the disk"), ("idle", "/dev/null", "uses no disk")] {
         // Interleaved, so that a change of the host's load affects all alike.
         let round = |round: usize| {
             let name = format!("{kind}{round}");
-            let blixard = ours.pause_ms(file, || snapshot(&node, &name));
-            [blixard, theirs.pause_ms(file, || qemu.snapshot(&name)), ours.pause_ms(file, || ())]
+            let blixard = pause_ms(&mut ours, file, || snapshot(&node, &name));
+            [blixard, pause_ms(&mut theirs, file, || qemu.snapshot(&name)), pause_ms(&mut ours, file, || ())]
         };
         let rounds: Vec<[f64; 3]> = (0..ROUNDS).map(round).collect();
         println!("the pause of a process that {process}, median and maximum of {ROUNDS} (target: under 100 ms)");

@@ -136,7 +136,7 @@ fn main() {
     };
     let rounds: Vec<[Timing; 2]> = (0..ROUNDS).map(round).collect();
     let [ours, theirs] = report("downtime", &rounds, |timing| timing.downtime_ms);
-    println!("  difference   {:>6.0} ms (target: at most 50 ms)", ours - theirs);
+    println!("  difference   {:>6.0} ms (target: at most 30 ms)", ours - theirs);
     let [ours, theirs] = report("total time", &rounds, |timing| timing.total_ms);
-    println!("  ratio        {:>6.2} (target: at most 1.3)", ours / theirs);
+    println!("  ratio        {:>6.2} (target: at most 1.15)", ours / theirs);
 }

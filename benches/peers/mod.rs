@@ -1,6 +1,7 @@
 //! The servers that the benchmarks measure: a node of the built binary, and diod.
 #![allow(dead_code, reason = "each bench uses some of it")]
 
+pub mod guest;
 #[path = "../../tests/support/port.rs"]
 mod port;
 
@@ -94,6 +95,12 @@ impl Node {
 
     pub fn read(&self, path: &str) -> String {
         std::fs::read_to_string(self.at(path)).unwrap()
+    }
+
+    pub fn has_kvm(&self) -> bool {
+        let list = self.read("nodes/list");
+        let name = list.lines().nth(1).unwrap().split_whitespace().next().unwrap();
+        self.read(&format!("nodes/{name}/status")).lines().any(|line| line == "accelerator kvm")
     }
 
     pub fn pid(&self) -> u32 {
