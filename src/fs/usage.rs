@@ -9,7 +9,7 @@ use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::{Refusal, columns::Table, time::rfc3339};
 use std::sync::Arc;
 
-const VM_COLUMNS: &[&str] = &["time", "cpu", "memory", "disk-read", "disk-write", "net-in", "net-out"];
+const VM_COLUMNS: &[&str] = &["time", "cpu", "memory", "disk-read", "disk-write", "net-in", "net-out", "guest-memory"];
 const HOST_COLUMNS: &[&str] = &["time", "cpu", "memory", "memory-total", "disk", "disk-total"];
 
 pub(super) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

@@ -20,7 +20,8 @@ fn layout_0_has_the_addresses_that_qemu_gave_to_older_releases() {
         ("debian", None, None, "disk=Pci(2) net=Pci(3) seed=Pci(6)"),
         ("installer", None, Some("installer"), "disk=Pci(2) net=Pci(3) seed=Pci(6) cdrom0=Sata(0) cdrom1=Sata(1)"),
     ] {
-        let vm = cluster.create_vm(VmSpec { image: image.into(), disk_bytes, cdrom: cdrom.map(Into::into), ..spec() });
+        let cdrom = cdrom.map(Into::into);
+        let vm = cluster.create_vm(VmSpec { image: image.into(), disk_bytes, cdrom, hardware: Some(0), ..spec() });
         assert_eq!(addresses(cluster.expect_vm(vm)), expected);
     }
 }
@@ -35,7 +36,7 @@ fn devices_change_at_the_next_start_and_the_mac_stays() {
     cluster.report(vm, VmReport::GuestReady).unwrap();
     assert_eq!(cluster.expect_vm(vm).devices, before.devices);
     cluster.verb(vm, VmVerb::Restart).unwrap();
-    assert_eq!(addresses(cluster.expect_vm(vm)), "net=Pci(2) cdrom0=Sata(0)");
+    assert_eq!(addresses(cluster.expect_vm(vm)), "net=Pci(3) cdrom0=Scsi(0)");
     assert_eq!(cluster.expect_vm(vm).mac(), before.mac());
 }
 
@@ -61,5 +62,6 @@ fn older_rules_store_no_devices_and_keep_their_macs() {
     let mut cluster = Cluster::under_rules(RULES_MIGRATION);
     let vm = cluster.running_vm(spec());
     assert_eq!(cluster.expect_vm(vm).devices, None);
+    assert_eq!(cluster.expect_vm(vm).devices().layout, 0);
     assert_eq!(cluster.expect_vm(vm).mac().to_string(), "52:54:00:00:00:01");
 }

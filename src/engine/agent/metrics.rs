@@ -7,7 +7,7 @@ use crate::lease::clock_offset::ClockOffset;
 use crate::record::VmRecords;
 use blixard_engine::local::host_metrics::{DiskSpace, HostMetrics, VmUsage};
 use blixard_engine_host::stats;
-use blixard_engine_hypervisor::{DiskStats, HypervisorError, Instance};
+use blixard_engine_hypervisor::{HypervisorError, Instance, VmStats};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// All VMs are asked at once, so this is the most that hung hypervisors add to a scrape.
-const DISK_STATS_TIMEOUT: Duration = Duration::from_secs(1);
+const VM_STATS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shorter than Prometheus's default scrape timeout of 10 s.
 const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,28 +51,28 @@ pub(super) async fn sample(meters: Arc<Meters>) -> Result<HostMetrics, Refusal> 
     tokio::time::timeout(HOST_TIMEOUT, reading).await.map_err(timed_out)?.map_err(Refusal::fault)
 }
 
-/// The disk counters of these VMs. Each VM comes with its pid, if it has a process.
+/// The hypervisor's counters for these VMs. Each VM comes with its pid, if it has a process.
 pub(super) async fn query_hypervisors(
     instances: Vec<(VmId, Arc<dyn Instance>)>,
     errors: &mut Errors,
 ) -> Vec<(VmUsage, Option<u32>)> {
     let processes = instances.iter().filter(|(_, instance)| instance.host_pid().is_some());
-    let requests: Vec<_> = processes.map(|(_, instance)| disk_stats(instance.clone())).collect();
+    let requests: Vec<_> = processes.map(|(_, instance)| vm_stats(instance.clone())).collect();
     let mut responses = join_all(requests).await.into_iter();
     let mut vms = Vec::with_capacity(instances.len());
     for (id, instance) in instances {
         let pid = instance.host_pid();
-        let disks = pid.and_then(|_| responses.next()).and_then(|response| errors.check(response)).flatten();
-        vms.push((VmUsage { id, process: None, disks, tap: None }, pid));
+        let stats = pid.and_then(|_| responses.next()).and_then(|response| errors.check(response)).unwrap_or_default();
+        vms.push((VmUsage { id, process: None, disks: stats.disks, memory: stats.memory, tap: None }, pid));
     }
     vms
 }
 
-async fn disk_stats(instance: Arc<dyn Instance>) -> Result<Option<DiskStats>, String> {
-    match tokio::time::timeout(DISK_STATS_TIMEOUT, instance.disk_stats()).await {
-        Ok(Err(HypervisorError::Gone)) => Ok(None),
+async fn vm_stats(instance: Arc<dyn Instance>) -> Result<VmStats, String> {
+    match tokio::time::timeout(VM_STATS_TIMEOUT, instance.stats()).await {
+        Ok(Err(HypervisorError::Gone)) => Ok(VmStats::default()),
         Ok(response) => response.map_err(|error| error.to_string()),
-        Err(_elapsed) => Err(format!("process {} did not report its disk stats", instance.record().pid)),
+        Err(_elapsed) => Err(format!("process {} did not report its stats", instance.record().pid)),
     }
 }
 

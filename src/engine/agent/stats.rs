@@ -26,14 +26,19 @@ pub(super) async fn of_vm(meters: &Meters, vm: VmId) -> Result<StatLines, Refusa
     let Some(instance) = meters.instances.get(vm) else { return Ok(not_running()) };
     let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
     let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} did not respond"));
-    let VmStats { process, disks } = match response.map_err(timed_out)? {
+    let VmStats { disks, memory } = match response.map_err(timed_out)? {
         Err(HypervisorError::Gone) => return Ok(not_running()),
         result => result.map_err(fault)?,
     };
     let mut lines = vec![("running", "yes".to_owned()), ("pid", instance.record().pid.to_string())];
-    if let Some(process) = process {
+    if let Some(pid) = instance.host_pid() {
+        let Some(process) = stats::of_process(pid).map_err(fault)? else { return Ok(not_running()) };
         lines.push(("cpu-time", seconds(process.cpu)));
         lines.push(("memory-resident", size::print(process.resident_bytes)));
+    }
+    if let Some(memory) = memory {
+        lines.push(("guest-memory", size::print(memory.used_bytes)));
+        lines.push(("guest-memory-total", size::print(memory.total_bytes)));
     }
     if let Some(DiskStats { reads, read_bytes, writes, written_bytes, errors }) = disks {
         lines.push(("disk-reads", reads.to_string()));

@@ -11,16 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// QEMU's memory allowance on top of the guest's: its code, device models and, under emulation, translated code.
-const QEMU_OVERHEAD_BYTES: u64 = 1 << 30;
+/// QEMU's memory allowance on top of the guest's. Half is for its code, device models and translated code. The rest is
+/// for a large disk's tables, which take up to 32 MiB in each layer.
+const QEMU_OVERHEAD_BYTES: u64 = 2 << 30;
 
 /// The memory that the host needs to map a guest's: page tables and KVM's metadata, which are charged to its cgroup.
 pub fn mapping_overhead_bytes(guest_bytes: u64) -> u64 {
     guest_bytes / 128
 }
 
-/// The thread limit of one VM: one per vCPU (at most 64), plus QEMU's own pool.
-const THREADS_MAX: u64 = 256;
+/// The thread limit of one VM: 64 vCPUs, two pools of 64 in QEMU, and the kernel's workers for io_uring and vhost-net.
+const THREADS_MAX: u64 = 512;
 
 /// Per-VM cgroups.
 pub trait Cgroups: Send + Sync + 'static {

@@ -4,6 +4,7 @@
 //! read-only, and the files that are named. An ordinary user needs unprivileged user namespaces for this.
 
 use super::parent_thread::{self, ParentThread};
+use crate::process::RESET_OOM_SCORE;
 use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -25,7 +26,6 @@ const EXIT_SETUP: i32 = 125;
 const ENTER_SCRIPT: &str = r#"
 set -eu
 trap 'exit 125' EXIT
-echo 0 2>/dev/null >/proc/self/oom_score_adj || :
 mount -n -t tmpfs -o size=64k,mode=755 sandbox /sys
 cd /sys
 for name in usr bin lib lib64; do
@@ -135,7 +135,8 @@ impl Sandbox<'_> {
         command.env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
-        command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER_SCRIPT, "sandbox"]);
+        let script = format!("{RESET_OOM_SCORE}{ENTER_SCRIPT}");
+        command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", &script, "sandbox"]);
         for (name, path) in self.inputs {
             command.args([if writable_input == Some(name) { "rw" } else { "ro" }, name]).arg(path);
         }

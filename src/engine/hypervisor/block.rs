@@ -19,8 +19,19 @@ pub struct Qcow2Chain {
     pub frozen: Vec<PathBuf>,
     /// None if the layers are self-contained.
     pub image: Option<BackingImage>,
-    /// The layers bypass the host's page cache.
+    #[serde(flatten)]
+    pub io: DiskIo,
+}
+
+/// How the layers are read and written.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskIo {
+    /// They bypass the host's page cache.
     pub is_direct: bool,
+    pub uses_io_uring: bool,
+    /// Zeros that the guest writes take no space.
+    pub detects_zeroes: bool,
 }
 
 /// The immutable file under a disk's layers.

@@ -1,6 +1,6 @@
 //! The devices of a VM, with the host's resources behind them, and their form in a stored record.
 
-use crate::{BackingImage, BlockSource, ImageFormat, Qcow2Chain};
+use crate::{BackingImage, BlockSource, DiskIo, ImageFormat, Qcow2Chain};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -30,6 +30,8 @@ pub enum Address {
     Pci(u8),
     /// A port of the board's controller.
     Sata(u8),
+    /// A target of the virtio-scsi controller.
+    Scsi(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +63,9 @@ pub struct Nic {
     /// None leaves the guest with 1500.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
+    /// The queues of a tap that has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u32>,
 }
 
 impl Devices {
@@ -171,7 +176,7 @@ impl From<StoredDevices> for Devices {
             Some(StoredImage::Iso(path)) => (None, Some(path)),
             None => (None, None),
         };
-        let disk = stored.disk.map(|active| Qcow2Chain { active, frozen: stored.layers, image, is_direct: false });
+        let disk = stored.disk.map(|active| Qcow2Chain { active, frozen: stored.layers, image, io: DiskIo::default() });
         let cdroms = iso.into_iter().chain(stored.cdrom).collect();
         FirstLayout { disk, nic: stored.nic, seed: stored.seed, cdroms }.into()
     }

@@ -2,7 +2,6 @@
 
 use crate::{BlockControl, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault};
 use async_trait::async_trait;
-use blixard_engine_host::stats::ProcessStats;
 use blixard_guest::client::GuestClient;
 use std::sync::Arc;
 
@@ -18,9 +17,17 @@ pub enum VcpuState {
 /// A VM's resource usage since it started. A field is None if the hypervisor cannot report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VmStats {
-    pub process: Option<ProcessStats>,
     /// The sum over all disks.
     pub disks: Option<DiskStats>,
+    pub memory: Option<GuestMemory>,
+}
+
+/// A guest's own last report of its memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GuestMemory {
+    /// Without the caches that it can drop.
+    pub used_bytes: u64,
+    pub total_bytes: u64,
 }
 
 /// Disk I/O counters.
@@ -63,10 +70,6 @@ pub trait Instance: Power + GuestLink + Migratable + 'static {
     /// The VM's process in /proc; None if it is simulated.
     fn host_pid(&self) -> Option<u32> {
         None
-    }
-    /// The sum of the counters of the VM's disks; None if the hypervisor has none.
-    async fn disk_stats(&self) -> Result<Option<DiskStats>, HypervisorError> {
-        Ok(None)
     }
 }
 

@@ -14,11 +14,11 @@ pub mod qemu;
 pub mod simulated;
 
 pub use block::{
-    BackingImage, BlockControl, BlockSource, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain, WriteFault,
+    BackingImage, BlockControl, BlockSource, DiskIo, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain, WriteFault,
 };
 pub use boot::{Boot, FirmwareBoot, KernelBoot};
 pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};
-pub use instance::{Console, DiskStats, GuestLink, Instance, Migratable, Power, VcpuState, VmStats};
+pub use instance::{Console, DiskStats, GuestLink, GuestMemory, Instance, Migratable, Power, VcpuState, VmStats};
 pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
@@ -128,12 +128,10 @@ pub enum HypervisorError {
     NoLease,
 }
 
-impl HypervisorError {
-    /// Whether QEMU or qemu-img found the disk locked by another process. Only their message shows that.
-    pub fn is_disk_locked(&self) -> bool {
-        let message = self.to_string();
-        message.contains("\" lock") || message.contains("Failed to lock byte")
-    }
+/// Whether QEMU or qemu-img found a disk locked by another process. Only their message shows that.
+pub fn is_disk_locked(error: &impl ToString) -> bool {
+    let message = error.to_string();
+    message.contains("\" lock") || message.contains("Failed to lock byte")
 }
 
 /// The hypervisor's capabilities on this host, shown in `/nodes/NAME/status`.
@@ -204,6 +202,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// [`Hypervisor::machine_type`] are known.
     fn cpu(&self, _model: Option<&str>) -> Option<CpuSpec> {
         None
+    }
+
+    /// Chooses the host's settings for these devices. A guest cannot see them, so they may change in a migration.
+    async fn tune(&self, devices: Devices) -> Result<Devices, HypervisorError> {
+        Ok(devices)
     }
 
     /// Starts the VM's process and waits until its control socket responds. On error, nothing is left behind.

@@ -1,7 +1,7 @@
 //! The figures that this host contributes to `/metrics`.
 
 use blixard_engine_host::stats::{DaemonStats, DeviceStats, HostStats, ProcessStats};
-use blixard_engine_hypervisor::DiskStats;
+use blixard_engine_hypervisor::{DiskStats, GuestMemory};
 use blixard_engine_state::VmId;
 use blixard_util::task::TaskCount;
 
@@ -35,6 +35,7 @@ pub struct VmUsage {
     pub id: VmId,
     pub process: Option<ProcessStats>,
     pub disks: Option<DiskStats>,
+    pub memory: Option<GuestMemory>,
     /// The counters of its tap, from the host's side.
     pub tap: Option<DeviceStats>,
 }

@@ -3,9 +3,9 @@
 /// Stands for a figure that was not measured. An `Option` would double the size of a row.
 const UNKNOWN: u64 = u64::MAX;
 
-/// A VM's resident bytes, then its bytes per second: read from disk, written to disk, received and sent. Its CPU usage
-/// is relative to one core.
-pub type VmUsageRow = UsageRow<5>;
+/// A VM's resident bytes; its bytes per second read from disk, written to disk, received and sent; and the bytes that
+/// its guest uses. Its CPU usage is relative to one core.
+pub type VmUsageRow = UsageRow<6>;
 
 /// A host's bytes of memory in use and in total, then the same for its data disk. Its CPU usage is relative to all
 /// cores.

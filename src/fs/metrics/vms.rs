@@ -59,6 +59,8 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     out.gauges("blixard_vm_health_restarts", "Consecutive restarts because the VM was unhealthy.", restarts)?;
     let resident = series(&rows, |row| Some(row.usage.process?.resident_bytes));
     out.gauges("blixard_vm_memory_resident_bytes", "The resident memory of the VM's process.", resident)?;
+    let used = series(&rows, |row| Some(row.usage.memory?.used_bytes));
+    out.gauges("blixard_vm_guest_memory_used_bytes", "The memory that the guest reports as in use.", used)?;
     let cpu = series(&rows, |row| Some(row.usage.process?.cpu.as_secs_f64()));
     out.counters("blixard_vm_cpu_seconds", "The CPU time of the VM's process.", cpu)?;
     COUNTERS.iter().try_for_each(|(name, help, value)| out.counters(name, help, series(&rows, *value)))

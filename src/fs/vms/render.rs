@@ -121,6 +121,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
         .optional_line("firmware", current.firmware)
         .optional_line("cdrom", current.cdrom.as_deref())
+        .line("hardware", current.hardware.unwrap_or_default())
         .optional_line("machine-type", machine_type(vm))
         .optional_line("cpu-model", cpu_model(vm))
         .line("cpus", current.cpus)

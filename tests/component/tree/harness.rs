@@ -78,7 +78,7 @@ impl LocalVms for FakeHost {
     }
 
     fn vm_usage(&self, _vm: VmId) -> Vec<VmUsageRow> {
-        vec![VmUsageRow::new(10_000, Some(1_505), [Some(4_096), Some(0), Some(512), None, None])]
+        vec![VmUsageRow::new(10_000, Some(1_505), [Some(4_096), Some(0), Some(512), None, None, Some(64)])]
     }
 
     fn newest_vm_usage(&self) -> Vec<(VmId, VmUsageRow)> {

@@ -26,7 +26,9 @@ pub fn platform() -> Platform {
 
 pub fn hardware() -> VmReport {
     let [accelerator, machine_type, cpu_model] = ["kvm", "q35-7", "Nehalem"].map(str::to_owned);
-    VmReport::Hardware(VirtualHardware { accelerator, machine_type, cpu_model, cpu_features: Default::default() })
+    VmReport::Hardware(
+        VirtualHardware { accelerator, machine_type, cpu_model, cpu_features: Default::default() }.into(),
+    )
 }
 
 pub fn set_platform(cluster: &mut Cluster, node: u64, platform: Platform) {

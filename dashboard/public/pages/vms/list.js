@@ -40,7 +40,7 @@ export function VmTable({ rows }) {
     const samples = new Map([...(usage?.values() ?? [])].flat().map((sample) => [sample.vm, sample]));
     return rows.map((vm) => {
       const sample = samples.get(vm.id);
-      return sample ? { ...vm, cpu: sample.cpu, used: sample.memory } : vm;
+      return sample ? { ...vm, cpu: sample.cpu, used: sample["guest-memory"] || sample.memory } : vm;
     });
   }, [rows, usage]);
   return h(BrowsableTable, { columns: COLUMNS, rows: withUsage, initialOrder: { key: "id" } });

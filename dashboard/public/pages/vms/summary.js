@@ -16,7 +16,7 @@ const OMITTED_HEALTH_FIELDS = ["health", "check-timeout", "check-grace", "check-
 /** `lines` maps each label to its column in `usage`. */
 const CHARTS = /** @type {const} */ ([
   { title: "CPU", unit: "percent", lines: { "share of one core": "cpu" } },
-  { title: "Memory", unit: "bytes", lines: { "used on the host": "memory" } },
+  { title: "Memory", unit: "bytes", lines: { "in the guest": "guest-memory", "on the host": "memory" } },
   { title: "Disk", unit: "rate", lines: { read: "disk-read", write: "disk-write" } },
   { title: "Network", unit: "rate", lines: { in: "net-in", out: "net-out" } },
 ]);

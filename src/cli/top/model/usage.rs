@@ -52,7 +52,7 @@ pub fn parse(text: &str) -> impl Iterator<Item = (Option<u64>, Sample)> {
         let sample = Sample {
             time: cell("time")?.parse().ok()?,
             cpu_percent: number("cpu"),
-            memory_bytes: number("memory"),
+            memory_bytes: number("guest-memory").or_else(|| number("memory")),
             memory_total_bytes: number("memory-total"),
         };
         Some((cell("vm").and_then(|id| id.parse().ok()), sample))

@@ -44,7 +44,8 @@ impl LocalNode for Agent {
         line("machines", shared.instances.count().to_string());
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();
-        for missing in shared.capabilities().warnings.iter().chain(&shared.host.missing) {
+        shared.capabilities().warnings.iter().for_each(|missing| line("missing", missing.clone()));
+        for missing in &shared.host.missing {
             line("missing", format!("{missing} (detected at startup: restart this node after fixing it)"));
         }
         image_faults.into_iter().for_each(|fault| line("missing", fault));

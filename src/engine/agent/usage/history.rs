@@ -82,8 +82,8 @@ mod tests {
         (0..1_000).for_each(|ms| history.record(row(ms), vec![(VM, row(ms))], |_| true));
         assert_eq!(history.of_vm(VM), (640..1_000).map(row).collect::<Vec<VmUsageRow>>());
         assert_eq!(history.of_host().len(), 360);
-        assert_eq!(history.newest_of_vms(), vec![(VM, row::<5>(999))]);
-        assert!(history.rings().vms[&VM].capacity() * size_of::<VmUsageRow>() < 21_000);
+        assert_eq!(history.newest_of_vms(), vec![(VM, row::<6>(999))]);
+        assert!(history.rings().vms[&VM].capacity() * size_of::<VmUsageRow>() < 24_000);
     }
 
     #[test]

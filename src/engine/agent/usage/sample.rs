@@ -51,6 +51,7 @@ impl Sample {
                 // The tap's counters are from the host's side, so the directions are swapped.
                 per_second(|vm| Some(vm.tap?.sent_bytes)),
                 per_second(|vm| Some(vm.tap?.received_bytes)),
+                now.memory.map(|memory| memory.used_bytes),
             ];
             let cpu_permille = per_second(|vm| u64::try_from(vm.process?.cpu.as_millis()).ok());
             Some((now.id, VmUsageRow::new(time_ms, cpu_permille, amounts)))
@@ -63,7 +64,7 @@ impl Sample {
 mod tests {
     use super::*;
     use blixard_engine_host::stats::{DeviceStats, ProcessStats};
-    use blixard_engine_hypervisor::DiskStats;
+    use blixard_engine_hypervisor::{DiskStats, GuestMemory};
     use std::time::Duration;
 
     /// A VM's counters after this many seconds of a steady load.
@@ -72,6 +73,7 @@ mod tests {
             id: VmId(1),
             process: Some(ProcessStats { cpu: Duration::from_millis(1_500 * seconds), resident_bytes: 99 }),
             disks: Some(DiskStats { read_bytes: seconds, written_bytes: 2 * seconds, ..DiskStats::default() }),
+            memory: Some(GuestMemory { used_bytes: 5, total_bytes: 6 }),
             tap: Some(DeviceStats { sent_bytes: 3 * seconds, received_bytes: 4 * seconds, ..DeviceStats::default() }),
         }
     }
@@ -81,7 +83,7 @@ mod tests {
     }
 
     /// The figures for a reading that comes 10 s after process 7 had `usage(5)`.
-    fn figures(pid: u32, now: VmUsage) -> Option<(Option<u64>, [Option<u64>; 5])> {
+    fn figures(pid: u32, now: VmUsage) -> Option<(Option<u64>, [Option<u64>; 6])> {
         let before = Sample { vms: [((now.id, 7), usage(5))].into(), ..empty() };
         let taken = before.taken + Duration::from_secs(10);
         let (_, row) = Sample { taken, vms: [((now.id, pid), now)].into(), ..empty() }.vm_rows(&before, 0).pop()?;
@@ -90,19 +92,19 @@ mod tests {
 
     #[test]
     fn rates_are_per_second_and_from_the_guests_side() {
-        assert_eq!(figures(7, usage(15)), Some((Some(1_500), [99, 1, 2, 3, 4].map(Some))));
+        assert_eq!(figures(7, usage(15)), Some((Some(1_500), [99, 1, 2, 3, 4, 5].map(Some))));
     }
 
     #[test]
     fn no_rate_spans_a_restart() {
-        assert_eq!(figures(8, usage(9)), Some((None, [Some(99), None, None, None, None])));
+        assert_eq!(figures(8, usage(9)), Some((None, [Some(99), None, None, None, None, Some(5)])));
         assert_eq!(figures(7, VmUsage { process: None, ..usage(15) }), None);
     }
 
     #[test]
     fn a_missing_or_reset_counter_affects_only_its_own_rate() {
         for disks in [None, usage(1).disks] {
-            let expected = (Some(1_500), [Some(99), None, None, Some(3), Some(4)]);
+            let expected = (Some(1_500), [Some(99), None, None, Some(3), Some(4), Some(5)]);
             assert_eq!(figures(7, VmUsage { disks, ..usage(15) }), Some(expected));
         }
     }

@@ -10,6 +10,9 @@ use blixard_engine_state::{State, Vm};
 use blixard_ipam::{Attachment, Pool};
 use std::path::PathBuf;
 
+/// Each queue of a network card takes a thread on the host, and two interrupts in the guest.
+const NIC_QUEUES_MAX: u32 = 8;
+
 pub(super) struct DevicePlan {
     pub(super) name: String,
     pub(super) address: Address,
@@ -43,6 +46,7 @@ pub(super) fn plan(
         let address = match device.address {
             device::Address::Pci(slot) => Address::Pci(slot),
             device::Address::Sata(port) => Address::Sata(port),
+            device::Address::Scsi(target) => Address::Scsi(target),
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
@@ -56,6 +60,8 @@ fn tap(vm: &Vm, mac: Mac, pool: &Pool, link_settings: Nic) -> Option<Backend> {
         mac: mac.to_string(),
         addresses: vec![(vm.ip?, pool.network().prefix())],
         gateways: pool.gateway().into_iter().collect(),
+        queues: Some(vm.effective_spec().cpus.min(NIC_QUEUES_MAX))
+            .filter(|queues| *queues > 1 && vm.devices().layout > 0),
         ..link_settings
     };
     let network = Network {
@@ -64,6 +70,7 @@ fn tap(vm: &Vm, mac: Mac, pool: &Pool, link_settings: Nic) -> Option<Backend> {
         // The neighbour entry of a guest that is still on another node must keep leading there.
         guest: vm.ip.filter(|_| vm.operations.migration().is_none()),
         mtu: pool.mtu(),
+        is_multiqueue: nic.queues.is_some(),
         is_overlay: pool.attachment() == Attachment::Overlay,
         host_bridge: pool.settings().bridge().map(str::to_owned),
     };

@@ -124,6 +124,7 @@ async fn acquire(
         let kind = prepare_device(shared, &vm, &machine, backend, guard).await?;
         machine.devices.list.push(Device { name, address, kind });
     }
+    machine.devices = shared.hypervisor.tune(machine.devices).await?;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
         machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
     }

@@ -82,11 +82,11 @@ fn create_tap(names: &Names, vm: u64, network: &Network, owner: u32) -> Result<S
     let name = names.tap(vm);
     if let Some(bridge) = &network.host_bridge {
         let bridge = host_bridge::find(bridge, network.mtu)?;
-        replace_tap(&name, owner)?;
+        replace_tap(&name, owner, network)?;
         return host_bridge::attach(&name, &bridge).map(|()| name);
     }
     let bridge = create_bridge(names, network)?;
-    replace_tap(&name, owner)?;
+    replace_tap(&name, owner, network)?;
     if let Some(mtu) = network.mtu {
         // The bridge takes the lowest MTU of its ports.
         links::set_mtu(&name, mtu.into())?;
@@ -100,9 +100,10 @@ fn create_tap(names: &Names, vm: u64, network: &Network, owner: u32) -> Result<S
 }
 
 /// A tap from a previous run may have another owner, so it is not reused.
-fn replace_tap(name: &str, owner: u32) -> Result<(), HostError> {
+fn replace_tap(name: &str, owner: u32, network: &Network) -> Result<(), HostError> {
     links::delete(name)?;
-    tap::create(name, owner).map_err(|error| HostError::io(format_args!("cannot create the tap {name}"), error))
+    tap::create(name, owner, network.is_multiqueue)
+        .map_err(|error| HostError::io(format_args!("cannot create the tap {name}"), error))
 }
 
 /// Creates or repairs the pool's bridge, and returns its index.

@@ -49,7 +49,7 @@ use async_trait::async_trait;
 use std::net::IpAddr;
 
 /// The network that a tap is attached to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
     /// The pool's number.
     pub pool: u64,
@@ -63,6 +63,8 @@ pub struct Network {
     pub host_bridge: Option<String>,
     /// The pool spans the cluster, so its gateway has the same MAC on every node.
     pub is_overlay: bool,
+    /// The tap is opened once for each queue.
+    pub is_multiqueue: bool,
 }
 
 /// Manages taps and their bridges.

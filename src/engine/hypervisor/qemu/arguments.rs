@@ -169,7 +169,18 @@ fn steady_tsc_khz() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
+    use crate::{Address, Devices, FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
+
+    fn visible_hardware(title: &str, spec: &LaunchSpec) -> String {
+        let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
+        let is_visible =
+            |property: &&str| !["error=", "iothread=", "interval="].iter().any(|end| property.contains(end));
+        let mut text = format!("# {title}\n");
+        for pair in arguments(spec, Accelerator::Kvm, None).windows(2).filter(|pair| visible.contains(&&*pair[0])) {
+            text += &format!("{} {}\n", pair[0], Vec::from_iter(pair[1].split(',').filter(is_visible)).join(","));
+        }
+        text
+    }
 
     /// Running guests migrate into this hardware, and installed ones name their devices by it. Never change the file:
     /// a change that a guest can see takes a new layout number.
@@ -183,7 +194,6 @@ mod tests {
             ("BIOS", firmware(None), true, 0),
             ("UEFI, two CD-ROMs", firmware(Some("vars")), true, 2),
         ];
-        let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
         let mut text = String::new();
         for (title, boot, has_disk, cdroms) in cases {
             let parts = FirstLayout {
@@ -193,14 +203,26 @@ mod tests {
                 cdroms: vec!["iso".into(); cdroms],
             };
             let spec = LaunchSpec { boot, cpus: 1, devices: parts.into(), ..LaunchSpec::default() };
-            text += &format!("# {title}\n");
-            for pair in arguments(&spec, Accelerator::Kvm, None).windows(2).filter(|pair| visible.contains(&&*pair[0]))
-            {
-                let properties: Vec<_> = pair[1].split(',').filter(|property| !property.contains("error=")).collect();
-                text += &format!("{} {}\n", pair[0], properties.join(","));
-            }
+            text += &visible_hardware(title, &spec);
         }
         assert!(text == include_str!("devices/layout-0.txt"), "{text}");
+    }
+
+    #[test]
+    fn layout_1_is_frozen() {
+        let parts = FirstLayout {
+            disk: Some(Qcow2Chain::default()),
+            nic: Some(Nic { tap: Some("tap".into()), mac: "MAC".into(), queues: Some(2), ..Nic::default() }),
+            seed: Some("seed".into()),
+            cdroms: vec!["iso".into()],
+        };
+        let mut spec = LaunchSpec { cpus: 2, devices: Devices { layout: 1, ..parts.into() }, ..LaunchSpec::default() };
+        spec.devices.list[3].address = Address::Scsi(0);
+        let mut text = visible_hardware("every device", &spec);
+        spec.devices.list.retain(|device| device.name == "net");
+        spec.machine_type = Some("pc-q35-10.2".into());
+        text += &visible_hardware("no disk, a newer machine", &spec);
+        assert!(text == include_str!("devices/layout-1.txt"), "{text}");
     }
 
     #[test]

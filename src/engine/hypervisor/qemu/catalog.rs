@@ -6,7 +6,7 @@ use super::cpu::{self, DEFAULT_CPU_PREFIX};
 use super::qmp::{self, CpuDefinition, CpuExpansion, reply_to, request};
 use crate::{CpuSpec, HypervisorError};
 use blixard_util::cpu_features::CpuFeatures;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// The lists go into the replicated state, which bounds them.
@@ -25,14 +25,21 @@ pub(super) struct Catalog {
     pub(super) default_cpu_model: String,
     pub(super) default_cpu_features: CpuFeatures,
     pub(super) cpu_models: Vec<String>,
+    pub(super) has_io_uring: bool,
 }
 
 impl Catalog {
     /// The QMP commands whose output [`Catalog::parse`] reads.
-    pub(super) fn queries() -> [Value; 3] {
+    pub(super) fn queries() -> [Value; 4] {
         // With KVM, `max` has the features of `host`.
         let default_cpu = qmp::QueryCpuModelExpansion { r#type: "static", model: qmp::CpuModel { name: "max" } };
-        [request(qmp::QueryMachines {}), request(qmp::QueryCpuDefinitions {}), request(default_cpu)]
+        // Any regular file shows whether QEMU was built with io_uring, and whether the kernel allows it.
+        let options = json!({
+            "driver": "file", "node-name": "probe", "filename": "/proc/self/exe", "read-only": true, "locking": "off",
+            "aio": "io_uring",
+        });
+        let io_uring = qmp::BlockdevAdd { options };
+        [request(qmp::QueryMachines {}), request(qmp::QueryCpuDefinitions {}), request(default_cpu), request(io_uring)]
     }
 
     pub(super) fn parse(output: &str, accelerator: Accelerator) -> Option<Catalog> {
@@ -52,6 +59,7 @@ impl Catalog {
             cpu_models: own_models.chain(named_models).take(NAMES_MAX).collect(),
             default_cpu_model,
             default_cpu_features,
+            has_io_uring: reply_to::<qmp::BlockdevAdd>(&messages).is_some(),
         })
     }
 }
@@ -125,7 +133,6 @@ fn address_sizes(accelerator: Accelerator) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn only_features_that_a_guest_gets_change_the_default_name() {

@@ -7,16 +7,15 @@ use super::guest_channel::GuestChannel;
 use super::migration;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
 use super::stderr;
-use super::{disk_chain, disk_merge, write_fault};
+use super::{disk_chain, disk_merge, stats, write_fault};
 use crate::migration::incomplete_error;
 use crate::{
-    BlockControl, Console, Devices, DiskStats, GuestLink, HypervisorError, Instance, LayerMerge, Migratable,
-    MigrationChannels, Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats, WriteFault,
+    BlockControl, Console, Devices, GuestLink, HypervisorError, Instance, LayerMerge, Migratable, MigrationChannels,
+    Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats, WriteFault,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
 use blixard_engine_host::process::Process;
-use blixard_engine_host::stats::of_process;
 use blixard_guest::client::GuestClient;
 use blixard_util::task::{LinkedTask, TaskKind};
 use std::path::{Path, PathBuf};
@@ -140,21 +139,6 @@ impl QemuInstance {
             exit,
             watcher,
         })
-    }
-}
-
-/// Sums the counters of all disks in a `query-blockstats` response.
-fn sum_disk_stats(disks: &[qmp::BlockStats]) -> DiskStats {
-    let sum =
-        |counter: fn(&qmp::Counters) -> u64| disks.iter().map(|disk| counter(&disk.stats)).fold(0, u64::saturating_add);
-    DiskStats {
-        reads: sum(|disk| disk.rd_operations),
-        read_bytes: sum(|disk| disk.rd_bytes),
-        writes: sum(|disk| disk.wr_operations),
-        written_bytes: sum(|disk| disk.wr_bytes),
-        errors: sum(|disk| disk.failed_rd_operations)
-            .saturating_add(sum(|disk| disk.failed_wr_operations))
-            .saturating_add(sum(|disk| disk.failed_flush_operations)),
     }
 }
 
@@ -333,17 +317,11 @@ impl Instance for QemuInstance {
     }
 
     async fn stats(&self) -> Result<VmStats, HypervisorError> {
-        let disks = self.disk_stats().await?;
-        let process = of_process(self.record.pid).map_err(|error| HypervisorError::Transient(error.to_string()))?;
-        Ok(VmStats { process: Some(process.ok_or(HypervisorError::Gone)?), disks })
+        stats::query(&self.monitor, &self.devices).await
     }
 
     fn host_pid(&self) -> Option<u32> {
         Some(self.record.pid)
-    }
-
-    async fn disk_stats(&self) -> Result<Option<DiskStats>, HypervisorError> {
-        Ok(Some(sum_disk_stats(&self.monitor.execute(qmp::QueryBlockstats {}).await?)))
     }
 }
 
@@ -511,18 +489,5 @@ mod tests {
         tokio::time::pause();
         assert_eq!(closed.failed().await, "QEMU closed its monitor but is still running");
         assert!(tokio::time::timeout(QUIT_TIMEOUT, garbled.exited()).await.is_err());
-    }
-
-    #[test]
-    fn disk_stats_are_summed() {
-        let disk = |bytes: u64| {
-            json!({"device": "d", "stats": {
-                "rd_bytes": bytes, "rd_operations": 2, "wr_bytes": 1, "wr_operations": 1, "failed_wr_operations": 3,
-            }})
-        };
-        let output = serde_json::json!([disk(512), disk(1024), {"device": "empty"}]);
-        let expected = DiskStats { reads: 4, read_bytes: 1536, writes: 2, written_bytes: 2, errors: 6 };
-        assert_eq!(sum_disk_stats(&serde_json::from_value::<Vec<_>>(output).unwrap()), expected);
-        assert_eq!(sum_disk_stats(&[]), DiskStats::default());
     }
 }

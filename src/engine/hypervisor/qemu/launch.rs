@@ -29,10 +29,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-/// The programs that a launch runs.
+/// The parts of a launch that depend on the host.
 #[derive(Clone)]
-pub(super) struct Programs {
+pub(super) struct Launcher {
     pub(super) qemu: String,
+    pub(super) accelerator: Accelerator,
     /// QEMU's `-cpu`. None selects the host's CPU.
     pub(super) cpu: Option<String>,
     /// The blixard binary that runs fences.
@@ -40,20 +41,19 @@ pub(super) struct Programs {
 }
 
 pub(super) async fn launch(
-    programs: &Programs,
-    accelerator: Accelerator,
+    launcher: &Launcher,
     watcher: &FileWatcher,
     spec: &LaunchSpec,
     on_spawn: SpawnCallback<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
     let prepare = {
-        let programs = programs.clone();
+        let launcher = launcher.clone();
         let spec = spec.clone();
         move || {
             devices::check(&spec)?;
             prepare_boot(&spec)?;
             let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
-            command(&programs, accelerator, &spec, pipe.as_ref()).map(|command| (command, pipe))
+            command(&launcher, &spec, pipe.as_ref()).map(|command| (command, pipe))
         }
     };
     let (mut command, pipe) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
@@ -74,7 +74,7 @@ pub(super) async fn launch(
                 Some(pipe) => pipe.read_report(None).await.err().unwrap_or(error),
                 None => error,
             };
-            return Err(explain_early_exit(error, &programs.qemu, spec));
+            return Err(explain_early_exit(error, &launcher.qemu, spec));
         }
     };
     // On failure the fence, if any, is killed first, because it could still spawn QEMU.
@@ -107,7 +107,7 @@ pub(super) async fn launch(
                 let pid = process.pid();
                 killed.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
             }
-            Err(explain_early_exit(error, &programs.qemu, spec))
+            Err(explain_early_exit(error, &launcher.qemu, spec))
         }
         launched => launched,
     }
@@ -190,12 +190,7 @@ fn console_error(run_dir: &Path, error: &io::Error) -> HypervisorError {
 
 /// Builds the VM's command, wrapped in its fence if it has one. The fence holds the sockets until it has passed them
 /// on.
-fn command(
-    programs: &Programs,
-    accelerator: Accelerator,
-    spec: &LaunchSpec,
-    pipe: Option<&FenceReportPipe>,
-) -> Result<Command, HypervisorError> {
+fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe>) -> Result<Command, HypervisorError> {
     let run_dir = &spec.run_dir;
     let dir = open_run_dir(run_dir)?;
     let (monitor, channel) = (listen(&dir, run_dir, files::MONITOR)?, listen(&dir, run_dir, files::CHANNEL)?);
@@ -207,7 +202,7 @@ fn command(
     let fenced = spec.fence.is_some();
     let mut user = if fenced { vec!["setpriv".to_owned()] } else { vec!["setsid".to_owned()] };
     if let Some((uid, gid)) = spec.run_as {
-        let as_user = setpriv_prefix((uid, gid), accelerator);
+        let as_user = setpriv_prefix((uid, gid), launcher.accelerator);
         user.extend(as_user.into_iter().skip(usize::from(fenced)));
         chown_run_dir(run_dir, uid, gid)?;
     }
@@ -215,10 +210,10 @@ fn command(
     if fenced {
         args.extend(fence::die_with_parent_args().map(OsString::from));
     }
-    args.push(programs.qemu.as_str().into());
-    args.extend(arguments(spec, accelerator, programs.cpu.as_deref()).into_iter().map(OsString::from));
+    args.push(launcher.qemu.as_str().into());
+    args.extend(arguments(spec, launcher.accelerator, launcher.cpu.as_deref()).into_iter().map(OsString::from));
     if let Some(pipe) = pipe {
-        args = fence::wrap_command(programs.fence.as_deref(), spec, pipe, args)?;
+        args = fence::wrap_command(launcher.fence.as_deref(), spec, pipe, args)?;
     }
     let mut args = args.into_iter();
     let mut command = Command::new(args.next().unwrap_or_default());

@@ -1,8 +1,8 @@
 //! The QEMU hypervisor. Each VM is one process in its own session, which outlives the daemon.
 //!
-//! - `arguments`, `cpu`, `devices`, `firmware`: the command line, its CPU and devices, and UEFI
+//! - `arguments`, `cpu`, `devices`, `disk_io`, `firmware`: the command line, its CPU and devices, and UEFI
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
-//! - `instance`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
+//! - `instance`, `stats`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
@@ -16,6 +16,7 @@ mod console;
 mod cpu;
 mod devices;
 mod disk_chain;
+mod disk_io;
 pub mod disk_links;
 mod disk_merge;
 mod fence;
@@ -33,14 +34,18 @@ mod probe;
 mod processes;
 mod qmp;
 mod sockets;
+mod stats;
 mod stderr;
 mod write_fault;
 
 pub use arguments::TCG_CACHE_MIB;
 pub use firmware::missing_firmware;
 
-use super::{Capabilities, CpuSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId};
+use super::{
+    Capabilities, CpuSpec, Devices, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId,
+};
 use async_trait::async_trait;
+use blixard_util::blocking;
 use host_watch::Fingerprint;
 use processes::{find_unrecorded, record_of, vm_processes_below};
 use std::io::Write;
@@ -222,11 +227,17 @@ impl Hypervisor for Qemu {
         })
     }
 
+    async fn tune(&self, devices: Devices) -> Result<Devices, HypervisorError> {
+        let has_io_uring = self.probed().catalog.as_ref().is_some_and(|catalog| catalog.has_io_uring);
+        blocking::run(move || disk_io::tune(devices, has_io_uring)).await.map_err(HypervisorError::Transient)
+    }
+
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
         let Probed { accelerator, catalog, .. } = self.probed().clone();
         let cpu = vm.cpu.as_ref().map(|cpu| catalog::cpu_argument(catalog.as_deref(), accelerator, cpu)).transpose()?;
-        let programs = launch::Programs { qemu: self.binary.clone(), cpu, fence: self.fence_binary.clone() };
-        launch::launch(&programs, accelerator, &self.file_watcher, vm, on_spawn).await
+        let launcher =
+            launch::Launcher { qemu: self.binary.clone(), accelerator, cpu, fence: self.fence_binary.clone() };
+        launch::launch(&launcher, &self.file_watcher, vm, on_spawn).await
     }
 
     async fn adopt(&self, vm: &LaunchSpec, record: Option<&VmProcessId>) -> Result<Arc<dyn Instance>, HypervisorError> {

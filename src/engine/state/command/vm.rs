@@ -10,6 +10,7 @@ use crate::{
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// The ctl verbs of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,7 +189,7 @@ pub enum VmReport {
         due_ms: u64,
     },
     /// The process has other virtual hardware than the state records.
-    Hardware(VirtualHardware),
+    Hardware(Arc<VirtualHardware>),
     /// It comes from the source or the target of the migration with this id.
     Migration { id: u64, report: MigrationReport },
     /// The node with the volume asks to take an operation's first step that cannot be undone. ESTALE forbids it.

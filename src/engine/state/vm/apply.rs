@@ -193,7 +193,7 @@ pub(crate) fn vm_report(
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
         VmReport::Hardware(hardware) => {
             hardware.check()?;
-            vm.run.hardware = Some(Arc::new(hardware.clone()));
+            vm.run.hardware = Some(hardware.clone());
             tx.state.vms.annotate(tx.cx, vm);
             return Ok(Reply::Done);
         }

@@ -1,7 +1,7 @@
 //! Creates VMs.
 
 use super::boot::{check_boot, resolve_boot};
-use super::device::Mac;
+use super::device::{LAYOUT_LATEST, Mac};
 use super::lifecycle::store_vm;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -13,7 +13,9 @@ use blixard_text::Refusal;
 use std::sync::Arc;
 
 pub(crate) fn create_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
-    let vm = admit_vm(tx, vm_name, spec, tx.user())?;
+    // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
+    let hardware = spec.hardware.or(tx.moment().has_volumes.then_some(LAYOUT_LATEST));
+    let vm = admit_vm(tx, vm_name, &VmSpec { hardware, ..spec.clone() }, tx.user())?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
     Ok(reply)

@@ -177,10 +177,7 @@ impl Files {
             path,
             format: if backing.format == "raw" { ImageFormat::Raw } else { ImageFormat::Qcow2 },
         });
-        // NFS reports a full disk only when cached writes are flushed, and then they cannot be repeated.
-        let is_direct =
-            rustix::fs::statfs(&self.directory).is_ok_and(|found| found.f_type == rustix::fs::NFS_SUPER_MAGIC);
-        Ok(BlockSource::Qcow2(Qcow2Chain { active: self.active(), frozen, image, is_direct }))
+        Ok(BlockSource::Qcow2(Qcow2Chain { active: self.active(), frozen, image, ..Qcow2Chain::default() }))
     }
 
     /// Freezes the active layer under the snapshot's name, and makes its successor the active layer.

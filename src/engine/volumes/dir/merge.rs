@@ -15,8 +15,7 @@ use super::space::{check_space, stored_bytes};
 use crate::directory::names_in;
 use crate::{LiveDisk, Progress, Result, VolumeError};
 use blixard_engine_host::files::remove_if_exists;
-use blixard_engine_host::sandbox::SandboxError;
-use blixard_engine_hypervisor::{LayerMerge, MergeDirection};
+use blixard_engine_hypervisor::{LayerMerge, MergeDirection, is_disk_locked};
 use blixard_engine_state::SnapshotId;
 use blixard_text::Refusal;
 use blixard_util::failpoint;
@@ -165,11 +164,7 @@ pub(super) async fn copy(files: &Files, id: SnapshotId, live: Option<LiveDisk<'_
         MergeDirection::Down => merge.chain.merge_down(merge.index, &merge.lower, &merge.upper).await,
         MergeDirection::Up => merge.chain.merge_up(merge.index, &merge.upper).await,
     };
-    copied.map_err(|error| if is_locked(&error) { VolumeError::unfinished(error) } else { error })?;
+    // A process that was just killed, or one on a lost node, holds its locks for a while.
+    copied.map_err(|error| if is_disk_locked(&error) { VolumeError::unfinished(error) } else { error })?;
     merge.join(files).await
-}
-
-/// A process that was just killed, or one on a lost node, holds its locks for a while.
-fn is_locked(error: &VolumeError) -> bool {
-    matches!(error, VolumeError::Sandbox(SandboxError::Failed { stderr, .. }) if stderr.contains("\" lock"))
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 mod access;
 mod disk_images;
 mod fence;
+mod hardware;
 mod health;
 mod snapshots;
 

@@ -6,7 +6,7 @@ use crate::condition::Condition;
 use crate::network;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
-use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState};
+use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmReport};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl VmActor {
                 blixard_util::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
                 self.clean_up_failed_start(stop).await.map(drop)
             }
-            Err(error) if error.is_disk_locked() && vm.volume.shared_storage.is_some() => {
+            Err(error) if is_disk_locked(&error) && vm.volume.shared_storage.is_some() => {
                 blixard_util::info!(vm = %self.id, %error, "the disk is locked");
                 if self.clean_up_failed_start(stop).await? {
                     self.set_condition(Condition::DiskLocked).await?;
@@ -97,7 +97,7 @@ impl VmActor {
             return Ok(());
         }
         drop(state);
-        self.report(*generation, VmReport::Hardware(hardware)).await
+        self.report(*generation, VmReport::Hardware(hardware.into())).await
     }
 
     pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {

@@ -52,7 +52,7 @@ impl Devices {
 /// Creates or repairs a tunnel and its bridge. Whatever is right already stays untouched, and keeps carrying traffic.
 pub(super) fn reconcile(names: &Names, tunnel: &Tunnel, entries: &BTreeSet<Entry>) -> Result<(), HostError> {
     let gateway = tunnel.gateway.map(|gateway| (gateway, tunnel.network.prefix()));
-    let network = Network { pool: tunnel.pool, gateway, guest: None, mtu: None, host_bridge: None, is_overlay: true };
+    let network = Network { pool: tunnel.pool, gateway, is_overlay: true, ..Network::default() };
     let bridge = bridges::create_bridge(names, &network)?;
     let devices = Devices { bridge, tunnel: create_device(&names.tunnel(tunnel.pool), tunnel, bridge)? };
     remove_node_addresses(bridge, tunnel.node_address)?;

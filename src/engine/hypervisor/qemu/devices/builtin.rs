@@ -1,4 +1,4 @@
-//! The devices that every VM has: the guest agent's ports, the panic device and the random number generator.
+//! The devices that every VM has, and the controller of its SCSI devices.
 
 use super::{Argument, CHANNEL_FD, plug};
 use crate::qemu::{EXEC_SLOTS, files};
@@ -6,12 +6,29 @@ use crate::{Address, Devices};
 use blixard_guest::CHANNEL_NAME_PREFIX;
 
 const AGENT_ADDRESS: Address = Address::Pci(1);
+const CHIPSET_ADDRESS: Address = Address::Pci(31);
+/// The id of the balloon.
+pub(in crate::qemu) const BALLOON: &str = "balloon";
+/// How often a guest reports its memory use.
+const BALLOON_STATS_SECONDS: u32 = 5;
 
-/// In layout 0 they take the lowest slots that the listed devices leave free.
 pub(super) fn arguments(devices: &Devices) -> Vec<(Address, Vec<Argument>)> {
-    let free = (2..31).map(Address::Pci).filter(|slot| devices.list.iter().all(|device| device.address != *slot));
-    let simple = free.zip(["pvpanic-pci", "virtio-rng-pci"]).map(|(slot, model)| (slot, vec![plug(model, slot)]));
-    simple.chain([(AGENT_ADDRESS, agent_ports())]).collect()
+    let device = |slot, model: &str| (Address::Pci(slot), vec![plug(model, Address::Pci(slot))]);
+    let is_free = |slot: &u8| devices.list.iter().all(|device| device.address != Address::Pci(*slot));
+    // Layout 0 leaves no gap for a missing disk.
+    let slots = (if devices.layout == 0 { 2 } else { 4 }..31).filter(is_free);
+    let mut list = vec![(AGENT_ADDRESS, agent_ports())];
+    list.extend(slots.zip(["pvpanic-pci", "virtio-rng-pci"]).map(|(slot, model)| device(slot, model)));
+    if devices.layout > 0 {
+        let stats = format!("guest-stats-polling-interval={BALLOON_STATS_SECONDS}");
+        list.push(device(7, &format!("virtio-balloon-pci,id={BALLOON},free-page-reporting=on,{stats}")));
+        // Nothing would wake a guest that suspends to RAM.
+        list.push((CHIPSET_ADDRESS, vec![("-global", "ICH9-LPC.disable_s3=1".to_owned())]));
+    }
+    if devices.list.iter().any(|device| matches!(device.address, Address::Scsi(_))) {
+        list.push(device(8, "virtio-scsi-pci,id=scsi"));
+    }
+    list
 }
 
 fn agent_ports() -> Vec<Argument> {

@@ -4,7 +4,7 @@
 //! format and never opens a file that an image header names.
 
 use super::{Argument, plug};
-use crate::{Boot, Device, ImageFormat, Qcow2Chain, ROOT_DISK};
+use crate::{Device, ImageFormat, LaunchSpec, Qcow2Chain, ROOT_DISK};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -15,11 +15,17 @@ pub(in crate::qemu) const LINK_SUFFIX: &str = ".qcow2";
 /// exceeded quota. A read needs space if it evicts metadata from QEMU's cache.
 const ERROR_POLICY: &str = "werror=stop,rerror=enospc";
 
-pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, boot: &Boot) -> Vec<Argument> {
+pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, spec: &LaunchSpec) -> Vec<Argument> {
     let name = &device.name;
-    let boot_order = if boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
-    let drive = format!("virtio-blk-pci,drive={name},{ERROR_POLICY}{boot_order}");
-    vec![("-blockdev", top_node(name, chain, image_fd).to_string()), plug(&drive, device.address)]
+    let boot_order = if spec.boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
+    let mut drive = format!("virtio-blk-pci,drive={name},{ERROR_POLICY}{boot_order}");
+    let mut arguments = vec![("-blockdev", top_node(name, chain, image_fd).to_string())];
+    if spec.devices.layout > 0 {
+        arguments.push(("-object", format!("iothread,id=io-{name}")));
+        drive += &format!(",iothread=io-{name}");
+    }
+    arguments.push(plug(&drive, device.address));
+    arguments
 }
 
 fn top_node(device: &str, chain: &Qcow2Chain, image_fd: u32) -> Value {
@@ -44,10 +50,13 @@ pub(in crate::qemu) fn is_layer_of(device: &str, node: &str) -> bool {
 }
 
 pub(in crate::qemu) fn layer_node(chain: &Qcow2Chain, name: &str, is_frozen: bool, backing: Value) -> Value {
-    let filename = format!("{name}{LINK_SUFFIX}");
+    let file = json!({
+        "driver": "file", "filename": format!("{name}{LINK_SUFFIX}"), "discard": "unmap",
+        "cache": {"direct": chain.io.is_direct}, "aio": if chain.io.uses_io_uring { "io_uring" } else { "threads" },
+    });
     json!({
         "driver": "qcow2", "node-name": name, "discard": "unmap", "read-only": is_frozen, "backing": backing,
-        "file": {"driver": "file", "discard": "unmap", "filename": filename, "cache": {"direct": chain.is_direct}},
+        "detect-zeroes": if chain.io.detects_zeroes { "unmap" } else { "off" }, "file": file,
     })
 }
 

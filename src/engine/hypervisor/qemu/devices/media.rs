@@ -7,8 +7,9 @@ use serde_json::json;
 
 /// CD-ROMs boot after the disk, so an installer runs only until it has made the disk bootable.
 pub(super) fn cdrom(device: &Device, fd: u32) -> Vec<Argument> {
-    let (Address::Sata(port) | Address::Pci(port)) = device.address;
-    let drive = format!("ide-cd,drive={},bootindex={}", device.name, u32::from(port) + 2);
+    let (Address::Sata(port) | Address::Scsi(port) | Address::Pci(port)) = device.address;
+    let model = if matches!(device.address, Address::Sata(_)) { "ide-cd" } else { "scsi-cd" };
+    let drive = format!("{model},drive={},bootindex={}", device.name, u32::from(port) + 2);
     vec![raw_node(&device.name, fd), plug(&drive, device.address)]
 }
 

@@ -1,6 +1,6 @@
-//! QEMU's arguments for each kind of device. `layout-0.txt` has the hardware that guests see.
+//! QEMU's arguments for each kind of device. `layout-N.txt` has the hardware that guests see.
 
-mod builtin;
+pub(super) mod builtin;
 pub(super) mod disk;
 pub(super) mod flash;
 mod media;
@@ -9,6 +9,8 @@ pub(super) mod nic;
 use super::Accelerator;
 use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, LaunchSpec};
 use std::path::Path;
+
+const LAYOUT_MAX: u8 = 1;
 
 pub(super) const KERNEL_FD: u32 = 3;
 pub(super) const INITRD_FD: u32 = 4;
@@ -23,7 +25,7 @@ type Argument = (&'static str, String);
 /// Refuses hardware that this release cannot build.
 pub(super) fn check(spec: &LaunchSpec) -> Result<(), HypervisorError> {
     let layout = spec.devices.layout;
-    if layout == 0 && spec.devices.list.iter().filter_map(read_only_file).count() <= DEVICE_FDS.len() {
+    if layout <= LAYOUT_MAX && spec.devices.list.iter().filter_map(read_only_file).count() <= DEVICE_FDS.len() {
         return Ok(());
     }
     Err(HypervisorError::Permanent(format!("this node cannot build the VM's devices (layout {layout}): upgrade it")))
@@ -34,8 +36,8 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argu
     for (device, fd) in with_fds(spec) {
         let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
         arguments.extend(match &device.kind {
-            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, &spec.boot),
-            DeviceKind::Nic(card) => nic::arguments(device, card, accelerator),
+            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, spec),
+            DeviceKind::Nic(card) => nic::arguments(device, card, accelerator, spec),
             DeviceKind::Seed(_) => media::seed(device, fd),
             DeviceKind::Cdrom(_) => media::cdrom(device, fd),
         });
@@ -83,5 +85,6 @@ fn plug(device: &str, address: Address) -> Argument {
     match address {
         Address::Pci(slot) => ("-device", format!("{device},addr={slot:#x}")),
         Address::Sata(port) => ("-device", format!("{device},bus=ide.{port}")),
+        Address::Scsi(target) => ("-device", format!("{device},bus=scsi.0,scsi-id={target}")),
     }
 }

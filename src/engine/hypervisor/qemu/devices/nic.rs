@@ -2,22 +2,35 @@
 
 use super::{Argument, plug};
 use crate::qemu::{Accelerator, kvm};
-use crate::{Device, Nic};
+use crate::{Device, LaunchSpec, Nic};
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
 
 const VHOST_NET: &str = "/dev/vhost-net";
+/// Machine types from this version on offload UDP tunnels. That breaks VXLAN inside guests, and needs Linux 6.17 on
+/// every host that the VM migrates to.
+const TUNNEL_OFFLOAD_SINCE: (u32, u32) = (10, 2);
 
-pub(super) fn arguments(device: &Device, nic: &Nic, accelerator: Accelerator) -> Vec<Argument> {
+pub(super) fn arguments(device: &Device, nic: &Nic, accelerator: Accelerator, spec: &LaunchSpec) -> Vec<Argument> {
     let id = &device.name;
-    let backend = nic.tap.as_ref().map_or_else(|| user_network(id, nic), |name| tap(id, name, accelerator));
+    let mut backend = nic.tap.as_ref().map_or_else(|| user_network(id, nic), |name| tap(id, name, accelerator));
     let mtu = nic.mtu.map(|mtu| format!(",host_mtu={mtu}")).unwrap_or_default();
     // No option ROM: network boot is not used.
-    vec![
-        ("-netdev", backend),
-        plug(&format!("virtio-net-pci,netdev={id},mac={}{mtu},romfile=", nic.mac), device.address),
-    ]
+    let mut card = format!("virtio-net-pci,netdev={id},mac={}{mtu},romfile=", nic.mac);
+    if let Some(queues) = nic.queues.filter(|_| nic.tap.is_some()) {
+        backend += &format!(",queues={queues}");
+        card += ",mq=on";
+    }
+    if spec.devices.layout > 0 && machine_version(spec) >= Some(TUNNEL_OFFLOAD_SINCE) {
+        card += ",host_tunnel=off,host_tunnel_csum=off,guest_tunnel=off,guest_tunnel_csum=off";
+    }
+    vec![("-netdev", backend), plug(&card, device.address)]
+}
+
+fn machine_version(spec: &LaunchSpec) -> Option<(u32, u32)> {
+    let (major, minor) = spec.machine_type.as_ref()?.strip_prefix("pc-q35-")?.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
 /// The network configuration of a kernel image.

@@ -39,6 +39,7 @@ commands! {
     "query-machines" QueryMachines {} -> Vec<MachineInfo>;
     "query-cpu-definitions" QueryCpuDefinitions {} -> Vec<CpuDefinition>;
     "query-cpu-model-expansion" QueryCpuModelExpansion<'a> { r#type: &'a str, model: CpuModel<'a> } -> CpuExpansion;
+    "qom-get" QomGet<'a> { path: &'a str, property: &'a str } -> Value;
     "getfd" GetFd<'a> { fdname: &'a str } -> Done;
     "closefd" CloseFd<'a> { fdname: &'a str } -> Done;
     "human-monitor-command" HumanMonitorCommand<'a> { command_line: &'a str } -> String;

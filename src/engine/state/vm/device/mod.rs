@@ -8,6 +8,9 @@ use crate::{DiskFormat, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The layout of new VMs. `apply` uses it, so a higher one needs new rules.
+pub const LAYOUT_LATEST: u8 = 1;
+
 /// The devices that a VM runs with, or will next start with if it is not running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Devices {
@@ -28,6 +31,8 @@ pub enum Address {
     Pci(u8),
     /// A port of the board's controller.
     Sata(u8),
+    /// A target of the virtio-scsi controller.
+    Scsi(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +52,7 @@ pub enum DeviceKind {
 impl Device {
     /// Unique within the VM.
     pub fn name(&self) -> String {
-        let (Address::Pci(number) | Address::Sata(number)) = self.address;
+        let (Address::Pci(number) | Address::Sata(number) | Address::Scsi(number)) = self.address;
         match self.kind {
             DeviceKind::Disk => "disk".to_owned(),
             DeviceKind::Nic { .. } => "net".to_owned(),
@@ -58,28 +63,31 @@ impl Device {
 }
 
 impl Devices {
-    /// Layout 0 leaves no gaps. Slot 1 and the two slots after the NIC have the devices that every VM gets.
-    fn first_layout(vm: &Vm, mac: Mac) -> Devices {
+    /// Slot 1 and the two slots after the NIC have the devices that every VM gets. Layout 0 leaves no gaps.
+    fn of(vm: &Vm, mac: Mac) -> Devices {
         let spec = vm.effective_spec();
-        let nic_slot = if vm.is_diskless() { 2 } else { 3 };
+        let layout = spec.hardware.unwrap_or_default();
+        let nic_slot = if layout == 0 && vm.is_diskless() { 2 } else { 3 };
         let pci = |slot, kind| Device { address: Address::Pci(slot), kind };
+        let iso = vm.boot.as_ref().filter(|image| image.format == DiskFormat::Iso).map(|_| spec.image.as_str());
+        // Cloud kernels have no SATA driver, and an installer may have none for virtio.
+        let cdrom_address = if layout == 0 || iso.is_some() { Address::Sata } else { Address::Scsi };
         let cdrom = |(image, port): (&str, u8)| Device {
-            address: Address::Sata(port),
+            address: cdrom_address(port),
             kind: DeviceKind::Cdrom { image: image.into() },
         };
-        let iso = vm.boot.as_ref().filter(|image| image.format == DiskFormat::Iso).map(|_| spec.image.as_str());
         let mut list = Vec::new();
         list.extend(spec.disk_bytes.map(|_| pci(2, DeviceKind::Disk)));
         list.push(pci(nic_slot, DeviceKind::Nic { mac }));
         list.extend(vm.boot.as_ref().map(|_| pci(nic_slot + 3, DeviceKind::Seed)));
         list.extend(iso.into_iter().chain(spec.cdrom.as_deref()).zip(0..).map(cdrom));
-        Devices { layout: 0, list: list.into() }
+        Devices { layout, list: list.into() }
     }
 }
 
 impl Vm {
     pub fn devices(&self) -> Arc<Devices> {
-        self.devices.clone().unwrap_or_else(|| Arc::new(Devices::first_layout(self, self.mac())))
+        self.devices.clone().unwrap_or_else(|| Arc::new(Devices::of(self, self.mac())))
     }
 
     /// The MAC address of its first NIC. It never changes.
@@ -93,7 +101,7 @@ impl Vm {
 
     /// Makes the stored devices follow the spec.
     pub(super) fn store_devices(&mut self, mac: Mac) {
-        let devices = Devices::first_layout(self, mac);
+        let devices = Devices::of(self, mac);
         if self.devices.as_deref() != Some(&devices) {
             self.devices = Some(Arc::new(devices));
         }

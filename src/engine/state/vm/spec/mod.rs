@@ -109,6 +109,9 @@ spec_and_changes! {
         /// The VM cannot be deleted, and its volume cannot be replaced.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub protect: Option<bool> = None => Option<bool>,
+        /// The layout of its devices. None means 0, except in `new`, where it selects the latest.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub hardware: Option<u8> = None => Option<u8>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.

@@ -1,9 +1,10 @@
 //! The kinds of value that only VM attributes have.
 
-use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::attr_table::syntax::{Form, Number, Printer, Syntax, Word};
 use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
+use crate::vm::device::LAYOUT_LATEST;
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
-use blixard_text::{Refusal, ssh_key};
+use blixard_text::{Refusal, attrs::shown, ssh_key};
 use serde_json::Value;
 use std::fmt;
 
@@ -40,6 +41,34 @@ impl Syntax<String> for CpuModel {
 
     fn json(&self, model: &String) -> Value {
         model.as_str().into()
+    }
+}
+
+/// A layout's number. `latest` is resolved here, so that it does not change its meaning in the log.
+pub(super) struct HardwareVersion;
+
+impl Syntax<u8> for HardwareVersion {
+    fn form(&self) -> Form {
+        Form::new("N|latest")
+    }
+
+    fn parse(&self, Word { name, text }: Word<'_>) -> Result<u8, Refusal> {
+        let version = if text == "latest" { Ok(LAYOUT_LATEST) } else { text.parse() };
+        version.map_err(|_| {
+            Refusal::invalid(format!("invalid {name}={}: expected latest, or 0 to {LAYOUT_LATEST}", shown(text)))
+        })
+    }
+
+    fn check(&self, name: &str, version: &u8) -> Result<(), Refusal> {
+        Number(0..=LAYOUT_LATEST).check(name, version)
+    }
+
+    fn print(&self, version: &u8, line: &mut Printer<'_>) -> fmt::Result {
+        line.value(version)
+    }
+
+    fn json(&self, version: &u8) -> Value {
+        (*version).into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The table of VM attributes.
 
-use super::syntax::{AllowRules, CpuModel, HealthChecks, PortForwards, SshKeys};
+use super::syntax::{AllowRules, CpuModel, HardwareVersion, HealthChecks, PortForwards, SshKeys};
 use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
     RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
@@ -177,6 +177,10 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("protect", settable!(protect, Optional(YesNo)), "whether deleting the VM and replacing its disk are refused")
         .since(RULES_VOLUMES)
         .default_text("no"),
+    row("hardware", settable!(hardware, Optional(HardwareVersion)), "the version of its virtual hardware")
+        .since(RULES_VOLUMES)
+        .default_text("latest")
+        .at_next_start(),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

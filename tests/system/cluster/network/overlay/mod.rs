@@ -102,6 +102,7 @@ impl Fixture {
         let (host, guest) = (&self.hosts[node as usize - 1], Namespace::of(&self.lab, NODES - 1 + vm as usize));
         let (gateway, length) = (self.address(1), pool.network.prefix());
         let network = Network {
+            is_multiqueue: false,
             pool: POOL,
             gateway: Some((gateway, length)),
             guest: Some(address),

@@ -85,8 +85,7 @@ impl Fixture {
     fn make_tap(&self, vm: u64, address: IpAddr) -> Result<String, String> {
         let (id, pool) = self.pool_of(address);
         let gateway = pool.gateway.map(|gateway| (gateway, pool.network.prefix()));
-        let network =
-            Network { pool: id, gateway, guest: Some(address), mtu: pool.mtu, host_bridge: None, is_overlay: false };
+        let network = Network { pool: id, gateway, guest: Some(address), mtu: pool.mtu, ..Network::default() };
         self.runtime.block_on(self.bridges.create_tap(vm, &network, None)).map(Option::unwrap).map_err(|error| error.0)
     }
 

@@ -57,7 +57,8 @@ async fn launch_linux(fixture: &Fixture, qemu: &Qemu) -> (LaunchSpec, Arc<dyn In
     let machine = fixture.machine(1);
     host_sh(&machine, "qemu-img create -f qcow2 base 8M; qemu-io -c 'write -P 7 0 8M' base");
     let frozen = vec![machine.run_dir.with_file_name("base")];
-    let disk = Some(Qcow2Chain { active: overlay(&machine, "active", "8M"), frozen, image: None, is_direct: true });
+    let io = blixard::engine::hypervisor::DiskIo { is_direct: true, ..Default::default() };
+    let disk = Some(Qcow2Chain { active: overlay(&machine, "active", "8M"), frozen, image: None, io });
     let devices = FirstLayout { disk, ..parts(&machine) }.into();
     let machine = LaunchSpec { devices, cpu: qemu.cpu(None), ..machine };
     let instance = fixture.launch(qemu, &machine).await.unwrap();

@@ -1,0 +1,67 @@
+//! The versions of the virtual hardware, as a guest and its host see them.
+
+use crate::node::fixture::Node;
+use crate::support::wait::wait_for;
+use blixard::text::size;
+use std::os::unix::fs::MetadataExt;
+
+const MIB: u64 = 1 << 20;
+const DESCRIBE: &str =
+    "cat /sys/power/mem_sleep; cd /sys/class/net/eth0/queues; echo rx*; basename $(realpath ../device/..)";
+
+#[track_caller]
+fn in_guest(node: &Node, script: &str) -> String {
+    let command = r#"cat vms/1/ready >/dev/null; blixard exec -n 1 -- sh -ec "$SCRIPT""#;
+    let output = node.shell_with("bash", command, &[("SCRIPT", script)]);
+    assert!(output.status.success(), "{script}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn stat(node: &Node, key: &str) -> Option<u64> {
+    node.value("vms/1/stats", key).map(|text| size::parse(&text).unwrap())
+}
+
+#[test]
+fn a_vm_gets_the_latest_hardware_at_the_start_after_it_is_set() {
+    let node = Node::qemu();
+    node.new_vm("image=tiny memory=128M disk=64M cpus=2 hardware=0").unwrap();
+    node.write("vms/1/ctl", "start\n").unwrap();
+    assert_eq!(in_guest(&node, DESCRIBE), "s2idle [deep]\nrx-0\n0000:00:03.0\n");
+    in_guest(&node, "echo kept | dd of=/dev/vda conv=sync,fsync");
+
+    node.write("vms/1/ctl", "set hardware=latest\n").unwrap();
+    assert_eq!(node.value("vms/1/status", "hardware").unwrap(), "0");
+    assert_eq!(node.value("vms/1/status", "next-start").unwrap(), "hardware=1");
+    assert_eq!(stat(&node, "guest-memory"), None);
+
+    for (verb, state) in [("stop\n", "stopped"), ("start\n", "running")] {
+        node.write("vms/1/ctl", verb).unwrap();
+        assert_eq!(node.wait(1), state);
+    }
+    assert_eq!(in_guest(&node, DESCRIBE), "[s2idle]\nrx-0 rx-1\n0000:00:03.0\n");
+    assert_eq!(in_guest(&node, "head -n 1 /dev/vda"), "kept\n");
+    in_guest(
+        &node,
+        "for cpus in 1 2; do taskset $cpus ping -c 1 -W 60 $(ip route | awk '/default/ { print $3 }'); done",
+    );
+}
+
+#[test]
+fn freed_memory_and_zeroed_blocks_return_to_the_host() {
+    let node = Node::qemu();
+    node.new_vm("image=tiny memory=512M disk=64M").unwrap();
+    node.write("vms/1/ctl", "start\n").unwrap();
+    in_guest(
+        &node,
+        "dd if=/dev/zero of=/ballast bs=1M count=160; dd if=/ballast of=/dev/vda bs=1M count=64 oflag=direct",
+    );
+    assert!(node.data().join("vms/1/disk.qcow2").metadata().unwrap().blocks() * 512 < MIB);
+    wait_for("the guest to report its file", || stat(&node, "guest-memory") > Some(160 * MIB));
+    assert!((400 * MIB..512 * MIB).contains(&stat(&node, "guest-memory-total").unwrap()));
+    assert!(node.read("metrics").contains("\nblixard_vm_guest_memory_used_bytes{"));
+
+    let resident = stat(&node, "memory-resident").unwrap();
+    in_guest(&node, "rm /ballast");
+    wait_for("the memory to return", || stat(&node, "memory-resident").unwrap() < resident - 64 * MIB);
+    wait_for("the guest to report less", || stat(&node, "guest-memory").unwrap() < 100 * MIB);
+}
