@@ -123,7 +123,8 @@ impl Web {
         std::fs::write(&userdata, text).unwrap();
 
         web.node.blixard(&["image", "import", "debian", crate::support::images::cloud_image().to_str().unwrap()]);
-        let attributes = ["memory=1G", "disk=10G", &ssh_key, "publish=8080:80"];
+        web.node.blixard(&["image", "import", "rescue", super::devices::ISO]);
+        let attributes = ["memory=1G", "disk=10G", &ssh_key, "publish=8080:80", "cdrom=rescue"];
         let flags = ["--userdata", &userdata, "--timeout", "15m"];
         web.node.blixard(&[&["launch", "debian", "web"], &attributes[..], &flags].concat());
         web
@@ -135,6 +136,7 @@ impl Web {
         assert!(self.ssh("cat .ssh/authorized_keys").starts_with(KEY_OPTIONS));
         assert_eq!(self.exec("find /root -name authorized_keys -size +0"), "");
         assert_eq!(self.status("cloud-init-warnings"), "");
+        assert_eq!(self.exec("blkid -o value -s TYPE /dev/sr0"), "iso9660\n");
         let root_gib: u64 = self.exec("df --output=size -BG / | tail -n 1 | tr -dc 0-9").parse().unwrap();
         assert_eq!(root_gib, 10, "the root file system has grown from 2 GiB");
         assert_eq!(self.exec("systemctl is-system-running --wait || systemctl --failed"), "running\n");

@@ -5,7 +5,7 @@ use crate::support::boot_counter;
 use crate::support::wait::wait_for;
 use std::process::Command;
 
-const ISO: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
+pub const ISO: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
 
 #[track_caller]
 fn ctl(node: &Node, line: &str, state: &str) {
