@@ -37,7 +37,7 @@ pub(super) fn has_peers(config: &Config) -> bool {
 
 async fn join(config: &Config, data_dir: &Path, start: &StartOptions, token: &str) -> Result<Member, ServeError> {
     // Check before joining: a node that cannot serve would still count as a voter.
-    blixard_fs_fuse::check()?;
+    blixard_fs_fuse::prepare(&config.mount)?;
     let advertise = start.advertise.as_deref();
     if let Some(Ok(address)) = advertise.map(member_file::address) {
         // Check the port first, so that no unreachable node is added.

@@ -88,6 +88,12 @@ pub fn check() -> Result<(), FuseError> {
     mountpoint::check_fusermount()
 }
 
+/// Checks that the tree can be mounted here, and creates the directory.
+pub fn prepare(path: &Path) -> Result<(), FuseError> {
+    check()?;
+    mountpoint::prepare(path)
+}
+
 impl FuseMount {
     /// Mounts the tree. Requests that must wait run on `runtime`.
     pub fn mount(
@@ -96,8 +102,7 @@ impl FuseMount {
         path: &Path,
         options: FuseOptions,
     ) -> Result<FuseMount, FuseError> {
-        check()?;
-        mountpoint::prepare(path)?;
+        prepare(path)?;
         let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
         let blocked = Arc::new(BlockedRequests::default());
         let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), options.write_bytes_max.max(PAGE_BYTES));

@@ -137,6 +137,9 @@ fn rejected_join_gives_a_reason_and_leaves_nothing() {
     let token = alpha.token("voter");
     let missing = beta.start_error(&["--name", "beta", "--join", &token]);
     assert!(missing.contains("--advertise HOST is required"), "{missing}");
+    std::fs::create_dir_all(gamma.path("file")).unwrap();
+    assert!(join(&gamma, "gamma", &token).contains("is not empty"));
+    std::fs::remove_dir(gamma.path("file")).unwrap();
     let same = join(&beta, "alpha", &token);
     assert!(same.contains("node 'alpha' exists already") && same.contains("the token is still valid"), "{same}");
     lab.partition(&[0]);
