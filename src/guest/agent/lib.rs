@@ -65,6 +65,7 @@ async fn serve() -> io::Error {
         // Only one process can open a port, so an earlier agent is dead by now.
         if channels.is_empty() && !ports.is_empty() {
             freeze::thaw_leftovers();
+            power::wake_on_console_input();
         }
         channels.extend(ports.into_iter().map(|port| PORT.spawn(serve_port(port))));
         tokio::select! {

@@ -42,6 +42,12 @@ async fn power_off() {
     }
 }
 
+/// Without S3, Linux suspends to idle, which the host cannot see. Only the power button would end that.
+pub(super) fn wake_on_console_input() {
+    // A kernel that cannot suspend lacks the file.
+    let _ = std::fs::write("/sys/class/tty/ttyS0/power/wakeup", "enabled");
+}
+
 /// Executes a verb written to `/ctl`.
 pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
     let kernel_error =
