@@ -50,8 +50,6 @@ pub(super) fn plan(
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
-    // The tap comes first: the seed describes it, and a start that the network refuses should create no disk.
-    plans.sort_by_key(|plan| !matches!(plan.backend, Backend::Tap(..)));
     Ok(plans)
 }
 

@@ -15,6 +15,7 @@ use blixard_engine_state::{State, Vm};
 use blixard_ipam::Pool;
 use blixard_util::blocking;
 use futures::FutureExt;
+use futures::future::{OptionFuture, join};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -120,10 +121,12 @@ async fn acquire(
     // From here on, a later run of the daemon can find anything that this start leaves behind.
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
-    for DevicePlan { name, address, backend } in devices {
-        let kind = prepare_device(shared, &vm, &machine, backend, guard).await?;
-        machine.devices.list.push(Device { name, address, kind });
-    }
+    // The tap comes first, because the seed describes it. Its rules take as long to load as a disk takes to create.
+    let (taps, others): (Vec<_>, _) = devices.into_iter().partition(|plan| matches!(plan.backend, Backend::Tap(..)));
+    let services = OptionFuture::from(taps.first().map(|_| network::prepare(&shared.network, machine.vm)));
+    prepare_devices(shared, &vm, &mut machine, taps, guard).await?;
+    let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others, guard)).await;
+    services.transpose().and(prepared)?;
     machine.devices = shared.hypervisor.tune(machine.devices).await?;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
         machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
@@ -198,6 +201,20 @@ async fn create_cgroups(
     shared.host.cgroups.create(machine.vm, machine.cpus, machine.memory_bytes).map_err(host_failed("its cgroup"))
 }
 
+async fn prepare_devices(
+    shared: &AgentShared,
+    vm: &Vm,
+    machine: &mut LaunchSpec,
+    plans: Vec<DevicePlan>,
+    guard: &mut StartGuard<'_>,
+) -> Result<(), HypervisorError> {
+    for DevicePlan { name, address, backend } in plans {
+        let kind = prepare_device(shared, vm, machine, backend, guard).await?;
+        machine.devices.list.push(Device { name, address, kind });
+    }
+    Ok(())
+}
+
 async fn prepare_device(
     shared: &AgentShared,
     vm: &Vm,
@@ -211,7 +228,7 @@ async fn prepare_device(
             guard.track(Resource::Tap(machine.vm)).await;
             let owner = machine.run_as.map(|(uid, _)| uid);
             nic.tap = shared.host.net.create_tap(machine.vm, &network, owner).await.map_err(host_failed("its tap"))?;
-            network::prepare(&shared.network, machine.vm).await.map(|()| DeviceKind::Nic(nic))
+            Ok(DeviceKind::Nic(nic))
         }
         Backend::Seed(seed) => seed
             .write(machine, &shared.guest_agent)

@@ -4,13 +4,16 @@
 
 use crate::HypervisorError;
 use crate::migration::channel_error;
+use futures::FutureExt;
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::task::yield_now;
 
-/// More than a Unix socket holds by default, so that one read empties it.
+/// More than a Unix socket holds by default, so that one read empties it. A relay yields after each buffer, because
+/// on a slow host it would otherwise delay the renewals of the lease.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The daemon's end and QEMU's.
@@ -35,6 +38,7 @@ pub(super) async fn from_qemu(
         channel.write_all(&buffer).await.map_err(channel_error)?;
         channel.flush().await.map_err(channel_error)?;
         buffer.clear();
+        yield_now().await;
     }
     Ok(())
 }
@@ -48,8 +52,11 @@ pub(super) async fn to_qemu(
     let (mut buffer, mut is_open) = (Vec::with_capacity(BUFFER_BYTES), true);
     while channel.read_buf(&mut buffer).await.map_err(channel_error)? > 0 {
         on_data();
+        // TLS yields 16 KiB at a time, and each write wakes QEMU. The next blocking read meets an end or error again.
+        while buffer.len() < BUFFER_BYTES && matches!(channel.read_buf(&mut buffer).now_or_never(), Some(Ok(1..))) {}
         is_open = is_open && socket.write_all(&buffer).await.is_ok();
         buffer.clear();
+        yield_now().await;
     }
     Err(channel_error(io::ErrorKind::UnexpectedEof.into()))
 }
