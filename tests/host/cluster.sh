@@ -39,9 +39,9 @@ the_servers_set_up_wireguard_and_nfs() {
 
 three_nodes_form_a_cluster() {
     create_cluster "$(tunnel_address alpha)"
-    "$TARGET/host/unpacked/usr/bin/blixard" serve --name witness --hypervisor simulated --config /dev/null \
-        --data "$work/witness" --mount /mnt --images "$work/images" --listen "unix!$work/witness.sock" \
-        --advertise "$LAN_ADDRESS" --join "$(on alpha 'blixard cluster invite')" > "$work/witness.log" 2>&1 &
+    unshare --mount "$TARGET/host/unpacked/usr/bin/blixard" serve --name witness --hypervisor simulated \
+        --config /dev/null --data "$work/witness" --mount "$work/tree" --images "$TARGET/host/images" --trace error \
+        --listen "unix!$work/sock" --advertise "$LAN_ADDRESS" --join "$(on alpha 'blixard cluster invite')" &
     eventually on alpha 'echo drain > /n/blixard/nodes/witness/ctl'
     on beta "systemd-run --quiet --unit join --service-type notify blixard serve \
             --advertise $(tunnel_address beta) --join $(on alpha 'blixard cluster invite')
@@ -63,7 +63,8 @@ a_guest_migrates_with_its_disk_on_nfs() {
     write_disk web alpha
     on alpha 'blixard snapshot create web first'
     in_guest web 'echo remembered > /tmp/note'
-    on alpha 'blixard migrate web beta'
+    # At 2 MiB/s, encryption takes all of an emulated CPU, and the target can lose its lease.
+    on alpha 'blixard migrate web beta --bandwidth 1M'
     expect beta status vms/web node
     expect kvm status nodes/beta accelerator beta
     eventually expect remembered in_guest web 'cat /tmp/note'
@@ -74,10 +75,11 @@ the_guest_outlasts_an_outage_of_nfs() {
     on alpha 'systemctl stop nfs-server'
     write_disk web delayed &
     local writer=$!
-    eventually expect 'degraded*' status nodes/beta health
+    eventually on alpha 'grep "degraded.*shared" /n/blixard/nodes/beta/health'
+    kill -0 "$writer" || die "the write did not wait for the server"
     on alpha 'systemctl start nfs-server'
     wait "$writer"
-    eventually expect healthy status nodes/beta health
+    eventually on alpha 'grep -x "disk healthy" /n/blixard/nodes/beta/health'
     expect remembered in_guest web 'cat /tmp/note'
     expect delayed read_disk web
 }

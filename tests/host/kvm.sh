@@ -22,11 +22,12 @@ the_daemon_finds_kvm_when_its_module_loads() {
 }
 
 a_guest_uses_kvm_and_vhost_net() {
-    launch web disk=64M
+    launch web disk=64M cpus=2
     local qemu
     qemu=/proc/$(status vms/web pid)
     expect '*kvm-vcpu*' on alpha "readlink $qemu/fd/*"
-    expect '*/dev/vhost-net*' on alpha "readlink $qemu/fd/*"
+    expect '*/dev/vhost-net*/dev/vhost-net*' on alpha "readlink $qemu/fd/*"
+    on alpha "grep -qa '\"direct\":true' $qemu/cmdline; grep -qa io_uring $qemu/cmdline"
     expect '0::/blixard.slice/blixard-guests.service/*' on alpha "cat $qemu/cgroup"
     expect 0 on alpha "cat $qemu/oom_score_adj"
     in_guest web "ping -c 1 -W 30 $LAN_ADDRESS"
@@ -34,7 +35,8 @@ a_guest_uses_kvm_and_vhost_net() {
 
 a_job_is_held_to_its_memory() {
     expect fits on alpha 'blixard run "dd if=/dev/zero of=/dev/null bs=8M count=1 && echo fits" memory=64M --follow'
-    expect '*memory*' on alpha '! blixard run "dd if=/dev/zero of=/dev/null bs=256M count=1" memory=64M --follow 2>&1'
+    expect '*exceeded the limit*' \
+        on alpha '! blixard run "dd if=/dev/zero of=/dev/null bs=256M count=1" memory=64M --follow 2>&1'
 }
 
 an_upgrade_keeps_the_guest() {

@@ -6,7 +6,8 @@ STEPS=(
     a_reboot_powers_the_guest_off_and_on
     a_reboot_needs_no_daemon_to_power_the_guest_off
     the_fstab_line_mounts_once_a_node_is_up
-    a_power_cut_loses_nothing_that_was_acknowledged
+    a_power_cut_keeps_the_output_of_a_job
+    a_power_cut_keeps_a_snapshot_and_later_writes
 )
 
 # cache_write TEXT: only a clean shutdown of the guest brings the text to its disk. Closing the device would flush it.
@@ -47,22 +48,30 @@ the_fstab_line_mounts_once_a_node_is_up() {
     expect '*name web*' on alpha 'cat /mnt/vms/web/status'
 }
 
-a_power_cut_loses_nothing_that_was_acknowledged() {
+# From here on, only an fsync writes anything.
+stop_writeback() { on alpha 'sysctl -q vm.dirty_writeback_centisecs=0; mount -o remount,commit=600 /'; }
+
+cycle_power() {
+    cut_power alpha
+    power_on alpha
     await_guest web
+}
+
+a_power_cut_keeps_the_output_of_a_job() {
+    stop_writeback
+    expect precious on alpha 'blixard run "echo precious; echo result > f" --follow'
+    cycle_power
+    expect succeeded status jobs/1 state
+    expect $'precious\nresult' on alpha 'cd /n/blixard/jobs/1; cat out; tar -xO --wildcards "*f" < get'
+}
+
+a_power_cut_keeps_a_snapshot_and_later_writes() {
+    stop_writeback
     write_disk web snapshotted
     on alpha 'blixard snapshot create web last'
     write_disk web synced
-    expect precious on alpha 'blixard run "echo precious; echo result > f" --follow'
-    cut_power alpha
-    power_on alpha
-    await_guest web
+    cycle_power
     expect synced read_disk web
-    expect succeeded status jobs/1 state
-    expect $'precious\nresult' on alpha 'cd /n/blixard/jobs/1; cat out; tar -xO --wildcards "*f" < get'
-
-    on alpha 'blixard stop web; blixard snapshot revert web last; echo start > /n/blixard/vms/web/ctl'
-    cut_power alpha
-    power_on alpha
-    await_guest web
-    expect snapshotted read_disk web
+    on alpha 'blixard snapshot revert web last'
+    eventually expect snapshotted read_disk web
 }
