@@ -97,7 +97,9 @@ export function Verbs({ kind, object, name, featured, hasMenu, initial }) {
  */
 async function readSettings(kind, object) {
   const status = parseFields(await read(`${object}/status`));
-  return kind === "queues" ? status : { name: status.name, ...parseAttributes(await read(`${object}/spec`)) };
+  if (kind === "queues") return status;
+  // The spec of an older VM lacks `hardware`.
+  return { name: status.name, hardware: status.hardware, ...parseAttributes(await read(`${object}/spec`)) };
 }
 
 /**

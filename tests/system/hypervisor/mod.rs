@@ -104,7 +104,7 @@ fn parts(machine: &LaunchSpec) -> FirstLayout {
 fn with_disk(machine: &LaunchSpec, active: PathBuf) -> Devices {
     let mut parts = parts(machine);
     parts.disk.get_or_insert_default().active = active;
-    parts.into()
+    Devices { layout: machine.devices.layout, ..parts.into() }
 }
 
 async fn check_lifecycle(hypervisor: &dyn Hypervisor) {

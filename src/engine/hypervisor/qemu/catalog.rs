@@ -3,6 +3,7 @@
 use super::Accelerator;
 use super::arguments::MACHINE_ALIAS;
 use super::cpu::{self, DEFAULT_CPU_PREFIX};
+use super::disk_io::DiskSupport;
 use super::qmp::{self, CpuDefinition, CpuExpansion, reply_to, request};
 use crate::{CpuSpec, HypervisorError};
 use blixard_util::cpu_features::CpuFeatures;
@@ -25,12 +26,12 @@ pub(super) struct Catalog {
     pub(super) default_cpu_model: String,
     pub(super) default_cpu_features: CpuFeatures,
     pub(super) cpu_models: Vec<String>,
-    pub(super) has_io_uring: bool,
+    pub(super) disk_support: DiskSupport,
 }
 
 impl Catalog {
     /// The QMP commands whose output [`Catalog::parse`] reads.
-    pub(super) fn queries() -> [Value; 4] {
+    pub(super) fn queries() -> [Value; 5] {
         // With KVM, `max` has the features of `host`.
         let default_cpu = qmp::QueryCpuModelExpansion { r#type: "static", model: qmp::CpuModel { name: "max" } };
         // Any regular file shows whether QEMU was built with io_uring, and whether the kernel allows it.
@@ -39,7 +40,13 @@ impl Catalog {
             "aio": "io_uring",
         });
         let io_uring = qmp::BlockdevAdd { options };
-        [request(qmp::QueryMachines {}), request(qmp::QueryCpuDefinitions {}), request(default_cpu), request(io_uring)]
+        [
+            request(qmp::QueryVersion {}),
+            request(qmp::QueryMachines {}),
+            request(qmp::QueryCpuDefinitions {}),
+            request(default_cpu),
+            request(io_uring),
+        ]
     }
 
     pub(super) fn parse(output: &str, accelerator: Accelerator) -> Option<Catalog> {
@@ -59,7 +66,10 @@ impl Catalog {
             cpu_models: own_models.chain(named_models).take(NAMES_MAX).collect(),
             default_cpu_model,
             default_cpu_features,
-            has_io_uring: reply_to::<qmp::BlockdevAdd>(&messages).is_some(),
+            disk_support: DiskSupport {
+                version: reply_to::<qmp::QueryVersion>(&messages)?.qemu,
+                has_io_uring: reply_to::<qmp::BlockdevAdd>(&messages).is_some(),
+            },
         })
     }
 }

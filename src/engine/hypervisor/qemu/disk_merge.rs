@@ -5,7 +5,7 @@
 //! QEMU holds back the guest's I/O, and the caller replaces the upper file with the lower one.
 
 use super::disk_chain::{Nodes, close_unused_layers};
-use super::migration::{LOSSY_SCAN_SINCE_VERSION, SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
+use super::migration::{SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
 use super::qmp::{self, Job, JobStatus, Monitor, QmpEvent, RunState};
 use crate::{HypervisorError, LayerMerge, MergeDirection};
 use std::path::Path;
@@ -98,7 +98,7 @@ async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()
 
 /// This job is a mirror, so some versions of QEMU lose the writes of a guest that runs during its first scan.
 async fn commit_active(monitor: &Monitor, job: qmp::BlockCommit<'_>) -> Result<()> {
-    if monitor.execute(qmp::QueryVersion {}).await?.qemu.major < LOSSY_SCAN_SINCE_VERSION {
+    if !monitor.execute(qmp::QueryVersion {}).await?.qemu.has_lossy_mirror_scan() {
         return create(monitor, job).await;
     }
     let was_running = monitor.run_state().await? == RunState::Running;

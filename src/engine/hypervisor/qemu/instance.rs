@@ -432,7 +432,8 @@ impl Migratable for QemuInstance {
     }
 
     async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
-        migration::receive(&self.monitor, &self.run_dir, self.devices.root_file(), channels).await
+        migration::receive(&self.monitor, self.fence.as_deref(), &self.run_dir, self.devices.root_file(), channels)
+            .await
     }
 }
 

@@ -228,8 +228,8 @@ impl Hypervisor for Qemu {
     }
 
     async fn tune(&self, devices: Devices) -> Result<Devices, HypervisorError> {
-        let has_io_uring = self.probed().catalog.as_ref().is_some_and(|catalog| catalog.has_io_uring);
-        blocking::run(move || disk_io::tune(devices, has_io_uring)).await.map_err(HypervisorError::Transient)
+        let support = self.probed().catalog.as_ref().map(|catalog| catalog.disk_support).unwrap_or_default();
+        blocking::run(move || disk_io::tune(devices, support)).await.map_err(HypervisorError::Transient)
     }
 
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {

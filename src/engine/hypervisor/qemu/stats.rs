@@ -3,9 +3,13 @@
 use super::devices::builtin::BALLOON;
 use super::qmp::{self, Monitor};
 use crate::{Devices, DiskStats, GuestMemory, HypervisorError, VmStats};
+use serde_json::Value;
+use std::time::UNIX_EPOCH;
 
 /// The value of a figure that the guest has not reported.
 const UNREPORTED: u64 = u64::MAX;
+/// QEMU keeps the last report of a guest that hangs or is paused.
+const REPORT_AGE_SECONDS_MAX: u64 = 60;
 
 pub(super) async fn query(monitor: &Monitor, devices: &Devices) -> Result<VmStats, HypervisorError> {
     let disks = Some(sum_disk_stats(&monitor.execute(qmp::QueryBlockstats {}).await?));
@@ -15,6 +19,10 @@ pub(super) async fn query(monitor: &Monitor, devices: &Devices) -> Result<VmStat
 
 async fn guest_memory(monitor: &Monitor) -> Result<Option<GuestMemory>, HypervisorError> {
     let report = monitor.execute(qmp::QomGet { path: BALLOON, property: "guest-stats" }).await?;
+    let reported = report.get("last-update").and_then(Value::as_u64).unwrap_or_default();
+    if UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(reported) > REPORT_AGE_SECONDS_MAX {
+        return Ok(None);
+    }
     let figure = |name: &str| report.get("stats")?.get(name)?.as_u64().filter(|bytes| *bytes != UNREPORTED);
     let available = figure("stat-available-memory").or_else(|| figure("stat-free-memory"));
     let figures = figure("stat-total-memory").zip(available);

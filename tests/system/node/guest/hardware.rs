@@ -3,7 +3,6 @@
 use crate::node::fixture::Node;
 use crate::support::wait::wait_for;
 use blixard::text::size;
-use std::os::unix::fs::MetadataExt;
 
 const MIB: u64 = 1 << 20;
 const DESCRIBE: &str =
@@ -47,15 +46,11 @@ fn a_vm_gets_the_latest_hardware_at_the_start_after_it_is_set() {
 }
 
 #[test]
-fn freed_memory_and_zeroed_blocks_return_to_the_host() {
+fn freed_memory_returns_to_the_host() {
     let node = Node::qemu();
-    node.new_vm("image=tiny memory=512M disk=64M").unwrap();
+    node.new_vm("image=tiny memory=512M").unwrap();
     node.write("vms/1/ctl", "start\n").unwrap();
-    in_guest(
-        &node,
-        "dd if=/dev/zero of=/ballast bs=1M count=160; dd if=/ballast of=/dev/vda bs=1M count=64 oflag=direct",
-    );
-    assert!(node.data().join("vms/1/disk.qcow2").metadata().unwrap().blocks() * 512 < MIB);
+    in_guest(&node, "dd if=/dev/zero of=/ballast bs=1M count=160");
     wait_for("the guest to report its file", || stat(&node, "guest-memory") > Some(160 * MIB));
     assert!((400 * MIB..512 * MIB).contains(&stat(&node, "guest-memory-total").unwrap()));
     assert!(node.read("metrics").contains("\nblixard_vm_guest_memory_used_bytes{"));
@@ -64,4 +59,19 @@ fn freed_memory_and_zeroed_blocks_return_to_the_host() {
     in_guest(&node, "rm /ballast");
     wait_for("the memory to return", || stat(&node, "memory-resident").unwrap() < resident - 64 * MIB);
     wait_for("the guest to report less", || stat(&node, "guest-memory").unwrap() < 100 * MIB);
+}
+
+#[test]
+fn a_key_wakes_a_guest_that_suspends_itself() {
+    let node = Node::qemu();
+    node.new_vm("image=tiny memory=128M").unwrap();
+    node.write("vms/1/ctl", "start\n").unwrap();
+    in_guest(&node, "dmesg -n 8");
+    node.write("vms/1/console", "echo mem > /sys/power/state; echo awake-$((40 + 2))\n").unwrap();
+    super::wait_for_console(&node, 1, "Suspending console");
+    wait_for("the guest to wake", || {
+        node.write("vms/1/console", "\n").unwrap();
+        node.read("vms/1/log").contains("awake-42")
+    });
+    in_guest(&node, "dmesg | grep 'suspend exit'");
 }

@@ -98,3 +98,30 @@ fn no_write_is_lost_when_a_merge_of_the_active_layer_is_interrupted() {
     assert!(stored.parse::<u64>().unwrap() >= acknowledged(&node), "{stored}");
     node.delete(1);
 }
+
+mod soak {
+    use super::*;
+
+    /// QEMU moves the disk between its main thread and its iothread whenever the guest stops, resumes or resets.
+    #[test]
+    fn merges_outlast_pauses_and_reboots_of_the_guest() {
+        let node = Node::qemu();
+        node.new_vm("name=web image=tiny memory=128M disk=1G restart=never").unwrap();
+        let script = r#"
+            fill() { blixard exec web -- sh -c "tr '\0' x </dev/zero | head -c 8388608 >/x
+                for i in \$(seq $1); do dd if=/x of=/dev/vda bs=8M seek=\$i oflag=direct; done"; }
+            verb() { echo $1 >vms/web/ctl; }
+            from_pause() { ctl pause; rmdir vms/web/snapshots/$1; sleep 0.1; verb resume; }
+            into_pause() { rmdir vms/web/snapshots/$1; sleep 0.1; verb pause; sleep 0.1; verb resume; }
+            into_reboot() {
+                blixard exec web -- touch /before; rmdir vms/web/snapshots/$1; echo reboot -f >vms/web/console
+                until blixard exec web -- test ! -e /before; do grep -q 'state running' vms/web/status; sleep 1; done
+            }
+            ctl start; cat vms/web/ready >/dev/null; fill 64
+            for case in from_pause into_pause into_reboot; do
+                put 0 a; ctl snapshot name=one; fill 48; put 1 b; ctl snapshot name=two; fill 48; put 2 c
+                for name in one two; do $case $name; put 3 d; settle; get; echo; done
+            done; cat $D/1/errors"#;
+        assert_eq!(run(&node, script), ["abcd"; 6].join("\n"));
+    }
+}

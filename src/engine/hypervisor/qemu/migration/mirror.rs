@@ -14,10 +14,7 @@ const TARGET_NODE: &str = "migration-target";
 /// The bounds of the data in flight. A guest write queues behind it.
 const BUFFER_BYTES_MIN: u64 = 128 << 10;
 const BUFFER_BYTES_MAX: u64 = 4 << 20;
-/// A mirror first scans the layer for allocated clusters. QEMU 10.0 loses the guest's writes to the part that it has
-/// already scanned; 7.2 does not. From this major version on, the guest is stopped for the scan.
-pub(in crate::qemu) const LOSSY_SCAN_SINCE_VERSION: u64 = 8;
-/// How long the guest may be stopped for it. The scan reads 128 KiB of tables for each GiB in use.
+/// How long the guest may be stopped for a lossy scan. The scan reads 128 KiB of tables for each GiB in use.
 pub(in crate::qemu) const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// No event reports the end of the scan.
 pub(in crate::qemu) const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -63,7 +60,7 @@ pub(super) async fn start(control: &Control<'_>, socket: OwnedFd, bandwidth: u64
         buf_size: buffer_bytes,
         auto_dismiss: false,
     };
-    let must_stop = control.execute(qmp::QueryVersion {}).await?.qemu.major >= LOSSY_SCAN_SINCE_VERSION;
+    let must_stop = control.execute(qmp::QueryVersion {}).await?.qemu.has_lossy_mirror_scan();
     if must_stop {
         control.execute(qmp::Stop {}).await?;
     }

@@ -24,6 +24,6 @@ mod target;
 mod watchdog;
 mod writeback;
 
-pub(super) use mirror::{LOSSY_SCAN_SINCE_VERSION, SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
+pub(super) use mirror::{SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
 pub(super) use source::{abort, send};
 pub(super) use target::{announce, receive};

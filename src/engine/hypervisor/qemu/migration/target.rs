@@ -5,6 +5,7 @@ use super::reply::Reply;
 use super::watchdog::Watchdog;
 use super::{relay, writeback};
 use crate::migration::STALL_TIMEOUT;
+use crate::qemu::fence::FenceProcess;
 use crate::qemu::qmp::{self, Monitor, RunState};
 use crate::qemu::{files, sockets, stderr};
 use crate::{Channel, HypervisorError, MigrationChannels, ROOT_DISK};
@@ -18,21 +19,18 @@ use tokio::sync::Notify;
 const IDLE_TIMEOUT: Duration = writeback::FLUSH_TIMEOUT.saturating_add(STALL_TIMEOUT);
 
 /// `disk` is the file of the active layer.
-pub(crate) async fn receive(
+pub(in crate::qemu) async fn receive(
     monitor: &Monitor,
+    fence: Option<&FenceProcess>,
     run_dir: &Path,
     disk: Option<&Path>,
     mut channels: MigrationChannels,
 ) -> Result<(), HypervisorError> {
     let copied_disk = disk.filter(|_| channels.disk.is_some());
-    let received = transfer(monitor, run_dir, copied_disk, &mut channels).await.map_err(|error| match error {
-        // QEMU exits if it cannot load the guest.
-        HypervisorError::Gone => HypervisorError::Transient(format!(
-            "QEMU exited while it received the guest: {}",
-            stderr::tail(run_dir).unwrap_or_else(|| "no error output".to_owned())
-        )),
-        error => error,
-    });
+    let received = match transfer(monitor, run_dir, copied_disk, &mut channels).await {
+        Err(HypervisorError::Gone) => Err(HypervisorError::Transient(explain_exit(fence, run_dir).await)),
+        received => received,
+    };
     let reply = received.as_ref().map_or_else(|error| Reply::Failed(error.to_string()), |()| Reply::Loaded);
     // The source closes first. Closing here could reset the connection before the reply has arrived.
     let linger = async {
@@ -42,6 +40,17 @@ pub(crate) async fn receive(
     // A source that misses the reply fails the migration.
     let _ = tokio::time::timeout(STALL_TIMEOUT, linger).await;
     received
+}
+
+/// QEMU exits if it cannot load the guest.
+async fn explain_exit(fence: Option<&FenceProcess>, run_dir: &Path) -> String {
+    if let Some(fence) = fence
+        && fence.killed_vm().await
+    {
+        return "the node could not renew its lease; if the migration overloads it, set bandwidth=".to_owned();
+    }
+    let output = stderr::tail(run_dir).unwrap_or_else(|| "no error output".to_owned());
+    format!("QEMU exited while it received the guest: {output}")
 }
 
 async fn transfer(

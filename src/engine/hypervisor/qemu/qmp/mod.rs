@@ -5,9 +5,11 @@
 
 mod commands;
 mod replies;
+mod version;
 
 pub(super) use commands::*;
 pub(super) use replies::*;
+pub(crate) use version::Version;
 
 use crate::HypervisorError;
 use blixard_util::task::{LinkedTask, TaskKind};

@@ -1,5 +1,6 @@
 //! The parts of QEMU's replies and events that the daemon reads.
 
+use super::version::Version;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -39,11 +40,6 @@ pub(crate) struct Done {}
 #[derive(Debug, Deserialize)]
 pub(crate) struct VersionInfo {
     pub(crate) qemu: Version,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct Version {
-    pub(crate) major: u64,
 }
 
 #[derive(Debug, Deserialize)]

@@ -6,7 +6,9 @@ use super::firmware::{self, Firmware, expect_output};
 use super::*;
 use crate::hypervisor::migration::{channels, check_switch_over, migrate};
 use crate::support::boot_counter;
-use blixard::engine::hypervisor::{CpuSpec, FirmwareBoot, ImageFormat, LayerMerge, MergeDirection, TransferProgress};
+use blixard::engine::hypervisor::{
+    CpuSpec, Devices, FirmwareBoot, ImageFormat, LayerMerge, MergeDirection, TransferProgress,
+};
 use tokio::sync::Notify;
 
 /// In bytes a second. A Linux guest needs about a minute at this rate.
@@ -57,9 +59,8 @@ async fn launch_linux(fixture: &Fixture, qemu: &Qemu) -> (LaunchSpec, Arc<dyn In
     let machine = fixture.machine(1);
     host_sh(&machine, "qemu-img create -f qcow2 base 8M; qemu-io -c 'write -P 7 0 8M' base");
     let frozen = vec![machine.run_dir.with_file_name("base")];
-    let io = blixard::engine::hypervisor::DiskIo { is_direct: true, ..Default::default() };
-    let disk = Some(Qcow2Chain { active: overlay(&machine, "active", "8M"), frozen, image: None, io });
-    let devices = FirstLayout { disk, ..parts(&machine) }.into();
+    let disk = Some(Qcow2Chain { active: overlay(&machine, "active", "8M"), frozen, ..Qcow2Chain::default() });
+    let devices = qemu.tune(Devices { layout: 1, ..FirstLayout { disk, ..parts(&machine) }.into() }).await.unwrap();
     let machine = LaunchSpec { devices, cpu: qemu.cpu(None), ..machine };
     let instance = fixture.launch(qemu, &machine).await.unwrap();
     with_timeout("ready", instance.guest_ready()).await.unwrap();

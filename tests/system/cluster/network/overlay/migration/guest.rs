@@ -41,7 +41,7 @@ fn the_console_exec_and_a_published_port_follow_the_vm() {
     let _guests = KillGuests(lab.dir().to_owned());
     let nodes = cluster_with_config("", "qemu", &lab, 2);
     let (alpha, hosts) = (&nodes[0], [0, 1, 2].map(|index| Namespace::of(&lab, index)));
-    alpha.blixard(&["launch", "tiny", "web", "memory=128M", "node=alpha", "publish=8080:80", "allow=80"]);
+    alpha.blixard(&["launch", "tiny", "web", "memory=128M", "cpus=2", "node=alpha", "publish=8080:80", "allow=80"]);
     alpha.write("vms/web/ctl", "set node=\n").unwrap();
     let mut console = Console::open(alpha);
     console.run("(nc -ll -p 80 -e cat &); until netstat -ltn | grep -q :80; do sleep 0.1; done", "serving");
