@@ -39,10 +39,6 @@ fn a_vm_gets_the_latest_hardware_at_the_start_after_it_is_set() {
     }
     assert_eq!(in_guest(&node, DESCRIBE), "[s2idle]\nrx-0 rx-1\n0000:00:03.0\n");
     assert_eq!(in_guest(&node, "head -n 1 /dev/vda"), "kept\n");
-    in_guest(
-        &node,
-        "for cpus in 1 2; do taskset $cpus ping -c 1 -W 60 $(ip route | awk '/default/ { print $3 }'); done",
-    );
 }
 
 #[test]

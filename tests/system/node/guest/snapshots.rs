@@ -109,10 +109,10 @@ mod soak {
         node.new_vm("name=web image=tiny memory=128M disk=1G restart=never").unwrap();
         let script = r#"
             fill() { blixard exec web -- sh -c "tr '\0' x </dev/zero | head -c 8388608 >/x
-                for i in \$(seq $1); do dd if=/x of=/dev/vda bs=8M seek=\$i oflag=direct; done"; }
-            verb() { echo $1 >vms/web/ctl; }
-            from_pause() { ctl pause; rmdir vms/web/snapshots/$1; sleep 0.1; verb resume; }
-            into_pause() { rmdir vms/web/snapshots/$1; sleep 0.1; verb pause; sleep 0.1; verb resume; }
+                for i in \$(seq $1); do dd if=/x of=/dev/vda bs=8M seek=\$i oflag=direct status=none; done"; }
+            verb() { echo $1 >vms/web/ctl; while grep -q "^state $2" vms/web/status; do sleep 0.02; done; }
+            from_pause() { ctl pause; rmdir vms/web/snapshots/$1; sleep 0.1; verb resume paused; }
+            into_pause() { rmdir vms/web/snapshots/$1; sleep 0.1; verb pause running; verb resume paused; }
             into_reboot() {
                 blixard exec web -- touch /before; rmdir vms/web/snapshots/$1; echo reboot -f >vms/web/console
                 until blixard exec web -- test ! -e /before; do grep -q 'state running' vms/web/status; sleep 1; done
