@@ -40,8 +40,7 @@ impl Qemu {
             "--net=/run/netns/{} qemu-system-x86_64 {processor} -nodefaults -no-user-config -display none \
              -machine q35,smm=off,sata=off -m {}K -serial stdio -qmp unix:qmp \
              -blockdev qcow2,node-name=disk,file.driver=file,file.filename=disk,file.cache.direct=on,file.aio=io_uring \
-             -object iothread,id=io -device virtio-blk-pci,drive=disk,iothread=io \
-             -device virtio-balloon-pci,free-page-reporting=on \
+             -device virtio-blk-pci,drive=disk -device virtio-balloon-pci,free-page-reporting=on \
              -chardev null,id=agent -device virtio-serial-pci \
              -device virtserialport,chardev=agent,name=org.blixard.agent.0",
             lab.namespace(host),

@@ -30,6 +30,7 @@ pub struct DiskIo {
     /// They bypass the host's page cache.
     pub is_direct: bool,
     pub uses_io_uring: bool,
+    pub has_iothread: bool,
     /// Zeros that the guest writes take no space.
     pub detects_zeroes: bool,
 }

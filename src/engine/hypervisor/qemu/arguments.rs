@@ -173,8 +173,7 @@ mod tests {
 
     fn visible_hardware(title: &str, spec: &LaunchSpec) -> String {
         let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
-        let is_visible =
-            |property: &&str| !["error=", "iothread=", "interval="].iter().any(|end| property.contains(end));
+        let is_visible = |property: &&str| !["error=", "interval="].iter().any(|end| property.contains(end));
         let mut text = format!("# {title}\n");
         for pair in arguments(spec, Accelerator::Kvm, None).windows(2).filter(|pair| visible.contains(&&*pair[0])) {
             text += &format!("{} {}\n", pair[0], Vec::from_iter(pair[1].split(',').filter(is_visible)).join(","));
