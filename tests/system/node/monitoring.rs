@@ -128,8 +128,7 @@ fn populated(receiver: &TcpListener) -> Node {
     let id = node.new_vm("name=web image=tiny memory=128M disk=16M check=agent").unwrap();
     node.write("vms/web/ctl", "start").unwrap();
     assert_eq!(node.wait(id), "running");
-    node.write("vms/web/ctl", "pause").unwrap();
-    assert_eq!(node.wait(id), "paused");
+    wait_for("the guest's report", || node.value("vms/web/stats", "guest-memory").is_some());
     node.write("jobs/queues/new", "name=batch").unwrap();
     node.write("hooks/new", &format!("url=http://{}/ allow-private=yes", receiver.local_addr().unwrap())).unwrap();
     node.write("hooks/1/ctl", "pause").unwrap();
