@@ -49,7 +49,8 @@ pub(super) struct HardwareVersion;
 
 impl Syntax<u8> for HardwareVersion {
     fn form(&self) -> Form {
-        Form::new("N|latest")
+        let versions: String = (0..=LAYOUT_LATEST).map(|version| format!("{version}|")).collect();
+        Form::new(&format!("{versions}latest"))
     }
 
     fn parse(&self, Word { name, text }: Word<'_>) -> Result<u8, Refusal> {
