@@ -18,6 +18,7 @@ mod image_copies;
 mod job_input;
 mod jobs;
 mod lab;
+mod links;
 mod membership;
 mod network;
 mod opentofu;

@@ -15,7 +15,7 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
         return vec![min.to_owned(), max.to_owned()];
     }
     let values: Vec<&str> = match doc.form.as_str() {
-        keywords if keywords.contains('|') => keywords.split('|').collect(),
+        keywords if keywords.contains('|') => keywords.split('|').filter(|word| *word != "latest").collect(),
         "NAME" | "LABEL" | "KEY" => vec!["web-1"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
         "LINE" | "WORDS" => vec!["echo 'a b'\nc"],
