@@ -68,7 +68,10 @@ async fn usable_version(binary: &str, host_arch: &str) -> Result<String, String>
 }
 
 async fn query_catalog(binary: &str, accelerator: Accelerator) -> Result<Catalog, String> {
-    let output = run_qmp(Command::new(binary).args(for_queries(accelerator)), &Catalog::queries()).await;
+    // QEMU would wait forever if the daemon were killed before `quit` has run.
+    let mut qemu = Command::new("setpriv");
+    qemu.args(["--pdeathsig=KILL", binary]).args(for_queries(accelerator));
+    let output = run_qmp(&mut qemu, &Catalog::queries()).await;
     let output = output.map_err(|failure| format!("QEMU {failure}"))?;
     Catalog::parse(&output, accelerator).ok_or_else(|| "QEMU did not list its machine types and CPU models".to_owned())
 }
