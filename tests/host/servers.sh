@@ -5,7 +5,7 @@
 IMAGE=$TARGET/host/image
 LAN_ADDRESS=10.97.0.1
 declare -A HOST_NUMBERS=([alpha]=2 [beta]=3)
-# An emulated server is 10 to 50 times slower than a real one.
+# An emulated server is many times slower than a real one.
 STEP_SECONDS=600
 
 create_lan() {

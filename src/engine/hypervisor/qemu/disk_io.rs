@@ -49,7 +49,7 @@ fn choose(layout: u8, file_system: Option<FsWord>, qemu: DiskSupport) -> DiskIo 
     match file_system {
         // NFS reports a full disk only when cached writes are flushed, and then they cannot be repeated.
         Some(NFS_SUPER_MAGIC) => direct,
-        // The guest is stopped for such a scan, which takes much longer without the page cache.
+        // The guest is stopped for a lossy scan, which takes much longer without the page cache.
         _ if layout == 0 || qemu.version.has_lossy_mirror_scan() => cached,
         Some(EXT4_SUPER_MAGIC | XFS_SUPER_MAGIC) => DiskIo { uses_io_uring: qemu.has_io_uring, ..direct },
         Some(CEPH_SUPER_MAGIC) => direct,

@@ -52,7 +52,7 @@ pub(super) async fn to_qemu(
     let (mut buffer, mut is_open) = (Vec::with_capacity(BUFFER_BYTES), true);
     while channel.read_buf(&mut buffer).await.map_err(channel_error)? > 0 {
         on_data();
-        // TLS yields 16 KiB at a time, and each write wakes QEMU. The next blocking read meets an end or error again.
+        // Batch the 16 KiB records of TLS, because each write wakes QEMU. The outer read reports EOF or an error.
         while buffer.len() < BUFFER_BYTES && matches!(channel.read_buf(&mut buffer).now_or_never(), Some(Ok(1..))) {}
         is_open = is_open && socket.write_all(&buffer).await.is_ok();
         buffer.clear();
