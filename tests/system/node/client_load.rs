@@ -112,6 +112,8 @@ fn encoded(tag: u16, request: &Request<'_>) -> BytesMut {
 fn node_with_vm() -> (Node, Client) {
     let node = simulated();
     node.new_vm("image=tiny memory=64M").unwrap();
+    // The history database opens in the background, and its memory is not the clients'.
+    assert!(node.shell("sh", "exec 3<>history/query; echo select 1 >&3; cat <&3").status.success());
     let mut client = Client::attach(&node);
     client.read_status();
     (node, client)

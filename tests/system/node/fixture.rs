@@ -158,8 +158,10 @@ impl Node {
     /// The daemon's resident memory.
     pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/statm", self.process.as_ref().unwrap().id());
-        let pages: u64 = std::fs::read_to_string(path).unwrap().split(' ').nth(1).unwrap().parse().unwrap();
-        pages * rustix::param::page_size() as u64
+        let statm = std::fs::read_to_string(path).unwrap();
+        let pages: Vec<u64> = statm.split_whitespace().map(|field| field.parse().unwrap()).collect();
+        // Pages of files are left out, because the binary is paged in as its code first runs.
+        (pages[1] - pages[2]) * rustix::param::page_size() as u64
     }
 
     /// The number of the daemon's open descriptors.
