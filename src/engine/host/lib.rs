@@ -12,7 +12,7 @@ pub mod fence;
 pub mod fence_deadline;
 pub mod files;
 pub mod net;
-mod parent_thread;
+pub mod parent_thread;
 pub mod process;
 pub mod sandbox;
 #[cfg(test)]

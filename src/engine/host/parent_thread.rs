@@ -13,11 +13,11 @@ static PARENT: TaskKind = TaskKind::new("child-parent");
 
 /// Keeps a child's parent thread alive until it is dropped.
 #[derive(Debug)]
-pub(super) struct ParentThread {
+pub struct ParentThread {
     _keep_alive: oneshot::Sender<()>,
 }
 
-pub(super) async fn spawn(mut command: Command) -> io::Result<(Child, ParentThread)> {
+pub async fn spawn(mut command: Command) -> io::Result<(Child, ParentThread)> {
     let ((spawned, child), (_keep_alive, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
     let runtime = Handle::current();
     PARENT.thread(move || {

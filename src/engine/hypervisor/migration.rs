@@ -41,7 +41,7 @@ pub struct TransferProgress {
 /// Receives the progress of a migration, about once a second.
 pub type ProgressCallback<'a> = &'a (dyn Fn(TransferProgress) + Send + Sync + 'a);
 
-/// The virtual CPU that a guest was started with. The target of a migration must reproduce it.
+/// The virtual CPU and the workarounds that a guest was started with. The target of a migration must reproduce them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuSpec {
     /// `kvm`, `tcg` or `simulated`.
@@ -50,6 +50,9 @@ pub struct CpuSpec {
     pub model: String,
     /// Added to the guest's memory, because older emulators lose dirty pages at round sizes.
     pub memory_padding_bytes: u64,
+    /// Its disks do not offer the write-zeroes command, with which older versions of QEMU can corrupt them.
+    #[serde(default)]
+    pub lacks_write_zeroes: bool,
     /// If known, the guest gets its host's CPU, reduced to these.
     #[serde(default)]
     pub features: CpuFeatures,

@@ -223,6 +223,7 @@ impl Hypervisor for Qemu {
             accelerator: accelerator.name().to_owned(),
             model: model.to_owned(),
             memory_padding_bytes: if *accelerator == Accelerator::Tcg { TCG_MEMORY_PADDING_BYTES } else { 0 },
+            lacks_write_zeroes: catalog.as_ref().is_none_or(|qemu| qemu.disk_support.version.has_racy_zero_writes()),
             features: own.map(|catalog| catalog.default_cpu_features.clone()).unwrap_or_default(),
         })
     }

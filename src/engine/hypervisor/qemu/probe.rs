@@ -6,6 +6,7 @@ use super::kvm::KVM;
 use super::{Accelerator, qmp, setpriv_prefix};
 use crate::Capabilities;
 use blixard_engine_host::command::{package, run};
+use blixard_engine_host::parent_thread;
 use serde_json::Value;
 use std::path::Path;
 use std::process::Stdio;
@@ -68,10 +69,7 @@ async fn usable_version(binary: &str, host_arch: &str) -> Result<String, String>
 }
 
 async fn query_catalog(binary: &str, accelerator: Accelerator) -> Result<Catalog, String> {
-    // QEMU would wait forever if the daemon were killed before `quit` has run.
-    let mut qemu = Command::new("setpriv");
-    qemu.args(["--pdeathsig=KILL", binary]).args(for_queries(accelerator));
-    let output = run_qmp(&mut qemu, &Catalog::queries()).await;
+    let output = run_qmp(binary, None, for_queries(accelerator), &Catalog::queries()).await;
     let output = output.map_err(|failure| format!("QEMU {failure}"))?;
     Catalog::parse(&output, accelerator).ok_or_else(|| "QEMU did not list its machine types and CPU models".to_owned())
 }
@@ -93,21 +91,26 @@ async fn kvm_works(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), Strin
 }
 
 async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String> {
-    let user = run_as.map(|ids| setpriv_prefix(ids, Accelerator::Kvm)).unwrap_or_default();
-    let mut args = user.iter().map(String::as_str).chain([binary]);
-    let mut command = Command::new(args.next().unwrap_or(binary));
-    command.args(args).args(for_kvm_probe());
-    let output = run_qmp(&mut command, &[qmp::request(qmp::Cont {})]).await;
+    let output = run_qmp(binary, run_as, for_kvm_probe(), &[qmp::request(qmp::Cont {})]).await;
     output.map(drop).map_err(|failure| format!("{KVM} is present, but a test VM {failure}"))
 }
 
 /// Runs these commands in a QEMU whose monitor is on standard input, and returns its output.
-async fn run_qmp(qemu: &mut Command, commands: &[Value]) -> Result<String, String> {
+async fn run_qmp(
+    binary: &str,
+    run_as: Option<(u32, u32)>,
+    arguments: Vec<String>,
+    commands: &[Value],
+) -> Result<String, String> {
+    let user = run_as.map(|ids| setpriv_prefix(ids, Accelerator::Kvm)).unwrap_or_default();
+    // QEMU would wait forever if the daemon were killed before `quit` has run.
+    let mut qemu = Command::new("setpriv");
+    qemu.args(user.iter().skip(1)).args(["--pdeathsig=KILL", binary]).args(arguments);
     qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let commands: String = commands.iter().map(Value::to_string).collect();
     let input = format!("{}{commands}{}\n", qmp::request(qmp::QmpCapabilities {}), qmp::request(qmp::Quit {}));
     let attempt = async {
-        let mut child = qemu.spawn()?;
+        let (mut child, _parent) = parent_thread::spawn(qemu).await?;
         // It stays open, because QEMU drops pending commands at EOF.
         let mut stdin = child.stdin.take();
         if let Some(stdin) = &mut stdin {

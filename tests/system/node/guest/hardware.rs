@@ -71,3 +71,17 @@ fn a_key_wakes_a_guest_that_suspends_itself() {
     });
     in_guest(&node, "dmesg | grep 'suspend exit'");
 }
+
+#[test]
+fn zeroing_is_offered_only_by_a_qemu_that_does_it_safely() {
+    let node = Node::qemu();
+    node.new_vm("image=tiny memory=128M disk=64M").unwrap();
+    node.write("vms/1/ctl", "start\n").unwrap();
+    let is_offered = in_guest(&node, "cat /sys/block/vda/queue/write_zeroes_max_bytes") != "0\n";
+    let version = node.shell_with("bash", "qemu-system-x86_64 --version", &[]).stdout;
+    assert!(!(is_offered && version.starts_with(b"QEMU emulator version 7.")));
+
+    in_guest(&node, "dd if=/dev/zero of=/dev/vda bs=1M count=16 conv=fsync");
+    let file_bytes = node.data().join("vms/1/disk.qcow2").metadata().unwrap().len();
+    assert_eq!(file_bytes < 16 * MIB, is_offered, "the disk takes {file_bytes} bytes");
+}

@@ -4,7 +4,7 @@
 //! format and never opens a file that an image header names.
 
 use super::{Argument, plug};
-use crate::{Boot, Device, ImageFormat, Qcow2Chain, ROOT_DISK};
+use crate::{Device, ImageFormat, LaunchSpec, Qcow2Chain, ROOT_DISK};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -15,11 +15,14 @@ pub(in crate::qemu) const LINK_SUFFIX: &str = ".qcow2";
 /// exceeded quota. A read needs space if it evicts metadata from QEMU's cache.
 const ERROR_POLICY: &str = "werror=stop,rerror=enospc";
 
-pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, boot: &Boot) -> Vec<Argument> {
+pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, spec: &LaunchSpec) -> Vec<Argument> {
     let name = &device.name;
-    let boot_order = if boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
+    let boot_order = if spec.boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
     let mut drive = format!("virtio-blk-pci,drive={name},{ERROR_POLICY}{boot_order}");
     let mut arguments = vec![("-blockdev", top_node(name, chain, image_fd).to_string())];
+    if spec.cpu.as_ref().is_some_and(|cpu| cpu.lacks_write_zeroes) {
+        drive += ",write-zeroes=off";
+    }
     if chain.io.has_iothread {
         arguments.push(("-object", format!("iothread,id=io-{name}")));
         drive += &format!(",iothread=io-{name}");

@@ -36,7 +36,7 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argu
     for (device, fd) in with_fds(spec) {
         let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
         arguments.extend(match &device.kind {
-            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, &spec.boot),
+            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, spec),
             DeviceKind::Nic(card) => nic::arguments(device, card, accelerator, spec),
             DeviceKind::Seed(_) => media::seed(device, fd),
             DeviceKind::Cdrom(_) => media::cdrom(device, fd),
