@@ -63,8 +63,7 @@ a_guest_migrates_with_its_disk_on_nfs() {
     write_disk web alpha
     on alpha 'blixard snapshot create web first'
     in_guest web 'echo remembered > /tmp/note'
-    # At 2 MiB/s, encryption takes all of an emulated CPU, and the target can lose its lease.
-    on alpha 'blixard migrate web beta --bandwidth 1M'
+    on alpha 'blixard migrate web beta'
     expect beta status vms/web node
     expect kvm status nodes/beta accelerator beta
     eventually expect remembered in_guest web 'cat /tmp/note'
