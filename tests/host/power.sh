@@ -45,7 +45,7 @@ the_fstab_line_mounts_once_a_node_is_up() {
     reboot_host alpha
     on alpha '! cat /mnt/status'
     on alpha 'systemctl enable --now blixard'
-    expect '*name web*' on alpha 'cat /mnt/vms/web/status'
+    eventually expect '*name web*' on alpha 'cat /mnt/vms/web/status'
 }
 
 # From here on, only an fsync writes anything.
