@@ -1,5 +1,5 @@
 //! Benchmark of `blixard top` and the dashboard on a node that runs 10,000 simulated VMs: the time to the first screen,
-//! and the node's extra CPU time for an idle view.
+//! and the node's extra CPU time for an idle view. It also times the commands that read every VM.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod peers;
@@ -95,11 +95,32 @@ fn report<View>(name: &str, node: &Node, baseline: f64, open: fn(&Node) -> (View
     println!("{name:<10} first screen {median:>4} ms (longest {longest} ms); idle: {extra:+.2} % of a core");
 }
 
+/// Prints the median time of a command, and returns its output.
+fn time_command(node: &Node, arguments: &[&str]) -> String {
+    let mut runs = [(); ROUNDS].map(|()| {
+        let started = Instant::now();
+        let output = Command::new(BLIXARD).args(arguments).env("BLIXARD", dial(node)).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        (started.elapsed().as_millis(), String::from_utf8(output.stdout).unwrap())
+    });
+    runs.sort_unstable();
+    println!("{:<10} {:>4} ms (longest {} ms)", arguments[0], runs[ROUNDS / 2].0, runs[ROUNDS - 1].0);
+    std::mem::take(&mut runs[0].1)
+}
+
+fn report_commands(node: &Node) {
+    assert_eq!(time_command(node, &["list"]).lines().count(), VMS + 1);
+    let specs = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&specs, time_command(node, &["export"])).unwrap();
+    assert_eq!(time_command(node, &["apply", specs.path().to_str().unwrap()]), "");
+}
+
 fn main() {
     let node = Node::start_with("simulated", &["--http", &format!("127.0.0.1:{}", reserve_port())]);
     node.start_vms(VMS);
     let baseline = idle_cpu(&node);
     println!("the node with {VMS} running VMs and no view: {baseline:.2} % of a core");
+    report_commands(&node);
     report("top", &node, baseline, Top::open);
     report("dashboard", &node, baseline, Dashboard::open);
     println!("targets: under 1000 ms, and under +1 % of a core");

@@ -14,7 +14,7 @@ RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificat
     bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base util-linux"
 BUILD_PACKAGES="gcc libc6-dev make"
 TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck
-    zsh dash procps python3-venv systemd rsync vim less tmux curl jq
+    zsh dash procps python3-venv systemd rsync vim less tmux curl jq ansible-core
     python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml"
 BENCH_PACKAGES="beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"

@@ -51,16 +51,6 @@ pub(super) enum Command {
     },
     /// Serve a node's tree on a private Unix socket, for 9P clients without TLS, until SIGINT or SIGTERM
     Proxy(ProxyArgs),
-    /// Relay the 9P session on stdin for mount.blixard (internal)
-    #[command(hide = true)]
-    Relay {
-        /// The uid that the identity file must belong to
-        #[arg(long, value_name = "UID")]
-        owner: Option<u32>,
-        /// The only uid besides root's that may attach
-        #[arg(long, value_name = "UID")]
-        user: Option<u32>,
-    },
     /// Save and select the nodes that commands connect to
     #[command(subcommand)]
     Context(ContextCommand),
@@ -82,20 +72,39 @@ pub(super) enum Command {
     },
     /// Check that this host can run a node, and print a remedy for each problem; changes nothing
     Doctor(super::doctor::DoctorArgs),
-    /// Supervise a VM's process and kill it when the node's lease expires (internal)
-    #[command(hide = true)]
+    /// Manage the cluster's certificate authority: certificates for users and nodes
+    #[command(subcommand)]
+    Ca(ca::CaCommand),
+    /// Watch nodes, VMs, jobs and events live in the terminal; ? lists the keys
+    Top,
+    #[command(flatten)]
+    Client(ClientCommand),
+}
+
+/// The helper processes. They have their own parser, so that no help or suggestion names them.
+#[derive(Debug, Parser)]
+#[command(name = "blixard")]
+pub(super) enum Internal {
+    /// Relay the 9P session on stdin for mount.blixard
+    Relay {
+        #[command(flatten)]
+        at: ConnectArgs,
+        /// The uid that the identity file must belong to
+        #[arg(long, value_name = "UID")]
+        owner: Option<u32>,
+        /// The only uid besides root's that may attach
+        #[arg(long, value_name = "UID")]
+        user: Option<u32>,
+    },
+    /// Supervise a VM's process and kill it when the node's lease expires
     Fence(FenceArgs),
-    /// Power off the guests of a node whose daemon is not running (internal)
-    #[command(hide = true)]
+    /// Power off the guests of a node whose daemon is not running
     PowerOffGuests(NodeFlags),
-    /// Fork a shim for each job that the node requests on stdin (internal)
-    #[command(hide = true)]
+    /// Fork a shim for each job that the node requests on stdin
     Shim,
-    /// Run the query of the history that the node sends on stdin (internal)
-    #[command(hide = true)]
+    /// Run the query of the history that the node sends on stdin
     RunQuery,
-    /// Run a job in its own VM: boot the VM and run the command in it (internal)
-    #[command(hide = true)]
+    /// Run a job in its own VM: boot the VM and run the command in it
     Machine {
         /// Use the existing channel of a running VM instead of booting one
         #[arg(long)]
@@ -104,13 +113,6 @@ pub(super) enum Command {
         #[arg(last = true, required_unless_present = "visit")]
         command: Vec<OsString>,
     },
-    /// Manage the cluster's certificate authority: certificates for users and nodes
-    #[command(subcommand)]
-    Ca(ca::CaCommand),
-    /// Watch nodes, VMs, jobs and events live in the terminal; ? lists the keys
-    Top,
-    #[command(flatten)]
-    Client(ClientCommand),
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

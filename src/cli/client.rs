@@ -1,8 +1,8 @@
 //! The commands that talk to a running node. They are ordinary 9P clients.
 
-use super::failure::{Failure, at, explain, read_error_log};
+use super::failure::{Failure, at, explained};
 use super::files::{self, WaitTimeout};
-use super::{context, guest_access, history, image, jobs, secret, vms};
+use super::{context, guest_access, history, image, jobs, secret, specs, vms};
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
 use clap::{Args, Subcommand};
 use std::io::{self, Write};
@@ -41,6 +41,15 @@ impl ConnectArgs {
         };
         let identity = self.identity.clone().or(saved_identity);
         Ok((nodes, ClientOptions { identity, print_messages: self.print_messages, ..ClientOptions::default() }))
+    }
+
+    /// A command line that reaches the same cluster from another directory and environment.
+    fn as_arguments(&self) -> Result<Vec<String>, Failure> {
+        let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
+        let program = std::env::current_exe().map_err(Failure::Runtime)?;
+        let identity = options.identity.map(std::path::absolute).transpose().map_err(Failure::Runtime)?;
+        let identity = identity.map(|path| format!("--identity={}", path.display()));
+        Ok([program.display().to_string(), format!("--at={nodes}")].into_iter().chain(identity).collect())
     }
 
     /// Connects to the first node that answers.
@@ -119,6 +128,29 @@ pub(super) enum ClientCommand {
     },
     /// Run a command as root in a VM, and exit with its status
     Exec(guest_access::Exec),
+    /// Open root's shell in a VM; it needs no network and no SSH server
+    Shell(guest_access::Exec),
+    /// Run ssh through the cluster, to a VM whose network you need not reach
+    Ssh(guest_access::Ssh),
+    /// Forward local ports to ports of a guest, until SIGINT or SIGTERM
+    Forward(guest_access::Forward),
+    /// Connect standard input and output to a TCP port of a guest
+    Dial(guest_access::DialArgs),
+    /// Serve a guest's directory over 9P on a private Unix socket, until SIGINT or SIGTERM
+    Exportfs(guest_access::Exportfs),
+    /// Print your VMs as an Ansible inventory, with a group for each tag
+    Inventory(guest_access::Inventory),
+    /// Print the users, pools, queues, VMs and hooks that you may change, as a spec file
+    Export,
+    /// Show what 'apply' would change; exits with 1 on a difference, and 2 on an error
+    Diff(specs::SpecFile),
+    /// Create and change objects so that they match a spec file
+    Apply(specs::Apply),
+    #[command(skip)]
+    Object(super::objects::ObjectCommand),
+    /// After `vm`, a number is a VM too.
+    #[command(skip)]
+    VmLogs(jobs::Logs),
     /// Copy a file to or from a VM
     Cp(guest_access::Cp),
     /// Connect the terminal to a VM's serial console; Ctrl-] detaches
@@ -142,7 +174,7 @@ pub(super) enum ClientCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Print a job's output
+    /// Print a VM's console log, or the output of the job with this number
     Logs(jobs::Logs),
     /// Cancel jobs
     Cancel {
@@ -186,7 +218,8 @@ pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
             // Keep our failures distinct from the exit status of the job or command.
             match verb {
                 ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
-                ClientCommand::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
+                ClientCommand::Exec(_) | ClientCommand::Shell(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
                 _ => ExitCode::FAILURE,
             }
         }
@@ -204,15 +237,10 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),
     };
     let client = at.connect(large_messages).await?;
-    let before = read_error_log(&client).await;
-    let failure = match dispatch(&client, verb).await {
-        Err(Failure::At { path, error }) => Failure::At { path, error: explain(&client, error, before).await },
-        other => return other,
-    };
-    Err(failure)
+    explained(&client, dispatch(at, &client, verb)).await
 }
 
-async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Failure> {
+async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientCommand) -> Result<ExitCode, Failure> {
     let done = match verb {
         ClientCommand::Vm(verb) => return vms::run(client, verb).await,
         ClientCommand::Run(run) => return jobs::run(client, run).await,
@@ -224,11 +252,24 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Sql(args) => history::sql(client, args).await,
         ClientCommand::Usage(args) => history::usage(client, args).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,
-        ClientCommand::Exec(args) => return guest_access::exec(client, args).await,
+        ClientCommand::Object(command) => return command.run(client).await,
+        ClientCommand::Export => specs::export(client).await,
+        ClientCommand::Diff(file) => return file.diff(client).await,
+        ClientCommand::Apply(apply) => apply.run(client).await,
+        ClientCommand::Ssh(ssh) => ssh.run(client, &connection.as_arguments()?).await,
+        ClientCommand::Inventory(inventory) => inventory.run(client, &connection.as_arguments()?).await,
+        ClientCommand::Forward(forward) => forward.run(client).await,
+        ClientCommand::Dial(dial) => dial.run(client).await,
+        ClientCommand::Exportfs(export) => export.run(client).await,
+        ClientCommand::Exec(args) | ClientCommand::Shell(args) => return guest_access::exec(client, args).await,
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
         ClientCommand::Console(args) => return guest_access::console(client, args).await,
         ClientCommand::Jobs { json } => jobs::list(client, *json).await,
-        ClientCommand::Logs(logs) => return jobs::logs(client, logs).await,
+        ClientCommand::Logs(logs) => match logs.job.parse() {
+            Ok(job) => return jobs::logs(client, job, logs.follow).await,
+            Err(_name) => vms::describe::logs(client, &logs.job, logs.follow).await,
+        },
+        ClientCommand::VmLogs(logs) => vms::describe::logs(client, &logs.job, logs.follow).await,
         ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
         ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
         ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,
@@ -246,7 +287,7 @@ async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Fai
         ClientCommand::Write { path, text, append, wait } => {
             files::write(client, path, text.as_deref(), *append, *wait).await
         }
-        ClientCommand::Rm { path } => client.remove(path).await.map_err(at(path)),
+        ClientCommand::Rm { path } => files::remove(client, path).await,
         ClientCommand::Status { json: false } => files::status(client).await,
         ClientCommand::Status { json: true } => files::status_as_json(client).await,
     };

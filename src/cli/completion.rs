@@ -1,11 +1,13 @@
 //! Shell completion. The shell runs this program with `BLIXARD_COMPLETE` set for each Tab, and the names of VMs, images
 //! and files come from the node.
 
-use super::args::{CommandLine, Shell};
+use super::args::Shell;
 use super::client::ConnectArgs;
+use super::grammar;
+use super::kind::Kind;
 use blixard_ninep::Qid;
 use blixard_ninep::client::ListedEntry;
-use clap::{Arg, Command, CommandFactory, FromArgMatches, ValueHint};
+use clap::{Arg, Command, FromArgMatches, ValueHint};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use std::ffi::OsStr;
@@ -33,7 +35,7 @@ pub(super) fn print_script(shell: Shell) -> io::Result<()> {
 
 /// If a shell started this process for a completion, prints the candidates and exits.
 pub(super) fn exit_if_requested() {
-    CompleteEnv::with_factory(|| add_completers(CommandLine::command(), "")).var(VARIABLE).complete();
+    CompleteEnv::with_factory(|| add_completers(grammar::command(), "")).var(VARIABLE).complete();
 }
 
 /// `parent` is the name of the command's parent.
@@ -46,7 +48,11 @@ fn add_completer(arg: Arg, parent: &str, command: &str) -> Arg {
     let id = arg.get_id().clone();
     match (parent, command, id.as_str()) {
         (_, _, "vm" | "vms") if arg.is_positional() => arg.add(ArgValueCandidates::new(vms)),
-        (_, _, "image") | ("image", "rm", "names") => arg.add(ArgValueCandidates::new(|| objects("images"))),
+        (_, _, "object" | "objects") => match Kind::named(parent).filter(|kind| !kind.is_vm()) {
+            Some(kind) => arg.add(ArgValueCandidates::new(|| objects(&kind.directory))),
+            None => arg.add(ArgValueCandidates::new(vms)),
+        },
+        (_, _, "image") => arg.add(ArgValueCandidates::new(|| objects("images"))),
         (PROGRAM, "migrate", "target") => arg.add(ArgValueCandidates::new(|| objects("nodes"))),
         (PROGRAM, "ls" | "cat" | "write" | "rm", "path" | "paths") => arg.add(ArgValueCompleter::new(tree_paths)),
         ("image", "import", "words") => arg.value_hint(ValueHint::AnyPath),
@@ -96,7 +102,7 @@ fn list(directory: &str) -> Vec<ListedEntry> {
 fn typed_connect_args() -> Option<ConnectArgs> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
     let words = words.map(|word| expand(&word.to_string_lossy()));
-    let matches = CommandLine::command().ignore_errors(true).try_get_matches_from(words).ok()?;
+    let matches = grammar::command().ignore_errors(true).try_get_matches_from(words).ok()?;
     ConnectArgs::from_arg_matches(&matches).ok()
 }
 

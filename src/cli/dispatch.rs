@@ -1,9 +1,9 @@
 //! Runs a parsed command line: the daemon, one of its helper processes, a command on the local data directory, or a
 //! client command.
 
-use super::args::{Command, CommandLine, NodeFlags};
+use super::args::{Command, CommandLine, Internal, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
-use super::failure::Failure;
+use super::failure::explained;
 use super::output::print_error;
 use super::{context, mount, mount_helper, proxy, top, users};
 use blixard_cluster::{bootstrap, ca, key, restore};
@@ -21,7 +21,6 @@ use std::process::ExitCode;
 pub(super) fn run(args: CommandLine) -> ExitCode {
     let result = match args.command {
         Command::Client(command) => return client::run(&args.at, &command),
-        Command::Fence(fence_args) => return fence::run(&fence_args.into()),
         Command::Doctor(doctor_args) => super::doctor::run(doctor_args),
         Command::Top => {
             match client::block_on(async { top::run(&args.at).await.map_err(|failure| failure.to_string()) }) {
@@ -29,11 +28,6 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
                 Err(message) => Err(message),
             }
         }
-        Command::PowerOffGuests(flags) => load_config(flags)
-            .and_then(|config| blixard_serve::power_off_guests(&config).map_err(|error| error.to_string())),
-        Command::Shim => return shim::run(),
-        Command::RunQuery => return archive::query_main(),
-        Command::Machine { command, .. } => return runner::run(&command),
         Command::Serve { flags, accept_loss, join, advertise } => {
             let start =
                 blixard_serve::StartOptions { accept_loss, join, advertise, ..blixard_serve::StartOptions::default() };
@@ -70,12 +64,8 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
             .at
             .resolve(nodes)
             .and_then(|(nodes, options)| client::block_on(proxy::serve(&nodes, &options, &listen))),
-        Command::Relay { owner, user } => args
-            .at
-            .resolve(None)
-            .and_then(|(nodes, options)| client::block_on(mount_helper::relay_stdin(&nodes, options, owner, user))),
         Command::Context(command) => context::run(command, args.at.identity.as_deref()).and_then(|text| print(&text)),
-        Command::Users(command) => client::block_on(run_users(&args.at, &command)),
+        Command::Users(users::UsersCommand::Add(user)) => client::block_on(add_user(&args.at, &user)),
         Command::CheckConfig(flags) => load_config(flags).and_then(|config| print(&config.print())),
         Command::Completions { shell } => super::completion::print_script(shell).map_err(|error| error.to_string()),
         Command::Manpages { dir } => super::manual::write_pages(&dir),
@@ -89,6 +79,27 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
             (result, _) => result.and_then(|text| print(&text)),
         },
     };
+    exit_code(result)
+}
+
+pub(super) fn run_internal(command: Internal) -> ExitCode {
+    match command {
+        Internal::Fence(arguments) => fence::run(&arguments.into()),
+        Internal::Shim => shim::run(),
+        Internal::RunQuery => archive::query_main(),
+        Internal::Machine { command, .. } => runner::run(&command),
+        Internal::PowerOffGuests(flags) => exit_code(
+            load_config(flags)
+                .and_then(|config| blixard_serve::power_off_guests(&config).map_err(|error| error.to_string())),
+        ),
+        Internal::Relay { at, owner, user } => exit_code(
+            at.resolve(None)
+                .and_then(|(nodes, options)| client::block_on(mount_helper::relay_stdin(&nodes, options, owner, user))),
+        ),
+    }
+}
+
+fn exit_code(result: Result<(), String>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
@@ -134,7 +145,7 @@ fn check_same_ca(data_dir: &Path, cluster_ca: Option<&str>) -> Result<(), String
     }
 }
 
-async fn run_users(at: &ConnectArgs, command: &users::UsersCommand) -> Result<(), String> {
+async fn add_user(at: &ConnectArgs, user: &users::AddArgs) -> Result<(), String> {
     let issue = |user: &users::AddArgs, cluster_ca: Option<&str>| {
         let options = blixard_config::ConfigFlags { data: user.data.clone(), ..blixard_config::ConfigFlags::default() };
         let (data_dir, _name) = load_data_dir_and_name(options)?;
@@ -142,10 +153,7 @@ async fn run_users(at: &ConnectArgs, command: &users::UsersCommand) -> Result<()
         ca::issue_user_identity(&data_dir, &user.name, user.days).map_err(|error| error.to_string())
     };
     let client = at.connect(false).await.map_err(|failure| failure.to_string())?;
-    match users::run(&client, command, issue).await {
-        Err(Failure::PipeClosed) if matches!(command, users::UsersCommand::List) => Ok(()),
-        done => done.map_err(|failure| failure.to_string()),
-    }
+    explained(&client, users::add(&client, user, issue)).await.map_err(|failure| failure.to_string())
 }
 
 fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {

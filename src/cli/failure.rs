@@ -56,6 +56,8 @@ pub(super) enum Failure {
     #[error("{0}")]
     Vm(String),
     #[error("{0}")]
+    Object(String),
+    #[error("{0}")]
     Secret(String),
     #[error("{0}")]
     Tofu(String),
@@ -66,6 +68,24 @@ pub(super) enum Failure {
     NoTerminal,
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
+}
+
+impl Failure {
+    pub(super) fn no_vm(vm: &str) -> Failure {
+        Failure::Vm(format!("VM '{}' was not found; 'blixard list' lists the VMs", blixard_text::attrs::shown(vm)))
+    }
+}
+
+/// Adds the server's message to a refusal of `work`.
+pub(super) async fn explained<T>(
+    client: &Client,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let before = read_error_log(client).await;
+    match work.await {
+        Err(Failure::At { path, error }) => Err(Failure::At { path, error: explain(client, error, before).await }),
+        other => other,
+    }
 }
 
 pub(super) fn at(path: &str) -> impl Fn(ClientError) -> Failure {

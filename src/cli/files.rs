@@ -1,6 +1,7 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
 use super::failure::{Failure, at};
+use super::kind::Kind;
 use super::output::{print, stdout_closed};
 use super::{json, progress, spec_file, userdata, warnings};
 use blixard_ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
@@ -37,7 +38,7 @@ pub(super) async fn new(
     words: &[String],
     wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
-    let kind = directory_of(kind);
+    let kind = Kind::named(kind).map_or(kind, |kind| &kind.directory);
     let path = format!("{kind}/new");
     // Otherwise a job would wait for input, and no other client knows its number yet.
     let closes_input = kind == "jobs" && wait.is_some();
@@ -62,18 +63,17 @@ pub(super) async fn new(
     Ok(())
 }
 
-/// The directory of a kind of object, which may be named in the singular.
-fn directory_of(kind: &str) -> &str {
-    match kind {
-        "vm" => "vms",
-        "job" => "jobs",
-        "image" => "images",
-        "node" => "nodes",
-        "user" => "users",
-        "secret" => "secrets",
-        "hook" => "hooks",
-        "queue" | "queues" => "jobs/queues",
-        directory => directory,
+pub(super) async fn remove(client: &Client, path: &str) -> Result<(), Failure> {
+    match client.remove(path).await {
+        Err(error)
+            if error.is_refused_with(Code::NotFound)
+                && client.stat(&format!("vms/{path}/ctl"), Follow::Last).await.is_ok() =>
+        {
+            Err(Failure::Vm(format!(
+                "'{path}' was not found: rm takes a path of the tree; to delete the VM, run 'blixard delete {path}'"
+            )))
+        }
+        removed => removed.map_err(at(path)),
     }
 }
 
@@ -224,9 +224,9 @@ pub(super) async fn status(client: &Client) -> Result<(), Failure> {
 }
 
 pub(super) async fn status_as_json(client: &Client) -> Result<(), Failure> {
-    let status = client.read_all("status").await.map_err(at("status"))?;
+    let status = client.read_all("json").await.map_err(at("json"))?;
     let vms = client.open("vms/json", open::READ_ONLY).await.map_err(at("vms/json"))?;
-    print(format!("{{\"status\":{},\n\"vms\":", json::of_status(&String::from_utf8_lossy(&status))).as_bytes())?;
+    print(format!("{{\"status\":{},\n\"vms\":", String::from_utf8_lossy(&status).trim_end()).as_bytes())?;
     print_file(&vms, "vms/json").await?;
     print(b"}\n")
 }

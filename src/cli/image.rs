@@ -1,11 +1,11 @@
-//! `blixard image import|ls|rm`.
+//! `blixard image import`.
 
 use super::failure::{Failure, at};
-use super::files::{cat, quote_attribute};
+use super::files::quote_attribute;
 use super::output::print;
-use super::status_file::status_value;
-use super::{json, tiny};
-use blixard_ninep::client::{Client, ClientError, ClientFile};
+use super::tiny;
+use crate::json::Object;
+use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -22,7 +22,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 const BLOCK_BYTES: usize = 64 << 10;
 /// A first argument that starts with one of these is an attribute, not a source.
 const ATTRIBUTES: &[&str] =
-    &["url=", "catalogue=", "mirror=", "from=", "sha256=", "sha512=", "member=", "size=", "firmware="];
+    &["url=", "catalogue=", "mirror=", "from=", "sha256=", "sha512=", "member=", "size=", "firmware=", "users="];
 
 /// The subcommands of `blixard image`.
 #[derive(Debug, Clone, Subcommand)]
@@ -30,18 +30,6 @@ pub enum ImageCommand {
     /// Import a disk image or an ISO and wait until it is ready
     #[command(override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
     Import(Import),
-    /// List the images
-    Ls {
-        /// Print a JSON array
-        #[arg(long)]
-        json: bool,
-    },
-    /// Delete images and free their space; this also cancels an import
-    Rm {
-        /// The names of the images
-        #[arg(required = true)]
-        names: Vec<String>,
-    },
 }
 
 /// The arguments of `blixard image import`.
@@ -68,18 +56,6 @@ pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), F
     match command {
         ImageCommand::Import(import) if import.is_tiny() => tiny::import(client).await,
         ImageCommand::Import(import) => import.run(client).await,
-        ImageCommand::Ls { json: false } => cat(client, &["images/list".to_owned()]).await,
-        ImageCommand::Ls { json: true } => {
-            let list = client.read_all("images/list").await.map_err(at("images/list"))?;
-            json::print_array(&json::of_images(&String::from_utf8_lossy(&list)))
-        }
-        ImageCommand::Rm { names } => {
-            for name in names {
-                let path = directory(name)?;
-                client.remove(&path).await.map_err(at(&path))?;
-            }
-            Ok(())
-        }
     }
 }
 
@@ -94,15 +70,12 @@ async fn write_line(client: &Client, path: &str, line: &str) -> Result<(), Failu
     file.write(0, format!("{line}\n").as_bytes()).await.map_err(at(path))
 }
 
-async fn status_of(client: &Client, directory: &str) -> Result<String, ClientError> {
-    Ok(String::from_utf8_lossy(&client.read_all(&format!("{directory}/status")).await?).into_owned())
-}
-
 impl Import {
     async fn run(&self, client: &Client) -> Result<(), Failure> {
         let directory = directory(&self.name)?;
         let (line, input) = self.request()?;
         write_line(client, "images/new", &line).await?;
+        super::warnings::of_images(line.as_bytes());
         let path = format!("{directory}/wait");
         let wait = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         let data_path = format!("{directory}/data");
@@ -179,12 +152,12 @@ impl Import {
 
     /// Reads why the import failed and deletes its record, unless the image was ready before.
     async fn clean_up(&self, client: &Client, directory: &str) -> Failure {
-        let status = status_of(client, directory).await.unwrap_or_default();
-        if status_value(&status, "state") == Some("failed") && status_value(&status, "format").is_none() {
+        let status = Object::read(client, directory).await.unwrap_or_default();
+        if status.text("state") == Some("failed") && status.text("format").is_none() {
             // A record that stays does no harm: the name can be imported again.
             let _removed = client.remove(directory).await;
         }
-        self.failure(status_value(&status, "error").unwrap_or("the import failed"))
+        self.failure(&blixard_text::one_line(status.text("error").unwrap_or("the import failed")))
     }
 }
 
@@ -256,8 +229,8 @@ fn progress_bar(name: &str) -> ProgressBar {
 async fn show_progress(client: &Client, directory: &str, bar: &ProgressBar) -> Infallible {
     while !bar.is_hidden() {
         tokio::time::sleep(REDRAW_INTERVAL).await;
-        let status = status_of(client, directory).await.unwrap_or_default();
-        let number = |key| status_value(&status, key).and_then(|text| text.parse::<u64>().ok());
+        let status = Object::read(client, directory).await.unwrap_or_default();
+        let number = |key| status.number(key);
         let (received, total) = (number("received").unwrap_or(0), number("total"));
         let template = match total {
             Some(total) if received >= total => "{prefix} {spinner} checking and storing ({elapsed})",

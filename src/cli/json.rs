@@ -1,9 +1,150 @@
-//! `--json` for listings that the tree offers only as text.
+//! Reads the tree's `json` files.
 
-use super::failure::Failure;
+use super::failure::{Failure, at};
 use super::output::print;
-use blixard_text::size;
-use serde_json::{Map, Value};
+use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::linux::open;
+use blixard_text::{Code, one_line};
+use serde::Deserialize;
+use serde_json::{Deserializer, Value};
+use std::borrow::Cow;
+
+/// The `json` of one object. A key may be a path, such as `spec/memory`.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct Object(pub(super) Value);
+
+impl Object {
+    /// `directory` is empty for the cluster.
+    pub(super) async fn read(client: &Client, directory: &str) -> Result<Object, Failure> {
+        match client.read_all(&format!("{directory}/json")).await {
+            // In an older release, only some kinds have the file.
+            Err(error) if error.is_refused_with(Code::NotFound) => {
+                Object::read_lines(client, &format!("{directory}/status")).await
+            }
+            read => read.and_then(|text| serde_json::from_slice(&text).map_err(malformed)).map_err(at(directory)),
+        }
+    }
+
+    /// Reads a file of `key value` lines that has no JSON form. All values are strings.
+    pub(super) async fn read_lines(client: &Client, path: &str) -> Result<Object, Failure> {
+        let text = client.read_all(path).await.map_err(at(path))?;
+        let text = String::from_utf8_lossy(&text);
+        let fields = text.lines().filter_map(|line| line.split_once(' '));
+        Ok(Object(fields.map(|(key, value)| (key.replace('-', "_"), value)).collect()))
+    }
+
+    pub(super) async fn read_if_exists(client: &Client, directory: &str) -> Result<Option<Object>, Failure> {
+        match Object::read(client, directory).await {
+            Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    pub(super) async fn of_vm(client: &Client, vm: &str) -> Result<Object, Failure> {
+        Object::read_if_exists(client, &format!("vms/{vm}")).await?.ok_or_else(|| Failure::no_vm(vm))
+    }
+
+    /// The node that the client is connected to.
+    pub(super) async fn of_own_node(client: &Client) -> Result<Object, Failure> {
+        Object::read(client, &format!("nodes/{}", Object::read(client, "").await?.get("node"))).await
+    }
+
+    pub(super) fn value(&self, key: &str) -> &Value {
+        key.split('/').try_fold(&self.0, |value, key| value.get(key)).unwrap_or(&Value::Null)
+    }
+
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        self.value(key).as_str()
+    }
+
+    /// Empty if the key has no text.
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.text(key).unwrap_or_default()
+    }
+
+    /// A text that may come from a guest or another user, made safe for a terminal.
+    pub(super) fn message(&self, key: &str) -> Cow<'_, str> {
+        one_line(self.get(key))
+    }
+
+    pub(super) fn number(&self, key: &str) -> Option<u64> {
+        self.value(key).as_u64()
+    }
+
+    pub(super) fn words(&self, key: &str) -> Vec<&str> {
+        self.value(key).as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+    }
+
+    pub(super) fn id(&self) -> String {
+        self.value("id").to_string()
+    }
+
+    /// Its name, or its number if it has none.
+    pub(super) fn label(&self) -> String {
+        self.text("name").map_or_else(|| self.id(), str::to_owned)
+    }
+
+    /// The names of a VM's snapshots, oldest first.
+    pub(super) fn snapshots(&self) -> Vec<&str> {
+        let snapshots = self.value("snapshots").as_array().into_iter().flatten();
+        snapshots.filter_map(|snapshot| snapshot.get("name")?.as_str()).collect()
+    }
+}
+
+fn malformed(error: impl std::fmt::Display) -> ClientError {
+    ClientError::Protocol(format!("malformed JSON: {error}"))
+}
+
+/// Maps the objects of a kind as they arrive, because there may be a million.
+pub(super) async fn filter_map<T>(
+    client: &Client,
+    directory: &str,
+    mut map: impl FnMut(Object) -> Option<T>,
+) -> Result<Vec<T>, Failure> {
+    let path = format!("{directory}/json");
+    let read = async {
+        let file = client.open(&path, open::READ_ONLY).await?;
+        let mut pending = file.read(0).await?.to_vec();
+        let mut offset = pending.len() as u64;
+        let mut mapped = Vec::new();
+        loop {
+            let parse = async {
+                // The node renders the next part meanwhile.
+                tokio::task::yield_now().await;
+                take_objects(&mut pending, |object| mapped.extend(map(object)))
+            };
+            let (next, ()) = tokio::try_join!(file.read(offset), parse)?;
+            if next.is_empty() {
+                return if pending.trim_ascii() == b"]" { Ok(mapped) } else { Err(malformed("it ends early")) };
+            }
+            offset += next.len() as u64;
+            pending.extend_from_slice(&next);
+        }
+    };
+    read.await.map_err(at(&path))
+}
+
+/// Removes the complete objects from the start of a part of an array.
+fn take_objects(text: &mut Vec<u8>, mut visit: impl FnMut(Object)) -> Result<(), ClientError> {
+    let mut rest = text.as_slice();
+    while let [first, after @ ..] = rest {
+        let mut objects = Deserializer::from_slice(rest).into_iter();
+        rest = match first {
+            b'[' | b',' | b'\n' => after,
+            b']' => break,
+            _ => match objects.next() {
+                Some(Ok(object)) => {
+                    visit(object);
+                    rest.get(objects.byte_offset()..).unwrap_or_default()
+                }
+                Some(Err(error)) if !error.is_eof() => return Err(malformed(error)),
+                _ => break,
+            },
+        };
+    }
+    *text = rest.to_vec();
+    Ok(())
+}
 
 /// Prints an array with one element per line, as the tree's `json` files do.
 pub(super) fn print_array(values: &[impl ToString]) -> Result<(), Failure> {
@@ -11,72 +152,18 @@ pub(super) fn print_array(values: &[impl ToString]) -> Result<(), Failure> {
     print(format!("[{}]\n", lines.join(",\n")).as_bytes())
 }
 
-/// The cluster's `status` file as an object. Counts are numbers, and `warnings` is an array.
-pub(super) fn of_status(text: &str) -> Value {
-    const COUNTS: &[&str] = &[
-        "seq",
-        "voters",
-        "raft-voters",
-        "vms",
-        "vms-running",
-        "vms-failed",
-        "vms-degraded",
-        "vms-unhealthy",
-        "nodes-degraded",
-        "nodes-unhealthy",
-        "images",
-        "jobs",
-        "rules",
-    ];
-    let (mut object, mut warnings) = (Map::new(), Vec::new());
-    for (key, value) in text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))) {
-        let value = match (key, value) {
-            ("warning", warning) => {
-                warnings.push(Value::from(warning));
-                continue;
-            }
-            (_, "-") => Value::Null,
-            ("quorum" | "network-services" | "private" | "restrict-low-ports", answer) => Value::from(answer == "yes"),
-            (_, count) if COUNTS.contains(&key) => Value::from(count.parse::<u64>().ok()),
-            (_, text) => Value::from(text),
-        };
-        object.insert(key.replace('-', "_"), value);
-    }
-    object.insert("warnings".to_owned(), Value::Array(warnings));
-    Value::Object(object)
-}
-
-/// The rows of `images/list` as objects, with the size in bytes.
-pub(super) fn of_images(text: &str) -> Vec<Value> {
-    let field = |(column, cell): (&str, &str)| {
-        let value = match (column, cell) {
-            ("nodes", "-") => Value::Array(Vec::new()),
-            ("nodes", names) => names.split(',').collect(),
-            (_, "-") => Value::Null,
-            ("id", id) => Value::from(id.parse::<u64>().ok()),
-            ("size", bytes) => Value::from(size::parse(bytes).ok()),
-            (_, text) => Value::from(text),
-        };
-        (column.to_owned(), value)
-    };
-    let mut lines = text.lines();
-    let heading = lines.next().unwrap_or_default();
-    let object = |row: &str| Value::Object(heading.split_whitespace().zip(row.split_whitespace()).map(field).collect());
-    lines.map(object).collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use serde_json::json;
-
     #[test]
-    fn values_get_their_types() {
-        let status = of_status("cluster 1e3\nleader -\nquorum no\nvms-running 2\nwarning a b\nwarning c\n");
-        let expected =
-            json!({"cluster": "1e3", "leader": null, "quorum": false, "vms_running": 2, "warnings": ["a b", "c"]});
-        assert_eq!(status, expected);
-        let images = of_images("name  id  size  nodes  owner\ntiny  1   2K    a,b    -\n");
-        assert_eq!(images, [json!({"name": "tiny", "id": 1, "size": 2048, "nodes": ["a", "b"], "owner": null})]);
+    fn an_array_may_be_cut_anywhere() {
+        let text = "[{\"a\":\"ä]\\u001b\"},\n{\"b\":[-1.5e+20,null,true]}]\n";
+        let mut pending = Vec::new();
+        let mut objects = Vec::new();
+        for byte in text.bytes() {
+            pending.push(byte);
+            super::take_objects(&mut pending, |object| objects.push(object.0)).unwrap();
+        }
+        assert_eq!(objects, serde_json::from_str::<Vec<serde_json::Value>>(text).unwrap());
+        assert_eq!(pending, b"]\n");
     }
 }

@@ -12,21 +12,26 @@ mod dispatch;
 mod doctor;
 mod failure;
 mod files;
+mod filter;
+mod grammar;
 mod guest_access;
 mod history;
 mod image;
 mod jobs;
 mod json;
+mod kind;
+mod listen;
 mod manual;
 mod mount;
 mod mount_helper;
+mod objects;
 mod output;
 mod pack;
 mod progress;
 mod proxy;
 mod secret;
 mod spec_file;
-mod status_file;
+mod specs;
 mod tiny;
 mod tofu;
 mod token;
@@ -36,8 +41,8 @@ mod users;
 mod vms;
 mod warnings;
 
-use args::CommandLine;
-use clap::{CommandFactory, Parser};
+use args::Internal;
+use clap::{Parser, Subcommand};
 use std::process::ExitCode;
 
 /// Parses this process's arguments and runs the command.
@@ -46,10 +51,13 @@ pub fn main() -> ExitCode {
         return mount_helper::main();
     }
     completion::exit_if_requested();
-    dispatch::run(CommandLine::parse())
+    if std::env::args_os().nth(1).is_some_and(|name| Internal::has_subcommand(&name.to_string_lossy())) {
+        return dispatch::run_internal(Internal::parse());
+    }
+    dispatch::run(grammar::interpret(&grammar::command().get_matches()).unwrap_or_else(|error| error.exit()))
 }
 
 /// The definition of all commands and flags, from which the reference page is generated.
 pub fn command() -> clap::Command {
-    CommandLine::command()
+    grammar::documented()
 }

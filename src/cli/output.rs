@@ -28,6 +28,17 @@ pub(super) fn print_error(text: impl Display) {
     let _ = io::stderr().write_all(format!("blixard: {text}\n").as_bytes());
 }
 
+/// Asks on the terminal, and fails unless the answer is yes.
+pub(super) fn confirm(question: &str) -> Result<(), Failure> {
+    write!(io::stderr(), "{question} [y/N] ").map_err(Failure::Output)?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).map_err(Failure::Input)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::Object("not confirmed; nothing was changed".to_owned())),
+    }
+}
+
 pub(super) fn warn(message: impl AsRef<str>) {
     print_error(format_args!("warning: {}", blixard_text::one_line(message.as_ref())));
 }

@@ -1,9 +1,9 @@
-//! `blixard secret set|list|rm`, and the client side of `blixard cluster key rotate|export`.
+//! `blixard secret set`, and the client side of `blixard cluster key rotate|export`.
 
 use super::failure::{Failure, at};
-use super::files::{cat, quote_attribute};
+use super::files::quote_attribute;
 use super::output::print;
-use super::status_file::status_value;
+use crate::json::Object;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
@@ -30,37 +30,11 @@ pub enum SecretCommand {
         #[arg(long)]
         any_owner: bool,
     },
-    /// List the secrets, without their values
-    #[command(visible_alias = "ls")]
-    List {
-        /// Print a JSON array
-        #[arg(long)]
-        json: bool,
-    },
-    /// Delete secrets
-    Rm {
-        /// The names of the secrets
-        #[arg(required = true)]
-        names: Vec<String>,
-    },
 }
 
 pub(super) async fn run(client: &Client, command: &SecretCommand) -> Result<(), Failure> {
     match command {
         SecretCommand::Set { name, any_owner } => set(client, name, *any_owner).await,
-        SecretCommand::List { json } => {
-            cat(client, &[if *json { "secrets/json" } else { "secrets/list" }.to_owned()]).await
-        }
-        SecretCommand::Rm { names } => {
-            for name in names {
-                let path = directory(name)?;
-                client.remove(&path).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
-                    true => Failure::Secret(format!("secret '{name}' was not found: see 'blixard secret list'")),
-                    false => at(&path)(error),
-                })?;
-            }
-            Ok(())
-        }
     }
 }
 
@@ -93,12 +67,9 @@ async fn set(client: &Client, name: &str, any_owner: bool) -> Result<(), Failure
 
 /// All users share one set of names, so an admin who picks a taken one would hand the value to its owner.
 async fn check_is_own(client: &Client, name: &str) -> Result<(), Failure> {
-    let path = format!("secrets/{name}/status");
-    let status = client.read_all(&path).await.map_err(at(&path))?;
-    let me = client.read_all("me").await.map_err(at("me"))?;
-    let (status, me) = (String::from_utf8_lossy(&status), String::from_utf8_lossy(&me));
-    let owner = status_value(&status, "owner").unwrap_or_default();
-    if status_value(&me, "user") == Some(owner) {
+    let secret = Object::read(client, &format!("secrets/{name}")).await?;
+    let owner = secret.get("owner");
+    if Object::read_lines(client, "me").await?.text("user") == Some(owner) {
         return Ok(());
     }
     Err(Failure::Secret(format!(
@@ -141,14 +112,14 @@ pub(super) async fn check_export(
 ) -> Result<Option<String>, String> {
     let read = async {
         let client = connect.await.map_err(|failure| failure.to_string())?;
-        client.read_all("secrets/status").await.map_err(|error| error.to_string())
+        Object::read_lines(&client, "secrets/status").await.map_err(|error| error.to_string())
     };
     let read = tokio::time::timeout(EXPORT_CHECK_TIMEOUT, read).await;
     let status = match read.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
-        Ok(status) => String::from_utf8_lossy(&status).into_owned(),
+        Ok(status) => status,
         Err(reason) => return Ok(Some(format!("warning: cannot check that the export has the current key: {reason}"))),
     };
-    let [key, holders] = ["key", "key-nodes"].map(|field| status_value(&status, field).unwrap_or("-"));
+    let [key, holders] = ["key", "key_nodes"].map(|field| status.text(field).unwrap_or("-"));
     if key == "-" || has_key(key) {
         return Ok(None);
     }
@@ -167,9 +138,8 @@ pub(super) async fn rotate_key(client: &Client) -> Result<(), Failure> {
     let ctl = client.open("secrets/ctl", open::WRITE_ONLY).await.map_err(at("secrets/ctl"))?;
     ctl.write(0, b"rotate\n").await.map_err(at("secrets/ctl"))?;
     loop {
-        let status = client.read_all("secrets/status").await.map_err(at("secrets/status"))?;
-        let status = String::from_utf8_lossy(&status);
-        let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
+        let status = Object::read_lines(client, "secrets/status").await?;
+        let field = |key| status.text(key);
         let (key, rotation) = (field("key").unwrap_or_default(), field("rotation").unwrap_or_default());
         if rotation == "none" {
             let advice = "new backups need it, so save it with 'blixard cluster key export'";

@@ -5,10 +5,10 @@
 
 use super::failure::{Failure, at};
 use super::output::print;
-use super::status_file::{own_node_status, status_value};
-use blixard_ninep::client::{Client, ClientError};
+use crate::json::Object;
+use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
-use blixard_text::{Code, hex};
+use blixard_text::hex;
 use sha2::{Digest, Sha256};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IsTerminal, Write};
@@ -33,12 +33,13 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Builds or updates the image, and waits until the node has registered it.
 pub(super) async fn import(client: &Client) -> Result<(), Failure> {
-    let status = own_node_status(client).await?;
-    let node = status_value(&status, "name").unwrap_or_default();
+    let status = Object::of_own_node(client).await?;
+    let node = status.text("name").unwrap_or_default();
     let images = local_images_dir(&status, node)?;
-    let agent = status_value(&status, "guest-agent")
+    let agent = status
+        .text("local/guest_agent")
         .ok_or_else(|| failure(format!("node '{node}' has no guest agent; 'blixard doctor' prints the remedy")))?;
-    if image_status(client).await?.is_some_and(|image| status_value(&image, "format") != Some("kernel")) {
+    if image_status(client).await?.is_some_and(|image| image.text("format") != Some("kernel")) {
         return Err(failure("a disk image with this name exists already; delete it with 'blixard image rm tiny'"));
     }
     let _lock = lock(images)?;
@@ -60,12 +61,12 @@ fn in_file(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::LocalFile { path: path.to_owned(), error }
 }
 
-fn local_images_dir<'s>(status: &'s str, node: &str) -> Result<&'s Path, Failure> {
-    let images = status_value(status, "images-directory").ok_or_else(|| {
+fn local_images_dir<'s>(status: &'s Object, node: &str) -> Result<&'s Path, Failure> {
+    let images = status.text("local/images_directory").ok_or_else(|| {
         failure(format!("node '{node}' hides its images directory; run this as its user, or upgrade it"))
     })?;
     let boot_id = fs::read_to_string(BOOT_ID).map_err(in_file(Path::new(BOOT_ID)))?;
-    if status_value(status, "boot-id") != Some(boot_id.trim()) {
+    if status.text("local/boot_id") != Some(boot_id.trim()) {
         return Err(failure(format!("it is built on each node's own host; run this command on the host of '{node}'")));
     }
     Ok(Path::new(images))
@@ -126,19 +127,13 @@ fn image_hash(images: &Path) -> io::Result<String> {
     Ok(hash(parts.into_iter().collect::<io::Result<String>>()?.as_bytes()))
 }
 
-async fn image_status(client: &Client) -> Result<Option<String>, Failure> {
-    let path = format!("images/{NAME}/status");
-    match client.read_all(&path).await {
-        Ok(status) => Ok(Some(String::from_utf8_lossy(&status).into_owned())),
-        Err(ClientError::Refused { errno }) if errno == Code::NotFound.errno() => Ok(None),
-        Err(error) => Err(at(&path)(error)),
-    }
+async fn image_status(client: &Client) -> Result<Option<Object>, Failure> {
+    Object::read_if_exists(client, &format!("images/{NAME}")).await
 }
 
 async fn await_registration(client: &Client, node: &str, hash: Option<&str>) -> Result<(), Failure> {
-    let is_registered = |status: String| {
-        status_value(&status, "nodes").is_some_and(|nodes| nodes.split(',').any(|name| name == node))
-            && hash.is_none_or(|hash| status_value(&status, "sha256") == Some(hash))
+    let is_registered = |status: Object| {
+        status.words("nodes").contains(&node) && hash.is_none_or(|hash| status.text("sha256") == Some(hash))
     };
     let events = client.open("events", open::READ_ONLY).await.map_err(at("events"))?;
     let mut offset = 0;

@@ -69,10 +69,7 @@ pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), F
 async fn list(client: &Client, only: Option<&str>) -> Result<(), Failure> {
     let users = match only {
         Some(user) => vec![user.to_owned()],
-        None => {
-            let text = client.read_all("users/list").await.map_err(at("users/list"))?;
-            rows(&text).into_iter().filter_map(|row| row.into_iter().next()).collect()
-        }
+        None => crate::json::filter_map(client, "users", |user| Some(user.label())).await?,
     };
     let mut table = Table::new(&HEADING);
     for user in users {

@@ -1,9 +1,9 @@
-//! `blixard users`: creates a user together with an identity, and lists and deletes users.
+//! `blixard users add`: creates a user together with an identity.
 
-use super::failure::{Failure, at, explain, read_error_log};
-use super::files::{self, quote_attribute};
+use super::failure::{Failure, at};
+use super::files::quote_attribute;
 use super::output::print;
-use super::status_file::{own_node_status, status_value};
+use crate::json::Object;
 use blixard_ninep::client::{Client, ClientError, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
@@ -22,14 +22,6 @@ const NEW: &str = "users/new";
 pub(super) enum UsersCommand {
     /// Create a user and issue an identity for access from other hosts; run it on a voter
     Add(AddArgs),
-    /// List the users
-    #[command(visible_alias = "ls")]
-    List,
-    /// Delete a user, which closes the user's connections and invalidates the user's identities
-    Rm {
-        /// The user's name
-        name: String,
-    },
 }
 
 /// The arguments of `blixard users add`.
@@ -57,34 +49,14 @@ pub(super) struct AddArgs {
     attrs: Vec<String>,
 }
 
-/// Runs a subcommand. `issue` returns a new identity in PEM, given the fingerprint of the cluster's CA.
-pub(super) async fn run(
-    client: &Client,
-    command: &UsersCommand,
-    issue: impl FnOnce(&AddArgs, Option<&str>) -> Result<String, String>,
-) -> Result<(), Failure> {
-    let before = read_error_log(client).await;
-    let done = match command {
-        UsersCommand::Add(args) => add(client, args, issue).await,
-        UsersCommand::List => files::cat(client, &["users/list".to_owned()]).await,
-        UsersCommand::Rm { name } => match path_of(name) {
-            Ok(path) => client.remove(&path).await.map_err(at(&path)),
-            Err(failure) => Err(failure),
-        },
-    };
-    match done {
-        Err(Failure::At { path, error }) => Err(Failure::At { path, error: explain(client, error, before).await }),
-        other => other,
-    }
-}
-
 fn path_of(user: &str) -> Result<String, Failure> {
     name::check(user).map_err(|refusal| Failure::User(refusal.message))?;
     Ok(format!("users/{user}"))
 }
 
 /// The identity comes first, because it grants nothing without the user and can be undone by deleting its file.
-async fn add(
+/// `issue` returns it in PEM, given the fingerprint of the cluster's CA.
+pub(super) async fn add(
     client: &Client,
     args: &AddArgs,
     issue: impl FnOnce(&AddArgs, Option<&str>) -> Result<String, String>,
@@ -99,10 +71,10 @@ async fn add(
         return Err(Failure::User(format!("{} exists; name another file with --out", out.display())));
     }
     let new = client.open(NEW, open::READ_WRITE).await.map_err(at(NEW))?;
-    let status = own_node_status(client).await?;
+    let status = Object::of_own_node(client).await?;
     await_next_second().await;
     let not_created = |reason| Failure::User(format!("{reason}; user '{name}' was not created"));
-    let identity = issue(args, status_value(&status, "ca-sha256")).map_err(not_created)?;
+    let identity = issue(args, status.text("local/ca_sha256")).map_err(not_created)?;
     if let Some(out) = &out {
         write_private(out, &identity).map_err(|error| not_created(format!("{}: {error}", out.display())))?;
     }

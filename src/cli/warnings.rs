@@ -1,18 +1,19 @@
 //! Warnings about a write that the tree has accepted, such as a constraint that only a future node could meet.
 
-use crate::output::warn;
-use crate::status_file::status_value;
+use crate::json::{self, Object};
+use crate::output::{print_error, warn};
 use blixard_ninep::client::Client;
 use blixard_text::attrs;
 use std::collections::BTreeSet;
 
 /// The attributes that can cause a `warning` in a VM's status.
-const VM_ATTRIBUTES: [&str; 4] = ["node", "arch", "labels", "publish"];
+const VM_ATTRIBUTES: [&str; 5] = ["node", "arch", "labels", "publish", "users"];
 
 /// `numbers` is the reply of `KIND/new` to `text`.
 pub(super) async fn after_new(client: &Client, kind: &str, text: &str, numbers: &[u8]) {
     match kind.trim_matches('/') {
         "vms" => of_vms(client, text.as_bytes(), String::from_utf8_lossy(numbers).split_whitespace()).await,
+        "images" => of_images(text.as_bytes()),
         "jobs" => of_constraints(client, text.as_bytes(), "need").await,
         _ => {}
     }
@@ -21,6 +22,7 @@ pub(super) async fn after_new(client: &Client, kind: &str, text: &str, numbers: 
 pub(super) async fn after_write(client: &Client, path: &str, text: &[u8]) {
     match *path.trim_start_matches('/').split('/').collect::<Vec<_>>() {
         ["vms", "new"] => of_constraints(client, text, "labels").await,
+        ["images", "new"] => of_images(text),
         ["jobs", "new"] => of_constraints(client, text, "need").await,
         ["vms", vm, "ctl"] => {
             let new_name = values(text, "name").pop_first();
@@ -36,8 +38,7 @@ async fn of_vms(client: &Client, text: &[u8], vms: impl IntoIterator<Item = &str
     }
     let mut warnings = BTreeSet::new();
     for vm in vms {
-        let status = read(client, &format!("vms/{vm}/status")).await;
-        warnings.extend(status_value(&status, "warning").map(str::to_owned));
+        warnings.extend(Object::of_vm(client, vm).await.unwrap_or_default().text("warning").map(str::to_owned));
     }
     warnings.iter().for_each(warn);
 }
@@ -50,15 +51,10 @@ async fn of_constraints(client: &Client, text: &[u8], key: &str) {
         return;
     }
     // A confined user may not list the nodes.
-    let Ok(nodes) = client.list("nodes").await else { return };
+    let Ok(nodes) = json::filter_map(client, "nodes", Some).await else { return };
     for node in nodes {
-        names.remove(&node.name);
-        if !labels.is_empty() {
-            let status = read(client, &format!("nodes/{}/status", node.name)).await;
-            labels.retain(|wanted| {
-                status_value(&status, "labels").unwrap_or_default().split(',').all(|has| has != wanted)
-            });
-        }
+        names.remove(node.get("name"));
+        labels.retain(|wanted| !node.words("spec/labels").contains(&wanted.as_str()));
     }
     let names = names.iter().map(|name| format!("'{name}'"));
     for wanted in names.chain(labels.iter().map(|label| format!("with the label '{label}'"))) {
@@ -74,6 +70,16 @@ fn values(text: &[u8], key: &str) -> BTreeSet<String> {
     values.filter(|value| !value.is_empty()).map(str::to_owned).collect()
 }
 
-async fn read(client: &Client, path: &str) -> String {
-    String::from_utf8_lossy(&client.read_all(path).await.unwrap_or_default()).into_owned()
+/// An image of a snapshot makes a private disk readable by others.
+pub(super) fn of_images(text: &[u8]) {
+    for line in text.split(|byte| *byte == b'\n').filter(|line| !values(line, "from").is_empty()) {
+        let name = values(line, "name").pop_first().unwrap_or_default();
+        match Vec::from_iter(values(line, "users")).join(", ").as_str() {
+            "" => warn(format!(
+                "every operator can boot '{name}' and read its files; 'blixard image set {name} users=none' leaves it to you and admins"
+            )),
+            "none" => print_error(format_args!("only you and admins can read '{name}'")),
+            users => print_error(format_args!("only you, admins and {users} can read '{name}'")),
+        }
+    }
 }

@@ -4,6 +4,8 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::json;
+use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
@@ -25,6 +27,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&CLONE_FILE),
         readers: Readers::ANYONE,
         help: "write attributes, read the new pool's number",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all pools as a JSON array",
     },
 ];
 
@@ -52,9 +61,16 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "one line per lease",
     },
+    FileDef {
+        number: 4,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
+    },
 ];
 
-fn by_id(state: &State, id: u64) -> Option<&Pool> {
+pub(super) fn by_id(state: &State, id: u64) -> Option<&Pool> {
     state.ipam.pools().find(|p| p.id() == id)
 }
 
@@ -99,6 +115,7 @@ const SETTINGS: &[&str] = &[
     "bridge",
     "mtu",
     "nameservers",
+    "users",
 ];
 
 static VERBS: &[Verb] = &[
@@ -129,6 +146,7 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
         mtu: attributes.number("mtu")?,
         nameservers: attributes
             .parsed("nameservers", |text| text.split_terminator(',').map(parse_address).collect())?,
+        users: attributes.parsed("users", names::parse)?,
     })
 }
 
@@ -179,8 +197,23 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("bridge", pool.settings().bridge())
         .line("mtu", pool.mtu().unwrap_or(ETHERNET_MTU))
         .optional_line("nameservers", comma_separated(pool.nameservers().iter().map(ToString::to_string)))
-        .optional_line("node-addresses", comma_separated(node_addresses));
+        .optional_line("node-addresses", comma_separated(node_addresses))
+        .optional_line("users", comma_separated(pool.settings().users().iter().cloned()));
     Ok(text.print())
+}
+
+/// The attributes that create the pool, but for its name.
+pub(super) fn spec(pool: &Pool) -> String {
+    let network = pool.network();
+    let gateway = pool.gateway().map(|address| format!(" gateway={address}")).unwrap_or_default();
+    let addresses = match comma_separated(pool.reserved().iter().map(format_range)) {
+        Some(ranges) => format!(" reserved={ranges}"),
+        None if pool.settings().bridge.is_some() => format!(" range={}-{}", network.network(), network.broadcast()),
+        None => String::new(),
+    };
+    // The default of `overlay=` depends on the cluster.
+    let settings = PoolSettings { overlay: Some(pool.attachment() == Attachment::Overlay), ..pool.settings().clone() };
+    format!("network={network}{gateway}{addresses}{settings}")
 }
 
 fn leases(request: &RequestContext<'_>) -> Result<String, Refusal> {
@@ -223,7 +256,8 @@ fn usage(_state: &State) -> String {
      # nat=yes|no         masquerade traffic that leaves the host; same default\n\
      # anti-spoofing=yes|no  restrict each guest to its own MAC and address; same default\n\
      # isolate-pools=yes|no  route nothing to or from other pools, except to published ports; default: no\n\
-     # isolate-host=yes|no   close the host's services to guests, except DHCP and DNS; default: no\n"
+     # isolate-host=yes|no   close the host's services to guests, except DHCP and DNS; default: no\n\
+     # users=USER,...     only they and admins may put VMs into it; none: only admins; default: everyone\n"
         .to_owned()
 }
 
@@ -255,7 +289,7 @@ fn outside_range(network: IpNetwork, text: &str) -> Result<Vec<(IpAddr, IpAddr)>
     Ok(below.into_iter().chain(above).collect())
 }
 
-fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let known = [&["name", "network", "gateway", "reserved", "range"], SETTINGS].concat();
     let attributes = Attributes::new(attrs, &known, "ipam/new")?;
     let missing = |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; read ipam/new for its usage"));
@@ -277,4 +311,15 @@ fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result
     }
     let reserved = listed.into_iter().chain(outside).flatten().collect();
     Ok(Command::PoolNew { name, network, gateway, reserved, settings })
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        strings: "gateway bridge",
+        numbers: "id size used quarantined mtu",
+        flags: "dhcp dns nat anti-spoofing isolate-pools isolate-host overlay",
+        lists: "reserved nameservers node-addresses users",
+        ..json::Types::default()
+    };
+    Ok(types.print(&status(request)?))
 }

@@ -24,6 +24,7 @@ pub mod reference;
 mod root;
 mod schema;
 mod secrets;
+mod specs;
 mod tofu;
 mod usage;
 mod users;

@@ -13,6 +13,8 @@ const OTHER_USAGE: &[(&str, &str)] = &[
     ("/login", super::login::USAGE),
     ("/vms/ID/exec/new", vms::exec::NEW_USAGE),
     ("/vms/ID/exec/N/ctl", vms::exec::CTL_USAGE),
+    ("/vms/ID/dial", vms::exec::DIAL_USAGE),
+    ("/apply", super::specs::USAGE),
     ("/nodes/new", nodes::NEW_USAGE),
     ("/users/NAME/tokens", super::users::tokens::USAGE),
     ("/jobs/ctl", jobs::CTL_USAGE),
@@ -44,6 +46,12 @@ pub struct VerbDoc {
     pub name: &'static str,
     pub attributes: &'static [&'static str],
     pub help: &'static str,
+}
+
+/// The names and descriptions of the verbs of each kind that has objects, by the kind's directory.
+pub fn kinds() -> Vec<(String, Vec<(&'static str, &'static str)>)> {
+    let kinds = root::LAYOUT.kinds.iter().filter(|kind| !kind.object_files.is_empty());
+    kinds.map(|kind| (root::LAYOUT.path_of(kind), kind.verbs().map(|verb| (verb.name, verb.help)).collect())).collect()
 }
 
 /// Describes all files, in listing order.
@@ -89,15 +97,17 @@ fn holders(right: Permission, file: &FileDef, directory: &Directory) -> &'static
         (Permission::Read, _) => match file.readers.least {
             Clearance::Anonymous => "anyone",
             Clearance::User => "viewer",
+            Clearance::Owner if directory.owner == Some(kind::VMS) => "user",
             Clearance::Owner => "owner",
             Clearance::Admin => "admin",
         },
         (Permission::Create, _) => "operator",
+        (Permission::Use, Some(kind::VMS)) => "user",
         (
-            Permission::Control,
+            Permission::Use | Permission::Control,
             Some(kind::VMS | kind::JOBS | kind::IMAGES | kind::SECRETS | kind::HOOKS | kind::TOFU),
         ) => "owner",
-        (Permission::Control | Permission::Administer, _) => "admin",
+        (Permission::Use | Permission::Control | Permission::Administer, _) => "admin",
     }
 }
 

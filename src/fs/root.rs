@@ -6,8 +6,10 @@ use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{
-    backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, schema, secrets, tofu, users, vms,
+    backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, schema, secrets, specs, tofu, users,
+    vms,
 };
+use crate::core::json;
 use blixard_engine_log::Role;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
@@ -57,7 +59,7 @@ static FILES: &[FileDef] = &[
         help: "a summary of the cluster: nodes, leader, quorum and object counts",
     },
     FileDef {
-        number: 4,
+        number: public_file::EVENTS,
         name: "events",
         content: FileContent::Stream(events::open_all, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::ADMINS),
@@ -132,6 +134,27 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(login::open, Some(Permission::Read)),
         readers: Readers::USERS,
         help: "write `issue`, read a one-time URL that logs you in to the dashboard",
+    },
+    FileDef {
+        number: 15,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::ANYONE,
+        help: "`status` as a JSON object",
+    },
+    FileDef {
+        number: 16,
+        name: "export",
+        content: FileContent::Stream(specs::open_export, None),
+        readers: Readers::USERS,
+        help: "a spec file of the users, pools, queues, VMs and hooks that you may change",
+    },
+    FileDef {
+        number: 17,
+        name: "apply",
+        content: FileContent::Stream(specs::open_apply, Some(Permission::Create)),
+        readers: Readers::ANYONE,
+        help: "write a spec file and then `diff` or `apply`; read the changes",
     },
 ];
 
@@ -309,7 +332,23 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("authenticated-by", caller.authenticated_by)
         .optional_line("from", Some(&caller.from).filter(|from| !from.is_empty()))
         .line("dialect", caller.dialect);
-    Ok(text.print())
+    if request.state.users.confined_vms(&caller.user).is_none() {
+        return Ok(text.print());
+    }
+    // A confined user has no `/status`, and needs these lines of it to follow `/events`.
+    let is_shown = |line: &&str| matches!(line.split_once(' '), Some(("cluster" | "node" | "seq" | "quorum", _)));
+    Ok(text.print() + &String::from_iter(status(request)?.split_inclusive('\n').filter(is_shown)))
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        numbers: "seq voters raft-voters vms vms-running vms-failed vms-degraded vms-unhealthy nodes-degraded \
+                  nodes-unhealthy images jobs rules",
+        flags: "quorum network-services private restrict-low-ports",
+        repeated: "warning",
+        ..json::Types::default()
+    };
+    Ok(types.print(&status(request)?))
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! `/schema`: the attribute and verb tables as JSON, for clients that generate forms.
 
 use super::core::table::{FileContent, KindTable, RequestContext};
-use super::{images, jobs, nodes, vms};
+use super::{images, ipam, jobs, nodes, users, vms};
 use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::{JobSpec, VmSpec};
-use blixard_text::Refusal;
+use blixard_engine_state::{JobSpec, SpecChanges, State, VmSpec};
+use blixard_text::{Attr, Refusal};
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 
@@ -16,15 +16,18 @@ pub(super) fn text(_request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn schema() -> Value {
-    let kinds = [&vms::KIND, &jobs::KIND, &nodes::KIND, &images::KIND, &jobs::queues::KIND];
+    let kinds = [&vms::KIND, &jobs::KIND, &nodes::KIND, &images::KIND, &jobs::queues::KIND, &users::KIND, &ipam::KIND];
     let verbs: Map<String, Value> = kinds.into_iter().map(|kind| (kind.name.to_owned(), verbs_of(kind))).collect();
     json!({
         "new": {
             "vms": attributes(&VmSpec::ATTRIBUTES.docs()),
             "jobs": attributes(&JobSpec::ATTRIBUTES.docs()),
+            "users": from_usage(&users::KIND),
+            "ipam": from_usage(&ipam::KIND),
             "images": attributes(&images::attribute_docs()),
         },
         "verbs": verbs,
+        "reset": { "vms": Map::from_iter(VmSpec::ATTRIBUTES.docs().iter().filter_map(vm_reset)) },
     })
 }
 
@@ -42,11 +45,29 @@ fn attributes(docs: &[AttributeDoc]) -> Value {
     docs.iter().map(describe).collect()
 }
 
-/// The verbs of an object's ctl file.
-fn verbs_of(kind: &KindTable) -> Value {
-    let verbs = kind.object_files.iter().flat_map(|file| match file.content {
-        FileContent::Ctl(verbs) => verbs,
-        _ => &[],
+/// The lines `# name=FORM  help` of a kind that has no attribute table.
+fn from_usage(kind: &KindTable) -> Value {
+    let usage = kind.files.iter().find_map(|file| match file.content {
+        FileContent::New(new) => Some((new.usage)(&State::new())),
+        _ => None,
     });
-    verbs.map(|verb| json!({ "name": verb.name, "help": verb.help, "attributes": verb.attributes })).collect()
+    let describe = |line: &str| {
+        let (word, help) = line.strip_prefix("# ")?.split_once(' ')?;
+        word.split_once('=').map(|(name, form)| json!({ "name": name, "form": form, "help": help.trim() }))
+    };
+    usage.unwrap_or_default().lines().filter_map(describe).collect()
+}
+
+/// The value with which `set` removes an attribute or restores its default, if there is one.
+fn vm_reset(doc: &AttributeDoc) -> Option<(String, Value)> {
+    let is_accepted = |value: &&str| {
+        let attr = Attr { key: doc.name.to_owned(), value: Some((*value).to_owned()), secret: false, column: 1 };
+        VmSpec::ATTRIBUTES.parse_given(&mut SpecChanges::default(), &[attr]).is_ok()
+    };
+    let mut candidates = [Some(""), doc.default.as_deref(), doc.is_repeatable.then_some("none")].into_iter().flatten();
+    Some((doc.name.to_owned(), candidates.find(is_accepted)?.into()))
+}
+
+fn verbs_of(kind: &KindTable) -> Value {
+    kind.verbs().map(|verb| json!({ "name": verb.name, "help": verb.help, "attributes": verb.attributes })).collect()
 }

@@ -18,6 +18,7 @@
 //! - [`handshake`]: the exchange that starts a connection on a connectionless channel
 //! - [`exec_protocol`]: the line formats of a command and its exit status
 //! - [`session`]: the line format of an exec session's command
+//! - [`ssh_keys`]: changes to the default user's SSH keys
 //! - [`client`]: the host's side
 //! - the crate in `agent/`: the guest's side, the program `blixard-guest`
 
@@ -28,6 +29,7 @@ pub mod cloud_init;
 pub mod exec_protocol;
 pub mod handshake;
 pub mod session;
+pub mod ssh_keys;
 
 /// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
 /// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.

@@ -8,6 +8,11 @@ use std::str::FromStr;
 /// The longest specification, in bytes. It must fit into one message to the agent.
 pub const SPEC_BYTES_MAX: usize = 60 * 1024;
 
+/// `dial ADDRESS:PORT...`: relays between the standard streams and the first address that accepts a connection.
+pub const DIAL_SERVICE: &str = "dial";
+/// `exportfs DIRECTORY`: serves 9P2000.L on the standard streams.
+pub const EXPORTFS_SERVICE: &str = "exportfs";
+
 /// The size of a terminal, written `COLUMNSxROWS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowSize {
@@ -45,6 +50,8 @@ pub struct SessionSpec {
     pub cwd: Option<String>,
     /// Run on a pseudo-terminal of this size instead of pipes.
     pub terminal: Option<WindowSize>,
+    /// `argv` names one of the agent's own services. An agent that has none refuses the session with EINVAL.
+    pub is_service: bool,
 }
 
 impl SessionSpec {
@@ -54,7 +61,8 @@ impl SessionSpec {
         let env = self.env.iter().map(|(name, value)| format!("env={}", quote(&format!("{name}={value}"))));
         let cwd = self.cwd.iter().map(|cwd| format!("cwd={}", quote(cwd)));
         let terminal = self.terminal.iter().map(|size| format!("tty={size}"));
-        args.chain(env).chain(cwd).chain(terminal).collect::<Vec<_>>().join(" ")
+        let service = self.is_service.then(|| "service".to_owned());
+        args.chain(env).chain(cwd).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
     }
 
     /// Parses a line that [`SessionSpec::print`] produced.
@@ -75,6 +83,7 @@ impl SessionSpec {
             match (key.as_str(), value) {
                 ("arg", Some(arg)) => spec.argv.push(arg),
                 ("env", Some(variable)) => spec.env.push(parse_variable(&variable)?),
+                ("service", None) => spec.is_service = true,
                 ("cwd", Some(cwd)) => spec.cwd = Some(cwd),
                 ("tty", Some(size)) => spec.terminal = Some(size.parse()?),
                 _ => return Err(Refusal::invalid(format!("invalid attribute '{}'", shown(&key)))),
@@ -110,10 +119,11 @@ mod tests {
             env in proptest::collection::vec(("[A-Z]{1,5}", "[^\0]{0,20}"), 0..5),
             cwd in proptest::option::of("[^\0]{0,20}"),
             size: Option<(u16, u16)>,
+            is_service: bool,
         ) {
             let argv = [vec!["program".to_owned()], args].concat();
             let terminal = size.map(|(columns, rows)| WindowSize { columns, rows });
-            let spec = SessionSpec { argv, env, cwd, terminal };
+            let spec = SessionSpec { argv, env, cwd, terminal, is_service };
             prop_assert_eq!(SessionSpec::parse(&spec.print()), Ok(spec));
         }
     }

@@ -152,7 +152,19 @@ impl Ipam {
         seq: u64,
     ) -> Result<bool, IpamError> {
         let pool = self.pools.get_mut(name).ok_or_else(|| IpamError::NoPool(name.to_owned()))?;
-        pool.change_settings(changes, now, seq)
+        pool.replace_settings(pool.settings().with(changes), now, seq)
+    }
+
+    /// Like [`Ipam::change_settings`], but the attributes that are not given return to their defaults.
+    pub fn replace_settings(
+        &mut self,
+        name: &str,
+        settings: &PoolSettings,
+        now: HybridTime,
+        seq: u64,
+    ) -> Result<bool, IpamError> {
+        let pool = self.pools.get_mut(name).ok_or_else(|| IpamError::NoPool(name.to_owned()))?;
+        pool.replace_settings(PoolSettings::default().with(settings), now, seq)
     }
 
     /// Gives each node an address in each pool that spans the cluster, and releases all other node addresses. Returns

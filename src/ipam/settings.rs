@@ -1,7 +1,9 @@
 //! The changeable attributes of a pool: its attachment, and the services that hosts provide to its guests.
 
-use blixard_text::attrs::shown;
+use blixard_text::attrs::{quote, shown};
+use blixard_text::yes_no;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -41,6 +43,9 @@ pub struct PoolSettings {
     /// The DNS servers of the LAN behind `bridge`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nameservers: Option<Vec<IpAddr>>,
+    /// The only users, besides admins, who may put VMs into the pool. Empty means all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub users: Option<Vec<String>>,
 }
 
 /// The services in effect for one pool.
@@ -58,6 +63,28 @@ pub struct PoolServices {
     pub isolate_pools: bool,
     /// Guests reach no service of their host except DHCP and DNS.
     pub isolate_host: bool,
+}
+
+/// The attributes that are set, each after a space.
+impl fmt::Display for PoolSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flag = |flag: Option<bool>| flag.map(|flag| yes_no::print(flag).to_owned());
+        let nameservers = self.nameservers.as_ref().map(|all| Vec::from_iter(all.iter().map(ToString::to_string)));
+        let attributes = [
+            ("dhcp", flag(self.dhcp)),
+            ("dns", flag(self.dns)),
+            ("nat", flag(self.nat)),
+            ("anti-spoofing", flag(self.anti_spoofing)),
+            ("isolate-pools", flag(self.isolate_pools)),
+            ("isolate-host", flag(self.isolate_host)),
+            ("overlay", flag(self.overlay)),
+            ("bridge", self.bridge().map(|bridge| quote(bridge).into_owned())),
+            ("mtu", self.mtu.map(|mtu| mtu.to_string())),
+            ("nameservers", nameservers.map(|all| all.join(","))),
+            ("users", self.users.as_ref().map(|all| all.join(","))),
+        ];
+        attributes.iter().try_for_each(|(key, value)| value.iter().try_for_each(|value| write!(f, " {key}={value}")))
+    }
 }
 
 impl PoolSettings {
@@ -80,7 +107,12 @@ impl PoolSettings {
                 .or(self.nameservers.as_ref())
                 .filter(|all| !all.is_empty())
                 .cloned(),
+            users: changes.users.as_ref().or(self.users.as_ref()).filter(|all| !all.is_empty()).cloned(),
         }
+    }
+
+    pub fn users(&self) -> &[String] {
+        self.users.as_deref().unwrap_or_default()
     }
 
     pub fn bridge(&self) -> Option<&str> {

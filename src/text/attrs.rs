@@ -54,7 +54,11 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
             format!("the text is too long: {} bytes exceed the limit of {TEXT_BYTES_MAX} per write", text.len());
         return Err(Refusal::new(Code::TooLong, message));
     }
-    check_not_split(text)?;
+    check_not_split(text).and_then(|()| parse_document(text))
+}
+
+/// Like [`parse_lines`], for a whole text of any length.
+pub fn parse_document(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     let text = utf8(text)?;
     let mut lines = Vec::new();
     for (index, line) in text.split('\n').enumerate() {

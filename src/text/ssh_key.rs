@@ -74,6 +74,11 @@ pub fn is_plain(line: &str) -> bool {
     is_plain && check_key(line).is_ok() || check_line(line).is_err()
 }
 
+/// The Base64 word of a valid line, which identifies the key.
+pub fn blob(line: &str) -> Option<&str> {
+    line.split_whitespace().find(|word| key_type(word).is_some())
+}
+
 pub fn has_options(line: &str) -> bool {
     check_key(line).is_err()
 }

@@ -42,6 +42,7 @@ mod routing;
 mod rules;
 mod schedules;
 mod secrets;
+mod sharing;
 mod snapshots;
 mod steps;
 mod stored_input;

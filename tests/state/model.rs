@@ -184,6 +184,7 @@ impl Model {
             | Command::ImageReport { .. }
             | Command::ImageCopy { .. }
             | Command::Votes { .. } => panic!("the model has only one node; multi-node commands have their own tests"),
+            Command::ImageSetUsers { .. } | Command::Declare(_) => panic!("sharing and specs have their own tests"),
             Command::Token { .. } => panic!("tokens have their own tests"),
             Command::JobNew { .. }
             | Command::Job { .. }
@@ -497,7 +498,7 @@ impl Model {
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => panic!("migration has its own model"),
-            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
+            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } => {
                 panic!("snapshots have their own tests")
             }
         };
@@ -577,7 +578,7 @@ impl Model {
             VmReport::GuestReset => "guest-reset",
             VmReport::DiskLate { .. } => "disk-late",
             VmReport::DiskHere { .. } => "disk-here",
-            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {
+            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),

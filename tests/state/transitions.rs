@@ -208,7 +208,7 @@ fn table_is_complete_and_closed() {
         // They need a second node; see migration/.
         VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => {}
         // They need a disk; see snapshots.rs.
-        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {}
+        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {
@@ -219,7 +219,7 @@ fn table_is_complete_and_closed() {
         // They affect only VMs with checks; see health.rs.
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
         // It changes no state.
-        VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {}
+        VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
         VmReport::Hardware(_)
         | VmReport::Irreversible { .. }

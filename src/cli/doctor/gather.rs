@@ -2,7 +2,7 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{self, Table};
-use crate::status_file::{own_node_status, status_value};
+use crate::json::{self, Object};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine_agent::find_guest_agent;
@@ -47,8 +47,8 @@ pub(super) async fn gather(config: &Config) -> Facts {
     };
     let path_errors = config.check_paths().err();
     let status = match &client {
-        Some(client) => own_node_status(client).await.unwrap_or_default(),
-        None => String::new(),
+        Some(client) => Object::of_own_node(client).await.unwrap_or_default(),
+        None => Object::default(),
     };
     let run_as = is_root.then_some((GUEST_UID_BASE, GUEST_UID_BASE));
     let sandbox = Sandbox { run_as, inputs: &[], output: None, timeout: PROGRAM_TIMEOUT };
@@ -56,7 +56,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         path_errors: path_errors.iter().flat_map(|errors| errors.iter()).map(ToString::to_string).collect(),
         node,
         qemu: Qemu::new(QEMU).probe(run_as).await,
-        node_accelerator: status_value(&status, "accelerator").map(str::to_owned),
+        node_accelerator: status.text("local/accelerator").map(str::to_owned),
         sandbox: sandbox.run("true", &[]).await.map(drop).map_err(|error| error.to_string()),
         shared_storage: match &config.shared_dir {
             Some(dir) => Some(shared_storage(&dir.to_string_lossy(), is_root).await),
@@ -143,10 +143,10 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
     socket.bind(address)
 }
 
-async fn clock(status: &str) -> Clock {
+async fn clock(status: &Object) -> Clock {
     // It reports the kernel's flag, which every time service sets.
     let reply = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
-    let mut warnings = status.lines().filter_map(|line| line.strip_prefix("warning "));
+    let mut warnings = status.words("local/warnings").into_iter();
     let offset_warning = warnings.find(|warning| warning.contains("host's clock")).map(str::to_owned);
     Clock { is_synchronized: reply.ok().map(|reply| reply.trim_ascii() == b"yes"), offset_warning }
 }
@@ -173,37 +173,24 @@ async fn privileged(client: Option<&Client>) -> Privileged {
 
 /// The running node's routed pools, or else the pool of a new cluster.
 async fn pools(client: Option<&Client>) -> Vec<Pool> {
-    let list = match client {
-        Some(client) => client.read_all("ipam/list").await.ok(),
+    let listed = match client {
+        Some(client) => json::filter_map(client, "ipam", |pool| routed_pool(&pool)).await.ok(),
         None => None,
     };
-    let pools: Vec<Pool> = match list {
-        Some(list) => String::from_utf8_lossy(&list).lines().skip(1).filter_map(parse_pool).collect(),
-        None => default_pool().into_iter().collect(),
-    };
-    let mut routed = Vec::new();
-    for mut pool in pools {
-        if !is_on_host_bridge(client, &pool.name).await {
-            pool.clash = probe::network_is_free(pool.gateway).await.err().map(|error| error.0);
-            routed.push(pool);
-        }
+    let mut pools = listed.unwrap_or_else(|| default_pool().into_iter().collect());
+    for pool in &mut pools {
+        pool.clash = probe::network_is_free(pool.gateway).await.err().map(|error| error.0);
     }
-    routed
+    pools
 }
 
-/// The host is meant to be in the network of such a pool, and routes nothing for it.
-async fn is_on_host_bridge(client: Option<&Client>, pool: &str) -> bool {
-    let Some(client) = client else { return false };
-    let status = client.read_all(&format!("ipam/{pool}/status")).await;
-    status.is_ok_and(|status| String::from_utf8_lossy(&status).lines().any(|line| line.starts_with("bridge ")))
-}
-
-/// Parses a row of `ipam/list`. A pool without a gateway gives the host no address, and so cannot clash.
-fn parse_pool(row: &str) -> Option<Pool> {
-    let cells: Vec<_> = row.split_whitespace().collect();
-    let [name, _id, network, gateway, used, ..] = cells.as_slice() else { return None };
-    let gateway = IpNetwork::new(gateway.parse().ok()?, network.parse::<IpNetwork>().ok()?.prefix()).ok()?;
-    Some(Pool { name: (*name).to_owned(), gateway, has_leases: *used != "0", clash: None })
+/// None for a pool that cannot clash: it has no gateway, or the host is meant to be in its network.
+fn routed_pool(pool: &Object) -> Option<Pool> {
+    let gateway =
+        IpNetwork::new(pool.get("gateway").parse().ok()?, pool.get("network").parse::<IpNetwork>().ok()?.prefix())
+            .ok()?;
+    let routed = Pool { name: pool.label(), gateway, has_leases: pool.number("used") > Some(0), clash: None };
+    pool.text("bridge").is_none().then_some(routed)
 }
 
 fn default_pool() -> Option<Pool> {

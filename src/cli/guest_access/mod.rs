@@ -1,23 +1,29 @@
-//! The commands that reach into a guest: `exec`, `cp` and `console`.
+//! The commands that reach into a guest.
 
 mod console;
 mod copy;
+mod dial;
 mod download;
 mod exec;
+mod exportfs;
 mod merge;
 mod paths;
 mod session;
+mod ssh;
 mod terminal;
 mod unpack;
 mod upload;
 
 pub(super) use console::{Console, OpenConsole, console};
 pub(super) use copy::{Cp, copy};
+pub(super) use dial::{DialArgs, Forward};
 pub(super) use exec::{Exec, exec};
+pub(super) use exportfs::{Exportfs, is_export};
+pub(super) use ssh::{Inventory, Ssh};
 
 use super::failure::{Failure, at};
 use blixard_ninep::client::{Client, ClientError, Follow};
-use blixard_text::{Code, attrs::shown};
+use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
 use std::io;
 use std::os::fd::AsFd;
@@ -47,8 +53,7 @@ pub(super) fn exit_code_for(signal: SignalKind) -> ExitCode {
 
 /// The directory of the VM with this name or number.
 async fn vm_directory(client: &Client, vm: &str) -> Result<String, Failure> {
-    let not_found =
-        || Failure::GuestAccess(format!("VM '{}' was not found; 'blixard status' lists the VMs", shown(vm)));
+    let not_found = || Failure::no_vm(vm);
     if vm.contains('/') || matches!(vm, "" | "." | "..") {
         return Err(not_found());
     }

@@ -39,6 +39,7 @@ impl SessionFile {
     pub(super) async fn read(&self) -> Result<Bytes, Failure> {
         self.file.read(0).await.map_err(|error| match code_of(&error) {
             Some(Code::NotFound) => Failure::Vm(format!("the session is gone: {INTERRUPTED}, or it was closed")),
+            Some(Code::Denied) => Failure::Vm("no permission: you may no longer use this VM".to_owned()),
             Some(Code::HostDown) => Failure::Vm(format!("the session is gone: {INTERRUPTED}, or its node is down")),
             _ => at(&self.path)(error),
         })
@@ -55,7 +56,7 @@ impl SessionFile {
     }
 
     /// Reads to the end and returns the start as one line that is safe to print.
-    async fn read_message(&self) -> Result<String, Failure> {
+    pub(super) async fn read_message(&self) -> Result<String, Failure> {
         let mut message = Vec::new();
         loop {
             let data = self.read().await?;
@@ -80,13 +81,22 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn start(client: &Client, vm: &str, attributes: &[String]) -> Result<Session, Failure> {
-        let directory = format!("{}/exec", vm_directory(client, vm).await?);
-        let new = SessionFile::open(client, format!("{directory}/new"), open::READ_WRITE).await?;
+        Session::start_with(client, vm, "exec/new", attributes).await
+    }
+
+    /// `target` is an attribute of `dial`.
+    pub(super) async fn dial(client: &Client, vm: &str, target: &str) -> Result<Session, Failure> {
+        Session::start_with(client, vm, "dial", &[target.to_owned(), attribute("in", "held")]).await
+    }
+
+    async fn start_with(client: &Client, vm: &str, file: &str, attributes: &[String]) -> Result<Session, Failure> {
+        let directory = vm_directory(client, vm).await?;
+        let new = SessionFile::open(client, format!("{directory}/{file}"), open::READ_WRITE).await?;
         let line = format!("{} linger=0s\n", attributes.join(" "));
         let number = new.file.write_and_read(line.as_bytes()).await.map_err(at(&new.path))?;
         let number = String::from_utf8_lossy(&number);
         let file =
-            |name: &str, flags| SessionFile::open(client, format!("{directory}/{}/{name}", number.trim()), flags);
+            |name: &str, flags| SessionFile::open(client, format!("{directory}/exec/{}/{name}", number.trim()), flags);
         let (ctl, input, out, err, wait) = tokio::try_join!(
             file("ctl", open::WRITE_ONLY),
             file("in", open::WRITE_ONLY),

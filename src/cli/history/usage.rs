@@ -3,9 +3,9 @@
 use super::{FormatArgs, print_rows};
 use crate::failure::{Failure, at};
 use crate::output::warn;
-use crate::status_file::status_value;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
+use blixard_text::kv;
 use blixard_text::time::{self, rfc3339};
 use blixard_text::{Refusal, attrs::shown, duration, name, sql};
 use clap::Args;
@@ -31,7 +31,7 @@ pub(crate) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> 
     let clock = client.read_all("clock").await.map_err(at("clock"))?;
     let clock = String::from_utf8_lossy(&clock);
     let refused = |refusal: Refusal| Failure::User(refusal.message);
-    let now_ms = time::parse(status_value(&clock, "now").unwrap_or_default(), 0).map_err(refused)?;
+    let now_ms = time::parse(kv::value(&clock, "now").unwrap_or_default(), 0).map_err(refused)?;
     print_rows(client, args.statement(now_ms).map_err(refused)?.as_bytes(), args.format).await?;
     let since_ms = parse_past_time(&args.since, now_ms).map_err(refused)?;
     if let Some(start_ms) = history_start(client, now_ms).await.filter(|start_ms| since_ms < *start_ms) {

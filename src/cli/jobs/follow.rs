@@ -1,15 +1,15 @@
 //! Following a job: prints the output of each attempt, and turns the result into an exit status.
 
 use super::received::Received;
-use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_key_values, read_state};
+use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_job, read_state};
 use crate::failure::{Failure, at};
+use crate::json::Object;
 use crate::output::{print, stdout_closed};
 use crate::progress::{Spinner, record_output, with_spinner};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use futures::future::try_join;
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::atomic::Ordering;
 
@@ -61,10 +61,10 @@ struct Printed {
 
 impl Printed {
     /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
-    fn check_complete(&self, job: &str, result: &BTreeMap<String, String>) -> bool {
+    fn check_complete(&self, job: &str, result: &Object) -> bool {
         let mut is_complete = true;
         for (key, name, received) in [("out", "output", &self.out), ("err", "error", &self.err)] {
-            let written: u64 = result.get(key).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+            let written: u64 = result.number(&format!("exit/{key}")).unwrap_or(0);
             let missing = received.missing(written);
             if missing > 0 {
                 is_complete = false;
@@ -159,13 +159,11 @@ fn describe_wait(job: &str, why: &str) -> String {
 
 /// Prints the current attempt's output unless it was printed already.
 async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) -> Result<(), Failure> {
-    let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
-    let attempt = status.get("attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or(0);
+    let status = read_job(client, job).await?;
+    let attempt = status.number("attempt").unwrap_or(0);
     // A lost attempt has no output; reading now would return the next attempt's.
-    let is_queued = status.get("state").is_some_and(|state| matches!(&**state, "pending" | "ready"));
-    if attempt <= printed.attempt
-        || (is_queued && !read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit"))
-    {
+    let is_queued = matches!(status.get("state"), "pending" | "ready");
+    if attempt <= printed.attempt || (is_queued && !status.value("exit").is_object()) {
         return Ok(());
     }
     *printed = Printed { attempt, ..Printed::default() };
@@ -174,15 +172,14 @@ async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) ->
 
 /// Prints the last attempt's output if it ended before we saw it running, and reports how the job ended.
 async fn finish(client: &Client, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
-    let result = read_key_values(client, &format!("jobs/{job}/result")).await?;
-    let field = |key: &str| result.get(key).map_or("", String::as_str);
+    let result = read_job(client, job).await?;
     print_new_attempt(client, job, &mut printed).await?;
     let is_complete = printed.check_complete(job, &result);
-    let (exit_kind, number) = field("exit").split_once(' ').unwrap_or((field("exit"), ""));
+    let (exit_kind, number) = result.get("exit/how").split_once(' ').unwrap_or((result.get("exit/how"), ""));
     let number = number.parse::<u8>().unwrap_or_default();
-    let state = field("state");
+    let state = result.get("state");
     if state != "succeeded" {
-        let error = field("error");
+        let error = result.message("error");
         let _ =
             writeln!(io::stderr(), "blixard: job {job}: {state}{}{error}", if error.is_empty() { "" } else { ": " });
     }
@@ -227,26 +224,25 @@ async fn stream_output(client: &Client, job: &str, printed: &Printed) -> Result<
 /// True if the attempt's output may still be readable from its currently unreachable node. False if the attempt was
 /// lost with the node.
 async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result<bool, Failure> {
-    let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
-    let field = |key: &str| status.get(key).map_or("", String::as_str);
-    if field("attempt") != attempt.to_string() {
+    let status = read_job(client, job).await?;
+    if status.number("attempt") != Some(attempt) {
         return Ok(false);
     }
-    if field("state") == "running" {
+    if status.get("state") == "running" {
         return Ok(true);
     }
-    let node = field("node").to_owned();
+    let node = status.get("node").to_owned();
     // Do not wait for the output if the job continues elsewhere or its node was removed.
-    let has_ended =
-        is_final(field("state")) && read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit");
+    let has_ended = is_final(status.get("state")) && status.value("exit").is_object();
     if !has_ended || node.is_empty() {
         return Ok(false);
     }
-    let path = format!("nodes/{node}/status");
-    match client.read_all(&path).await {
-        Ok(status) if !String::from_utf8_lossy(&status).lines().any(|line| line == "state lost") => Ok(true),
-        Ok(_) | Err(ClientError::Refused { .. }) => Err(Failure::OutputUnreachable { job: job.to_owned(), node }),
-        Err(error) => Err(at(&path)(error)),
+    match Object::read(client, &format!("nodes/{node}")).await {
+        Ok(status) if status.get("state") != "lost" => Ok(true),
+        Ok(_) | Err(Failure::At { error: ClientError::Refused { .. }, .. }) => {
+            Err(Failure::OutputUnreachable { job: job.to_owned(), node })
+        }
+        Err(failure) => Err(failure),
     }
 }
 
@@ -287,7 +283,7 @@ async fn copy_to(
 /// Returns false if the attempt has ended and part of its output is missing.
 pub(super) async fn print_once(client: &Client, job: &str) -> Result<bool, Failure> {
     // Read first: an attempt that ends later has more output. If this fails, so does the open below.
-    let result = read_key_values(client, &format!("jobs/{job}/result")).await.unwrap_or_default();
+    let result = read_job(client, job).await.unwrap_or_default();
     let printed = Printed::default();
     for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
         let path = format!("jobs/{job}/{name}");

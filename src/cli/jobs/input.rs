@@ -1,6 +1,6 @@
 //! A job's input from the command line: standard input, an archive, or a directory as a tar archive.
 
-use super::{cancel_one, read_key_values};
+use super::{cancel_one, read_job};
 use crate::failure::{Failure, at};
 use crate::pack::{self, Holes};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
@@ -41,8 +41,8 @@ pub(super) fn archive(dir: &Path) -> io::Result<InputSource> {
 
 /// True if the job's input has been closed as complete.
 async fn is_input_complete(client: &Client, job: &str) -> Result<bool, Failure> {
-    let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
-    Ok(status.get("input").is_some_and(|input| !input.ends_with(" so far")))
+    let status = read_job(client, job).await?;
+    Ok(status.value("input/whole") == true)
 }
 
 /// Skips the input that the job already has, and fails if it differs. With `id=` the job may be from an earlier

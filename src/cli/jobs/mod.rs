@@ -9,6 +9,7 @@ mod simulated;
 
 use crate::failure::{Failure, at, explain, read_error_log};
 use crate::files::{cat, quote_attribute};
+use crate::json::Object;
 use crate::output::print;
 use crate::warnings;
 use blixard_ninep::client::{Client, ClientError};
@@ -19,7 +20,6 @@ use follow::{EXIT_CANCELLED, follow, follow_all, print_once};
 use futures::{FutureExt, TryFutureExt};
 use input::{InputSource, archive, feed_or_cancel, skip_sent_input};
 pub(super) use input::{input_of, write_input};
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -67,11 +67,12 @@ impl Run {
 /// The arguments of `blixard logs`.
 #[derive(Debug, Clone, Args)]
 pub struct Logs {
-    /// Follow the output until the job ends
+    /// Follow the output until the job or the VM ends
     #[arg(short, long)]
-    follow: bool,
-    /// The job's number
-    job: u64,
+    pub(super) follow: bool,
+    /// A job's number, or a VM's name
+    #[arg(value_name = "JOB")]
+    pub(super) job: String,
 }
 
 /// Submits a job, and follows it if requested.
@@ -195,11 +196,8 @@ async fn feed_and_follow(
 
 /// The members of an array, or the job itself if it is not an array.
 async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failure> {
-    let path = format!("jobs/{job}/status");
-    let status = client.read_all(&path).await.map_err(at(&path))?;
-    let status = String::from_utf8_lossy(&status);
-    let members = status.lines().find_map(|line| line.strip_prefix("members ")?.split_once('-'));
-    let members = members.and_then(|(first, last)| Some(first.parse::<u64>().ok()?..=last.parse().ok()?));
+    let array = read_job(client, job).await?;
+    let members = array.number("id").zip(array.number("members")).map(|(id, count)| id + 1..=id + count);
     Ok(members.map_or_else(|| vec![job.to_owned()], |members| members.map(|member| member.to_string()).collect()))
 }
 
@@ -217,20 +215,17 @@ async fn has_ended(client: &Client, job: &str) -> Result<bool, Failure> {
     read_state(client, job).await.map(|state| is_final(&state))
 }
 
-/// Reads a file of `key value` lines.
-async fn read_key_values(client: &Client, path: &str) -> Result<BTreeMap<String, String>, Failure> {
-    let text = client.read_all(path).await.map_err(at(path))?;
-    let text = String::from_utf8_lossy(&text);
-    Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(key, value)| (key.into(), value.into())).collect())
+async fn read_job(client: &Client, job: &str) -> Result<Object, Failure> {
+    Object::read(client, &format!("jobs/{job}")).await
 }
 
 /// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
 /// affect the others.
-pub(super) async fn logs(client: &Client, logs: &Logs) -> Result<ExitCode, Failure> {
+pub(super) async fn logs(client: &Client, number: u64, follows: bool) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
-    for job in array_members(client, &logs.job.to_string()).await? {
+    for job in array_members(client, &number.to_string()).await? {
         let before = read_error_log(client).await;
-        let printed = match logs.follow {
+        let printed = match follows {
             true => follow(client, &job).await.map(|outcome| outcome.is_complete),
             false => print_once(client, &job).await,
         };

@@ -1,14 +1,14 @@
 //! The warning that a job may be placed on a node that only simulates it.
 
-use super::read_key_values;
+use crate::json::Object;
 use crate::output;
 use blixard_ninep::client::Client;
 
 /// Warns if the cluster has simulated nodes.
 pub(super) async fn warn(client: &Client) {
     // A confined user may not read the cluster's status. The job's own status has the warning too.
-    let status = read_key_values(client, "status").await.unwrap_or_default();
-    if let Some(nodes) = status.get("simulated-nodes") {
+    let status = Object::read(client, "").await.unwrap_or_default();
+    if let Some(nodes) = status.text("simulated_nodes") {
         output::warn(format!(
             "jobs on {nodes} are simulated (--hypervisor simulated): the command is not run, and the result is made up"
         ));

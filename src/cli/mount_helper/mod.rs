@@ -7,6 +7,7 @@ mod identity_path;
 mod options;
 
 use super::client::block_on;
+use super::guest_access::is_export;
 use blixard_ninep::client::{ClientOptions, NodeList};
 use blixard_ninep::identity::Identity;
 use blixard_ninep::relay::relay;
@@ -14,6 +15,7 @@ use blixard_text::Dial;
 use clap::Parser;
 use options::{Access, MountOptions};
 use rustix::io::Errno;
+use rustix::mount::MountFlags;
 use std::ffi::CString;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -33,7 +35,7 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
 struct HelperArgs {
-    /// The nodes, such as alpha, alpha,beta or tls!alpha!5640
+    /// The nodes, such as alpha, alpha,beta or tls!alpha!5640; or the unix!PATH of 'blixard exportfs'
     nodes: String,
     /// The mount point
     dir: PathBuf,
@@ -103,11 +105,16 @@ fn mount(args: &HelperArgs) -> Result<(), HelperError> {
     let identity = identity.map_err(system)?;
     let (access, owner) = check(&nodes, &identity, &options).map_err(|message| (EXIT_MOUNT_FAILED, message))?;
     if !args.fake {
-        let socket = start_relay(&nodes, &identity, owner, access).map_err(system)?;
+        let (socket, flags) = match guest_export(&nodes) {
+            // A guest's absolute link would lead to a file of this host.
+            Some(path) => (UnixStream::connect(path), options.flags | MountFlags::NOSYMFOLLOW),
+            None => (start_relay(&nodes, &identity, owner, access), options.flags),
+        };
+        let socket = socket.map_err(system)?;
         let data =
             CString::new(options.for_kernel(socket.as_raw_fd(), access)).map_err(|error| system(error.into()))?;
         // `mount -a` recognizes a mounted entry by its source, so that stays as it was written.
-        rustix::mount::mount(args.nodes.as_str(), &args.dir, "9p", options.flags, data.as_c_str()).map_err(failed)?;
+        rustix::mount::mount(args.nodes.as_str(), &args.dir, "9p", flags, data.as_c_str()).map_err(failed)?;
     }
     if args.verbose {
         let users = match access {
@@ -136,6 +143,12 @@ fn check(nodes: &NodeList, identity: &Path, options: &MountOptions) -> Result<(A
     let is_all_tls = nodes.dials().iter().all(|dial| matches!(dial, Dial::Tls { .. }));
     let default = owner.filter(|uid| is_all_tls && *uid != 0).map_or(Access::Uid(0), Access::RootAnd);
     Ok((options.access.unwrap_or(default), owner))
+}
+
+/// The socket, if `blixard exportfs` serves it. It gets no relay, which can reopen only the files of a node.
+fn guest_export(nodes: &NodeList) -> Option<&Path> {
+    let [Dial::Unix(path)] = nodes.dials() else { return None };
+    is_export(path).unwrap_or(false).then_some(path)
 }
 
 fn mount_error(dir: &Path, errno: Errno) -> HelperError {

@@ -13,6 +13,7 @@ const MSIZE: u32 = 128 * 1024 + 24;
 const FLAGS: &[(&str, &str, MountFlags)] = &[
     ("ro", "rw", MountFlags::RDONLY),
     ("noexec", "exec", MountFlags::NOEXEC),
+    ("nosymfollow", "symfollow", MountFlags::NOSYMFOLLOW),
     ("sync", "async", MountFlags::SYNCHRONOUS),
     ("noatime", "atime", MountFlags::NOATIME),
     ("nodiratime", "diratime", MountFlags::NODIRATIME),

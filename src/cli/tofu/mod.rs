@@ -18,6 +18,9 @@ pub enum TofuCommand {
     List {
         /// The workspace whose versions to list
         name: Option<String>,
+        /// Print the workspaces as a JSON array
+        #[arg(long, conflicts_with = "name")]
+        json: bool,
     },
     /// List the resources and outputs that differ between two versions of a state, without their values
     Diff {
@@ -39,8 +42,10 @@ fn parse_serial(text: &str) -> Result<String, &'static str> {
 
 pub(super) async fn run(client: &Client, command: &TofuCommand) -> Result<(), Failure> {
     match command {
-        TofuCommand::List { name: None } => cat(client, &["tofu/list".to_owned()]).await,
-        TofuCommand::List { name: Some(name) } => cat(client, &[format!("{}/list", history(name)?)]).await,
+        TofuCommand::List { name: None, json } => {
+            cat(client, &[if *json { "tofu/json" } else { "tofu/list" }.to_owned()]).await
+        }
+        TofuCommand::List { name: Some(name), .. } => cat(client, &[format!("{}/list", history(name)?)]).await,
         TofuCommand::Diff { name, from, to } => {
             // The newest version may have been written through another node. Without a quorum, older ones still work.
             let _synced = client.read_all("sync").await;

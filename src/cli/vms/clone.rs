@@ -1,8 +1,9 @@
 //! `blixard clone`: the verb `clone`, and the wait for the copy.
 
 use super::wait::{self, Goal};
-use super::{Status, parse_name, parse_vm, write};
+use super::{follow, parse_name, parse_vm, write};
 use crate::failure::Failure;
+use crate::json::Object;
 use crate::output::print;
 use blixard_ninep::client::Client;
 use blixard_text::Refusal;
@@ -10,9 +11,9 @@ use clap::Args;
 
 #[derive(Debug, Clone, Args)]
 pub struct CloneArgs {
-    /// The snapshot to copy; 'blixard cat vms/VM/snapshots/list' lists them
-    #[arg(value_name = "VM/SNAPSHOT", value_parser = parse_source)]
-    source: (String, String),
+    /// The VM to copy as it is now, or one of its snapshots
+    #[arg(value_name = "VM[/SNAPSHOT]", value_parser = parse_source)]
+    source: (String, Option<String>),
     /// The new VM's name, which is also its host name
     #[arg(value_parser = parse_name)]
     name: String,
@@ -21,20 +22,24 @@ pub struct CloneArgs {
     no_wait: bool,
 }
 
-fn parse_source(text: &str) -> Result<(String, String), Refusal> {
-    let malformed = || Refusal::invalid("invalid snapshot: write VM/SNAPSHOT, as in web/nightly");
-    let (vm, snapshot) = text.split_once('/').ok_or_else(malformed)?;
-    Ok((parse_vm(vm)?, parse_name(snapshot)?))
+fn parse_source(text: &str) -> Result<(String, Option<String>), Refusal> {
+    let (vm, snapshot) = text.split_once('/').unzip();
+    Ok((parse_vm(vm.unwrap_or(text))?, snapshot.map(parse_name).transpose()?))
 }
 
 pub(super) async fn run(client: &Client, arguments: &CloneArgs) -> Result<(), Failure> {
     let CloneArgs { source: (source, snapshot), name, no_wait } = arguments;
-    write(client, source, "ctl", &format!("clone snapshot={snapshot} name={name}\n")).await?;
-    let id = Status::read(client, name).await?.get("id").to_owned();
+    let from = snapshot.as_ref().map(|name| format!(" snapshot={name}")).unwrap_or_default();
+    write(client, source, "ctl", &format!("clone{from} name={name}\n")).await?;
+    let id = Object::of_vm(client, name).await?.id();
     if !no_wait {
         wait::until(client, &id, Goal::Stopped, None).await?;
-        let status = Status::read(client, &id).await?;
-        let error = status.get("error");
+        if snapshot.is_none() {
+            // The source is busy until its temporary snapshot is gone.
+            follow(client, source, |vm| vm.text("disk_job").is_none()).await?;
+        }
+        let status = Object::of_vm(client, &id).await?;
+        let error = status.message("error");
         if !error.is_empty() {
             return Err(Failure::Vm(format!("VM {name} has no disk: {error}; delete it and clone again")));
         }

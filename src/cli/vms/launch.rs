@@ -1,9 +1,10 @@
 //! `blixard launch`: `vms/new`, `userdata`, `start` and `ready` in one command.
 
 use super::wait::{self, Goal};
-use super::{Status, parse_duration, write};
+use super::{parse_duration, write};
 use crate::failure::{Failure, at};
 use crate::files::quote_attribute;
+use crate::json::Object;
 use crate::output::{print, warn};
 use crate::{userdata, warnings};
 use blixard_ninep::client::Client;
@@ -51,7 +52,7 @@ pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure>
     }
     wait::until(client, &id, Goal::Ready, Some(launch.timeout)).await?;
     if io::stderr().is_terminal() {
-        let status = Status::read(client, &id).await?;
+        let status = Object::of_vm(client, &id).await?;
         // The VM is ready whether or not this can be printed.
         let _ = writeln!(io::stderr(), "{} is ready at {}", launch.name, status.get("ip"));
     }
@@ -107,9 +108,9 @@ async fn start(client: &Client, id: &str, userdata: Option<&str>) -> Result<(), 
 /// Deletes the VM, so that the corrected command can be run again. A VM that has ever started is kept: the start may
 /// have taken effect after all, or `id=` may have returned an older VM.
 async fn roll_back(client: &Client, id: &str, failure: Failure) -> Failure {
-    let is_deleted = match Status::read(client, id).await {
+    let is_deleted = match Object::of_vm(client, id).await {
         Ok(status) if status.get("state") == "defined" => {
-            write(client, id, "ctl", &format!("delete version={}\n", status.get("version"))).await.is_ok()
+            write(client, id, "ctl", &format!("delete version={}\n", status.value("version"))).await.is_ok()
         }
         _ => false,
     };

@@ -1,11 +1,11 @@
 //! `blixard migrate`: the verbs `migrate` and `migrate-cancel`, and the wait for the outcome.
 
-use super::{Status, parse_name, parse_vm, write};
-use crate::failure::{Failure, at};
+use super::{follow, parse_name, parse_vm, write};
+use crate::failure::Failure;
+use crate::json::Object;
 use crate::output::print;
 use crate::progress::Spinner;
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
 use blixard_text::size;
 use clap::Args;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct Migrate {
     /// Return as soon as the request has been accepted
     #[arg(long)]
     no_wait: bool,
-    /// Cancel the VM's migration; it keeps running on its node
+    /// Cancel the VM's migration; it stays on its node
     #[arg(long, conflicts_with_all = ["target", "bandwidth", "no_wait"])]
     cancel: bool,
 }
@@ -39,35 +39,33 @@ pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<(), Fail
     }
     let node = target.as_ref().map(|node| format!(" node={node}")).unwrap_or_default();
     let bandwidth = bandwidth.map(|bytes| format!(" bandwidth={}", size::print(bytes))).unwrap_or_default();
+    let before = Object::of_vm(client, vm).await?;
     write(client, vm, "ctl", &format!("migrate{node}{bandwidth}\n")).await?;
     if *no_wait {
         return Ok(());
     }
+    let is_over =
+        |vm: &Object| vm.text("migration").or(vm.text("disk_from")).is_none() || vm.text("disk_trouble").is_some();
     let status = tokio::select! {
-        status = final_status(client, vm) => status?,
+        status = follow(client, vm, is_over) => status?,
         Err(failure) = show_progress(client, vm) => return Err(failure),
     };
-    // A VM that was on the target already keeps the error of an earlier migration.
-    let error = if target.as_deref() == Some(status.get("node")) { "" } else { status.get("migration-error") };
-    match (error, status.get("state"), status.get("node")) {
+    if status.text("disk_trouble").is_some() {
+        let trouble = status.message("disk_trouble");
+        return Err(Failure::Vm(format!(
+            "VM {vm} has not moved yet: {trouble}; its node retries until you run 'blixard migrate {vm} --cancel'"
+        )));
+    }
+    let error = match status.text("migration_error") {
+        // A VM that was on the target already keeps the error of an earlier migration.
+        _ if target.as_deref() == Some(status.get("node")) => "",
+        None if status.get("node") == before.get("node") => "the move was cancelled, or the VM was started",
+        error => error.unwrap_or_default(),
+    };
+    match (&*blixard_text::one_line(error), status.get("state"), status.get("node")) {
         ("", _, node) => print(format!("{node}\n").as_bytes()),
         (error, "running", node) => Err(Failure::Vm(format!("VM {vm} was not migrated and stays on {node}: {error}"))),
         (error, state, _) => Err(Failure::Vm(format!("VM {vm} was not migrated and is in state '{state}': {error}"))),
-    }
-}
-
-/// Waits for the end of the migration. `wait` would go on blocking if that end is a crash or the loss of the node.
-async fn final_status(client: &Client, vm: &str) -> Result<Status, Failure> {
-    let path = format!("vms/{vm}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    loop {
-        let status = Status::read(client, vm).await?;
-        if status.get("migration").is_empty() {
-            return Ok(status);
-        }
-        if events.read(0).await.map_err(at(&path))?.is_empty() {
-            return Err(Failure::Vm(format!("VM {vm} was deleted")));
-        }
     }
 }
 
@@ -75,7 +73,7 @@ async fn final_status(client: &Client, vm: &str) -> Result<Status, Failure> {
 async fn show_progress(client: &Client, vm: &str) -> Result<(), Failure> {
     let spinner = Spinner::new(&format!("{vm}: migrating"));
     while !spinner.is_hidden() {
-        if let Some(progress) = describe(&Status::read(client, vm).await?) {
+        if let Some(progress) = describe(&Object::of_vm(client, vm).await?) {
             spinner.set_label(format!("{vm}: {progress}"));
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -83,10 +81,11 @@ async fn show_progress(client: &Client, vm: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe(status: &Status) -> Option<String> {
-    let [target, sent, left, throttle] =
-        ["migration-to", "migration-sent", "migration-remaining", "migration-throttle"].map(|key| status.get(key));
-    let slowed = if throttle.is_empty() { String::new() } else { format!(", guest slowed by {throttle}") };
+fn describe(status: &Object) -> Option<String> {
+    let target = status.get("migration_to");
+    let mebibytes = |key| format!("{}M", status.number(key).unwrap_or(0).div_ceil(1 << 20));
+    let [sent, left] = ["migration_sent", "migration_remaining"].map(mebibytes);
+    let slowed = status.number("migration_throttle").map(|by| format!(", guest slowed by {by}%")).unwrap_or_default();
     match status.get("migration") {
         "" => None,
         "preparing" => Some(format!("preparing {target}")),

@@ -2,6 +2,8 @@
 
 mod backup;
 mod clone;
+pub(super) mod describe;
+pub(super) mod group;
 mod launch;
 mod migrate;
 mod power;
@@ -9,6 +11,7 @@ mod snapshot;
 mod wait;
 
 use super::failure::{Failure, at, explain, read_error_log};
+use crate::json::Object;
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, Refusal, duration, name};
@@ -29,6 +32,19 @@ pub enum VmCommand {
     Restart(power::Start),
     /// Stop VMs at once, without a shutdown of the guest
     Kill(power::Targets),
+    /// Suspend the CPUs of VMs, which keep their memory
+    Pause(power::Targets),
+    /// Let paused VMs run again
+    Resume(power::Targets),
+    /// Give a VM another name
+    Rename {
+        /// The VM's name or number
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+        /// Its new name
+        #[arg(value_parser = parse_name)]
+        name: String,
+    },
     /// Save a running or stopped VM to a directory; only data that the directory lacks is transferred
     Backup(backup::save::Backup),
     /// Restore a VM or its missing disk from a directory of backups and print its number, or list or verify the backups
@@ -36,9 +52,9 @@ pub enum VmCommand {
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Create a stopped VM from a snapshot, wait until its disk is copied, and print its number
+    /// Copy a VM or a snapshot to a new, stopped VM, and print its number
     Clone(clone::CloneArgs),
-    /// Move a running VM to another node without stopping it, and print that node
+    /// Move a VM to another node without stopping it, and print that node
     Migrate(migrate::Migrate),
 }
 
@@ -53,6 +69,11 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Backup(arguments) => backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::RestoreVm(arguments) => backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Pause(targets) => power::run(client, "pause", targets, wait::Goal::Paused).await,
+        VmCommand::Resume(targets) => power::run(client, "resume", targets, wait::Goal::Running).await,
+        VmCommand::Rename { vm, name } => {
+            write(client, vm, "ctl", &format!("set name={name}\n")).await.map(|()| ExitCode::SUCCESS)
+        }
         VmCommand::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
     }
 }
@@ -70,7 +91,7 @@ fn parse_name(text: &str) -> Result<String, Refusal> {
 }
 
 /// A VM's name or number.
-fn parse_vm(text: &str) -> Result<String, Refusal> {
+pub(super) fn parse_vm(text: &str) -> Result<String, Refusal> {
     if text.parse::<u64>().is_err() {
         name::check(text)?;
     }
@@ -83,7 +104,7 @@ pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> 
     let written = match client.open(&path, open::WRITE_ONLY).await {
         Ok(file) => file.write(0, text.as_bytes()).await,
         Err(ClientError::Refused { errno }) if errno == Code::NotFound.errno() => {
-            return Err(Failure::Vm(format!("VM '{vm}' was not found; 'blixard status' lists the VMs")));
+            return Err(Failure::no_vm(vm));
         }
         Err(error) => Err(error),
     };
@@ -93,17 +114,17 @@ pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> 
     }
 }
 
-/// The contents of a VM's `status` file.
-struct Status(String);
-
-impl Status {
-    async fn read(client: &Client, vm: &str) -> Result<Status, Failure> {
-        let path = format!("vms/{vm}/status");
-        Ok(Status(String::from_utf8_lossy(&client.read_all(&path).await.map_err(at(&path))?).into_owned()))
-    }
-
-    /// Empty if the key is absent.
-    fn get(&self, key: &str) -> &str {
-        self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).unwrap_or_default().trim()
+/// Follows a VM's events until `is_done`. Its `wait` file would also block while it waits for capacity or a retry.
+async fn follow(client: &Client, vm: &str, mut is_done: impl FnMut(&Object) -> bool) -> Result<Object, Failure> {
+    let path = format!("vms/{vm}/events");
+    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    loop {
+        let status = Object::of_vm(client, vm).await?;
+        if is_done(&status) {
+            return Ok(status);
+        }
+        if events.read(0).await.map_err(at(&path))?.is_empty() {
+            return Err(Failure::Vm(format!("VM {vm} was deleted")));
+        }
     }
 }

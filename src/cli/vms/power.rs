@@ -1,8 +1,10 @@
-//! `blixard start`, `stop`, `restart` and `kill`.
+//! `blixard start`, `stop`, `restart`, `kill`, `pause` and `resume`.
 
+use super::group::Group;
 use super::wait::{self, Goal};
 use super::{parse_duration, parse_vm, print_duration, write};
 use crate::failure::Failure;
+use crate::json::Object;
 use crate::output::print;
 use blixard_ninep::client::Client;
 use clap::Args;
@@ -14,8 +16,11 @@ use tokio::time::Instant;
 #[derive(Debug, Clone, Args)]
 pub struct Targets {
     /// Names or numbers
-    #[arg(required = true, value_name = "VM", value_parser = parse_vm)]
+    #[arg(required_unless_present_any = ["all", "tag"], conflicts_with_all = ["all", "tag"])]
+    #[arg(value_name = "VM", value_parser = parse_vm)]
     vms: Vec<String>,
+    #[command(flatten)]
+    group: Group,
     /// Fail if the VMs have not reached their state after this long; the request stays in effect
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
@@ -64,8 +69,12 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
         let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
         exit_code = ExitCode::FAILURE;
     };
+    // A group may have VMs in any state, and these verbs are for the running ones.
+    let needs_guest = matches!(line, "restart" | "pause" | "resume");
+    let applies = |vm: &Object| !needs_guest || matches!(vm.get("state"), "starting" | "running" | "paused");
+    let selected = targets.group.select(client, applies).await?;
     let mut accepted = Vec::new();
-    for vm in &targets.vms {
+    for vm in targets.vms.iter().chain(&selected) {
         match write(client, vm, "ctl", &format!("{line}\n")).await {
             Ok(()) => accepted.push(vm),
             Err(failure) => fail(failure),

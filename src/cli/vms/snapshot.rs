@@ -1,12 +1,12 @@
 //! `blixard snapshot create`, `list`, `revert` and `rm`.
 
 use super::wait::{self, Goal};
-use super::{Status, parse_duration, parse_name, parse_vm, write};
+use super::{follow, parse_duration, parse_name, parse_vm, write};
 use crate::failure::{Failure, at};
+use crate::json::Object;
 use crate::output::print;
 use crate::progress::Spinner;
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 
@@ -69,9 +69,9 @@ pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<()
 async fn create(client: &Client, target: &Target, name: Option<&str>) -> Result<(), Failure> {
     let line = name.map_or_else(|| "snapshot\n".to_owned(), |name| format!("snapshot name={name}\n"));
     let status = request(client, target, &line).await?;
-    let list = list(client, &target.vm).await?;
-    let failed = status.as_ref().filter(|status| status.get("disk-job-error").starts_with("taking"));
-    match (failed, name.or_else(|| names(&list).filter(|name| name.starts_with("snap-")).last())) {
+    let vm = Object::of_vm(client, &target.vm).await?;
+    let failed = status.as_ref().filter(|status| status.get("disk_job_error").starts_with("taking"));
+    match (failed, name.or_else(|| vm.snapshots().into_iter().rfind(|name| name.starts_with("snap-")))) {
         (Some(status), _) => Err(job_failure(&target.vm, status)),
         (None, Some(name)) => print(format!("{name}\n").as_bytes()),
         (None, None) => Err(Failure::Vm(format!("the snapshot is gone; see 'blixard cat vms/{}/status'", target.vm))),
@@ -80,7 +80,7 @@ async fn create(client: &Client, target: &Target, name: Option<&str>) -> Result<
 
 async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
     let Some(status) = request(client, target, &format!("revert name={name}\n")).await? else { return Ok(()) };
-    if status.get("disk-job-error").starts_with("reverting") {
+    if status.get("disk_job_error").starts_with("reverting") {
         return Err(job_failure(&target.vm, &status));
     }
     if status.get("desired") == "running" && status.get("state") != "failed" {
@@ -91,12 +91,11 @@ async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Fail
 
 async fn remove(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
     let Some(status) = request(client, target, &format!("remove-snapshot name={name}\n")).await? else { return Ok(()) };
-    let list = list(client, &target.vm).await?;
-    if names(&list).any(|other| other == name) { Err(job_failure(&target.vm, &status)) } else { Ok(()) }
+    if status.snapshots().contains(&name) { Err(job_failure(&target.vm, &status)) } else { Ok(()) }
 }
 
 /// Writes the line to `ctl`. Unless `--no-wait` is given, waits for the VM's disk jobs and returns its status.
-async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<Status>, Failure> {
+async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<Object>, Failure> {
     let vm = &target.vm;
     write(client, vm, "ctl", line).await?;
     if target.no_wait {
@@ -110,32 +109,17 @@ async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<
     }
 }
 
-/// It follows `events`, because `wait` would also block for a VM that is waiting for capacity or a retry.
-async fn wait_for_jobs(client: &Client, vm: &str) -> Result<Status, Failure> {
-    let path = format!("vms/{vm}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    loop {
-        let status = Status::read(client, vm).await?;
-        if status.get("disk-job").is_empty() {
-            return Ok(status);
-        }
-        let _spinner = Spinner::new(&format!("{vm}: {}", status.get("disk-job")));
-        if events.read(0).await.map_err(at(&path))?.is_empty() {
-            return Err(Failure::Vm(format!("VM {vm} was deleted")));
-        }
-    }
+async fn wait_for_jobs(client: &Client, vm: &str) -> Result<Object, Failure> {
+    let spinner = Spinner::new(vm);
+    follow(client, vm, |status| status.text("disk_job").map(|job| spinner.set_label(format!("{vm}: {job}"))).is_none())
+        .await
 }
 
-fn job_failure(vm: &str, status: &Status) -> Failure {
-    Failure::Vm(format!("VM {vm}: {}", status.get("disk-job-error")))
+fn job_failure(vm: &str, status: &Object) -> Failure {
+    Failure::Vm(format!("VM {vm}: {}", status.message("disk_job_error")))
 }
 
 async fn list(client: &Client, vm: &str) -> Result<String, Failure> {
     let path = format!("vms/{vm}/snapshots/list");
     Ok(String::from_utf8_lossy(&client.read_all(&path).await.map_err(at(&path))?).into_owned())
-}
-
-/// The first column of `snapshots/list`.
-fn names(list: &str) -> impl Iterator<Item = &str> {
-    list.lines().skip(1).filter_map(|row| row.split(' ').next())
 }

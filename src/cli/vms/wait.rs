@@ -1,7 +1,7 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
-use super::Status;
 use crate::failure::{Failure, at};
+use crate::json::Object;
 use crate::output::warn;
 use crate::progress;
 use blixard_ninep::client::Client;
@@ -16,6 +16,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(super) enum Goal {
     Running,
     Ready,
+    Paused,
     Stopped,
 }
 
@@ -25,7 +26,7 @@ impl Goal {
     }
 
     fn is_reached_by(self, state: &str) -> bool {
-        matches!((self, state), (Goal::Running, "running") | (Goal::Ready, "ready"))
+        matches!((self, state), (Goal::Running, "running") | (Goal::Ready, "ready") | (Goal::Paused, "paused"))
             || self == Goal::Stopped && matches!(state, "stopped" | "defined")
     }
 }
@@ -40,37 +41,37 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
         Some(status) = follow_until_failed(client, vm) => return Err(Failure::Vm(explain(&status))),
     };
     let Ok(line) = answer else {
-        return Err(Failure::Vm(format!("timed out: {}", explain(&Status::read(client, vm).await?))));
+        return Err(Failure::Vm(format!("timed out: {}", explain(&Object::of_vm(client, vm).await?))));
     };
     let state = String::from_utf8_lossy(&line.map_err(at(&path))?).trim().to_owned();
     if state == "deleted" {
         return Err(Failure::Vm(format!("VM {vm} was deleted")));
     }
-    let status = Status::read(client, vm).await?;
+    let status = Object::of_vm(client, vm).await?;
     if state == "stopped" && status.get("error").starts_with("killed ") {
         warn(format!("VM {vm} was {}", status.get("error")));
     }
-    if goal == Goal::Ready && !status.get("cloud-init-warnings").is_empty() {
-        warn(format!("cloud-init in VM {}: {}", label(&status), status.get("cloud-init-warnings")));
+    if goal == Goal::Ready && !status.get("cloud_init_warnings").is_empty() {
+        warn(format!("cloud-init in VM {}: {}", status.label(), status.get("cloud_init_warnings")));
     }
-    let cloud_init_failed = goal == Goal::Ready && status.get("cloud-init") == "error";
+    let cloud_init_failed = goal == Goal::Ready && status.get("cloud_init") == "error";
     if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(Failure::Vm(explain(&status))) }
 }
 
-/// The VM's name, or its number if it has none.
-fn label(status: &Status) -> &str {
-    Some(status.get("name")).filter(|name| !name.is_empty()).unwrap_or(status.get("id"))
-}
-
 /// Describes the VM's state and names the command to run next.
-fn explain(status: &Status) -> String {
-    let vm = label(status);
+fn explain(status: &Object) -> String {
+    let vm = status.label();
     let guest_log = format!("see 'blixard exec {vm} -- tail /var/log/cloud-init-output.log'");
-    match (status.get("state"), status.get("guest"), status.get("cloud-init"), status.get("error")) {
-        ("running", "ready", "error", _) => {
-            format!("VM {vm} is running, but cloud-init failed: {}; {guest_log}", status.get("cloud-init-errors"))
+    match (
+        status.get("state"),
+        status.value("guest_ready") == true,
+        status.get("cloud_init"),
+        &*status.message("error"),
+    ) {
+        ("running", true, "error", _) => {
+            format!("VM {vm} is running, but cloud-init failed: {}; {guest_log}", status.message("cloud_init_errors"))
         }
-        ("running", "ready", ..) => format!("VM {vm} is running, but cloud-init has not finished; {guest_log}"),
+        ("running", true, ..) => format!("VM {vm} is running, but cloud-init has not finished; {guest_log}"),
         ("running", _, _, "") => format!(
             "VM {vm} is running, but its guest agent has not answered; see 'blixard cat vms/{vm}/log' and \
              'blixard cat nodes/{}/status'; use --no-wait for a guest without cloud-init",
@@ -87,11 +88,11 @@ fn explain(status: &Status) -> String {
 
 /// Follows the VM's events and shows its phase on a terminal. Returns its status when it has failed: `wait` and
 /// `ready` would block through minutes of automatic retries.
-async fn follow_until_failed(client: &Client, vm: &str) -> Option<Status> {
+async fn follow_until_failed(client: &Client, vm: &str) -> Option<Object> {
     let events = client.open(&format!("vms/{vm}/events"), open::READ_ONLY).await.ok()?;
     let mut shown: Option<(String, progress::Spinner)> = None;
     while !events.read(0).await.ok()?.is_empty() {
-        let status = Status::read(client, vm).await.ok()?;
+        let status = Object::of_vm(client, vm).await.ok()?;
         if status.get("state") == "failed" {
             return Some(status);
         }
@@ -104,13 +105,13 @@ async fn follow_until_failed(client: &Client, vm: &str) -> Option<Status> {
     None
 }
 
-fn phase(status: &Status) -> String {
-    let phase = match (status.get("state"), status.get("guest")) {
-        ("running", "ready") if status.get("cloud-init") == "running" => "waiting for cloud-init",
+fn phase(status: &Object) -> String {
+    let phase = match (status.get("state"), status.value("guest_ready") == true) {
+        ("running", true) if status.get("cloud_init") == "running" => "waiting for cloud-init",
         ("running", _) => "booting",
         (state, _) => state,
     };
-    format!("{}: {phase}", label(status))
+    format!("{}: {phase}", status.label())
 }
 
 #[cfg(test)]
@@ -119,17 +120,17 @@ mod tests {
 
     #[test]
     fn an_explanation_names_the_next_step() {
-        for (lines, expected) in [
-            ("state running\nguest silent\nnode alpha", "'blixard cat nodes/alpha/status'; use --no-wait"),
-            ("state running\nguest ready\ncloud-init running", "has not finished; see 'blixard exec web --"),
-            ("state running\nguest ready\ncloud-init error\ncloud-init-errors runcmd", "cloud-init failed: runcmd;"),
-            ("state failed\nerror no bootable disk", "'failed': no bootable disk; see 'blixard cat vms/web/log'"),
-            ("state failed\nretry 2026\nerror no tap", "failed: no tap; see 'blixard cat vms/web/log'; it is retried"),
-            ("state waiting", "vms/web/why"),
+        for (fields, expected) in [
+            (r#""state":"running","node":"alpha""#, "'blixard cat nodes/alpha/status'; use --no-wait"),
+            (r#""state":"running","guest_ready":true"#, "has not finished; see 'blixard exec web --"),
+            (r#""state":"running","guest_ready":true,"cloud_init":"error","cloud_init_errors":"a\nb""#, "failed: a b;"),
+            (r#""state":"failed","error":"no disk""#, "'failed': no disk; see 'blixard cat vms/web/log'"),
+            (r#""state":"failed","retry":"2026","error":"no tap""#, "vms/web/log'; it is retried"),
+            (r#""state":"waiting""#, "vms/web/why"),
+            (r#""state":"stopping","name":null"#, "VM 7 is stopping"),
         ] {
-            let message = explain(&Status(format!("id 7\nname web\n{lines}\n")));
+            let message = explain(&serde_json::from_str(&format!(r#"{{"id":7,"name":"web",{fields}}}"#)).unwrap());
             assert!(message.contains(expected), "{message}");
         }
-        assert!(explain(&Status("id 7\nstate stopping\n".to_owned())).starts_with("VM 7 is stopping"));
     }
 }

@@ -48,6 +48,7 @@
 pub mod archive;
 pub mod attr_table;
 pub mod command;
+mod declaration;
 pub mod event;
 mod format;
 mod health;
@@ -73,6 +74,7 @@ pub mod volume;
 
 pub use archive::ArchiveRecord;
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
+pub use declaration::Declaration;
 pub use event::history::{HISTORY_MAX, History};
 pub use event::mtime::{DirectoryTimes, LastChange, ObjectKind};
 pub use event::{Event, EventKind, Subject};
@@ -222,6 +224,8 @@ pub struct State {
     /// None until the rules are first raised.
     rules: Option<u8>,
     settings: ClusterSettings,
+    /// The set of each object that a spec file has created.
+    sets: OrdMap<Subject, std::sync::Arc<str>>,
     idempotency_keys: IdempotencyKeys,
     directories: OrdMap<ObjectKind, DirectoryTimes>,
 }

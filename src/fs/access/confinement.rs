@@ -8,6 +8,9 @@ use blixard_engine_state::{
 use blixard_fs_tree::{Caller, QidPath, gone};
 use blixard_text::Refusal;
 
+/// The number of `vms/new`. The other files there show a confined user only the permitted VMs.
+pub(crate) const NEW_VM_FILE: u8 = 1;
+
 /// The object against which an operation on this file is authorized.
 pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
     match QidParts::unpack(qid_path) {
@@ -31,7 +34,7 @@ pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
     match QidParts::unpack(qid_path) {
         QidParts { kind: ROOT, file: 0, .. } => true,
         QidParts { kind: ROOT, file, .. } => public_file::ALL.contains(&file),
-        QidParts { kind: kind::VMS, file: 0, object: 0, .. } => true,
+        QidParts { kind: kind::VMS, file, object: 0, .. } => file != NEW_VM_FILE,
         QidParts { object: 0, .. } => false,
         _ => state.users.confinement_allows(user, access_target(qid_path)),
     }

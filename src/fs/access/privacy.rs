@@ -4,7 +4,7 @@
 //! the two a caller gets a redacted text. With `private=no` every caller has the highest clearance, and only the rights
 //! of [`FileDef::read_right`](crate::core::table::FileDef::read_right) apply.
 
-use blixard_engine_state::{ANONYMOUS_USER, Role, State};
+use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Role, State, Vm, VmId};
 use blixard_fs_tree::{AUTH_BY_NODE, Caller};
 
 /// The keys and columns that anonymous callers see. All others are hidden from them, including any added later.
@@ -17,7 +17,7 @@ pub(crate) enum Clearance {
     Anonymous,
     /// Its attributes, placement and history. Every user with an account has this.
     User,
-    /// The data that goes into it and comes out of it. This needs the right to control it.
+    /// The data that goes into it and comes out of it. This is for its owner, and for the users of a VM.
     Owner,
     /// The same, for all objects.
     Admin,
@@ -77,6 +77,23 @@ impl<'a> Reader<'a> {
             Some(Role::Operator) if owner == Some(self.user) => Clearance::Owner,
             Some(Role::Operator | Role::Viewer) => Clearance::User,
         }
+    }
+
+    /// Like [`Reader::clearance`], and also counts a VM's `users=`.
+    pub(crate) fn clearance_for(self, state: &State, target: AccessTarget) -> Clearance {
+        match self.clearance(state.owner_of(target)) {
+            Clearance::User if state.is_shared_with(self.user, target) => Clearance::Owner,
+            clearance => clearance,
+        }
+    }
+
+    /// Whether the reader's confinement, if any, includes the VM.
+    pub(crate) fn sees(self, state: &State, vm: VmId) -> bool {
+        state.users.confinement_allows(self.user, AccessTarget::Vm(vm))
+    }
+
+    pub(crate) fn sees_data_in(self, vm: &Vm) -> bool {
+        self.sees_data_of(&vm.owner) || !self.is_anonymous() && vm.spec.users.iter().any(|user| user == self.user)
     }
 
     pub(crate) fn is_anonymous(self) -> bool {

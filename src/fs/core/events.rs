@@ -85,7 +85,9 @@ impl Subscriber {
             };
             format!("{}\n", escaped(&line))
         };
-        events.map(line).collect()
+        let is_visible =
+            |event: &E| state.users.confinement_allows(&self.caller.user, (&event.borrow().subject).into());
+        events.filter(is_visible).map(line).collect()
     }
 }
 

@@ -11,6 +11,7 @@ pub(super) mod events;
 pub(super) mod evicted;
 pub(super) mod exclusive;
 pub(super) mod handles;
+pub(crate) mod json;
 pub(super) mod listing;
 pub(super) mod log_index;
 mod on_close;

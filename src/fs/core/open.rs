@@ -127,7 +127,11 @@ impl Handle for GuardedHandle {
                 let (open, grant) = (self.open.clone(), self.grant);
                 // Permissions may have changed during the wait.
                 Completion::Later(Box::pin(async move {
-                    let data = wait.await?;
+                    let data = tokio::select! {
+                        biased;
+                        data = wait => data?,
+                        refusal = grant.revoked(&open.server, &open.caller) => return Err(refusal),
+                    };
                     grant.recheck(&open.server, &open.caller).map(|()| data)
                 }))
             }

@@ -109,7 +109,7 @@ pub(super) fn view(state: &State, caller: &Caller, file: &FileDef, qid_path: Qid
     if file.readers.whole == Clearance::Anonymous {
         return Clearance::Anonymous;
     }
-    file.readers.view(Reader::of(state, caller).clearance(state.owner_of(access_target(qid_path))))
+    file.readers.view(Reader::of(state, caller).clearance_for(state, access_target(qid_path)))
 }
 
 /// The read access with which a file was opened.
@@ -128,12 +128,30 @@ impl ReadGrant {
         ReadGrant { file, qid_path, view: view(state, caller, file, qid_path), is_owner }
     }
 
+    /// Resolves when the caller may no longer read a console or a session, which could stay silent for ever. Reads of
+    /// other files are checked when they complete.
+    pub(super) async fn revoked(self, server: &Server, caller: &Caller) -> Refusal {
+        if self.file.write_right(true) == Some(Permission::Use) {
+            let mut changes = server.engine().coalesced_changes();
+            while changes.changed().await.is_ok() {
+                if let Err(refusal) = self.recheck(server, caller) {
+                    return refusal;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Checks that the file is still visible to the caller, who may still see all that it showed at the open. Its
     /// handle may have buffered that.
     pub(super) fn recheck(self, server: &Server, caller: &Caller) -> Result<(), Refusal> {
         let (state, file) = (server.state(), self.file);
         check_visible(&state, caller, self.qid_path)?;
-        let clearance = || Reader::of(&state, caller).clearance(self.is_owner.then_some(caller.user.as_str()));
+        let target = access_target(self.qid_path);
+        let clearance = || match state.owner_of(target) {
+            Some(_) => Reader::of(&state, caller).clearance_for(&state, target),
+            None => Reader::of(&state, caller).clearance(self.is_owner.then_some(caller.user.as_str())),
+        };
         let refusal = if !has_read_right(&state, caller, file, self.qid_path) {
             read_refusal(caller, file)
         } else if self.view > Clearance::Anonymous && clearance() < self.view {
@@ -242,7 +260,7 @@ fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) 
     right.is_some_and(|right| has_right(state, caller, qid_path, right, WorkspaceAccess::Write))
 }
 
-/// Only a workspace can be shared with other users, so `shared` stands in for the right there.
+/// A workspace has its own kinds of access, so `shared` stands in for the right there.
 fn has_right(state: &State, caller: &Caller, qid_path: QidPath, right: Permission, shared: WorkspaceAccess) -> bool {
     match access_target(qid_path) {
         AccessTarget::Workspace(id) => {

@@ -38,12 +38,13 @@ pub(crate) mod kind {
 pub(crate) mod public_file {
     pub(crate) const README: u8 = 1;
     pub(crate) const VERSION: u8 = 2;
+    pub(crate) const EVENTS: u8 = 4;
     pub(crate) const ERR: u8 = 6;
     pub(crate) const SYNC: u8 = 7;
     pub(crate) const ME: u8 = 9;
     pub(crate) const SCHEMA: u8 = 13;
     pub(crate) const LOGIN: u8 = 14;
-    pub(crate) const ALL: [u8; 7] = [README, VERSION, ERR, SYNC, ME, SCHEMA, LOGIN];
+    pub(crate) const ALL: [u8; 8] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN];
 }
 
 /// The root's kind.

@@ -37,7 +37,10 @@ pub(super) fn readdir(
             visit_after(entries.filter(|entry| is_visible(&state, &caller.user, entry.qid_path)), after, visit);
         }
         Resolved::KindDir(kind) => match state.users.confined_vms(&caller.user) {
-            Some(allowed) => visit_after(confined_vms(&state, kind, allowed), after, visit),
+            Some(allowed) => {
+                let fixed = files(kind.files, parts).filter(|entry| is_visible(&state, &caller.user, entry.qid_path));
+                visit_after(fixed.chain(confined_vms(&state, kind, allowed)), after, visit);
+            }
             None => {
                 let fixed = files(kind.files, parts).chain(kinds(layout, Some(kind.number), KIND_COOKIE_BASE));
                 visit_after(fixed.chain(objects_after(&state, kind, after)), after, visit);

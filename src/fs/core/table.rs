@@ -29,12 +29,17 @@ impl Layout {
         self.kinds.iter().copied().filter(move |kind| kind.parent == parent)
     }
 
+    /// The path of a kind's directory from the root.
+    pub(crate) fn path_of(&self, kind: &KindTable) -> String {
+        let parent = kind.parent.and_then(|parent| self.kind(parent));
+        parent.map_or_else(|| kind.name.to_owned(), |parent| format!("{}/{}", parent.name, kind.name))
+    }
+
     /// Every directory, in listing order.
     pub(crate) fn directories(&self) -> Vec<Directory> {
         let mut all = vec![Directory { path: String::new(), owner: None, files: self.files }];
         for kind in self.kinds {
-            let parent = kind.parent.and_then(|parent| self.kind(parent)).map(|parent| format!("/{}", parent.name));
-            let path = format!("{}/{}", parent.unwrap_or_default(), kind.name);
+            let path = format!("/{}", self.path_of(kind));
             let object = format!("{path}/{}", if kind.numbered { "ID" } else { "NAME" });
             let owner = Some(kind.number);
             all.push(Directory { path, owner: None, files: kind.files });
@@ -109,7 +114,7 @@ impl FileDef {
             FileContent::Export(_) => None,
             FileContent::Restricted(_) => Some(Permission::Control),
             FileContent::AdminOnly(_, true) => Some(Permission::Administer),
-            FileContent::Ctl(_) if in_object => Some(Permission::Control),
+            FileContent::Ctl(_) if in_object => Some(Permission::Use),
             FileContent::Ctl(_) => Some(Permission::Administer),
             FileContent::Replaceable(file) => Some(file.right),
             FileContent::New(file) => Some(file.right),
@@ -257,6 +262,14 @@ impl KindTable {
             entity,
             delete: |_, _| None,
         }
+    }
+
+    /// The verbs of an object's ctl file.
+    pub(crate) fn verbs(&self) -> impl Iterator<Item = &'static Verb> {
+        self.object_files.iter().flat_map(|file| match file.content {
+            FileContent::Ctl(verbs) => verbs,
+            _ => &[],
+        })
     }
 
     /// The subdirectory that a qid path of this kind refers to or lies in.

@@ -35,7 +35,7 @@ pub(super) fn usage(_state: &State) -> String {
     text
 }
 
-pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+pub(crate) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, &[SETTABLE, &["name", "id"]].concat(), "hooks/new")?;
     Ok(Command::HookNew {
         name: attributes.parsed("name", checked_name)?,

@@ -1,6 +1,6 @@
 //! `/hooks`: webhooks, which post events to HTTP receivers.
 
-mod attrs;
+pub(super) mod attrs;
 mod render;
 
 use super::access::privacy::Readers;

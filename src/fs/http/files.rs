@@ -81,10 +81,11 @@ pub(super) fn open(access: &Access, path: &str, mode: OpenMode) -> Result<Arc<dy
     Ok(access.tree.open(&access.caller, file.qid_path, mode)?.handle)
 }
 
-/// The text of `/status`, which is far shorter than one read.
+/// The text of `/status`, or for a confined user of `/me`. It is far shorter than one read.
 pub(super) async fn read_status(tree: &dyn Tree, caller: &Caller) -> Result<String, Refusal> {
     let mode = OpenMode { read: true, ..OpenMode::default() };
-    let file = tree.open(caller, tree.walk(caller, QidPath::ROOT, "status")?, mode)?;
+    let walk = |name| tree.walk(caller, QidPath::ROOT, name);
+    let file = tree.open(caller, walk("status").or_else(|_hidden| walk("me"))?, mode)?;
     let status = file.handle.read(0, CHUNK_BYTES).resolve().await?;
     Ok(String::from_utf8_lossy(&status).into_owned())
 }

@@ -11,7 +11,9 @@ use super::core::qid::kind;
 use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::json;
 use blixard_engine_state::image::Import;
+use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Image, ImageId, NodeId, ObjectKind, State};
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
@@ -31,6 +33,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&new::CLONE_FILE),
         readers: Readers::ANYONE,
         help: "write attributes to import a disk image",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all images as a JSON array",
     },
 ];
 
@@ -62,6 +71,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Stream(wait, None),
         readers: Readers::ANYONE,
         help: "blocks until the import has ended, then gives `ready` or `failed`",
+    },
+    FileDef {
+        number: 5,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
     },
 ];
 
@@ -107,14 +123,18 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "set",
-        attributes: &["size"],
-        help: "give the size of an upload that was requested with size=later, before closing data",
+        attributes: &["size", "users"],
+        help: "users= names who else may boot it (empty: everyone); size= follows size=later, before data is closed",
         action: VerbAction::Command(set),
     },
 ];
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
-    let missing = || Refusal::invalid("invalid set: size= is missing");
+    let missing = || Refusal::invalid("invalid set: give either users= or size=");
+    if let Some(users) = attributes.parsed("users", names::parse)? {
+        let name = image(request)?.name.clone();
+        return attributes.text("size").map_or(Ok(Command::ImageSetUsers { name, users }), |_| Err(missing()));
+    }
     let size_bytes = attributes.parsed("size", size::parse)?.ok_or_else(missing)?;
     Ok(Command::ImageSetSize { name: image(request)?.name.clone(), size_bytes })
 }
@@ -169,6 +189,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
         .optional_line("firmware", disk.map(|disk| disk.firmware))
         .optional_line("owner", import.map(|import| &import.owner))
+        .optional_line("users", (!image.users.is_empty()).then(|| image.users.join(",")))
         .optional_line("source", import.map(|import| &import.request.source))
         .optional_line("importing-on", importer.map(|node| node_names(request.state, std::iter::once(node))))
         .optional_line("received", progress.map(|progress| progress.received_bytes))
@@ -191,4 +212,14 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
         ]);
     }
     Ok(table.print())
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        strings: "format owner error",
+        numbers: "id size virtual-size received total",
+        lists: "nodes other-files damaged users",
+        ..json::Types::default()
+    };
+    Ok(types.print(&status(request)?))
 }

@@ -5,6 +5,7 @@ use crate::core::verbs::Attributes;
 use blixard_engine_agent::{catalogue, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::image::{ImageSource, ImportRequest};
+use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Firmware, Permission, State, VmId};
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, size};
@@ -12,7 +13,7 @@ use blixard_text::{Attr, Refusal, attrs::shown, size};
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
 /// The attributes that the file accepts.
-pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 11] {
     [
         AttributeDoc::new("name", "NAME", "required"),
         AttributeDoc::new("url", "URL", "the node downloads it over HTTP or HTTPS; admins only"),
@@ -21,6 +22,7 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
         AttributeDoc::new("from", "VM/NAME", "copies a snapshot of a VM; firmware= defaults to the VM's"),
         AttributeDoc::new("sha256", "HASH", "of the file as it is sent; the import fails if it differs"),
         AttributeDoc::new("sha512", "HASH", "like sha256="),
+        AttributeDoc::new("users", "USER,...", "only they, you and admins may boot it; without it, every operator may"),
         AttributeDoc::new("member", "PATH", "the file to take from an archive that has several disks"),
         AttributeDoc::new(
             "size",
@@ -56,6 +58,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         size_bytes: if size_follows { None } else { attributes.parsed("size", size::parse)? },
         size_follows,
         sha512: attributes.text("sha512").map(str::to_ascii_lowercase),
+        users: attributes.parsed("users", names::parse)?.unwrap_or_default(),
         member: attributes.text("member").map(str::to_owned),
         firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
     };

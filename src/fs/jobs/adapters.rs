@@ -1,6 +1,7 @@
 //! `/adapters`: the adapters that run jobs.
 
 use crate::access::privacy::Readers;
+use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Verb, VerbAction};
@@ -9,13 +10,22 @@ use blixard_engine_state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
 
-static FILES: &[FileDef] = &[FileDef {
-    number: 1,
-    name: "list",
-    content: FileContent::Live(list),
-    readers: Readers::USERS,
-    help: "one line per adapter",
-}];
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "list",
+        content: FileContent::Live(list),
+        readers: Readers::USERS,
+        help: "one line per adapter",
+    },
+    FileDef {
+        number: 2,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all adapters as a JSON array",
+    },
+];
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef {
@@ -31,6 +41,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Live(status),
         readers: Readers::USERS,
         help: "its nodes, where it is disabled or broken, and its job counts",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
     },
 ];
 
@@ -125,4 +142,15 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
         table.row([record.name.to_string(), enabled, running, nodes_offering(request.state, &record.name)]);
     }
     Ok(table.print())
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        numbers: "running",
+        flags: "enabled",
+        lists: "isolation nodes disabled-on",
+        repeated: "broken",
+        ..json::Types::default()
+    };
+    Ok(types.print(&status(request)?))
 }

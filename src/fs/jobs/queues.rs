@@ -1,6 +1,7 @@
 //! `/jobs/queues`: the job queues.
 
 use crate::access::privacy::Readers;
+use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
@@ -23,6 +24,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&CLONE_FILE),
         readers: Readers::ANYONE,
         help: "write name= and the attributes of `set`; a job also creates its queue",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all queues as a JSON array",
     },
 ];
 
@@ -49,6 +57,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Live(dead),
         readers: Readers::USERS,
         help: "one line per job that failed despite retries, newest first",
+    },
+    FileDef {
+        number: 4,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
     },
 ];
 
@@ -179,4 +194,13 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
         table.row([record.name.to_string(), waiting.to_string(), running.to_string()]);
     }
     Ok(table.print())
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        numbers: "waiting running running-max per-user-max per-second weight waiting-max dead",
+        lists: "allow-isolation",
+        ..json::Types::default()
+    };
+    Ok(types.print(&format!("name {}\n{}", queue_name(request)?, status(request)?)))
 }

@@ -16,6 +16,8 @@ use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestCon
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
+use crate::core::handles::FixedText;
+use crate::core::json;
 use blixard_engine::storage::archive::Archive;
 use blixard_engine_state::vm::constraints::parse_labels;
 use blixard_engine_state::{
@@ -42,6 +44,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(invitations::open, Some(Permission::Administer)),
         readers: Readers::ANYONE,
         help: "write an invitation, read the token that lets one host join",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        readers: Readers::USERS,
+        help: "all nodes as a JSON array",
     },
 ];
 
@@ -129,6 +138,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Stream(usage::open_vms_of_node, None),
         readers: Readers::USERS,
         help: "the newest row of `usage` for each VM that runs on it",
+    },
+    FileDef {
+        number: 15,
+        name: "local",
+        content: FileContent::Stream(open_local, None),
+        readers: Readers::USERS,
+        help: "the lines of `status` that only the node itself knows, through any node",
     },
 ];
 
@@ -282,7 +298,17 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     if jobs > 0 && matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
         text = text.line("stays", format!("jobs, {jobs} of them: waiting for them to end"));
     }
-    if node.id == request.server.node() {
+    Ok(local_status(request, text).print())
+}
+
+fn open_local(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let here = || Arc::new(FixedText(local_status(request, KeyValues::new()).print().into())) as _;
+    Ok(crate::forward::open_node_file(request, "local", mode)?.unwrap_or_else(here))
+}
+
+/// Adds the lines that only the node itself knows.
+fn local_status(request: &RequestContext<'_>, mut text: KeyValues) -> KeyValues {
+    if request.object == request.server.node().0 {
         let health = request.server.engine().health();
         text = text
             .line("raft-role", health.role)
@@ -306,7 +332,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
             text = text.line(&key, value);
         }
     }
-    Ok(text.print())
+    text
 }
 
 fn vm_paths<'a>(vms: impl Iterator<Item = &'a Arc<Vm>>) -> Option<String> {

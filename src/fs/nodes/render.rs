@@ -1,7 +1,9 @@
 //! Renders a node's `spec` and `json`.
 
-use super::{liveness, node};
+use super::{liveness, local_status, node};
+use crate::core::json::Types;
 use crate::core::table::RequestContext;
+use blixard_text::kv::KeyValues;
 use blixard_text::{Refusal, attrs::quote, percent, time::rfc3339};
 use serde_json::json;
 
@@ -20,6 +22,10 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
     let allocated = request.state.scheduler.allocated(node.id);
+    let problems = node.problems.iter().map(|problem| json!({"part": problem.part.to_string(), "state": problem.state.to_string(), "reason": problem.reason}));
+    let local = local_status(request, KeyValues::new()).print();
+    let types =
+        Types { numbers: "raft-term raft-lag history-bytes", flags: "quorum", repeated: "warning", ..Types::default() };
     let object = json!({
         "id": node.id.0,
         "name": node.name,
@@ -55,6 +61,8 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
             "cpu_ratio": node.ratios.cpus_percent,
             "disk_ratio": node.ratios.disk_percent,
         },
+        "problems": Vec::from_iter(problems),
+        "local": (!local.is_empty()).then(|| types.convert(&local)),
         "changed": rfc3339(node.changed.millis()),
     });
     Ok(format!("{object}\n"))

@@ -8,6 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::json;
 use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, SecretVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::{Attr, Refusal};
@@ -30,7 +31,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: "json",
-        content: FileContent::Live(render::json),
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
         readers: Readers::USERS,
         help: "all secrets as a JSON array",
     },
@@ -80,6 +81,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::WriteOnly(value::open),
         readers: Readers::OWNER,
         help: "write up to 1 MiB and close it to replace the value; it cannot be read",
+    },
+    FileDef {
+        number: 4,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
     },
 ];
 
@@ -138,4 +146,9 @@ fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result
     let missing = || Refusal::invalid("invalid secret: name= is missing; read secrets/new for its usage");
     let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
     Ok(Command::Secret { name: name.ok_or_else(missing)?, verb: SecretVerb::Create })
+}
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types { strings: "key", numbers: "id version", flags: "writing", ..json::Types::default() };
+    Ok(types.print(&render::status(request)?))
 }

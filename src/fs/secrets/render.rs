@@ -43,21 +43,6 @@ pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(table.print())
 }
 
-pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let objects = request.state.secrets.iter().map(|secret| {
-        serde_json::json!({
-            "id": secret.id,
-            "name": secret.name,
-            "owner": secret.owner,
-            "state": state_name(request.state, secret),
-            "version": secret.version,
-            "key": key_id(secret),
-            "changed": rfc3339(secret.changed.millis()),
-        })
-    });
-    Ok(format!("{}\n", objects.collect::<serde_json::Value>()))
-}
-
 pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let (state, keys) = (request.state, &request.state.secrets.keys);
     let holders: Vec<&str> = keys

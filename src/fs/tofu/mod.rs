@@ -19,9 +19,13 @@ pub(super) use memory::LargeStates;
 use super::access::privacy::Readers;
 use super::core::handles::FixedText;
 use super::core::qid::kind;
-use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
+use super::core::table::{
+    BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext, Subdirectory,
+};
+use crate::core::json;
 use blixard_engine_state::tofu::TofuVerb;
 use blixard_engine_state::{ObjectKind, Permission, WorkspaceId};
+use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// A read-only text for those who may read the workspace's state.
@@ -49,6 +53,13 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&CloneFile { right: Permission::Create, command: verbs::new, usage: verbs::usage }),
         readers: Readers::ANYONE,
         help: "write name=NAME to create a workspace",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all workspaces as a JSON array",
     },
 ];
 
@@ -87,6 +98,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: restricted_text!(render::lock_info),
         readers: Readers::USERS,
         help: "the holder's LockInfo, as its client sent it",
+    },
+    FileDef {
+        number: 6,
+        name: "json",
+        content: FileContent::Live(one_json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
     },
 ];
 
@@ -152,3 +170,13 @@ pub(super) static KIND: KindTable = KindTable {
     entity: ObjectKind::Workspace,
     delete: |state, id| Some(lookup::command(&state.workspaces.get(WorkspaceId(id))?.name, TofuVerb::Remove)),
 };
+
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let types = json::Types {
+        numbers: "id serial bytes versions keep-versions",
+        flags: "require-lock protect",
+        lists: "accept users",
+        ..json::Types::default()
+    };
+    Ok(types.print(&render::status(request)?))
+}

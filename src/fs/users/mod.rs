@@ -3,6 +3,7 @@
 pub(super) mod tokens;
 
 use crate::access::privacy::Readers;
+use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
@@ -32,6 +33,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "write attributes, read the new user's number",
     },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        readers: Readers::USERS,
+        help: "all users as a JSON array",
+    },
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
@@ -54,7 +62,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: "json",
-        content: FileContent::Live(json),
+        content: FileContent::Live(one_json),
         readers: Readers::USERS,
         help: "the same as a JSON object",
     },
@@ -132,15 +140,20 @@ static VERBS: &[Verb] = &[
 
 /// Parses `within=`: a list of VM directories, by id or name.
 fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
-    let resolve_vm = |path: &str| {
-        let name = path.trim_matches('/').strip_prefix("vms/").ok_or_else(|| {
-            Refusal::invalid(format!("invalid path '{}': within= takes VMs, such as vms/1,vms/web", shown(path)))
-        })?;
+    let resolve_vm = |name: &str| {
         let numbered = name.parse().ok().map(VmId).filter(|id| state.vms.get(*id).is_some());
         let found = numbered.or_else(|| state.vms.named(name).map(|vm| vm.id));
-        found.ok_or_else(|| Refusal::not_found(format!("'{}' was not found", shown(path))))
+        found.ok_or_else(|| Refusal::not_found(format!("'vms/{}' was not found", shown(name))))
     };
-    text.split(',').filter(|path| !path.is_empty()).map(resolve_vm).collect()
+    vm_names(text)?.into_iter().map(resolve_vm).collect()
+}
+
+/// The names or numbers in a value of `within=`.
+pub(super) fn vm_names(text: &str) -> Result<Vec<&str>, Refusal> {
+    let invalid =
+        |path| Refusal::invalid(format!("invalid path '{}': within= takes VMs, such as vms/1,vms/web", shown(path)));
+    let paths = text.split(',').filter(|path| !path.is_empty());
+    paths.map(|path| path.trim_matches('/').strip_prefix("vms/").ok_or_else(|| invalid(path))).collect()
 }
 
 /// Parses the attributes `RESOURCE-max=`.
@@ -201,7 +214,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 /// Sizes are in bytes. A resource without a limit is null in `quota`.
-fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let user = user(request)?;
     let access = request.state.users.access(&user.name).cloned().unwrap_or_default();
     let usage = request.state.usage_of(&user.name);
@@ -250,7 +263,7 @@ fn usage(_state: &State) -> String {
         .to_owned()
 }
 
-fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+pub(super) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, &[["name"].as_slice(), SETTABLE].concat(), "users/new")?;
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let missing = || Refusal::invalid("invalid user: name= is missing; read users/new for its usage");

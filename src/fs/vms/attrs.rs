@@ -12,7 +12,8 @@ use blixard_text::{Attr, Refusal, name};
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
 /// The attributes accepted by `set`, with the conditions that every verb takes.
-pub(crate) const SETTABLE: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("version").with("id").as_slice();
+pub(crate) const SETTABLE: &[&str] =
+    VmSpec::ATTRIBUTES.settable_names().with("owner").with("version").with("id").as_slice();
 
 /// The usage text of `vms/new`.
 pub(crate) fn usage(state: &State) -> String {
@@ -43,8 +44,14 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
 
 /// Parses the verb `set`.
 pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
-    let mut changes = SpecChanges::default();
-    VmSpec::ATTRIBUTES.parse_given(&mut changes, attributes.all())?;
+    let mut changes = SpecChanges { owner: attributes.parsed("owner", parse_name)?, ..SpecChanges::default() };
+    let added = attributes.text("disk").and_then(|text| text.strip_prefix('+'));
+    let mut attrs = attributes.all().to_vec();
+    if let Some((added, disk)) = added.zip(attrs.iter_mut().find(|attr| attr.key == "disk")) {
+        disk.value = Some(added.to_owned());
+    }
+    VmSpec::ATTRIBUTES.parse_given(&mut changes, &attrs)?;
+    changes.added_disk_bytes = changes.disk_bytes.take_if(|_| added.is_some());
     // An empty name removes the VM's name.
     let name = attributes.parsed("name", |text| if text.is_empty() { Ok(String::new()) } else { parse_name(text) })?;
     if changes == SpecChanges::default() && name.is_none() {

@@ -11,7 +11,7 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     if vm.spec.checks.is_empty() {
         return Ok(text.print());
     }
-    let spec = render::visible_spec(vm, request.reader().sees_data_of(&vm.owner));
+    let spec = render::visible_spec(vm, request.reader().sees_data_in(vm));
     let policy = spec.health_policy();
     let text = text
         .optional_line("since", vm.health.as_ref().map(|health| rfc3339(health.since.millis())))

@@ -1,6 +1,6 @@
 //! `/vms`: the virtual machines.
 
-mod attrs;
+pub(super) mod attrs;
 pub(super) mod backup;
 mod chunks;
 mod console;
@@ -11,13 +11,14 @@ mod following;
 mod health;
 mod ip;
 mod migration;
-mod publish;
+pub(super) mod publish;
 mod render;
 mod snapshots;
 mod stats;
 pub(super) mod userdata;
-mod warning;
+pub(super) mod warning;
 
+use super::access::confinement::NEW_VM_FILE;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -29,7 +30,7 @@ use blixard_text::{Refusal, duration};
 
 static FILES: &[FileDef] = &[
     FileDef {
-        number: 1,
+        number: NEW_VM_FILE,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
         readers: Readers::ANYONE,
@@ -117,7 +118,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 8,
         name: "console",
-        content: FileContent::Stream(console::open, Some(Permission::Control)),
+        content: FileContent::Stream(console::open, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "the serial console: read and write",
     },
@@ -198,6 +199,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "holds a backup's temporary snapshot while it is open",
     },
+    FileDef {
+        number: 32,
+        name: "dial",
+        content: FileContent::Stream(exec::open_dial, Some(Permission::Use)),
+        readers: Readers::ANYONE,
+        help: "write a port of the guest, read the number of the exec session that is connected to it",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -276,7 +284,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: attrs::SETTABLE,
-        help: "change attributes; image, cpus and memory take effect at the next start",
+        help: "change attributes; image, cpus and memory take effect at the next start; owner= is for admins",
         action: VerbAction::Command(|request, attributes| {
             publish::checked(request, verb(request, attributes, attrs::set(attributes)?)?)
         }),
@@ -308,19 +316,19 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "clone",
         attributes: &["snapshot", "name", "version", "id"],
-        help: "create a stopped VM called name= whose disk is a copy of a snapshot",
+        help: "create a stopped VM called name= whose disk is a copy of this one, or of snapshot=",
         action: VerbAction::Command(snapshots::clone),
     },
     Verb {
         name: "migrate",
         attributes: &["node", "bandwidth", "version", "id"],
-        help: "move it to another node while it runs; bandwidth= limits the bytes per second",
+        help: "move it to another node, running or stopped; bandwidth= limits the bytes per second",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, migration::verb(attributes)?)),
     },
     Verb {
         name: "migrate-cancel",
         attributes: CONDITIONS,
-        help: "cancel its migration; it keeps running on its node",
+        help: "cancel its migration; it stays on its node",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::MigrateCancel)),
     },
     Verb {

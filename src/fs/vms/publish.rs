@@ -8,7 +8,7 @@ use blixard_text::Refusal;
 /// Passes a command on, unless it publishes a port that cannot work.
 ///
 /// Only this host can be probed. A VM that starts or runs on another node is checked there.
-pub(super) fn checked(request: &RequestContext<'_>, mut command: Command) -> Result<Command, Refusal> {
+pub(crate) fn checked(request: &RequestContext<'_>, mut command: Command) -> Result<Command, Refusal> {
     let state = request.state;
     let (pool, forwards, node) = match &mut command {
         Command::VmNew { spec, .. } => (state.ipam.pool(spec.pool()), &mut spec.publish, None),

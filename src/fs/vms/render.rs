@@ -4,7 +4,7 @@ use super::{migration, warning};
 use crate::core::listing::{Listing, ListingFormat};
 use crate::core::table::RequestContext;
 use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
-use blixard_engine_state::{HealthCheck, Snapshot, State, Vm, VmId, VmSpec};
+use blixard_engine_state::{HealthCheck, Snapshot, State, Subject, Vm, VmId, VmSpec};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
@@ -66,6 +66,14 @@ fn word_list(items: &[impl ToString]) -> Option<String> {
     (!words.is_empty()).then(|| words.join(" "))
 }
 
+fn comma_list(words: &[String]) -> Option<String> {
+    (!words.is_empty()).then(|| words.join(","))
+}
+
+fn ssh_keys(vm: &Vm) -> Option<String> {
+    vm.ssh_key_changes.as_ref().map(|changes| changes.status())
+}
+
 fn operation_ids(vm: &Vm) -> Vec<u64> {
     vm.operations.iter().filter_map(|operation| Some(operation.id?.0)).collect()
 }
@@ -83,7 +91,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let current = vm.effective_spec();
     let guest = if vm.run.guest_ready { "ready" } else { "silent" };
     // They may quote the user data.
-    let messages = vm.cloud_init_shown().filter(|_| request.reader().sees_data_of(&vm.owner));
+    let messages = vm.cloud_init_shown().filter(|_| request.reader().sees_data_in(vm));
     let text = KeyValues::new()
         .line("id", vm.id)
         .optional_line("name", vm.name.as_deref())
@@ -139,6 +147,11 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("ha", current.ha)
         .optional_line("protect", vm.spec.is_protected().then_some("yes"))
         .line("owner", &vm.owner)
+        .optional_line("users", comma_list(&vm.spec.users))
+        .optional_line("tags", comma_list(&vm.spec.tags))
+        .optional_line("note", vm.spec.note.as_deref())
+        .optional_line("set", request.state.set_of(&Subject::Vm(vm.id)))
+        .optional_line("ssh-keys", ssh_keys(vm))
         .line("created", rfc3339(vm.created.millis()))
         .line("changed", rfc3339(vm.changed.millis()))
         .optional_line("failures", Some(vm.retries.failures).filter(|n| *n > 0))
@@ -159,7 +172,7 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let vm = vm(request)?;
-    Ok(format!("{}\n", visible_spec(vm, request.reader().sees_data_of(&vm.owner))))
+    Ok(format!("{}\n", visible_spec(vm, request.reader().sees_data_in(vm))))
 }
 
 fn running_spec_json(current: &VmSpec) -> Value {
@@ -223,6 +236,12 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("machine_type", machine_type(vm).map(Value::from)),
         ("cpu_model", cpu_model(vm).map(Value::from)),
         ("storage", storage(vm).map(Value::from)),
+        ("set", state.set_of(&Subject::Vm(vm.id)).map(Value::from)),
+        ("ssh_keys", ssh_keys(vm).map(Value::from)),
+        (
+            "next_start",
+            vm.run.started_spec.as_ref().and_then(|_| vm.effective_spec().pending_changes(&vm.spec)).map(Value::from),
+        ),
     ];
     let entries = entries.into_iter().chain(migration::json_entries(state, vm));
     entries.filter_map(|(key, value)| Some((key.to_owned(), value?)))
@@ -243,22 +262,50 @@ fn snapshot_json(snapshot: &Snapshot) -> Value {
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let vm = vm(request)?;
-    Ok(format!("{}\n", json_of(request.state, vm, request.reader().sees_data_of(&vm.owner))))
+    let sees_data = request.reader().sees_data_in(vm);
+    let mut json = json_of(request.state, vm, sees_data);
+    let report = vm.cloud_init_shown().filter(|_| sees_data);
+    let messages = [
+        ("warning", warning::of(request.state, vm)),
+        ("cloud_init_errors", report.map(|report| report.errors.to_string())),
+        ("cloud_init_warnings", report.map(|report| report.warnings.to_string())),
+    ];
+    if let Some(object) = json.as_object_mut() {
+        let entry =
+            |(key, text): (&str, Option<String>)| Some((key.to_owned(), text.filter(|text| !text.is_empty())?.into()));
+        object.extend(messages.into_iter().filter_map(entry));
+    }
+    Ok(format!("{json}\n"))
 }
 
 /// All users share this text, so it has no commands of checks.
 pub(crate) static ALL_JSON: Listing = Listing {
     count: |state| state.vms.iter().len(),
-    format: ListingFormat::Json(|state, _, after| {
-        Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm, false))))
+    format: ListingFormat::Json(|state, reader, after| {
+        Box::new(
+            state
+                .vms
+                .after(VmId(after))
+                .filter(move |vm| reader.sees(state, vm.id))
+                .map(|vm| (vm.id.0, json_of(state, vm, false))),
+        )
     }),
 };
 
 pub(crate) static LIST: Listing = Listing {
     count: |state| state.vms.iter().len(),
-    format: ListingFormat::Columns(&["id", "name", "state", "node", "ip", "created", "health"], |state, _, after| {
-        Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, row(state, vm))))
-    }),
+    format: ListingFormat::Columns(
+        &["id", "name", "state", "node", "ip", "created", "health", "owner", "tags", "users"],
+        |state, reader, after| {
+            Box::new(
+                state
+                    .vms
+                    .after(VmId(after))
+                    .filter(move |vm| reader.sees(state, vm.id))
+                    .map(|vm| (vm.id.0, row(state, vm))),
+            )
+        },
+    ),
 };
 
 fn row(state: &State, vm: &Vm) -> Vec<String> {
@@ -270,5 +317,8 @@ fn row(state: &State, vm: &Vm) -> Vec<String> {
         vm.ip.map(|ip| ip.to_string()).unwrap_or_default(),
         rfc3339(vm.created.millis()),
         vm.health().map(|health| health.to_string()).unwrap_or_default(),
+        vm.owner.to_string(),
+        vm.spec.tags.join(","),
+        vm.spec.users.join(","),
     ]
 }

@@ -135,7 +135,10 @@ fn required_name(attributes: &Attributes<'_>) -> Result<String, Refusal> {
 /// Parses the verb `clone`.
 pub(super) fn clone(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let checked = |key| attributes.parsed(key, |text| name::check(text).map(|()| text.to_owned()));
-    let missing = || Refusal::invalid("invalid clone: snapshot= is missing; see snapshots/list");
-    let (snapshot, name) = (checked("snapshot")?.ok_or_else(missing)?, checked("name")?);
-    verb(request, attributes, VmVerb::Clone { snapshot, name })
+    let name = checked("name")?;
+    let clone = match checked("snapshot")? {
+        Some(snapshot) => VmVerb::Clone { snapshot, name },
+        None => VmVerb::CloneCurrent { name },
+    };
+    verb(request, attributes, clone)
 }

@@ -1,16 +1,18 @@
 //! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
 
-use blixard_engine_state::{ObjectKind, State, Vm};
+use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm};
 
-pub(super) fn of(state: &State, vm: &Vm) -> Option<String> {
-    let warnings: Vec<String> = unmet_constraint(state, vm).into_iter().chain(other_family(vm)).collect();
+pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
+    let warnings: Vec<String> =
+        unmet_constraint(state, vm).into_iter().chain(other_family(vm)).chain(confined_user(state, vm)).collect();
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
 /// The last entry that changed the VM or its warning.
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
-    vm.changed_seq.max(nodes_changed.unwrap_or(0))
+    let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
+    vm.changed_seq.max(nodes_changed.max(users_changed).unwrap_or(0))
 }
 
 fn is_constrained(vm: &Vm) -> bool {
@@ -44,4 +46,9 @@ fn other_family(vm: &Vm) -> Option<String> {
         "publish={forward} serves only IPv{} clients, as the VM has no other address",
         if is_ipv4 { 4 } else { 6 }
     ))
+}
+
+fn confined_user(state: &State, vm: &Vm) -> Option<String> {
+    let user = vm.spec.users.iter().find(|user| !state.users.confinement_allows(user, AccessTarget::Vm(vm.id)))?;
+    Some(format!("user '{user}' is confined to other VMs; an admin must add vms/{} to the user's within=", vm.id))
 }

@@ -14,6 +14,8 @@ use std::process::{Command, ExitCode, ExitStatus};
 
 /// The first argument of a leader. It is followed by the mode, the directory and the command.
 const FLAG: &str = "--session-leader";
+/// This path works even if the agent's file has been deleted or unmounted.
+const OWN_BINARY: &str = "/proc/self/exe";
 const MODE_TERMINAL: &str = "terminal";
 const MODE_PIPES: &str = "pipes";
 
@@ -26,13 +28,15 @@ const EXIT_NOT_FOUND: u8 = 127;
 pub(super) fn command(spec: &SessionSpec) -> Command {
     let mut command = own_binary();
     let mode = if spec.terminal.is_some() { MODE_TERMINAL } else { MODE_PIPES };
-    command.args([mode, spec.cwd.as_deref().unwrap_or(".")]).args(&spec.argv);
+    command
+        .args([mode, spec.cwd.as_deref().unwrap_or(".")])
+        .args(spec.is_service.then_some(OWN_BINARY))
+        .args(&spec.argv);
     command
 }
 
-/// This path works even if the agent's file has been deleted or unmounted.
 fn own_binary() -> Command {
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = Command::new(OWN_BINARY);
     command.arg0("blixard-guest").arg(FLAG);
     command
 }

@@ -13,6 +13,7 @@ mod leader;
 mod output_buffer;
 mod port;
 mod power;
+mod service;
 mod session;
 mod tree;
 
@@ -37,7 +38,7 @@ const PORT_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves the host until the guest shuts down.
 pub fn run() -> ExitCode {
-    if let Some(code) = leader::run_if_requested() {
+    if let Some(code) = leader::run_if_requested().or_else(service::run_if_requested) {
         return code;
     }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == blixard_guest::cloud_init::WAIT_ARGUMENT) {

@@ -222,13 +222,12 @@ impl Pool {
         IpamError::Exhausted { pool: self.name.clone(), size: self.size(), next_available: next_available_suffix(next) }
     }
 
-    pub(super) fn change_settings(
+    pub(super) fn replace_settings(
         &mut self,
-        changes: &PoolSettings,
+        settings: PoolSettings,
         now: HybridTime,
         seq: u64,
     ) -> Result<bool, IpamError> {
-        let settings = self.settings.with(changes);
         if settings == self.settings {
             return Ok(false);
         }

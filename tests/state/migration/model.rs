@@ -51,6 +51,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         VmVerb::Revert { name: name() },
         VmVerb::RemoveSnapshot { name: name() },
         VmVerb::Clone { snapshot: name(), name: None },
+        VmVerb::CloneCurrent { name: None },
         VmVerb::BlankDisk,
         VmVerb::PlaceDisk,
         VmVerb::Kill,

@@ -196,6 +196,7 @@ fn run_transcripts(image: &str, versions: &[Version]) {
     add(&format!("port={port}; mkdir -p /n/9p2000 /n/9p2000.u"), &["mounts.sh"], "");
     let (_tls_node, tls_port, identity) = node_with_tls();
     add(&format!("port={tls_port}; echo '{identity}' > /ann.pem"), &["helper.sh"], "");
+    add(&format!("port={live_port}"), &["exportfs.sh"], "");
 
     assert_eq!(live_node.read(&format!("vms/{vm}/ready")), "ready\n");
     let guest = ScriptVm { mode: ScriptMode::Console, memory_mib: 512, files: programs() };

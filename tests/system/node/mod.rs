@@ -45,6 +45,6 @@ mod startup;
 mod systemd;
 mod tls;
 pub mod top;
-mod transcripts;
+pub mod transcripts;
 mod users;
 mod volumes;

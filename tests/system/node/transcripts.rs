@@ -1,6 +1,6 @@
 //! Runs the shell transcripts in `tests/transcripts/` (commands and their expected output) in bash, dash and zsh.
 
-use super::fixture::Node;
+use super::fixture::{Node, simulated};
 use std::path::Path;
 
 /// One command and its expected output.
@@ -71,29 +71,45 @@ pub fn to_script(steps: &[Step]) -> String {
 pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) {
     let lines: Vec<&str> = stdout.lines().collect();
     let outputs: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
-    for (step, actual) in steps.iter().zip(&outputs) {
-        assert!(
-            matches(&step.expected, actual),
-            "$ {}\nexpected {:#?}\nsaw {actual:#?}\n{}",
-            step.command,
-            step.expected,
-            context()
-        );
-    }
+    let wrong = steps.iter().zip(&outputs).filter(|(step, actual)| !matches(&step.expected, actual));
+    let report: String =
+        wrong.map(|(step, actual)| format!("$ {}\nexpected {:#?}\nsaw {actual:#?}\n", step.command, step.expected)).collect();
+    assert!(report.is_empty(), "{report}{}", context());
     assert!(outputs.len() > steps.len(), "the script ended early: {stdout}{}", context());
 }
 
 /// Runs a transcript in a shell and checks its output.
 pub fn run_transcript(node: &Node, shell: &str, name: &str) {
-    let steps = load_steps(name);
-    let output = node.shell(shell, &to_script(&steps));
+    run_with(node, shell, name, &[]);
+}
+
+/// The transcript also gets an empty directory, `$SCRATCH`.
+fn run_with(node: &Node, shell: &str, name: &str, variables: &[(&str, &str)]) {
+    let (steps, scratch) = (load_steps(name), tempfile::tempdir().unwrap());
+    let variables = [variables, &[("SCRATCH", scratch.path().to_str().unwrap())]].concat();
+    let output = node.shell_with(shell, &to_script(&steps), &variables);
     let (stdout, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let context = || format!("{shell}, {name}; stderr: {errors}\nlog:\n{}", node.log_text());
     check_output(&steps, &stdout, &context);
 }
 
+#[test]
+fn spec_files_are_exported_compared_and_applied() {
+    let other = simulated();
+    run_with(&simulated(), "bash", "specs.sh", &[("OTHER", &other.dial())]);
+}
+
 mod guest {
     use super::*;
+
+    #[test]
+    fn the_everyday_commands_work() {
+        let images = crate::support::images::images();
+        let mut node = Node::unstarted(&["--name", "alpha", "--images", images.to_str().unwrap()]);
+        node.ensure_cluster(&["--node", "alpha"]);
+        node.start();
+        run_transcript(&node, "bash", "everyday.sh");
+    }
 
     /// Runs the first VM example in docs/getting-started.md.
     #[test]

@@ -10,9 +10,10 @@ use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
 use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
 use crate::failure::Failure;
+use crate::json::Object;
 use crate::output::print;
 use crate::progress::with_spinner;
-use crate::vms::{Status, launch, write};
+use crate::vms::{launch, write};
 use blixard_ninep::client::Client;
 use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_text::{Code, size};
@@ -258,8 +259,8 @@ impl Restore<'_> {
 async fn import_stand_in(client: &Client, created: &mut Created) -> Result<(), Failure> {
     note(&format!("the VM's disk image was not found in this cluster; using the empty image '{STAND_IN_IMAGE}'"));
     let directory = format!("images/{STAND_IN_IMAGE}");
-    let status = read_if_exists(client, &format!("{directory}/status")).await?;
-    if status.is_none_or(|status| Status(status).get("state") == "failed") {
+    let status = Object::read_if_exists(client, &directory).await?;
+    if status.is_none_or(|status| status.get("state") == "failed") {
         let image: Vec<u8> = Layout::new(CHUNK_BYTES, &BTreeMap::new()).metadata().flatten().collect();
         let request = format!("name={STAND_IN_IMAGE} size={}\n", image.len());
         Upload::open(client, "images/new").await?.send(request.as_bytes()).await?;
@@ -269,7 +270,7 @@ async fn import_stand_in(client: &Client, created: &mut Created) -> Result<(), F
     match settle(client, &directory).await?.as_str() {
         "ready" => Ok(()),
         _ => {
-            let status = Status(read_if_exists(client, &format!("{directory}/status")).await?.unwrap_or_default());
+            let status = Object::read(client, &directory).await?;
             Err(Failure::Image { name: STAND_IN_IMAGE.to_owned(), reason: status.get("error").to_owned() })
         }
     }

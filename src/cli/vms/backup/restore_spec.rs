@@ -1,10 +1,11 @@
 //! Adapts the spec of a backup to the cluster that it is restored on.
 
 use super::manifest::Manifest;
-use super::{note, read_if_exists};
+use super::note;
 use crate::failure::Failure;
+use crate::json::Object;
 use blixard_ninep::client::Client;
-use blixard_text::{attrs, kv, name};
+use blixard_text::{attrs, name};
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
 const OPTIONAL_OBJECTS: [(&str, &str); 3] = [("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];
@@ -55,9 +56,14 @@ impl RestoreSpec {
 
     /// Leaves out the saved attributes that name something which this cluster lacks.
     pub(super) async fn drop_missing_objects(&mut self, client: &Client) -> Result<(), Failure> {
+        // The share may have been revoked since, and the names may be other people's here.
+        if let Some(users) = self.saved("users") {
+            note(&format!("users={users} is left out; give it to share the VM again"));
+            self.saved.retain(|(key, _)| key != "users");
+        }
         for (key, directory) in OPTIONAL_OBJECTS {
             let Some(value) = self.saved(key) else { continue };
-            if read_if_exists(client, &format!("{directory}/{value}/status")).await?.is_none() {
+            if Object::read_if_exists(client, &format!("{directory}/{value}")).await?.is_none() {
                 note(&format!("{key}={value} is left out: it was not found in this cluster"));
                 self.saved.retain(|(saved, _)| saved != key && (key, saved.as_str()) != ("pool", "ip"));
             }
@@ -68,15 +74,13 @@ impl RestoreSpec {
     /// Whether the VM needs a stand-in for its disk image. Fails if only the user can supply the image.
     pub(super) async fn lacks_disk_image(&self, client: &Client, manifest: &Manifest) -> Result<bool, Failure> {
         let Some(image) = self.saved("image") else { return Ok(false) };
-        let status = read_if_exists(client, &format!("images/{image}/status")).await?;
-        let is_same = |status: &str| match &manifest.image_sha256 {
-            Some(hash) => {
-                kv::value(status, "sha256") == Some(hash.as_str()) && kv::value(status, "state") == Some("ready")
-            }
-            None => kv::value(status, "virtual-size").is_none(),
+        let status = Object::read_if_exists(client, &format!("images/{image}")).await?;
+        let is_same = |status: &Object| match &manifest.image_sha256 {
+            Some(hash) => status.text("sha256") == Some(hash.as_str()) && status.text("state") == Some("ready"),
+            None => status.value("virtual_size").is_null(),
         };
         let remedy = match (&manifest.image_sha256, &manifest.disk) {
-            _ if status.as_deref().is_some_and(is_same) => return Ok(false),
+            _ if status.as_ref().is_some_and(is_same) => return Ok(false),
             (Some(_), Some(_)) => return Ok(true),
             (Some(_), None) => "the VM had no disk yet, so it needs that disk image: import it",
             (None, _) => "a backup does not contain a kernel image: install it in the nodes' image directories",

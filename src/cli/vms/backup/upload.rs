@@ -5,7 +5,7 @@ use super::qcow2::Layout;
 use super::store::Store;
 use super::{read, settle};
 use crate::failure::{Failure, at};
-use crate::vms::Status;
+use crate::json::Object;
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use std::collections::BTreeMap;
@@ -38,9 +38,9 @@ pub(super) async fn write_disk(client: &Client, store: &Store, manifest: &Manife
     // Another node may have the disk, and this one must have seen the write begin.
     read(client, "sync").await?;
     settle(client, &format!("vms/{id}")).await?;
-    let status = Status::read(client, id).await?;
-    if status.get("disk-write") != "done" {
-        return Err(Failure::Vm(format!("the disk was not written: {}", status.get("disk-write-error"))));
+    let status = Object::of_vm(client, id).await?;
+    if status.get("disk_write") != "done" {
+        return Err(Failure::Vm(format!("the disk was not written: {}", status.message("disk_write_error"))));
     }
     let Some(efivars) = &manifest.efivars else { return Ok(()) };
     let mut upload = Upload::open(client, &format!("vms/{id}/efivars")).await?;

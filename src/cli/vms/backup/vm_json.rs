@@ -2,7 +2,7 @@
 
 use super::operation::parse_json;
 use crate::failure::{Failure, at};
-use crate::vms::Status;
+use crate::json::Object;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -77,8 +77,8 @@ impl VmJson {
     /// False if the user may not see the node.
     async fn is_node_down(&self, client: &Client) -> bool {
         let Some(node) = &self.node else { return false };
-        let status = super::read_if_exists(client, &format!("nodes/{node}/status")).await;
-        status.ok().flatten().is_some_and(|status| matches!(Status(status).get("state"), "down" | "lost"))
+        let status = Object::read_if_exists(client, &format!("nodes/{node}")).await;
+        status.ok().flatten().is_some_and(|status| matches!(status.get("state"), "down" | "lost"))
     }
 
     pub(super) fn is_idle(&self) -> bool {

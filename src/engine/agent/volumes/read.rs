@@ -21,7 +21,7 @@ impl Volumes {
         self.reader_slots.clone().acquire_owned().await.ok()
     }
 
-    /// Waits for the removal of any older snapshot. The layers that make up this one, or with None the whole volume,
+    /// Waits until the snapshot is taken, and no older one is being removed. Its layers, or with None all,
     /// then stay unchanged until the guard is dropped. The guard holds the number of merges so far.
     ///
     /// The log tells whether a merge is running, because it goes on in QEMU while no task attends to it.
@@ -31,10 +31,13 @@ impl Volumes {
             let guard = self.merge_counts.of(id).read_owned().await;
             changes.mark_seen();
             let vm = self.vm(id)?;
-            if at.is_some_and(|at| ready_snapshots(&vm).all(|ready| ready != at)) {
-                return Err(Refusal::not_found("the snapshot was not found: it has been removed").into());
+            let is_being_taken = at.is_some_and(|at| vm.operations.disk_job() == Some(DiskJob::Take(at)));
+            if !is_being_taken && at.is_some_and(|at| ready_snapshots(&vm).all(|ready| ready != at)) {
+                return Err(Refusal::not_found("the snapshot was not found: it has failed or been removed").into());
             }
-            if !matches!(vm.operations.disk_job(), Some(DiskJob::Remove(removed)) if at.is_none_or(|at| removed < at)) {
+            if !is_being_taken
+                && !matches!(vm.operations.disk_job(), Some(DiskJob::Remove(removed)) if at.is_none_or(|at| removed < at))
+            {
                 return Ok((vm, guard));
             }
             drop(guard);

@@ -64,11 +64,14 @@ pub(crate) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, ne
     }
 }
 
-/// Emits the row of a run that has started, ended, migrated or been renamed. `new` is None for a VM that was removed.
+/// Emits the row of a run that has started, ended, migrated, or changed its name or owner. `new` is None for a VM
+/// that was removed.
 pub(crate) fn archive_vm_change(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>, new: Option<&Arc<Vm>>) {
     let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.run.started?)));
     let is_same_run = run(old) == run(new);
-    if !tx.cx.keeps_history || is_same_run && old.map(|vm| (&vm.name, vm.node)) == new.map(|vm| (&vm.name, vm.node)) {
+    if !tx.cx.keeps_history
+        || is_same_run && old.map(|vm| (&vm.name, &vm.owner, vm.node)) == new.map(|vm| (&vm.name, &vm.owner, vm.node))
+    {
         return;
     }
     let state = &*tx.state;

@@ -29,7 +29,8 @@ macro_rules! spec_struct {
 pub(crate) use spec_struct;
 
 /// Declares a spec as [`spec_struct`] does, and the struct of changes to it. A field that ends in `=> Change` is also a
-/// field of the changes, with that type, in the same order and with the same serde attributes.
+/// field of the changes, with that type, in the same order and with the same serde attributes. Fields after the `..`
+/// follow those.
 macro_rules! spec_and_changes {
     (
         $(#[$meta:meta])*
@@ -38,7 +39,7 @@ macro_rules! spec_and_changes {
         }
 
         $(#[$changes_meta:meta])*
-        pub struct $changes:ident { .. }
+        pub struct $changes:ident { .. $(, $(#[$own_meta:meta])* pub $own:ident: $own_type:ty)* $(,)? }
     ) => {
         $crate::attr_table::spec_struct! {
             $(#[$meta])*
@@ -46,6 +47,7 @@ macro_rules! spec_and_changes {
         }
         $crate::attr_table::spec_and_changes! {
             @filter [$(#[$changes_meta])* pub struct $changes] [] $([$(#[$field_meta])* pub $field] [$($change)?])*
+            $([$(#[$own_meta])* pub $own] [$own_type])*
         }
     };
     // The arguments of @filter: the struct's head, the fields kept so far, then `[field] [type]` for each other field.

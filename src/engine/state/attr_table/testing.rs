@@ -18,7 +18,8 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
         keywords if keywords.contains('|') => keywords.split('|').filter(|word| *word != "latest").collect(),
         "NAME" | "LABEL" | "KEY" => vec!["web-1"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
-        "LINE" | "WORDS" => vec!["echo 'a b'\nc"],
+        "MAC" => vec!["bc:24:11:00:0a:ff"],
+        "LINE" | "WORDS" | "TEXT" => vec!["echo 'a b'\nc"],
         "TIME" | "INTERVAL" | "VM" => vec!["1h"],
         _ => return vec![list(doc, 1)],
     };
@@ -34,6 +35,7 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
     let number = 1_000 + index;
     match doc.form.as_str() {
         "LABEL,..." => (format!("rack:{number}"), ","),
+        "USER,..." => (format!("user-{number}"), ","),
         "JOB,..." => (number.to_string(), ","),
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),

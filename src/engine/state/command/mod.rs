@@ -341,6 +341,10 @@ pub enum Command {
     Operation { operation: super::OperationId, verb: super::OperationVerb },
     /// Sets or removes an entry of the image catalogue.
     Catalogue { name: String, entry: Option<super::image::CatalogueEntry> },
+    /// Sets who may boot an image.
+    ImageSetUsers { name: String, users: Vec<String> },
+    /// A part of a spec file.
+    Declare(super::Declaration),
 }
 
 impl Command {
@@ -366,6 +370,7 @@ impl Command {
                 | Command::Token { verb: super::TokenVerb::Revoke { .. }, .. }
         ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())
             || matches!(self, Command::SettingsSet { changes } if changes.is_retention_only())
+            || matches!(self, Command::Vm { verb: VmVerb::Set { name: None, changes }, .. } if changes.is_users_only())
     }
 
     /// The command's idempotency key (`id=KEY`).
@@ -422,6 +427,8 @@ impl Command {
             | Command::HistoryPrune { .. }
             | Command::PoolSet { .. }
             | Command::Catalogue { .. }
+            | Command::ImageSetUsers { .. }
+            | Command::Declare(_)
             | Command::ImageImport { .. }
             | Command::ImageSetSize { .. }
             | Command::ImageReport { .. }
@@ -438,6 +445,12 @@ impl Command {
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
+            Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
+            Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
+                if settings.users.is_some() =>
+            {
+                RULES_VOLUMES
+            }
             Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
                 if settings.sets_attachment() =>

@@ -5,7 +5,6 @@ use crate::{
     AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb, VmId,
     VmReport, VmVerb,
 };
-use blixard_ipam::PoolSettings;
 use blixard_text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
 use std::fmt;
 
@@ -66,12 +65,13 @@ impl fmt::Display for Command {
                     let ranges: Vec<_> = reserved.iter().map(|(from, to)| format!("{from}-{to}")).collect();
                     write!(f, " reserved={}", ranges.join(","))?;
                 }
-                pool_settings(f, settings)
+                write!(f, "{settings}")
             }
-            Command::PoolSet { name, changes } => {
-                write!(f, "ipam/{} set", quote(name))?;
-                pool_settings(f, changes)
+            Command::PoolSet { name, changes } => write!(f, "ipam/{} set{changes}", quote(name)),
+            Command::ImageSetUsers { name, users } => {
+                write!(f, "images/{} set users={}", quote(name), quote(&users.join(",")))
             }
+            Command::Declare(declaration) => write!(f, "apply {declaration}"),
             Command::SettingsSet { changes } => {
                 f.write_str("cluster set")?;
                 unquoted_attr(f, "network-services", changes.network_services.map(yes_no::print))?;
@@ -180,35 +180,6 @@ impl fmt::Display for Command {
     }
 }
 
-fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
-    let PoolSettings {
-        dhcp,
-        dns,
-        nat,
-        anti_spoofing,
-        isolate_pools,
-        isolate_host,
-        overlay,
-        ref bridge,
-        mtu,
-        ref nameservers,
-    } = *settings;
-    let all = [
-        ("dhcp", dhcp),
-        ("dns", dns),
-        ("nat", nat),
-        ("anti-spoofing", anti_spoofing),
-        ("isolate-pools", isolate_pools),
-        ("isolate-host", isolate_host),
-        ("overlay", overlay),
-    ];
-    all.into_iter().try_for_each(|(key, value)| unquoted_attr(f, key, value.map(yes_no::print)))?;
-    quoted_attr(f, "bridge", bridge.as_deref())?;
-    unquoted_attr(f, "mtu", mtu)?;
-    let nameservers = nameservers.as_ref().map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
-    unquoted_attr(f, "nameservers", nameservers)
-}
-
 /// Formats VMs as the value of `within=`.
 fn vm_paths(vms: &[VmId]) -> String {
     vms.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",")
@@ -250,6 +221,10 @@ impl fmt::Display for VmVerb {
             VmVerb::PlaceDisk => f.write_str("place-disk"),
             VmVerb::Clone { snapshot, name } => {
                 write!(f, "clone snapshot={}", quote(snapshot))?;
+                quoted_attr(f, "name", name.as_deref())
+            }
+            VmVerb::CloneCurrent { name } => {
+                f.write_str("clone")?;
                 quoted_attr(f, "name", name.as_deref())
             }
             VmVerb::Snapshot { name, origin } => {
@@ -334,6 +309,7 @@ impl fmt::Display for VmReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             VmReport::Started { pid } => write!(f, "started pid={pid}"),
+            VmReport::SshKeys { round, error } => write!(f, "ssh-keys round={round} error={}", quote(error)),
             VmReport::GuestReady => f.write_str("guest-ready"),
             VmReport::GuestReset => f.write_str("guest-reset"),
             VmReport::DiskLate { copy, reason } => write!(f, "disk-late copy={copy} why={}", quote(reason)),

@@ -5,7 +5,7 @@ use crate::rules::{
 };
 use crate::{
     CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, FoundSnapshot, FoundVolume, HealthState,
-    MigrationReport, OperationId, SnapshotOrigin, SpecChanges, VirtualHardware,
+    MigrationReport, OperationId, Permission, SnapshotOrigin, SpecChanges, VirtualHardware,
 };
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ pub enum VmVerb {
         /// The name of the new VM.
         name: Option<String>,
     },
-    /// Moves the running VM to another node.
+    /// Moves the VM to another node.
     Migrate {
         /// Defaults to the scheduler's choice.
         node: Option<String>,
@@ -83,9 +83,24 @@ pub enum VmVerb {
     MigrateCancel,
     /// Gives up a missing volume, so that the next start creates an empty one.
     BlankDisk,
+    /// Like [`VmVerb::Clone`], from a temporary snapshot that is taken now.
+    CloneCurrent {
+        name: Option<String>,
+    },
 }
 
 impl VmVerb {
+    pub(crate) fn permission(&self) -> Permission {
+        use VmVerb::{Kill, Pause, Restart, Resume, Snapshot, Start, Stop};
+        match self {
+            // A snapshot of another origin could rotate older ones away.
+            Start | Stop { .. } | Kill | Restart | Pause | Resume | Snapshot { origin: SnapshotOrigin::User, .. } => {
+                Permission::Use
+            }
+            _ => Permission::Control,
+        }
+    }
+
     pub(super) fn since(&self) -> u8 {
         match self {
             VmVerb::Start
@@ -97,7 +112,7 @@ impl VmVerb {
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
-            VmVerb::BlankDisk => RULES_VOLUMES,
+            VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -200,6 +215,8 @@ pub enum VmReport {
     VolumeMissing { reason: String },
     /// The volume has other snapshots than the state records. It has no effect during an operation.
     SnapshotsFound { snapshots: Vec<FoundSnapshot> },
+    /// The guest has got the keys of this round of `set ssh-key=`, unless there is an error.
+    SshKeys { round: u32, error: String },
 }
 
 impl VmReport {
@@ -226,6 +243,7 @@ impl VmReport {
             | VmReport::Irreversible { .. }
             | VmReport::VolumeSearched { .. }
             | VmReport::VolumeMissing { .. }
+            | VmReport::SshKeys { .. }
             | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
             VmReport::Hardware(hardware) if hardware.cpu_features.is_known() => RULES_VOLUMES,

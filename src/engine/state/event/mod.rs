@@ -26,7 +26,7 @@ pub struct Event {
 }
 
 /// The object that an event is about.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
     Cluster,
     Vm(VmId),

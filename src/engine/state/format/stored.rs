@@ -81,6 +81,8 @@ pub(crate) struct StoredState {
     deleted_volumes: DeletedVolumes,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub(crate) catalogue: OrdMap<String, CatalogueEntry>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    sets: OrdMap<crate::Subject, Arc<str>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -163,6 +165,7 @@ impl From<StoredState> for State {
             routes: stored.routes,
             secrets: stored.secrets,
             hooks: stored.hooks,
+            sets: stored.sets,
             workspaces: stored.workspaces,
             operations: stored.operations,
             deleted_volumes: stored.deleted_volumes,
@@ -184,6 +187,7 @@ impl From<State> for StoredState {
             routes: state.routes,
             secrets: state.secrets,
             hooks: state.hooks,
+            sets: state.sets,
             workspaces: state.workspaces,
             operations: state.operations,
             deleted_volumes: state.deleted_volumes,

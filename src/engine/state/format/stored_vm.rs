@@ -5,6 +5,7 @@
 
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
 use crate::vm::device::Devices;
+use crate::vm::ssh_keys::SshKeyChanges;
 use crate::vm::{Retries, Run, VmHealth};
 use crate::{
     ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
@@ -108,6 +109,8 @@ pub(crate) struct StoredVm {
     devices: Option<Arc<Devices>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     former_nodes: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    ssh_key_changes: Option<Arc<SshKeyChanges>>,
 }
 
 impl StoredVm {
@@ -157,6 +160,7 @@ impl From<StoredVm> for Vm {
             userdata: stored.userdata,
             health: stored.health,
             instance_id: stored.instance_id,
+            ssh_key_changes: stored.ssh_key_changes,
             volume: Volume {
                 id: stored.disk,
                 snapshots: stored.snapshots,
@@ -243,6 +247,7 @@ impl From<Vm> for StoredVm {
             hardware: vm.run.hardware,
             shared_storage: vm.volume.shared_storage,
             instance_id: vm.instance_id,
+            ssh_key_changes: vm.ssh_key_changes,
             contents: vm.volume.contents,
             found_as: vm.volume.found_as,
             is_self_contained: vm.volume.is_self_contained,

@@ -16,14 +16,48 @@ pub(crate) fn create_hook(
     name: Option<&str>,
     changes: &HookChanges,
 ) -> Result<Reply, Refusal> {
-    let owner = tx.user();
+    insert(tx, name, tx.user(), None, changes)
+}
+
+/// Creates a hook or replaces its attributes. Its secret may be set later, because a spec file has no secrets.
+pub(crate) fn declare_hook(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    owner: Option<&str>,
+    given: &HookChanges,
+) -> Result<Reply, Refusal> {
+    let spec = HookSpec::default().with(given);
+    let mut changes = HookChanges { secret: None, ..HookChanges::from(&spec) };
+    let Some(hook) = tx.state.hooks.named(name) else {
+        let owner = tx.state.users.existing(owner.unwrap_or(tx.user()))?.name;
+        return insert(tx, Some(name), &owner, spec.secret, &changes);
+    };
+    if owner.is_some_and(|owner| *owner != *hook.owner) {
+        return Err(Refusal::invalid(format!(
+            "invalid owner=: hook '{name}' belongs to '{}'; delete it first",
+            hook.owner
+        )));
+    }
+    if spec.secret != hook.spec.secret {
+        changes.secret = Some(spec.secret.unwrap_or_default());
+    }
+    hook_verb(tx, hook.id, &HookVerb::Set(changes))
+}
+
+fn insert(
+    tx: &mut Transaction<'_>,
+    name: Option<&str>,
+    owner: &str,
+    unchecked_secret: Option<String>,
+    changes: &HookChanges,
+) -> Result<Reply, Refusal> {
     if let Some(name) = name {
         name::check(name)?;
         if tx.state.hooks.named(name).is_some() {
             return Err(Refusal::exists(format!("hook '{name}' exists already; write set to hooks/{name}/ctl")));
         }
     }
-    let spec = changed_spec(tx, owner, &HookSpec::default(), changes)?;
+    let spec = changed_spec(tx, owner, &HookSpec { secret: unchecked_secret, ..HookSpec::default() }, changes)?;
     let hooks = &mut tx.state.hooks;
     if hooks.all.len() >= HOOKS_MAX || hooks.iter().filter(|hook| &*hook.owner == owner).count() >= OWNER_HOOKS_MAX {
         return Err(Refusal::no_space(format!(
@@ -53,8 +87,7 @@ fn changed_spec(tx: &Transaction<'_>, owner: &str, old: &HookSpec, changes: &Hoo
     new.check()?;
     // An admin allows one URL, not any that the owner may choose later.
     let is_allowed_already = old.allow_private && old.url == new.url;
-    let is_admin = tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer);
-    if new.allow_private && !is_allowed_already && !is_admin {
+    if new.allow_private && !is_allowed_already && !tx.is_by_admin() {
         return Err(Refusal::denied(
             "no permission: only an admin can set allow-private=yes, or change the URL of a hook that has it",
         ));

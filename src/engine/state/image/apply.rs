@@ -44,6 +44,7 @@ pub(crate) fn register_image(
         disk: None,
         import: None,
         damaged: OrdSet::new(),
+        users: Vec::new(),
     };
     let (event, reply) =
         if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
@@ -95,6 +96,7 @@ pub(crate) fn import_image(
     }
     name::check(image_name)?;
     request.check()?;
+    tx.state.users.check_known(&request.users)?;
     let node = importing_node(tx, &request.source)?;
     let previous = tx.state.images.named(image_name).cloned();
     previous.as_ref().map(|image| check_replaceable(tx, image)).transpose()?;
@@ -102,6 +104,9 @@ pub(crate) fn import_image(
     let mut image = previous.map_or_else(|| empty_image(tx, image_name), Ok)?;
     // An image that was ready before keeps its owner.
     let owner = image.import.take().filter(|_| image.disk.is_some()).map(|import| import.owner);
+    if owner.is_none() || !request.users.is_empty() {
+        image.users.clone_from(&request.users);
+    }
     image.import = Some(Import {
         owner: owner.unwrap_or_else(|| tx.user().to_owned()),
         request: request.clone(),
@@ -144,6 +149,7 @@ fn empty_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Image, Refu
         disk: None,
         import: None,
         damaged: OrdSet::new(),
+        users: Vec::new(),
     })
 }
 
@@ -172,6 +178,16 @@ pub(crate) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Resul
         ),
         None => tx.check_permission(AccessTarget::Cluster, Permission::Administer, "images"),
     }
+}
+
+pub(crate) fn set_image_users(tx: &mut Transaction<'_>, image_name: &str, users: &[String]) -> Result<Reply, Refusal> {
+    tx.state.users.check_known(users)?;
+    let image = tx.state.images.existing(image_name)?;
+    if image.users == users {
+        return Ok(Reply::Unchanged);
+    }
+    tx.state.images.store(tx.cx, Image { users: users.to_vec(), ..image }, EventKind::Set);
+    Ok(Reply::Done)
 }
 
 pub(crate) fn set_upload_size(tx: &mut Transaction<'_>, image_name: &str, bytes: u64) -> Result<Reply, Refusal> {

@@ -70,6 +70,9 @@ pub struct ImportRequest {
     /// The file to take from an archive.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub member: Option<String>,
+    /// The first value of [`Image::users`].
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub users: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +187,7 @@ impl ImportRequest {
     /// The rules that it needs.
     pub(crate) fn since(&self) -> u8 {
         match self.source {
-            _ if self.sha512.is_some() || self.member.is_some() => RULES_VOLUMES,
+            _ if self.sha512.is_some() || self.member.is_some() || !self.users.is_empty() => RULES_VOLUMES,
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
             ImageSource::Snapshot { .. } => RULES_SNAPSHOTS,
         }
@@ -262,6 +265,9 @@ impl fmt::Display for ImportRequest {
         }
         for (key, value) in [("sha256", &self.sha256), ("sha512", &self.sha512), ("member", &self.member)] {
             value.iter().try_for_each(|value| write!(f, " {key}={}", quote(value)))?;
+        }
+        if !self.users.is_empty() {
+            write!(f, " users={}", quote(&self.users.join(",")))?;
         }
         self.size_bytes.iter().try_for_each(|bytes| write!(f, " size={}", size::print(*bytes)))?;
         if self.size_follows { f.write_str(" size=later") } else { Ok(()) }

@@ -51,6 +51,9 @@ pub struct Image {
     /// The nodes whose copy failed verification and has not been replaced yet.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub damaged: OrdSet<NodeId>,
+    /// The only users, besides its owner and admins, who may boot it. Empty means all.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub users: Vec<String>,
 }
 
 words!(

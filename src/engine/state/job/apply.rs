@@ -27,6 +27,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     let spec = request.routed(&route);
     spec.check()?;
     check_job_environment(tx, &spec)?;
+    spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
     if let Some(vm) = spec.vm {
         tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}"))?;

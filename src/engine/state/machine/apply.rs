@@ -17,7 +17,7 @@
 
 use crate::machine::dispatch::run_entry;
 use crate::machine::entry::Effects;
-use crate::{ArchiveRecord, Command, Entry, Event, Outcome, State};
+use crate::{ArchiveRecord, Command, Entry, EntryId, Event, NodeId, Outcome, Principal, State};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
@@ -53,6 +53,14 @@ impl State {
         let effects = run_entry(self, entry).ok()?;
         debug_assert!(!self.is_check_due() || self.check().is_ok(), "{:?}", self.check());
         Some(effects)
+    }
+
+    /// Runs a command as if it were the next entry, to preview it on a copy of the state. After a refusal the copy
+    /// must be discarded.
+    pub fn rehearse(&mut self, node: NodeId, by: Principal, command: Command) -> Result<(), Refusal> {
+        self.seq += 1;
+        let entry = Entry { id: EntryId { node, boot: 0, n: 0 }, at: self.now, by, commands: vec![command] };
+        run_entry(self, &entry).map(drop)
     }
 
     /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
@@ -111,7 +119,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{EntryId, Node, NodeId, Principal};
+    use crate::Node;
     use proptest::prelude::*;
 
     proptest! {

@@ -3,11 +3,12 @@
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
 use crate::archive::emit::prune_history;
+use crate::declaration::{declare, leave_sets};
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
 use crate::image::apply::{
     check_image_owner, delete_image, image_removed_from_node, import_image, import_report, record_image_copy,
-    register_image, set_upload_size,
+    register_image, set_image_users, set_upload_size,
 };
 use crate::image::catalogue;
 use crate::job::adapters::{adapter_verb, announce_adapters};
@@ -35,8 +36,10 @@ use crate::secret::apply::{delete_secrets_of, secret_verb};
 use crate::secret::keys::{KeyVerb, key_verb};
 use crate::settings::set_settings;
 use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
+use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
+use crate::volume::snapshot::remove_unused_snapshots;
 use crate::{AccessTarget, Command, Entry, JobId, Permission, Principal, Reply, State};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -65,8 +68,10 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         })?;
         replies.push(reply);
     }
+    remove_unused_snapshots(tx)?;
     settle_vms(tx)?;
     settle_jobs(tx);
+    leave_sets(tx);
     if tx.state.jobs.stored_input_count() < stored_inputs {
         resume_drains(tx);
     }
@@ -118,6 +123,8 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::Node { .. }
         | Command::NodeSet { .. }
         | Command::ImageForget { .. }
+        | Command::ImageSetUsers { .. }
+        | Command::Declare(_)
         | Command::ImageSetSize { .. } => Ok(()),
         // They change nothing that a user can see, and the verb that follows is checked.
         Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
@@ -175,9 +182,10 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
             bootstrap(tx, cluster, node, (admin, *admin_uid), *rules)
         }
         Command::SettingsSet { changes } => set_settings(tx, *changes),
+        Command::Declare(declaration) => declare(tx, declaration),
         Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
 
-        Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec),
+        Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, user),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
         Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),
         Command::OperationNew(request) => create_operation(tx, request),
@@ -231,6 +239,9 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::ImageForget { name } => check_image_owner(tx, name).and_then(|()| delete_image(tx, name)),
         Command::Catalogue { name, entry } => catalogue::set_entry(tx, name, entry.as_ref()),
         Command::ImageImport { name, request } => import_image(tx, name, request),
+        Command::ImageSetUsers { name, users } => {
+            check_image_owner(tx, name).and_then(|()| set_image_users(tx, name, users))
+        }
         Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
         Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),
         Command::ImageCopy { name, sha256, present, damaged } => {
@@ -270,7 +281,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
             delete_secrets_of(tx, name);
             delete_hooks_of(tx, name);
             disown_workspaces(tx, name);
-            Ok(reply)
+            unshare_all(tx, name).map(|()| reply)
         }
         Command::CertificateRevoke { name, serial } => users.revoke_certificate(tx.cx, name, serial),
     }

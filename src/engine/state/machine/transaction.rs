@@ -39,6 +39,10 @@ impl<'t> Transaction<'t> {
         }
     }
 
+    pub(crate) fn is_by_admin(&self) -> bool {
+        self.state.may(self.user(), AccessTarget::Cluster, Permission::Administer)
+    }
+
     pub(crate) fn check_permission(
         &self,
         target: AccessTarget,

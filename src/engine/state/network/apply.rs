@@ -17,6 +17,7 @@ pub(crate) fn create_pool(
     reserved: &[(IpAddr, IpAddr)],
     settings: &PoolSettings,
 ) -> Result<Reply, Refusal> {
+    tx.state.users.check_known(settings.users())?;
     let (now, seq) = (tx.cx.now, tx.cx.seq);
     let id = tx.state.ipam.new_pool(name, network, gateway, reserved, now, seq)?;
     tx.state.ipam.change_settings(name, settings, now, seq)?;
@@ -31,8 +32,18 @@ pub(crate) fn create_pool(
 }
 
 pub(crate) fn set_pool(tx: &mut Transaction<'_>, name: &str, changes: &PoolSettings) -> Result<Reply, Refusal> {
+    let settings = tx.state.ipam.pool(name).map(|pool| pool.settings().with(changes));
+    replace_pool_settings(tx, name, &settings.unwrap_or_default())
+}
+
+pub(crate) fn replace_pool_settings(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    settings: &PoolSettings,
+) -> Result<Reply, Refusal> {
+    tx.state.users.check_known(settings.users())?;
     let before = tx.state.ipam.clone();
-    if !tx.state.ipam.change_settings(name, changes, tx.cx.now, tx.cx.seq)? {
+    if !tx.state.ipam.replace_settings(name, settings, tx.cx.now, tx.cx.seq)? {
         return Ok(Reply::Unchanged);
     }
     follow_nodes(tx)?;

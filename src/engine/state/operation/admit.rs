@@ -132,7 +132,7 @@ pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -
     Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
 }
 
-fn check_present(vm: &Vm) -> Result<(), Refusal> {
+pub(super) fn check_present(vm: &Vm) -> Result<(), Refusal> {
     let problem = if vm.volume.is_lost() {
         format!("has lost its disk: {}", vm.missing_disk_remedy())
     } else if vm.node.is_none() || vm.volume.is_missing() {

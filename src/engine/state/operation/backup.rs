@@ -17,7 +17,7 @@ pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId) -> Result<VmId, Refusal>
     // An older client, or a removal that failed, may have left the snapshot of an earlier backup.
     let left = vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Backup);
     let left: Vec<_> = left.map(|left| left.id).filter(|id| check_not_read(tx.state, &vm, Some(*id)).is_ok()).collect();
-    let (snapshot, change) = take_temporary(tx, &mut vm)?;
+    let (snapshot, change) = take_temporary(tx, &mut vm, "backup")?;
     left.into_iter().for_each(|id| vm.queue_removal(id));
     vm.operations.begin(Work::Backup(snapshot));
     apply_vm_change(tx, vm, change, OnNoCapacity::Refuse).map(|_| id)

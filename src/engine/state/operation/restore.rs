@@ -48,14 +48,10 @@ pub struct Restore {
     pub is_new: bool,
 }
 
-fn is_admin(tx: &Transaction<'_>) -> bool {
-    tx.state.may(tx.user(), AccessTarget::Cluster, Permission::Administer)
-}
-
 pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     saved.check()?;
-    let owner = saved.owner.as_deref().filter(|_| is_admin(tx)).unwrap_or(tx.user());
+    let owner = saved.owner.as_deref().filter(|_| tx.is_by_admin()).unwrap_or(tx.user());
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
     vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: true }));
     let id = vm.id;
@@ -80,7 +76,7 @@ pub(super) fn begin_in_place(
     check_not_read(tx.state, &vm, None)?;
     let mut replaced = vm.clone();
     // A disk with snapshots is moved aside, where no quota counts it.
-    if is_admin(tx) {
+    if tx.is_by_admin() {
         replaced.volume.snapshots.clear();
     }
     check_replaceable(tx.state, &replaced)?;

@@ -1,8 +1,9 @@
 //! The operations that start or end as a consequence of a VM's transition.
 
+use super::admit::check_not_read;
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::{ObjectKind, OperationKind, SnapshotPhase, Vm, Work};
+use crate::{ObjectKind, OperationKind, Snapshot, SnapshotPhase, State, Vm, Work};
 
 /// Starts and ends the operations that follow from a VM's transition, and records all of them in the table.
 pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
@@ -12,6 +13,9 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         _ => {}
     }
     follow_backup(vm);
+    for id in Vec::from_iter(vm.unused_snapshots(tx.state).map(|snapshot| snapshot.id)) {
+        vm.queue_removal(id);
+    }
     let at = tx.moment();
     if tx.state.operations.follow(vm, at) {
         // A write that ended without a volume leaves a start to the search.
@@ -26,17 +30,20 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
     }
 }
 
-/// Fails a backup whose snapshot has failed, and removes a snapshot whose backup has ended.
+/// Fails a backup whose snapshot has failed.
 fn follow_backup(vm: &mut Vm) {
-    let temporary = vm.volume.snapshots.iter().rfind(|snapshot| snapshot.is_temporary);
-    match (temporary, vm.operations.has(OperationKind::Backup)) {
-        (None, true) => {
-            let reason = vm.operations.last.disk_job_error.clone();
-            vm.operations.end(OperationKind::Backup, Err(reason.as_deref().unwrap_or("its snapshot is gone")));
-        }
-        (Some(snapshot), false) if snapshot.phase == SnapshotPhase::Ready && !vm.volume.is_missing() => {
-            vm.queue_removal(snapshot.id);
-        }
-        _ => {}
+    if vm.operations.iter().any(|held| matches!(held.work, Work::Backup(id) if vm.volume.snapshot(id).is_none())) {
+        let reason = vm.operations.last.disk_job_error.clone();
+        vm.operations.end(OperationKind::Backup, Err(reason.as_deref().unwrap_or("its snapshot is gone")));
+    }
+}
+
+impl Vm {
+    /// The temporary snapshots whose backups and clones have ended.
+    pub(crate) fn unused_snapshots(&self, state: &State) -> impl Iterator<Item = &Snapshot> {
+        self.volume.snapshots.iter().filter(|snapshot| {
+            let is_removable = snapshot.phase == SnapshotPhase::Ready && !self.volume.is_missing();
+            snapshot.is_temporary && is_removable && check_not_read(state, self, Some(snapshot.id)).is_ok()
+        })
     }
 }

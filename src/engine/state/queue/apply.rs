@@ -1,6 +1,7 @@
 //! Applies the verbs of queues, and describes a queue's status.
 
 use super::bulk::{QueueBulkOp, start_bulk_op};
+use super::settings::QueueSettings;
 use crate::machine::transaction::Transaction;
 use crate::{EventKind, Jobs, QueueVerb, Queues, Reply, RouteQuery, Routes, Subject};
 use blixard_text::Refusal;
@@ -34,6 +35,10 @@ pub(crate) fn queue_verb(tx: &mut Transaction<'_>, queue_name: &str, verb: &Queu
 }
 
 impl Queues {
+    pub fn settings(&self, name: &str) -> QueueSettings {
+        self.ready().settings(name)
+    }
+
     /// The queue's `status` file, in `key value` lines.
     pub fn status(&self, jobs: &Jobs, name: &str) -> String {
         let dead = jobs.count_dead_letters(name);

@@ -151,6 +151,20 @@ impl QueueChanges {
     }
 }
 
+/// The changes that give any queue these settings.
+impl From<QueueSettings> for QueueChanges {
+    fn from(settings: QueueSettings) -> QueueChanges {
+        QueueChanges {
+            running_max: Some(settings.running_max),
+            per_user_max: Some(settings.per_user_max),
+            per_second: Some(settings.per_second),
+            weight: Some(settings.weight),
+            waiting_max: Some(settings.waiting_max),
+            allowed: Some(settings.allowed),
+        }
+    }
+}
+
 fn limit(key: &str, text: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Refusal> {
     if text == NO_LIMIT {
         return Ok(None);

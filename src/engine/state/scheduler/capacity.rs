@@ -124,7 +124,7 @@ pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Op
     }
     update_vm_allocation(tx, old, new);
     if let Some(old) = old {
-        let freed = old.usage().minus(new.map(Vm::usage).unwrap_or_default());
+        let freed = old.usage().minus(new.filter(|new| new.owner == old.owner).map(Vm::usage).unwrap_or_default());
         if freed.cpus > 0 || freed.memory_bytes > 0 {
             quota_freed(tx, &old.owner);
         }

@@ -64,6 +64,13 @@ pub(crate) fn place_migration<'s>(state: &'s State, vm: &Vm, wanted: Option<&Nod
     Ok(rank(state, &vm.as_running(), state.nodes.iter().filter(is_candidate), false, migration_filter_reason)?.best)
 }
 
+/// Like [`place_migration`], for a stopped VM. It goes where it could start, or failing that, where its disk fits.
+pub(crate) fn place_stopped<'s>(state: &'s State, vm: &Vm, wanted: Option<&Node>) -> Result<&'s Node, Refusal> {
+    let is_candidate = |node: &&Node| vm.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
+    let best = |vm: &Vm| Ok(rank(state, vm, state.nodes.iter().filter(is_candidate), false, vm_filter_reason)?.best);
+    best(vm).or_else(|_nowhere: Refusal| best(&vm.as_disk_only()))
+}
+
 fn migration_filter_reason<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
     vm_filter_reason(state, node, vm).or_else(|| migration_mismatch(node, vm))
 }
@@ -361,6 +368,7 @@ mod tests {
             mismatched: OrdMap::new(),
             disk: None,
             import: None,
+            users: Vec::new(),
             damaged: imbl::OrdSet::new(),
             created: HybridTime(0),
             changed: HybridTime(0),

@@ -3,7 +3,9 @@
 pub mod access;
 mod apply;
 pub(super) mod invariants;
+pub mod names;
 pub(super) mod quota;
+pub(super) mod sharing;
 pub(super) mod table;
 pub(super) mod token;
 pub(super) mod usage;
@@ -38,6 +40,8 @@ pub enum Permission {
     Read,
     /// Create an object.
     Create,
+    /// Start, stop, snapshot and enter a VM. For other objects it equals `Control`.
+    Use,
     /// Change an object.
     Control,
     /// Change cluster-wide objects: nodes, images, pools and users.
@@ -67,6 +71,14 @@ impl State {
     /// it again.
     pub fn may(&self, user: &str, target: AccessTarget, permission: Permission) -> bool {
         self.users.allows(user, target, self.owner_of(target), permission)
+            || permission == Permission::Use && self.is_shared_with(user, target)
+    }
+
+    /// Whether the target is a VM whose `users=` names the user.
+    pub fn is_shared_with(&self, user: &str, target: AccessTarget) -> bool {
+        let AccessTarget::Vm(id) = target else { return false };
+        let is_named = self.vms.get(id).is_some_and(|vm| vm.spec.users.iter().any(|named| named == user));
+        is_named && user != ANONYMOUS_USER && self.users.confinement_allows(user, target)
     }
 
     /// The owner of the object; `None` if it is gone or belongs to the cluster.
@@ -94,7 +106,9 @@ impl Users {
         match permission {
             Permission::Read => true,
             Permission::Create => role >= Some(Role::Operator),
-            Permission::Control => role == Some(Role::Admin) || (role == Some(Role::Operator) && owner == Some(user)),
+            Permission::Use | Permission::Control => {
+                role == Some(Role::Admin) || (role == Some(Role::Operator) && owner == Some(user))
+            }
             Permission::Administer => role == Some(Role::Admin),
         }
     }

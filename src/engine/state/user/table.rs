@@ -43,7 +43,7 @@ impl Users {
         self.ids.range((Bound::Excluded(after), Bound::Unbounded)).map(|(id, _)| *id)
     }
 
-    pub(super) fn existing(&self, name: &str) -> Result<User, Refusal> {
+    pub(crate) fn existing(&self, name: &str) -> Result<User, Refusal> {
         let missing = || Refusal::not_found(format!("user '{}' was not found", shown(name)));
         self.all.get(name).cloned().ok_or_else(missing)
     }

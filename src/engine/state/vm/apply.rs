@@ -1,27 +1,22 @@
 //! Applies the verbs and reports of VMs.
 
-use super::boot::{check_boot, check_image_change};
+use super::change::{change_address, check_quota, set_vm};
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::{FAILURES_MAX, VmTransition};
 use crate::machine::transaction::Transaction;
-use crate::network::attachment::check_publishable;
-use crate::network::{check_low_ports, check_service_ports};
-use crate::operation::admit::{admit, check_not_read};
+use crate::operation::admit::check_not_read;
 use crate::operation::apply::make_irreversible;
 use crate::operation::migration::apply as migration;
 use crate::operation::{disk_job, write};
 use crate::scheduler::capacity::capacity_freed;
-use crate::scheduler::vm_placement::{VmPlacement, check_disk_resize, place};
-use crate::volume::location::check_failover;
+use crate::scheduler::vm_placement::{VmPlacement, place};
 use crate::volume::{search, snapshot};
 use crate::{
-    AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, ObjectKind, OperationKind, Permission,
-    Reply, SpecChanges, Vm, VmId, VmReport, VmSpec, VmVerb,
+    AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, OperationKind, Reply, Vm, VmId, VmReport,
+    VmSpec, VmVerb,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
-use std::net::IpAddr;
-use std::sync::Arc;
 
 pub(crate) fn vm_verb(
     tx: &mut Transaction<'_>,
@@ -30,9 +25,8 @@ pub(crate) fn vm_verb(
     conditions: &Conditions,
 ) -> Result<Reply, Refusal> {
     let mut vm = tx.state.vms.existing(id)?;
-    tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
+    tx.check_permission(AccessTarget::Vm(id), verb.permission(), format_args!("vm {id}"))?;
     conditions.check_version(format_args!("vm {id}"), vm.version)?;
-    let charged = vm.usage();
     // Older rules have no search, so a restored shared disk has no node, and only a node can remove its files.
     let is_unplaced = vm.node.is_none() && vm.generation > 0 && !tx.moment().has_volumes;
     if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) && is_unplaced {
@@ -64,86 +58,15 @@ pub(crate) fn vm_verb(
         VmVerb::BlankDisk => search::give_up(&mut vm),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
+        VmVerb::CloneCurrent { name } => return snapshot::clone_current(tx, vm, name.as_deref()),
         VmVerb::Revert { name } => snapshot::revert(tx, &mut vm, name),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
     }?;
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
-    tx.state.check_user_quota(&vm.owner, needed.minus(charged))?;
+    check_quota(tx.state, &vm, needed)?;
     apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)
-}
-
-fn set_vm(
-    tx: &Transaction<'_>,
-    vm: &mut Vm,
-    vm_name: Option<&str>,
-    changes: &SpecChanges,
-) -> Result<VmTransition, Refusal> {
-    let name = match vm_name {
-        Some("") => None,
-        Some(vm_name) => {
-            tx.state.vms.check_name(vm_name, Some(vm.id))?;
-            Some(vm_name.into())
-        }
-        None => vm.name.clone(),
-    };
-    let spec = Arc::new(vm.spec.with_changes(changes));
-    check_boot(&tx.state.images, &spec, vm.boot.as_deref())?;
-    spec.check()?;
-    let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
-    if adds_disk {
-        vm.volume.shared_storage = tx.state.nodes.shared_storage();
-    }
-    check_failover(&spec, vm.volume.shared_storage.as_ref())?;
-    snapshot::check_schedule(&spec)?;
-    if spec.image != vm.spec.image {
-        tx.state.images.check_ready(&spec.image)?;
-        check_image_change(&tx.state.images, vm, &spec.image)?;
-    }
-    check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;
-    tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
-    check_service_ports(tx.state, changes.publish.as_deref().unwrap_or_default())?;
-    check_publishable(tx.state, &spec)?;
-    if spec.disk_bytes != vm.spec.disk_bytes {
-        admit(tx.state, vm, OperationKind::GrowDisk)?;
-    }
-    check_disk_resize(tx.state, vm, spec.disk_bytes)?;
-    if adds_disk {
-        vm.add_disk()?;
-        // The VM may have had a disk after the backup that this cluster was restored from.
-        if tx.moment().has_volumes {
-            vm.volume.id = vm.volume.id.successor(tx.cx.now);
-        }
-    }
-    vm.set(name, spec)
-}
-
-fn change_address(
-    tx: &mut Transaction<'_>,
-    vm: &mut Vm,
-    pool: Option<&str>,
-    ip: Option<IpAddr>,
-) -> Result<VmTransition, Refusal> {
-    let matches_current = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
-    // A request with neither pool nor address asks for a different address.
-    if matches_current && (pool, ip) != (None, None) && vm.actual != ActualState::Deleting {
-        if ip.is_none_or(|ip| vm.spec.ip == Some(ip)) {
-            return Ok(VmTransition::Unchanged);
-        }
-        vm.spec = Arc::new(VmSpec { ip, ..VmSpec::clone(&vm.spec) });
-        return Ok(VmTransition::Changed(EventKind::Set));
-    }
-    vm.check_not_active("its address can be changed")?;
-    let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
-    let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
-    check_publishable(tx.state, &spec)?;
-    // The old address is quarantined, so it is not allocated again here.
-    tx.state.ipam.release_holder(vm.id.0, tx.cx.now, tx.cx.seq);
-    vm.ip = Some(tx.state.ipam.allocate(spec.pool(), vm.id.0, ip, tx.cx.now, tx.cx.seq)?);
-    vm.spec = Arc::new(spec);
-    tx.cx.touch(ObjectKind::Pool);
-    Ok(VmTransition::Changed(EventKind::Set))
 }
 
 pub(crate) fn vm_report(

@@ -12,10 +12,15 @@ use crate::{EventKind, ObjectKind, Reply, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
-pub(crate) fn create_vm(tx: &mut Transaction<'_>, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
+pub(crate) fn create_vm(
+    tx: &mut Transaction<'_>,
+    vm_name: Option<&str>,
+    spec: &VmSpec,
+    owner: &str,
+) -> Result<Reply, Refusal> {
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
     let hardware = spec.hardware.or(tx.moment().has_volumes.then_some(LAYOUT_LATEST));
-    let vm = admit_vm(tx, vm_name, &VmSpec { hardware, ..spec.clone() }, tx.user())?;
+    let vm = admit_vm(tx, vm_name, &VmSpec { hardware, ..spec.clone() }, owner)?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
     Ok(reply)
@@ -41,6 +46,8 @@ pub(crate) fn admit_vm(
     spec.check()?;
     check_failover(&spec, shared_storage.as_ref())?;
     snapshot::check_schedule(&spec)?;
+    tx.check_spec_rights(None, &spec)?;
+    spec.mac.map_or(Ok(()), |mac| tx.state.vms.check_mac_free(mac))?;
     let id = tx.state.vms.next_id()?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
     tx.state.vms.check_ports_free(id, &spec.publish)?;

@@ -31,6 +31,7 @@
 pub(super) mod affinity;
 pub(super) mod apply;
 mod boot;
+pub(super) mod change;
 mod cloud_init;
 pub mod constraints;
 pub(super) mod create;
@@ -45,6 +46,7 @@ mod report;
 mod restore;
 mod run;
 pub mod spec;
+pub mod ssh_keys;
 pub(super) mod table;
 pub(super) mod upgrade;
 mod verbs;
@@ -128,6 +130,7 @@ pub struct Vm {
     pub userdata: Option<Arc<str>>,
     /// None if it is the VM's UUID; see [`Vm::instance_id()`].
     pub instance_id: Option<Arc<str>>,
+    pub ssh_key_changes: Option<Arc<ssh_keys::SshKeyChanges>>,
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
     pub volume: Volume,
@@ -186,6 +189,7 @@ impl Vm {
             boot: None,
             userdata: None,
             instance_id: None,
+            ssh_key_changes: None,
             ip: Some(ip),
             volume: Volume::default(),
             devices: None,

@@ -27,6 +27,7 @@ impl Vm {
                 Ok(self.disk_arrived(*copy).map_or(VmTransition::Unchanged, VmTransition::Changed))
             }
             (VmReport::DiskGrown { bytes }, _) => Ok(self.disk_grown(*bytes)),
+            (VmReport::SshKeys { round, error }, _) => Ok(self.ssh_keys_reported(*round, error)),
             (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
             (VmReport::Health { state, reason }, _) => Ok(self.health_reported(*state, reason, now)),
             (VmReport::RestartUnhealthy, _) => Ok(self.restart_unhealthy()),

@@ -2,6 +2,7 @@
 
 use super::WaitKey;
 use super::affinity::AffinityGroup;
+use super::device::Mac;
 use crate::format::stored::stored_as;
 use crate::machine::context::Context;
 use crate::support::index::{Counts, Sums, differences, update_index};
@@ -42,6 +43,8 @@ pub(super) struct VmCounts {
     by_node: Counts<NodeId>,
     by_clone_source: Counts<VmId>,
     by_owner: UsageByOwner,
+    by_mac: Counts<Mac>,
+    with_temporary_snapshot: OrdSet<VmId>,
     migrating: OrdSet<VmId>,
     missing: OrdSet<VmId>,
     /// The space of local snapshots on each node. The scheduler's allocations have the disks themselves.
@@ -64,6 +67,9 @@ impl VmCounts {
         let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
         self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
+        self.by_mac.update(old.map(Vm::mac), new.map(Vm::mac));
+        let temporary = |vm: &Vm| vm.volume.snapshots.iter().any(|snapshot| snapshot.is_temporary).then_some(vm.id);
+        update_index(&mut self.with_temporary_snapshot, old.and_then(temporary), new.and_then(temporary));
         let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
         update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));
         let missing = |vm: &Vm| vm.volume.is_missing().then_some(vm.id);
@@ -155,6 +161,21 @@ impl Vms {
         self.counts.missing.iter().filter_map(|id| self.all.get(id)).map(AsRef::as_ref)
     }
 
+    pub(crate) fn with_temporary_snapshot(&self) -> impl Iterator<Item = &Vm> {
+        self.counts.with_temporary_snapshot.iter().filter_map(|id| self.all.get(id)).map(AsRef::as_ref)
+    }
+
+    pub(super) fn has_mac(&self, mac: Mac) -> bool {
+        self.counts.by_mac.get(&mac) > 0
+    }
+
+    pub(super) fn check_mac_free(&self, mac: Mac) -> Result<(), Refusal> {
+        match self.has_mac(mac).then(|| self.iter().find(|vm| vm.mac() == mac)).flatten() {
+            Some(other) => Err(Refusal::exists(format!("mac={mac} exists already on {}", other.display_name()))),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn snapshot_bytes_on(&self, node: NodeId) -> u64 {
         self.counts.snapshot_bytes.get(&node)
     }
@@ -237,9 +258,9 @@ impl Vms {
         }
     }
 
-    /// The VMs whose disks are being copied from a snapshot of this VM. It scans only if there are any.
+    /// The VMs whose disks are being copied from a snapshot of this VM. The scan ends at the oldest of them.
     pub(crate) fn unfinished_clones_of(&self, id: VmId) -> impl Iterator<Item = &Arc<Vm>> {
-        let clones = self.after(id).filter(move |vm| vm.clone_source().is_some_and(|(source, _)| source == id));
+        let clones = self.iter().rev().filter(move |vm| vm.clone_source().is_some_and(|(source, _)| source == id));
         clones.take(self.counts.by_clone_source.get(&id))
     }
 

@@ -116,6 +116,7 @@ impl Vm {
         let before = std::mem::replace(&mut self.spec, spec);
         self.name = name;
         self.health_policy_changed(&before);
+        self.track_ssh_keys(&before.ssh_keys);
         if self.is_active() && before != self.spec {
             self.run.started_spec.get_or_insert(before);
         }

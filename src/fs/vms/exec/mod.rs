@@ -4,6 +4,7 @@
 //! exist only in the memory of the node that runs the VM, and only their creator sees them. Other nodes forward opens.
 
 mod ctl;
+mod dial;
 mod files;
 mod new;
 mod registry;
@@ -11,6 +12,8 @@ mod request;
 mod session;
 
 pub(crate) use ctl::USAGE as CTL_USAGE;
+pub(crate) use dial::USAGE as DIAL_USAGE;
+pub(super) use new::open_dial;
 pub(crate) use registry::ExecSessions;
 pub(crate) use request::USAGE as NEW_USAGE;
 
@@ -33,7 +36,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
 static FILES: &[FileDef] = &[FileDef {
     number: 17,
     name: "new",
-    content: FileContent::Stream(new::open, Some(Permission::Control)),
+    content: FileContent::Stream(new::open, Some(Permission::Use)),
     readers: Readers::ANYONE,
     help: "write a command to run in the guest, read the session's number",
 }];
@@ -42,35 +45,35 @@ static SESSION_FILES: &[FileDef] = &[
     FileDef {
         number: 18,
         name: "ctl",
-        content: FileContent::Stream(files::open_ctl, Some(Permission::Control)),
+        content: FileContent::Stream(files::open_ctl, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "verbs: signal, resize, eof, close; read it for their usage",
     },
     FileDef {
         number: 19,
         name: "in",
-        content: FileContent::Stream(files::open_in, Some(Permission::Control)),
+        content: FileContent::Stream(files::open_in, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "the command's standard input",
     },
     FileDef {
         number: 20,
         name: "out",
-        content: FileContent::Restricted(files::open_out),
+        content: FileContent::Stream(files::open_out, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "its standard output; reading consumes it",
     },
     FileDef {
         number: 21,
         name: "err",
-        content: FileContent::Restricted(files::open_err),
+        content: FileContent::Stream(files::open_err, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "its standard error; reading consumes it",
     },
     FileDef {
         number: 22,
         name: "wait",
-        content: FileContent::Restricted(files::open_wait),
+        content: FileContent::Stream(files::open_wait, Some(Permission::Use)),
         readers: Readers::OWNER,
         help: "blocks until it has exited, then gives its exit status",
     },
@@ -96,6 +99,6 @@ fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
         }
         _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),
     };
-    (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Permission::Control))
+    (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Permission::Use))
         .then(|| number.to_string())
 }

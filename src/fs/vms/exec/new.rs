@@ -1,5 +1,6 @@
-//! `vms/ID/exec/new`: the clone file that starts sessions.
+//! `vms/ID/exec/new` and `vms/ID/dial`: the clone files that start sessions.
 
+use super::dial;
 use super::registry::{ExecSessions, too_many};
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
@@ -7,7 +8,7 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_engine_state::{ActualState, State, VmId};
+use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Refusal};
@@ -27,20 +28,42 @@ enum Started {
     Remote { _new: Arc<dyn Handle> },
 }
 
+/// What tells the two files apart.
+#[derive(Clone, Copy)]
+struct Starter {
+    path: &'static str,
+    usage: &'static str,
+    parse: fn(&Vm, &[u8]) -> Result<ExecRequest, Refusal>,
+}
+
 #[derive(Clone)]
 struct NewFile {
+    starter: Starter,
     open: OpenContext,
     reply: ReplyBuffer,
     started: Arc<Mutex<Option<Started>>>,
 }
 
 pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(NewFile { open: OpenContext::of(request), reply: ReplyBuffer::default(), started: Arc::default() }))
+    Ok(new_file(request, Starter { path: "exec/new", usage: USAGE, parse: |_, line| ExecRequest::parse(line) }))
+}
+
+pub(crate) fn open_dial(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(new_file(request, Starter { path: "dial", usage: dial::USAGE, parse: dial::parse }))
+}
+
+fn new_file(request: &RequestContext<'_>, starter: Starter) -> Arc<dyn Handle> {
+    Arc::new(NewFile {
+        starter,
+        open: OpenContext::of(request),
+        reply: ReplyBuffer::default(),
+        started: Arc::default(),
+    })
 }
 
 impl Handle for NewFile {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        self.reply.read(count, || Bytes::from_static(USAGE.as_bytes()))
+        self.reply.read(count, || Bytes::from_static(self.starter.usage.as_bytes()))
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
@@ -49,7 +72,7 @@ impl Handle for NewFile {
         }
         let file = self.clone();
         self.reply.compute(data.len(), async move {
-            let (number, started) = file.open.record_error(start(&file.open, data).await)?;
+            let (number, started) = file.open.record_error(start(&file.open, file.starter, data).await)?;
             *file.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(started);
             Ok(number)
         })
@@ -57,12 +80,14 @@ impl Handle for NewFile {
 }
 
 /// Starts a session and returns its number as a line.
-async fn start(open: &OpenContext, line: Bytes) -> Result<(String, Started), Refusal> {
-    let (request, state, vm) = (ExecRequest::parse(&line)?, open.server.state(), VmId(open.object));
+async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(String, Started), Refusal> {
+    let state = open.server.state();
+    let vm = VmId(open.object);
+    let request = (starter.parse)(state.vms.get(vm).ok_or_else(gone)?, &line)?;
     check_ready(&state, vm)?;
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
-    match forward::open_vm_file(&open.request(&state), "exec/new", read_write, forward::READ_TIMEOUT)? {
-        Some(new) => start_remote(new, vm, line).await,
+    match forward::open_vm_file(&open.request(&state), starter.path, read_write, forward::READ_TIMEOUT)? {
+        Some(new) => start_remote(new, vm, &request, line).await,
         None => {
             let timed_out = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
             timeout(START_TIMEOUT, start_local(open, vm, &request)).await.map_err(timed_out)?
@@ -88,21 +113,34 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     let guest = open.server.host().guest(vm).await?;
     let (command, lease) = guest.start_session(&request.spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),
+        other if request.spec.is_service && other.is_refused_with(Code::Invalid) => agent_too_old(vm),
         other => guest_failure(&other),
     })?;
+    if request.spec.is_service {
+        // It closes this stream once it has started.
+        let reason = command.read_stderr(0).await.map_err(|error| guest_failure(&error))?;
+        if !reason.is_empty() {
+            return Err(dial::unreachable(request, &String::from_utf8_lossy(&reason)));
+        }
+    }
     let number = slot.number();
     // Arguments may contain secrets.
     let program = request.spec.argv.first();
     blixard_util::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
-    let session =
-        HostExecSession::spawn(open.caller.user.clone(), request, command, lease, |session| slot.publish(session));
+    let session = HostExecSession::spawn(open.clone(), request, command, lease, |session| slot.publish(session));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }
 
-async fn start_remote(new: Arc<dyn Handle>, vm: VmId, line: Bytes) -> Result<(String, Started), Refusal> {
+async fn start_remote(
+    new: Arc<dyn Handle>,
+    vm: VmId,
+    request: &ExecRequest,
+    line: Bytes,
+) -> Result<(String, Started), Refusal> {
     // Only the errno crosses the connection between nodes.
     new.write(0, line).resolve().await.map_err(|refusal| match refusal.code {
         Code::Unsupported => agent_too_old(vm),
+        Code::NotFound if request.spec.is_service => dial::unreachable(request, ""),
         Code::NoSpace => too_many(vm),
         _ => refusal,
     })?;
@@ -112,7 +150,7 @@ async fn start_remote(new: Arc<dyn Handle>, vm: VmId, line: Bytes) -> Result<(St
 
 fn agent_too_old(vm: VmId) -> Refusal {
     let message = format!(
-        "the guest agent in VM {vm} is too old for exec and cp; restart the VM (for a kernel image, rebuild the image \
+        "the guest agent in VM {vm} is too old for this; restart the VM (for a kernel image, rebuild the image \
          first)"
     );
     Refusal::new(Code::Unsupported, message)

@@ -5,7 +5,7 @@ use blixard_text::attrs::{self, shown};
 use blixard_text::{Attr, Code, Refusal, duration, nearest};
 use std::time::Duration;
 
-const LINGER_DEFAULT: Duration = Duration::from_secs(60);
+pub(super) const LINGER_DEFAULT: Duration = Duration::from_secs(60);
 const LINGER_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "tty", "in", "linger"];
@@ -62,7 +62,7 @@ impl ExecRequest {
 }
 
 /// Unlike other lines in the tree, this one may contain control characters: it is never stored or shown.
-fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
+pub(super) fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
     if data.len() > attrs::TEXT_BYTES_MAX {
         let message = format!("the command exceeds the limit of {} KiB", blixard_guest::session::SPEC_BYTES_MAX >> 10);
         return Err(Refusal::new(Code::TooLong, message));
@@ -93,7 +93,7 @@ fn check_attributes(words: &[Attr]) -> Result<(), Refusal> {
     attrs::check_no_duplicates(&single)
 }
 
-fn parse_input_mode(text: &str) -> Result<InputMode, Refusal> {
+pub(super) fn parse_input_mode(text: &str) -> Result<InputMode, Refusal> {
     match text {
         "none" => Ok(InputMode::None),
         "open" => Ok(InputMode::Open),
@@ -102,7 +102,7 @@ fn parse_input_mode(text: &str) -> Result<InputMode, Refusal> {
     }
 }
 
-fn parse_linger(text: &str) -> Result<Duration, Refusal> {
+pub(super) fn parse_linger(text: &str) -> Result<Duration, Refusal> {
     let linger = Duration::from_millis(duration::parse(text)?);
     if linger > LINGER_MAX {
         return Err(Refusal::invalid(format!("invalid linger={}: the limit is 1d", shown(text))));

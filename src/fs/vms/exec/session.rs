@@ -1,6 +1,8 @@
 //! The host's side of one exec session, and the task that ends it.
 
 use super::request::{ExecRequest, InputMode};
+use crate::core::handles::OpenContext;
+use blixard_engine_state::{AccessTarget, Permission, VmId};
 use blixard_guest::client::{GuestCommandHandle, SessionLease};
 use blixard_guest::exec_protocol::GuestExitReason;
 use blixard_ninep::client::ClientError;
@@ -56,7 +58,7 @@ pub(super) struct HostExecSession {
     status_read: AtomicBool,
     open_files: watch::Sender<usize>,
     closed: CancellationToken,
-    /// Why the session was closed, if the guest caused it.
+    /// Why the session was closed, unless its client caused it.
     failure: OnceLock<Refusal>,
 }
 
@@ -96,11 +98,23 @@ pub(super) fn guest_failure(error: &ClientError) -> Refusal {
     }
 }
 
+/// Resolves when the session's user may no longer use the VM.
+async fn right_lost(open: &OpenContext) -> Refusal {
+    let user = &open.caller.user;
+    let mut changes = open.server.engine().coalesced_changes();
+    while open.server.state().may(user, AccessTarget::Vm(VmId(open.object)), Permission::Use) {
+        if changes.changed().await.is_err() {
+            return Refusal::new(Code::HostDown, "the node is shutting down");
+        }
+    }
+    Refusal::denied(format!("no permission: user '{user}' may no longer use VM {}", open.object))
+}
+
 impl HostExecSession {
     /// Creates the session of a command that the guest has started, and spawns the task that ends it. `publish` makes
     /// the session visible, and returns a guard that is dropped at its end.
     pub(super) fn spawn<G: Send + 'static>(
-        user: String,
+        open: OpenContext,
         request: &ExecRequest,
         command: GuestCommandHandle,
         lease: SessionLease,
@@ -108,7 +122,7 @@ impl HostExecSession {
     ) -> SessionRef {
         let (sender, queue) = mpsc::channel(QUEUED_WRITES_MAX);
         let session = Arc::new(HostExecSession {
-            user,
+            user: open.caller.user.clone(),
             command,
             input_mode: request.input,
             has_terminal: request.spec.terminal.is_some(),
@@ -131,6 +145,7 @@ impl HostExecSession {
                 () = session.closed.cancelled() => {}
                 () = session.unused_for(linger) => {}
                 Err(failure) = session.watch_exit() => drop(session.failure.set(failure)),
+                failure = right_lost(&open) => drop(session.failure.set(failure)),
                 // The end of the input does not end the session.
                 () = session.forward_input(queue).then(|_| pending()) => {}
             }

@@ -51,4 +51,12 @@ fn clones_and_images_boot_from_the_snapshot_of_a_running_vm() {
     for vm in ["web", "copy", "fresh"] {
         ctl(alpha, vm, "kill", "stopped");
     }
+
+    // A stopped VM moves with its disk, and is cloned without a snapshot.
+    alpha.blixard(&["migrate", "fresh", "beta"]);
+    alpha.blixard(&["clone", "fresh", "last"]);
+    ctl(alpha, "last", "start", "running");
+    await_boot(alpha, "last", 3);
+    assert_eq!(alpha.value("vms/last/status", "node").unwrap(), "beta");
+    ctl(alpha, "last", "kill", "stopped");
 }

@@ -1,6 +1,7 @@
 //! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
 //! everything that needs only one.
 
+use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -38,6 +39,7 @@ fn a_stock_cloud_image_becomes_a_server() {
     web.runs_commands_and_copies_files();
     web.outlives_the_daemon(&lab);
     let mut worker = web.migrates_to_a_new_worker(&lab);
+    web.takes_new_keys_and_is_reached_over_dial(&lab);
 
     web.node.blixard(&["kill", "web"]);
     let id = web.status("id");
@@ -200,6 +202,16 @@ impl Web {
         assert_eq!(self.ssh("cat /srv/index.html"), "served by the guest");
         assert_eq!(self.status("cloud-init"), "done");
         worker
+    }
+
+    /// Through a node that no longer runs the VM.
+    fn takes_new_keys_and_is_reached_over_dial(&self, lab: &Lab) {
+        let steps = load_steps("cloud-image.sh");
+        let programs = Path::new(env!("CARGO_BIN_EXE_blixard")).parent().unwrap();
+        let mut bash = in_namespace(&lab.namespace(OUTSIDE), "bash");
+        bash.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));
+        bash.env("BLIXARD", format!("unix!{}/sock", self.node.data().display())).env("SCRATCH", &self.directory);
+        check_output(&steps, &output_of(bash.args(["-c", &to_script(&steps)])), &|| self.node.log_text());
     }
 
     fn keeps_its_files_over_a_restart(&self) {

@@ -1,11 +1,14 @@
-//! Follows cloud-init in the guest of a disk image, and reports its progress and result.
+//! Follows cloud-init in the guest of a disk image, and reports its progress and result. Then applies any change
+//! of `ssh-key=`.
 
 use super::{VM_RETRY_DELAY, VmActor};
 use crate::AgentShared;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
+use blixard_guest::client::GuestClient;
 use blixard_guest::cloud_init::{CloudInitProgress, CloudInitWatch};
+use blixard_guest::ssh_keys;
 use blixard_util::backoff::Backoff;
 use blixard_util::task::TaskKind;
 use std::sync::Arc;
@@ -20,6 +23,10 @@ impl VmActor {
     /// guest again.
     pub(super) fn follow_cloud_init(&mut self, vm: &Vm) {
         let Some(owned) = &mut self.owned else { return };
+        let round = vm.ssh_key_changes.as_ref().map_or(0, |changes| changes.round);
+        if std::mem::replace(&mut owned.ssh_key_round, round) != round {
+            owned.cloud_init = None;
+        }
         if vm.boot.is_some() && vm.run.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
             let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.generation };
@@ -52,7 +59,7 @@ impl CloudInitFollower {
             // A simulated VM has no guest.
             Err(HypervisorError::Permanent(_)) => {
                 self.report(&CloudInitProgress::Absent).await;
-                return Ok(());
+                return self.apply_ssh_keys(None).await;
             }
             Err(error) => return Err(error.to_string()),
         };
@@ -61,9 +68,21 @@ impl CloudInitFollower {
             let progress = watch.progress().await.map_err(|error| error.to_string())?;
             self.report(&progress).await;
             if progress != CloudInitProgress::Running {
-                return Ok(());
+                return self.apply_ssh_keys(Some(&guest)).await;
             }
         }
+    }
+
+    async fn apply_ssh_keys(&self, guest: Option<&GuestClient>) -> Result<(), String> {
+        let Some(vm) = self.shared.engine.state().vms.get(self.vm).cloned() else { return Ok(()) };
+        let Some(changes) = &vm.ssh_key_changes else { return Ok(()) };
+        let applied = match guest {
+            Some(guest) => ssh_keys::apply(guest, &vm.spec.ssh_keys, &changes.removed).await,
+            None => Ok(()),
+        };
+        let error = applied.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        self.submit(VmReport::SshKeys { round: changes.round, error }).await;
+        applied.map_err(|error| error.to_string())
     }
 
     async fn report(&self, progress: &CloudInitProgress) {
@@ -76,6 +95,10 @@ impl CloudInitFollower {
                 CloudInit::new(status, &errors.join("; "), &warnings.unwrap_or_default())
             }
         });
+        self.submit(report).await;
+    }
+
+    async fn submit(&self, report: VmReport) {
         let command = Command::VmReport { vm: self.vm, generation: self.generation, report };
         if let Err(refusal) = self.shared.report(command).await {
             blixard_util::debug!(vm = %self.vm, %refusal, "the cloud-init report arrived after its run had ended");

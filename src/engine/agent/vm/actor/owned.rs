@@ -43,6 +43,8 @@ pub(super) struct OwnedVm {
     pub(super) tap: TapState,
     /// The task that follows cloud-init in the current boot.
     pub(super) cloud_init: Option<Arc<LinkedTask>>,
+    /// The round of `set ssh-key=` that this task applies afterwards; 0 for none.
+    pub(super) ssh_key_round: u32,
     pub(super) exit: Option<Box<VmExit>>,
 }
 
@@ -71,6 +73,7 @@ impl OwnedVm {
             guest_lost: false,
             tap: TapState::Intact,
             cloud_init: None,
+            ssh_key_round: 0,
             exit: None,
         }
     }

@@ -2,8 +2,8 @@
 
 use crate::machine::transaction::Transaction;
 use crate::operation::admit;
-use crate::operation::admit::check_cancellable;
-use crate::scheduler::vm_placement::place_migration;
+use crate::operation::admit::{check_cancellable, check_present};
+use crate::scheduler::vm_placement::{place_migration, place_stopped};
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::store_vm;
 use crate::{
@@ -31,6 +31,12 @@ pub(crate) fn migrate(
         return Err(Refusal::invalid(format!("invalid bandwidth={given}: the minimum is {minimum} per second")));
     }
     let wanted = node.map(|node| named_node(tx.state, node)).transpose()?;
+    if vm.is_stopped() && tx.moment().has_volumes {
+        return match bandwidth {
+            Some(_) => Err(Refusal::invalid("invalid bandwidth=: it is only for a running VM; leave it out")),
+            None => move_stopped(tx, vm, wanted),
+        };
+    }
     check_migratable(tx.state, vm)?;
     if wanted.is_some_and(|node| vm.node == Some(node.id)) {
         return Ok(VmTransition::Unchanged);
@@ -38,6 +44,23 @@ pub(crate) fn migrate(
     check_may_leave(tx.state, vm, bandwidth)?;
     let target = place_migration(tx.state, vm, wanted)?;
     Ok(VmTransition::Changed(vm.begin_migration(target, bandwidth, tx.cx.seq)))
+}
+
+fn move_stopped(tx: &Transaction<'_>, vm: &mut Vm, wanted: Option<&Node>) -> Result<VmTransition, Refusal> {
+    admit(tx.state, vm, OperationKind::Migrate)?;
+    vm.check_not_failed_clone()?;
+    if !vm.is_diskless() {
+        check_present(vm)?;
+    }
+    if wanted.is_some_and(|node| vm.node == Some(node.id)) {
+        return Ok(VmTransition::Unchanged);
+    }
+    check_may_leave(tx.state, vm, None)?;
+    let target = place_stopped(tx.state, vm, wanted)?;
+    let event = vm.move_stopped_to(target.id, &target.name, tx.cx.seq);
+    vm.placement_reason = Some("it was moved there".into());
+    vm.operations.last.migration_error = None;
+    Ok(VmTransition::Changed(event))
 }
 
 /// Checks the conditions on the VM's node for a migration that a user requests.
@@ -69,7 +92,7 @@ pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     let reason = if vm.desired == DesiredState::Paused {
         "it is paused; resume it first".to_owned()
     } else if vm.actual != ActualState::Running {
-        format!("it is {}, and only a running VM can migrate", vm.actual)
+        format!("it is {}, and only a running or stopped VM can migrate", vm.actual)
     } else if vm.run.hardware.is_none() {
         "it was started by a release without live migration; restart it once".to_owned()
     } else {
@@ -80,6 +103,11 @@ pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
 
 /// The verb `migrate-cancel`.
 pub(crate) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    // Older rules do not number a move, and cannot cancel it.
+    if let Some(operation) = vm.operations.get(OperationKind::MoveDisk).filter(|operation| operation.id.is_some()) {
+        check_cancellable(state, vm, operation)?;
+        return Ok(vm.abort_disk_move("it was cancelled"));
+    }
     let Some(operation) = vm.operations.get(OperationKind::Migrate) else { return Ok(VmTransition::Unchanged) };
     check_cancellable(state, vm, operation)?;
     Ok(VmTransition::Changed(super::fail(vm, "it was cancelled")))

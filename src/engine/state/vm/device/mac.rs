@@ -1,9 +1,11 @@
 //! The MAC addresses of guests.
 
 use crate::{State, Vm, VmId};
+use blixard_text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fmt;
+use std::str::FromStr;
 
 /// Locally administered, and different from the prefixes of older VMs (52), bridges (06) and taps (fe).
 const PREFIX: u64 = 0x5a << 40;
@@ -18,17 +20,36 @@ impl Mac {
         Mac(0x5254_0000_0000 | vm.0 & 0xff_ffff)
     }
 
-    /// The cluster's base plus the VM's number. All VMs with the prefix share one base, so no two collide. The base
+    /// The cluster's base plus the VM's number. An address that a user has taken is skipped. The base
     /// is a hash of the cluster's name, which may be the default, and of the time at which the first was created.
     pub(crate) fn for_new(state: &State, vm: &Vm) -> Mac {
-        let base = match state.vms.newest().filter(|newest| newest.mac().0 & !SUFFIX_MASK == PREFIX) {
+        let base = match state
+            .vms
+            .newest()
+            .filter(|newest| newest.spec.mac.is_none() && newest.mac().0 & !SUFFIX_MASK == PREFIX)
+        {
             Some(newest) => newest.mac().0.wrapping_sub(newest.id.0),
             None => {
                 let hash = Sha256::digest(format!("{} {}", state.cluster().unwrap_or_default(), vm.identity()));
                 hash.iter().fold(0, |base, byte| base << 8 | u64::from(*byte))
             }
         };
-        Mac(PREFIX | base.wrapping_add(vm.id.0) & SUFFIX_MASK)
+        let mut mac = Mac(PREFIX | base.wrapping_add(vm.id.0) & SUFFIX_MASK);
+        while state.vms.has_mac(mac) {
+            mac = Mac(PREFIX | (mac.0 + 1) & SUFFIX_MASK);
+        }
+        mac
+    }
+
+    /// Checks that a guest can have this address.
+    pub(crate) fn check(self) -> Result<(), Refusal> {
+        let reason = match self.octets() {
+            [0, 0, 0, 0, 0, 0] => "it must not be all zeros",
+            [0x06 | 0xfe, ..] => "the hosts' own devices start with 06 and fe",
+            [first, ..] if first & 1 == 1 => "it is a multicast address; the first byte must be even",
+            _ => return Ok(()),
+        };
+        Err(Refusal::invalid(format!("invalid mac={self}: {reason}")))
     }
 
     pub fn octets(self) -> [u8; 6] {
@@ -41,5 +62,20 @@ impl fmt::Display for Mac {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c, d, e, f] = self.octets();
         write!(out, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
+    }
+}
+
+impl FromStr for Mac {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Mac, Refusal> {
+        let octets: Vec<&str> = text.split([':', '-']).collect();
+        let is_octet = |digits: &&str| digits.len() == 2 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        match u64::from_str_radix(&octets.concat(), 16) {
+            Ok(number) if octets.len() == 6 && octets.iter().all(is_octet) => Ok(Mac(number)),
+            _ => {
+                Err(Refusal::invalid(format!("invalid address '{}': expected one like 52:54:00:12:34:56", shown(text))))
+            }
+        }
     }
 }

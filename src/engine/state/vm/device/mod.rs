@@ -90,13 +90,13 @@ impl Vm {
         self.devices.clone().unwrap_or_else(|| Arc::new(Devices::of(self, self.mac())))
     }
 
-    /// The MAC address of its first NIC. It never changes.
+    /// The MAC address of its first NIC. Only `set mac=` changes it.
     pub fn mac(&self) -> Mac {
         let stored = self.devices.iter().flat_map(|devices| &devices.list).find_map(|device| match device.kind {
             DeviceKind::Nic { mac } => Some(mac),
             _ => None,
         });
-        stored.unwrap_or_else(|| Mac::under_older_rules(self.id))
+        self.spec.mac.or(stored).unwrap_or_else(|| Mac::under_older_rules(self.id))
     }
 
     /// Makes the stored devices follow the spec.

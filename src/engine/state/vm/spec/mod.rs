@@ -6,12 +6,13 @@ mod table;
 mod tests;
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
+use super::device::Mac;
 use crate::attr_table::syntax::check_range;
 use crate::attr_table::{Table, spec_and_changes};
 use crate::rules::RULES_VOLUMES;
 use crate::support::keyword_enum::words;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
-use blixard_text::{Refusal, duration, ssh_key};
+use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -112,11 +113,30 @@ spec_and_changes! {
         /// The layout of its devices. None means 0, except in `new`, where it selects the latest.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub hardware: Option<u8> = None => Option<u8>,
+        /// A MAC address that a user chose.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub mac: Option<Mac> = None => Option<Mac>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub tags: Vec<String> = Vec::new() => Option<Vec<String>>,
+        /// The users that it is shared with.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub users: Vec<String> = Vec::new() => Option<Vec<String>>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub note: Option<String> = None => Option<String>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-    pub struct SpecChanges { .. }
+    pub struct SpecChanges {
+        ..,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub ssh_keys: Option<Vec<String>>,
+        /// `disk=+SIZE`.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub added_disk_bytes: Option<u64>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub owner: Option<String>,
+    }
 }
 
 impl VmSpec {
@@ -156,6 +176,9 @@ impl VmSpec {
     pub fn with_changes(&self, changes: &SpecChanges) -> VmSpec {
         let mut spec = self.clone();
         VmSpec::ATTRIBUTES.apply(&mut spec, changes);
+        if let Some(added) = changes.added_disk_bytes {
+            spec.disk_bytes = Some(spec.disk_bytes.unwrap_or_default().saturating_add(added));
+        }
         spec
     }
 
@@ -183,8 +206,15 @@ impl fmt::Display for VmSpec {
 }
 
 impl SpecChanges {
+    pub(crate) fn is_users_only(&self) -> bool {
+        *self == SpecChanges { users: self.users.clone(), ..SpecChanges::default() }
+    }
+
     /// The rules that these changes need.
     pub(crate) fn since(&self) -> u8 {
+        if self.ssh_keys.is_some() || self.added_disk_bytes.is_some() || self.owner.is_some() {
+            return VmSpec::ATTRIBUTES.given_since(self, RULES_VOLUMES).max(RULES_VOLUMES);
+        }
         let values =
             values_since(self.publish.as_deref().unwrap_or_default(), self.allow.as_deref().unwrap_or_default(), &[]);
         VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(values)
@@ -202,7 +232,9 @@ fn values_since(publish: &[PortForward], allow: &[AllowRule], ssh_keys: &[String
 /// The attributes of `set`, each after a space.
 impl fmt::Display for SpecChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        VmSpec::ATTRIBUTES.print_changes(self, f)
+        VmSpec::ATTRIBUTES.print_changes(self, f)?;
+        self.added_disk_bytes.iter().try_for_each(|bytes| write!(f, " disk=+{}", size::print(*bytes)))?;
+        self.owner.iter().try_for_each(|owner| write!(f, " owner={}", quote(owner)))
     }
 }
 

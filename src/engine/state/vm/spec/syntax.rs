@@ -2,7 +2,7 @@
 
 use crate::attr_table::syntax::{Form, Number, Printer, Syntax, Word};
 use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
-use crate::vm::device::LAYOUT_LATEST;
+use crate::vm::device::{LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
 use blixard_text::{Refusal, attrs::shown, ssh_key};
 use serde_json::Value;
@@ -12,6 +12,60 @@ use std::fmt;
 const SSH_KEYS_MAX: usize = 32;
 
 const CPU_MODEL_BYTES_MAX: usize = 64;
+const NOTE_BYTES_MAX: usize = 1_024;
+
+pub(super) struct Note;
+
+impl Syntax<String> for Note {
+    fn form(&self) -> Form {
+        Form::new("TEXT")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        Ok(word.text.to_owned())
+    }
+
+    fn check(&self, name: &str, note: &String) -> Result<(), Refusal> {
+        match note.len() {
+            ..=NOTE_BYTES_MAX => Ok(()),
+            bytes => Err(Refusal::invalid(format!(
+                "invalid {name}=: it has {bytes} bytes, and the limit is {NOTE_BYTES_MAX}"
+            ))),
+        }
+    }
+
+    fn print(&self, note: &String, line: &mut Printer<'_>) -> fmt::Result {
+        line.text(note)
+    }
+
+    fn json(&self, note: &String) -> Value {
+        note.as_str().into()
+    }
+}
+
+pub(super) struct MacAddress;
+
+impl Syntax<Mac> for MacAddress {
+    fn form(&self) -> Form {
+        Form::new("MAC")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Mac, Refusal> {
+        word.parse_with(str::parse)
+    }
+
+    fn check(&self, _name: &str, mac: &Mac) -> Result<(), Refusal> {
+        mac.check()
+    }
+
+    fn print(&self, mac: &Mac, line: &mut Printer<'_>) -> fmt::Result {
+        line.value(mac)
+    }
+
+    fn json(&self, mac: &Mac) -> Value {
+        mac.to_string().into()
+    }
+}
 
 /// The name of a CPU model. It goes on QEMU's command line, where a comma would add properties.
 pub(super) struct CpuModel;
@@ -73,7 +127,8 @@ impl Syntax<u8> for HardwareVersion {
     }
 }
 
-/// Public keys. A value may be a whole authorized_keys file.
+/// Public keys. A value may be a whole authorized_keys file. `none` adds none; an empty value is refused, because it
+/// usually comes from a mistyped path.
 pub(super) struct SshKeys;
 
 impl Syntax<Vec<String>> for SshKeys {
@@ -82,7 +137,7 @@ impl Syntax<Vec<String>> for SshKeys {
     }
 
     fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
-        ssh_key::parse_file(word.text)
+        if word.text == "none" { Ok(Vec::new()) } else { ssh_key::parse_file(word.text) }
     }
 
     fn merge(&self, keys: &mut Vec<String>, more: Vec<String>) {

@@ -1,6 +1,6 @@
 //! The table of VM attributes.
 
-use super::syntax::{AllowRules, CpuModel, HardwareVersion, HealthChecks, PortForwards, SshKeys};
+use super::syntax::{AllowRules, CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, SshKeys};
 use super::{
     CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
     RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
@@ -10,6 +10,7 @@ use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row}
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUMES,
 };
+use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
@@ -60,7 +61,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "disk",
         settable!(disk_bytes, Optional(Size { range: DISK_BYTES, unit: UNIT_BYTES })),
-        "the root disk of a disk image, or a data disk for a kernel image; it can only grow",
+        "the root disk of a disk image, or a data disk for a kernel image; it can only grow, as with set disk=+5G",
     )
     .default_text("the size of a disk image, else none")
     .at_next_start(),
@@ -74,7 +75,11 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         "if its node is lost: stay, or restart on another one (not with a local disk)",
     )
     .at_next_start(),
-    row("node", settable!(constraints.node, Clearable(OrEmpty(Name))), "run only on this node"),
+    row(
+        "node",
+        settable!(constraints.node, Clearable(OrEmpty(Name))),
+        "pin it to this node, so that it cannot migrate or fail over",
+    ),
     row("arch", settable!(constraints.arch, Clearable(Label)), "run only on nodes of this architecture"),
     row("labels", settable!(constraints.labels, Labels), "run only on nodes that have all of these labels"),
     row(
@@ -97,7 +102,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("cdrom", settable!(cdrom, Clearable(Name)), "an ISO image to attach").since(RULES_DISK_IMAGES).at_next_start(),
     row("publish", settable!(publish, PortForwards), "forward a host port, or FIRST-LAST, to the guest")
         .since(RULES_DISK_IMAGES),
-    row("ssh-key", fixed!(ssh_keys, SshKeys), "an SSH key that cloud-init authorises")
+    row("ssh-key", settable!(ssh_keys, SshKeys), "an SSH key for the default user of a cloud image")
         .since(RULES_DISK_IMAGES)
         .json_key("ssh_keys"),
     row(
@@ -181,6 +186,14 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .since(RULES_VOLUMES)
         .default_text("latest")
         .at_next_start(),
+    row("mac", settable!(mac, Optional(MacAddress)), "its MAC address; it can be set while the VM is off")
+        .since(RULES_VOLUMES)
+        .default_text("a unique one"),
+    row("tags", settable!(tags, Labels), "words by which lists and commands select it").since(RULES_VOLUMES),
+    row("users", settable!(users, UserNames), "other users who may start, stop, snapshot and enter it")
+        .since(RULES_VOLUMES),
+    row("note", settable!(note, Clearable(Note)), "a description of up to 1K, which every user can read")
+        .since(RULES_VOLUMES),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

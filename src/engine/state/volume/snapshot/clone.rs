@@ -1,13 +1,14 @@
 //! Clones: new VMs whose disks are copied from a snapshot, on the node that has it.
 
+use super::verbs::take_temporary;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
 use crate::vm::create::admit_vm;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::{
-    AccessTarget, Constraints, DiskJob, EventKind, NodeId, OperationKind, Permission, Reply, SnapshotId, State, Vm,
-    VmSpec, Work,
+    AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, EventKind, NodeId, OperationKind, Permission, Reply,
+    SnapshotId, State, Vm, VmSpec, Work,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -20,10 +21,56 @@ pub(crate) fn clone_vm(
     name: Option<&str>,
 ) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
-    let (node, snapshot) = source.snapshot_to_copy(tx.state, snapshot)?;
+    let from = source.snapshot_to_copy(tx.state, snapshot)?;
+    create(tx, source, name, Some(from))
+}
+
+/// Like [`clone_vm`], with a temporary snapshot. The copy starts when that has been taken.
+pub(crate) fn clone_current(tx: &mut Transaction<'_>, mut source: Vm, name: Option<&str>) -> Result<Reply, Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
+    let is_unused =
+        source.actual == ActualState::Defined && !source.volume.is_missing() && source.operations.is_empty();
+    if source.is_diskless() || is_unused {
+        return create(tx, &source, name, None);
+    }
+    let (snapshot, change) = take_temporary(tx, &mut source, "clone")?;
+    let reply = create(tx, &source, name, Some((source.volume_node()?, snapshot)))?;
+    apply_vm_change(tx, source, change, OnNoCapacity::Refuse).map(|_| reply)
+}
+
+/// Removes the temporary snapshots whose clones have ended.
+pub(crate) fn remove_unused_snapshots(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+    let removal = |vm: &Vm| {
+        let unused = vm.unused_snapshots(tx.state).next()?;
+        Some((vm.clone(), DiskJobEvent::Removing.with(&unused.name)))
+    };
+    let removals = Vec::from_iter(tx.state.vms.with_temporary_snapshot().filter_map(removal));
+    // Storing a VM queues the removal.
+    removals.into_iter().try_for_each(|(vm, change)| apply_vm_change(tx, vm, change, OnNoCapacity::Wait).map(drop))
+}
+
+fn create(
+    tx: &mut Transaction<'_>,
+    source: &Vm,
+    name: Option<&str>,
+    from: Option<(NodeId, SnapshotId)>,
+) -> Result<Reply, Refusal> {
     // The MAC address, the UUID and the cloud-init instance derive from the new id.
-    let spec = VmSpec { ip: None, publish: Vec::new(), protect: None, ..VmSpec::clone(&source.spec) };
+    let spec = VmSpec {
+        ip: None,
+        mac: None,
+        publish: Vec::new(),
+        protect: None,
+        users: Vec::new(),
+        ..VmSpec::clone(&source.spec)
+    };
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
+    let reply = Reply::Created(clone.id.0);
+    let Some((node, snapshot)) = from else {
+        store_vm(tx, clone, EventKind::Created);
+        return Ok(reply);
+    };
+    clone.ssh_key_changes.clone_from(&source.ssh_key_changes);
     // The seed's boothook gives such an instance its own machine id.
     clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());
     clone.volume.shared_storage = source.volume.shared_storage.clone();
@@ -32,7 +79,6 @@ pub(crate) fn clone_vm(
     check_disk_fits(tx.state, &clone, node)?;
     clone.place_stopped(node, "its disk was cloned there");
     clone.operations.begin(Work::Disk(DiskJob::CloneFrom { vm: source.id, snapshot }));
-    let reply = Reply::Created(clone.id.0);
     store_vm(tx, clone, EventKind::Created);
     Ok(reply)
 }
@@ -52,8 +98,11 @@ impl Vm {
     pub(crate) fn snapshot_to_copy(&self, state: &State, name: &str) -> Result<(NodeId, SnapshotId), Refusal> {
         let id = self.lasting_snapshot(name)?;
         admit_reader(state, self)?;
-        let node = self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))?;
-        Ok((node, id))
+        Ok((self.volume_node()?, id))
+    }
+
+    fn volume_node(&self) -> Result<NodeId, Refusal> {
+        self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))
     }
 
     /// Refuses a clone whose copy has failed. It would otherwise get an empty disk.

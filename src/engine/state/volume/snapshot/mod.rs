@@ -13,7 +13,7 @@ mod reconcile;
 mod schedule;
 mod verbs;
 
-pub(crate) use clone::clone_vm;
+pub(crate) use clone::{clone_current, clone_vm, remove_unused_snapshots};
 pub(crate) use invariants::snapshot_invariants;
 pub use reconcile::FoundSnapshot;
 pub use schedule::SNAPSHOT_KEEP_DEFAULT;
@@ -77,7 +77,7 @@ pub struct Snapshot {
     /// True if the guest's file systems were frozen while it was taken.
     pub was_frozen: bool,
     pub origin: SnapshotOrigin,
-    /// It belongs to a backup operation, and is removed when that ends.
+    /// It belongs to a backup or a clone, and is removed when that ends.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_temporary: bool,
     /// It was damaged before its current removal, so cancelling that must not make it ready.

@@ -23,18 +23,28 @@ pub(crate) fn take(
             )));
         }
     }
-    begin(tx, vm, name, origin, false).map(|(_, change)| change)
+    let prefix = match origin {
+        SnapshotOrigin::User => "snap",
+        SnapshotOrigin::Schedule => "auto",
+        SnapshotOrigin::Backup => "backup",
+    };
+    begin(tx, vm, name, prefix, origin, false).map(|(_, change)| change)
 }
 
-/// Starts to take the snapshot of a backup.
-pub(crate) fn take_temporary(tx: &Transaction<'_>, vm: &mut Vm) -> Result<(SnapshotId, VmTransition), Refusal> {
-    begin(tx, vm, None, SnapshotOrigin::Backup, true)
+/// Starts to take the snapshot of a backup or a clone.
+pub(crate) fn take_temporary(
+    tx: &Transaction<'_>,
+    vm: &mut Vm,
+    prefix: &str,
+) -> Result<(SnapshotId, VmTransition), Refusal> {
+    begin(tx, vm, None, prefix, SnapshotOrigin::Backup, true)
 }
 
 fn begin(
     tx: &Transaction<'_>,
     vm: &mut Vm,
     name: Option<&str>,
+    prefix: &str,
     origin: SnapshotOrigin,
     is_temporary: bool,
 ) -> Result<(SnapshotId, VmTransition), Refusal> {
@@ -50,11 +60,7 @@ fn begin(
         )));
     }
     let id = vm.volume.next_snapshot_id(tx.cx.seq);
-    let (number, default_name) = vm.volume.next_snapshot_number(match origin {
-        SnapshotOrigin::User => "snap",
-        SnapshotOrigin::Schedule => "auto",
-        SnapshotOrigin::Backup => "backup",
-    });
+    let (number, default_name) = vm.volume.next_snapshot_number(prefix);
     let name = name.unwrap_or(&default_name);
     let snapshot = Snapshot::new(id, number, name, vm.spec.disk_bytes.unwrap_or_default(), origin, tx.cx.now);
     vm.volume.snapshots.push(Snapshot { is_temporary, ..snapshot });
@@ -106,9 +112,9 @@ impl Vm {
     /// A snapshot that is ready, and that the end of a backup will not remove.
     pub(super) fn lasting_snapshot(&self, name: &str) -> Result<SnapshotId, Refusal> {
         match self.ready_snapshot(name)? {
-            Snapshot { is_temporary: true, .. } => {
-                Err(Refusal::busy(format!("snapshot '{name}' is busy: it belongs to a backup; take another one")))
-            }
+            Snapshot { is_temporary: true, .. } => Err(Refusal::busy(format!(
+                "snapshot '{name}' is busy: it belongs to a backup or a clone; take another one"
+            ))),
             snapshot => Ok(snapshot.id),
         }
     }

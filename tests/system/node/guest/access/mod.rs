@@ -1,6 +1,7 @@
 //! `exec`, `cp`, `console` and the files under `vms/ID/exec`, against the real `tiny` guest. Each test boots it once.
 
 mod copy;
+mod dial;
 mod exec;
 mod files;
 mod terminal;
@@ -53,7 +54,11 @@ impl Fixture {
 
     /// `blixard` with these arguments and piped standard streams.
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
+        self.piped(env!("CARGO_BIN_EXE_blixard"), arguments)
+    }
+
+    fn piped(&self, program: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program);
         command.args(arguments).env("BLIXARD", self.node.dial()).current_dir(self.scratch.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

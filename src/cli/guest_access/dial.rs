@@ -1,0 +1,120 @@
+//! `blixard dial` and `blixard forward`.
+
+use super::session::Session;
+use super::{Sink, vm_directory};
+use crate::failure::{Failure, explained};
+use crate::listen;
+use crate::output::log_to_stderr;
+use blixard_ninep::client::Client;
+use clap::Args;
+use futures::future::try_join_all;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+#[derive(Debug, Clone, Args)]
+pub struct DialArgs {
+    /// The VM's name or number
+    vm: String,
+    /// A port on the guest's loopback or on its own address
+    port: NonZeroU16,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Forward {
+    /// The VM's name or number
+    vm: String,
+    /// Such as 8080:80. Every user who can reach the address gets through; default: 127.0.0.1. Port 0 picks a free one
+    #[arg(required = true, value_name = "[[ADDRESS:]PORT:]GUESTPORT", value_parser = parse_ports)]
+    ports: Vec<(SocketAddr, NonZeroU16)>,
+}
+
+fn parse_ports(text: &str) -> Result<(SocketAddr, NonZeroU16), &'static str> {
+    let (local, guest) = text.rsplit_once(':').unwrap_or((text, text));
+    let local = local.parse().or_else(|_| local.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into()));
+    local.ok().zip(guest.parse().ok()).ok_or("expected ports up to 65535, as in 80, 8080:80 or [::1]:8080:80")
+}
+
+impl DialArgs {
+    pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let session = Session::dial(client, &self.vm, &format!("port={}", self.port)).await?;
+        let receive = async {
+            session.out.copy_to(Sink::new(io::stdout())?).await?;
+            // This closes the output, which is how its reader learns of a half-close.
+            let null = std::fs::File::create("/dev/null").map_err(Failure::Output)?;
+            rustix::stdio::dup2_stdout(null).map_err(|errno| Failure::Output(errno.into()))
+        };
+        transfer(&session, tokio::io::stdin(), receive).await
+    }
+}
+
+impl Forward {
+    pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let path = format!("{}/dial", vm_directory(client, &self.vm).await?);
+        client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(crate::failure::at(&path))?;
+        let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
+            let failed = |error| format!("cannot listen on {address}: {error}");
+            let listener = TcpListener::bind(address).await.map_err(failed)?;
+            let place = listener.local_addr().map_err(failed)?;
+            listen::serve(&place, async || listener.accept().await, |(socket, _)| self.serve(client, socket, port))
+                .await
+        };
+        while_connected(client, try_join_all(self.ports.iter().map(serve))).await
+    }
+
+    async fn serve(&self, client: &Client, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
+        socket.set_nodelay(true).map_err(Failure::Input)?;
+        let (input, output) = socket.split();
+        let served = connect(client, &self.vm, &format!("port={port}"), input, output).await;
+        // A reset, so that the client does not take a cut stream for a whole one.
+        served.inspect_err(|_| rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).unwrap_or(()))
+    }
+}
+
+/// Runs a server that is useless without its node.
+pub(super) async fn while_connected<T>(
+    client: &Client,
+    server: impl Future<Output = Result<T, String>>,
+) -> Result<(), Failure> {
+    log_to_stderr();
+    tokio::select! {
+        served = server => served.map(drop).map_err(Failure::GuestAccess),
+        () = client.closed() => Err(Failure::GuestAccess("the connection to the node was lost; run this again".to_owned())),
+    }
+}
+
+/// Connects a local client to a target of `dial`.
+pub(super) async fn connect(
+    client: &Client,
+    vm: &str,
+    target: &str,
+    input: impl AsyncRead + Unpin,
+    mut output: impl AsyncWrite + Unpin,
+) -> Result<(), Failure> {
+    let session = explained(client, Session::dial(client, vm, target)).await?;
+    let gone = |error| Failure::GuestAccess(format!("cannot write to the local client: {error}"));
+    let receive = async {
+        loop {
+            match &*session.out.read().await? {
+                [] => return output.shutdown().await.map_err(gone),
+                data => output.write_all(data).await.map_err(gone)?,
+            }
+        }
+    };
+    transfer(&session, input, receive).await
+}
+
+async fn transfer(
+    session: &Session,
+    input: impl AsyncRead + Unpin,
+    receive: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let send = async { if session.send(input).await? { session.end_input().await } else { Ok(()) } };
+    match session.run(send, receive).await? {
+        ((), 0) => Ok(()),
+        _ => Err(Failure::GuestAccess("the connection was reset in the guest".to_owned())),
+    }
+}

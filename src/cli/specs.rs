@@ -1,0 +1,109 @@
+//! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
+
+use crate::failure::{Failure, at};
+use crate::files::cat;
+use crate::output::{confirm, print};
+use blixard_ninep::client::{Client, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::yes_no;
+use clap::Args;
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// As with diff(1).
+pub(super) const EXIT_TROUBLE: u8 = 2;
+const PATH: &str = "apply";
+/// More than the node accepts.
+const INPUT_BYTES_MAX: u64 = 32 << 20;
+/// A large file takes many transactions.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, Args)]
+pub struct SpecFile {
+    /// A file as 'blixard export' prints it; '-' is the standard input
+    file: PathBuf,
+    /// Include the deletion of the objects that the file's set has created, and that the file no longer has
+    #[arg(long)]
+    prune: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Apply {
+    #[command(flatten)]
+    spec: SpecFile,
+    /// Prune without asking
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(super) async fn export(client: &Client) -> Result<(), Failure> {
+    cat(client, &["export".to_owned()]).await
+}
+
+impl SpecFile {
+    pub(super) async fn diff(&self, client: &Client) -> Result<ExitCode, Failure> {
+        let report = self.send(&open_apply(client).await?, &self.read()?, "diff").await?;
+        print(report.as_bytes())?;
+        Ok(if report.lines().all(|line| line.starts_with('#')) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn read(&self) -> Result<Vec<u8>, Failure> {
+        let read = || {
+            let source: Box<dyn Read> = if self.file == Path::new("-") {
+                Box::new(io::stdin())
+            } else {
+                Box::new(std::fs::File::open(&self.file)?)
+            };
+            let mut text = Vec::new();
+            source.take(INPUT_BYTES_MAX).read_to_end(&mut text)?;
+            // At the end of a write, the node would carry it out.
+            match text
+                .split(|byte| *byte == b'\n')
+                .position(|line| line.starts_with(b"apply") || line.starts_with(b"diff"))
+            {
+                Some(index) => {
+                    Err(io::Error::other(format!("line {}: invalid kind; leave out 'apply' and 'diff'", index + 1)))
+                }
+                None => Ok(text),
+            }
+        };
+        read().map_err(|error| Failure::LocalFile { path: self.file.clone(), error })
+    }
+
+    /// Returns the node's report.
+    async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
+        let last = format!("\n{verb} prune={}\n", yes_no::print(self.prune));
+        for chunk in text.chunks(file.write_max()).chain([last.as_bytes()]) {
+            file.write_with_timeout(Some(TIMEOUT), 0, chunk).await.map_err(at(&self.file.to_string_lossy()))?;
+        }
+        Ok(String::from_utf8_lossy(&file.read_all().await.map_err(at(PATH))?).into_owned())
+    }
+}
+
+impl Apply {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let text = self.spec.read()?;
+        let file = open_apply(client).await?;
+        if self.spec.prune && !self.yes {
+            let report = self.spec.send(&file, &text, "diff").await?;
+            let deletions = String::from_iter(report.split_inclusive('\n').filter(|line| line.starts_with("delete ")));
+            match io::stdin().is_terminal() {
+                _ if deletions.is_empty() => {}
+                true => confirm(&format!("This cannot be undone:\n{deletions}Apply?"))?,
+                false => {
+                    return Err(Failure::Object(format!(
+                        "nothing was changed; add --yes to confirm these:\n{}",
+                        deletions.trim_end()
+                    )));
+                }
+            }
+        }
+        print(self.spec.send(&file, &text, "apply").await?.as_bytes())
+    }
+}
+
+async fn open_apply(client: &Client) -> Result<ClientFile, Failure> {
+    client.open(PATH, open::READ_WRITE).await.map_err(at(PATH))
+}

@@ -1,0 +1,91 @@
+//! What `list`, `set`, `delete` and `logs` say about a VM.
+
+use super::follow;
+use crate::failure::{Failure, at};
+use crate::files::{cat, print_file};
+use crate::json::Object;
+use crate::output::{print, print_error, stdout_closed};
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::size;
+
+pub(crate) const COLUMNS: &[&str] =
+    &["name", "state", "health", "address", "cpus", "memory", "disk", "node", "owner", "tags"];
+
+pub(crate) fn row(vm: &Object) -> Vec<String> {
+    let text = |key| vm.get(key).to_owned();
+    // A running VM has the size with which it was started.
+    let current = |key| vm.number(&format!("machine/{key}")).or(vm.number(&format!("spec/{key}")));
+    let bytes = |key| current(key).map(size::print).unwrap_or_default();
+    let cpus = current("cpus").map(|cpus| cpus.to_string()).unwrap_or_default();
+    let tags = vm.words("spec/tags").join(",");
+    vec![
+        vm.label(),
+        text("state"),
+        text("health"),
+        text("ip"),
+        cpus,
+        bytes("memory"),
+        bytes("disk"),
+        text("node"),
+        text("owner"),
+        tags,
+    ]
+}
+
+/// The VM, and what is deleted with it.
+pub(crate) fn loss(vm: &Object) -> String {
+    let parts = [
+        vm.number("spec/disk").map(|bytes| format!("its disk of {}", size::print(bytes))),
+        Some(vm.snapshots().join(" "))
+            .filter(|names| !names.is_empty())
+            .map(|names| format!("its snapshots ({names})")),
+        vm.text("ip").map(|address| format!("its address {address}")),
+    ];
+    format!(
+        "{} of user {}, with {}",
+        vm.label(),
+        vm.get("owner"),
+        Vec::from_iter(parts.into_iter().flatten()).join(", ")
+    )
+}
+
+/// Waits until a guest that is ready has its new keys, and says what takes effect only later.
+pub(crate) async fn after_set(client: &Client, id: &str, has_keys: bool) -> Result<(), Failure> {
+    let is_ready = |vm: &Object| vm.get("state") == "running" && !matches!(vm.get("cloud_init"), "" | "running");
+    let vm = follow(client, id, |vm| !(has_keys && is_ready(vm) && vm.get("ssh_keys") == "pending")).await?;
+    // The root disk of a disk image grows at once.
+    let waits = |word: &&str| !word.starts_with("disk=") || vm.text("image_sha256").is_none();
+    let pending = Vec::from_iter(vm.get("next_start").split_whitespace().filter(waits)).join(" ");
+    if !pending.is_empty() {
+        print_error(format_args!("{} needs a restart for {pending}", vm.label()));
+    }
+    match &*vm.message("ssh_keys") {
+        "pending" if has_keys => print_error(format_args!("{} gets the keys when its guest is ready", vm.label())),
+        outcome if has_keys && outcome.starts_with("failed") => {
+            return Err(Failure::Vm(format!("VM {}: ssh-key= {outcome}; it is retried", vm.label())));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(crate) async fn logs(client: &Client, vm: &str, follows: bool) -> Result<(), Failure> {
+    let vm = Object::of_vm(client, vm).await?;
+    let log = [format!("vms/{}/log", vm.id())];
+    if !follows || vm.number("pid").is_none() {
+        return cat(client, &log).await;
+    }
+    let path = format!("vms/{}/console", vm.id());
+    let console = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    let copy = async {
+        // The first read attaches the console, so it must not wait for the log.
+        let (first, ()) = tokio::try_join!(async { console.read(0).await.map_err(at(&path)) }, cat(client, &log))?;
+        print(&first)?;
+        print_file(&console, &path).await
+    };
+    tokio::select! {
+        copied = copy => copied,
+        () = stdout_closed() => Err(Failure::PipeClosed),
+    }
+}

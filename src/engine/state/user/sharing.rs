@@ -1,0 +1,70 @@
+//! `users=`: it shares a VM, and restricts a pool or an image.
+
+use super::ANONYMOUS_USER;
+use crate::image::apply::set_image_users;
+use crate::machine::transaction::Transaction;
+use crate::network::apply::set_pool;
+use crate::vm::lifecycle::store_vm;
+use crate::{AccessTarget, EventKind, Permission, Vm, VmSpec};
+use blixard_ipam::PoolSettings;
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+impl Transaction<'_> {
+    /// Checks the submitter's right to everything that a VM's new spec adds to its old one.
+    pub(crate) fn check_spec_rights(&self, old: Option<&VmSpec>, new: &VmSpec) -> Result<(), Refusal> {
+        self.state.users.check_known(&new.users)?;
+        let had_image = |name: &&String| old.is_some_and(|old| old.image == **name || old.cdrom.as_ref() == Some(name));
+        let images = std::iter::once(&new.image).chain(&new.cdrom);
+        images.filter(|name| !had_image(name)).try_for_each(|name| self.check_may_boot(name))?;
+
+        let Some(pool) = self.state.ipam.pool(new.pool()) else { return Ok(()) };
+        let enters_pool = old.is_none_or(|old| old.pool() != new.pool());
+        if enters_pool {
+            self.check_named(pool.settings().users(), "pool", pool.name())?;
+        }
+        // The cluster does not know the LAN's machines, so the guest could pose as one of them.
+        let has_new_mac = new.mac.is_some() && (enters_pool || old.is_some_and(|old| old.mac != new.mac));
+        if has_new_mac && pool.settings().bridge().is_some() {
+            self.check_permission(AccessTarget::Cluster, Permission::Administer, "mac= on a host's bridge")?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_may_boot(&self, image: &str) -> Result<(), Refusal> {
+        match self.state.images.named(image) {
+            Some(image) if !self.state.may(self.user(), AccessTarget::Image(image.id), Permission::Control) => {
+                self.check_named(&image.users, "image", &image.name)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_named(&self, users: &[String], kind: &str, name: &str) -> Result<(), Refusal> {
+        let user = self.user();
+        if users.is_empty() || users.iter().any(|named| named == user) || self.is_by_admin() {
+            return Ok(());
+        }
+        Err(Refusal::denied(format!("no permission for {kind} '{name}': its users= does not name '{user}'")))
+    }
+}
+
+/// Removes a deleted user from every VM, pool and image.
+pub(crate) fn unshare_all(tx: &mut Transaction<'_>, user: &String) -> Result<(), Refusal> {
+    let without = |users: &[String]| Vec::from_iter(users.iter().filter(|named| *named != user).cloned());
+    // An empty list would open a pool or an image to everyone.
+    let restricted = |users: &[String]| if users.len() > 1 { without(users) } else { vec![ANONYMOUS_USER.to_owned()] };
+    let before = tx.state.clone();
+    for vm in before.vms.iter().filter(|vm| vm.spec.users.contains(user)) {
+        let spec = Arc::new(VmSpec { users: without(&vm.spec.users), ..VmSpec::clone(&vm.spec) });
+        store_vm(tx, Vm { spec, ..Vm::clone(vm) }, EventKind::Set);
+    }
+    for pool in before.ipam.pools().filter(|pool| pool.settings().users().contains(user)) {
+        let users = Some(restricted(pool.settings().users()));
+        set_pool(tx, pool.name(), &PoolSettings { users, ..PoolSettings::default() })?;
+    }
+    for image in before.images.iter().filter(|image| image.users.contains(user)) {
+        set_image_users(tx, &image.name, &restricted(&image.users))?;
+    }
+    Ok(())
+}

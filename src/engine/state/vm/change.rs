@@ -1,0 +1,151 @@
+//! Changes to a VM's name, owner, spec and address.
+
+use super::VmTransition;
+use super::boot::{check_boot, check_image_change};
+use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::machine::transaction::Transaction;
+use crate::network::attachment::check_publishable;
+use crate::network::{check_low_ports, check_service_ports};
+use crate::operation::admit::admit;
+use crate::scheduler::vm_placement::check_disk_resize;
+use crate::volume::location::check_failover;
+use crate::volume::snapshot;
+use crate::{
+    AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
+    State, Usage, Vm, VmSpec,
+};
+use blixard_text::Refusal;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub(super) fn set_vm(
+    tx: &Transaction<'_>,
+    vm: &mut Vm,
+    vm_name: Option<&str>,
+    changes: &SpecChanges,
+) -> Result<VmTransition, Refusal> {
+    let name = match vm_name {
+        Some("") => None,
+        Some(vm_name) => {
+            tx.state.vms.check_name(vm_name, Some(vm.id))?;
+            Some(vm_name.into())
+        }
+        None => vm.name.clone(),
+    };
+    let spec = Arc::new(vm.spec.with_changes(changes));
+    prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default())?;
+    let change = vm.set(name, spec)?;
+    let Some(owner) = changes.owner.as_deref().filter(|owner| **owner != *vm.owner) else { return Ok(change) };
+    tx.state.users.existing(owner)?;
+    change_owner(tx, vm, owner).map(|()| VmTransition::Changed(EventKind::Set))
+}
+
+/// Gives a VM a whole new spec. Values that the cluster chooses, and its protection, stay unless they are given.
+pub(crate) fn redefine(
+    tx: &mut Transaction<'_>,
+    old: &Vm,
+    given: &VmSpec,
+    owner: Option<&str>,
+) -> Result<Reply, Refusal> {
+    tx.check_permission(AccessTarget::Vm(old.id), Permission::Control, format_args!("vm {}", old.id))?;
+    let mut vm = old.clone();
+    if given.pool() != old.spec.pool() || given.ip.is_some() {
+        change_address(tx, &mut vm, Some(given.pool()), given.ip)?;
+    }
+    let kept = &vm.spec;
+    let spec = Arc::new(VmSpec {
+        pool: kept.pool.clone(),
+        disk_bytes: given.disk_bytes.or(kept.disk_bytes),
+        firmware: given.firmware.or(kept.firmware),
+        hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
+        mac: given.mac.or(kept.mac),
+        protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
+        ..given.clone()
+    });
+    let new_owner = owner.filter(|owner| **owner != *old.owner);
+    if spec == old.spec && new_owner.is_none() {
+        return Ok(Reply::Unchanged);
+    }
+    prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish })?;
+    vm.set(old.name.clone(), spec)?;
+    new_owner.map_or(Ok(()), |owner| change_owner(tx, &mut vm, owner))?;
+    check_quota(tx.state, &vm, vm.usage())?;
+    apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
+}
+
+fn change_owner(tx: &Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
+    vm.owner = owner.into();
+    Ok(())
+}
+
+/// Checks that the VM can take the spec, and prepares its volume for it.
+fn prepare_spec(tx: &Transaction<'_>, vm: &mut Vm, spec: &VmSpec, new_ports: &[PortForward]) -> Result<(), Refusal> {
+    check_boot(&tx.state.images, spec, vm.boot.as_deref())?;
+    spec.check()?;
+    tx.check_spec_rights(Some(&vm.spec), spec)?;
+    if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
+        vm.check_not_active("its MAC address can be changed")?;
+        tx.state.vms.check_mac_free(mac)?;
+    }
+    let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
+    if adds_disk {
+        vm.volume.shared_storage = tx.state.nodes.shared_storage();
+    }
+    check_failover(spec, vm.volume.shared_storage.as_ref())?;
+    snapshot::check_schedule(spec)?;
+    if spec.image != vm.spec.image {
+        tx.state.images.check_ready(&spec.image)?;
+        check_image_change(&tx.state.images, vm, &spec.image)?;
+    }
+    check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;
+    tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
+    check_service_ports(tx.state, new_ports)?;
+    check_publishable(tx.state, spec)?;
+    if spec.disk_bytes != vm.spec.disk_bytes {
+        admit(tx.state, vm, OperationKind::GrowDisk)?;
+    }
+    check_disk_resize(tx.state, vm, spec.disk_bytes)?;
+    if adds_disk {
+        vm.add_disk()?;
+        // The VM may have had a disk after the backup that this cluster was restored from.
+        if tx.moment().has_volumes {
+            vm.volume.id = vm.volume.id.successor(tx.cx.now);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn change_address(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    pool: Option<&str>,
+    ip: Option<IpAddr>,
+) -> Result<VmTransition, Refusal> {
+    let matches_current = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
+    // A request with neither pool nor address asks for a different address.
+    if matches_current && (pool, ip) != (None, None) && vm.actual != ActualState::Deleting {
+        if ip.is_none_or(|ip| vm.spec.ip == Some(ip)) {
+            return Ok(VmTransition::Unchanged);
+        }
+        vm.spec = Arc::new(VmSpec { ip, ..VmSpec::clone(&vm.spec) });
+        return Ok(VmTransition::Changed(EventKind::Set));
+    }
+    vm.check_not_active("its address can be changed")?;
+    let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
+    let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
+    tx.check_spec_rights(Some(&vm.spec), &spec)?;
+    check_publishable(tx.state, &spec)?;
+    // The old address is quarantined, so it is not allocated again here.
+    tx.state.ipam.release_holder(vm.id.0, tx.cx.now, tx.cx.seq);
+    vm.ip = Some(tx.state.ipam.allocate(spec.pool(), vm.id.0, ip, tx.cx.now, tx.cx.seq)?);
+    vm.spec = Arc::new(spec);
+    tx.cx.touch(ObjectKind::Pool);
+    Ok(VmTransition::Changed(EventKind::Set))
+}
+
+/// Checks what a changed VM needs beyond what its owner is charged for it already.
+pub(super) fn check_quota(state: &State, vm: &Vm, needed: Usage) -> Result<(), Refusal> {
+    let charged = state.vms.get(vm.id).filter(|stored| stored.owner == vm.owner).map(|stored| stored.usage());
+    state.check_user_quota(&vm.owner, needed.minus(charged.unwrap_or_default()))
+}

@@ -1,0 +1,101 @@
+//! Splits a spec file into its lines. The kinds parse the attributes.
+
+use super::kinds::{KINDS, Kind};
+use crate::core::verbs::Attributes;
+use blixard_engine_state::ObjectKind;
+use blixard_text::attrs::{self, AttrLine};
+use blixard_text::{Attr, Refusal, name, typography, unknown, yes_no};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(super) struct Document {
+    pub(super) set: Option<String>,
+    pub(super) lines: Vec<Line>,
+    /// The line number of each object.
+    pub(super) declared: BTreeMap<(ObjectKind, String), usize>,
+    /// False for `diff`.
+    pub(super) is_applied: bool,
+    pub(super) prunes: bool,
+}
+
+pub(super) struct Line {
+    pub(super) number: usize,
+    pub(super) kind: &'static Kind,
+    pub(super) name: String,
+    /// They include the name.
+    pub(super) attrs: Vec<Attr>,
+}
+
+impl Line {
+    pub(super) fn value(&self, key: &str) -> Option<&str> {
+        value(&self.attrs, key)
+    }
+
+    /// The attributes that remain if this one has a value.
+    pub(super) fn without(&self, key: &str) -> Vec<Attr> {
+        self.attrs.iter().filter(|attr| attr.key != key || attr.value.is_none()).cloned().collect()
+    }
+
+    pub(super) fn refusal(&self, refusal: Refusal) -> Refusal {
+        refused_at(format_args!("line {}", self.number), &typography::explain(refusal, &self.attrs))
+    }
+}
+
+pub(super) fn refused_at(origin: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("{origin}: {}; nothing was done", refusal.message))
+}
+
+fn value<'a>(attrs: &'a [Attr], key: &str) -> Option<&'a str> {
+    attrs.iter().find(|attr| attr.key == key)?.value.as_deref()
+}
+
+impl Document {
+    /// Whether the text ends with the line that says what to do with it.
+    pub(super) fn is_complete(text: &[u8]) -> bool {
+        let last = text.strip_suffix(b"\n").and_then(|text| text.rsplit(|byte| *byte == b'\n').next());
+        matches!(last.and_then(|line| line.split(u8::is_ascii_whitespace).next()), Some(b"diff" | b"apply"))
+    }
+
+    pub(super) fn parse(text: &[u8]) -> Result<Document, Refusal> {
+        let mut lines = attrs::parse_document(text)?;
+        let last = lines.pop().map(|line| line.attrs).unwrap_or_default();
+        let (verb, options) = last.split_first().ok_or_else(|| Refusal::invalid("invalid spec file: it is empty"))?;
+        let prunes = Attributes::new(options, &["prune"], &verb.key)?.parsed("prune", yes_no::parse)? == Some(true);
+        let mut document = Document { is_applied: verb.key == "apply", prunes, ..Document::default() };
+        for line in lines {
+            let number = line.number;
+            document.add(line).map_err(|refusal| refused_at(format_args!("line {number}"), &refusal))?;
+        }
+        if prunes && document.set.is_none() {
+            return Err(Refusal::invalid("invalid prune: the file names no set; add a line such as 'set name=lab'"));
+        }
+        Ok(document)
+    }
+
+    fn add(&mut self, AttrLine { number, mut attrs }: AttrLine) -> Result<(), Refusal> {
+        let first = attrs.remove(0);
+        let kind = KINDS.iter().find(|kind| kind.word == first.key);
+        if kind.is_none() && first.key != "set" || first.value.is_some() {
+            let words = Vec::from_iter(KINDS.iter().map(|kind| kind.word).chain(["set"]));
+            return Err(unknown("kind", &first.key, &words));
+        }
+        let missing = || Refusal::invalid(format!("invalid {0}: name= is missing, as in '{0} name=web'", first.key));
+        let name = value(&attrs, "name").ok_or_else(missing)?.to_owned();
+        name::check(&name)?;
+        let Some(kind) = kind else {
+            Attributes::new(&attrs, &["name"], "set")?;
+            return self
+                .set
+                .replace(name)
+                .map_or(Ok(()), |_| Err(Refusal::invalid("invalid set: a file has only one")));
+        };
+        if let Some(earlier) = self.declared.insert((kind.table.entity, name.clone()), number) {
+            return Err(Refusal::invalid(format!("invalid {} '{name}': line {earlier} has it too", kind.word)));
+        }
+        if value(&attrs, "id").is_some() {
+            return Err(Refusal::invalid("invalid id=: the name identifies the object; leave it out"));
+        }
+        self.lines.push(Line { number, kind, name, attrs });
+        Ok(())
+    }
+}

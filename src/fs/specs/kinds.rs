@@ -1,0 +1,195 @@
+//! The kinds of object in a spec file: how each is printed, and which commands make it match a line.
+
+use super::document::Line;
+use crate::core::table::{KindTable, RequestContext};
+use crate::{hooks, ipam, jobs, users, vms};
+use blixard_engine_state::hook::HookChanges;
+use blixard_engine_state::queue::settings::QueueSettings;
+use blixard_engine_state::{
+    AccessTarget, Command, Declaration, HookId, ObjectKind, Permission, QueueChanges, QueueVerb, QuotaChanges,
+    QuotaResource, Role, State, UserId, VmId, VmSpec,
+};
+use blixard_fs_tree::OpenMode;
+use blixard_ipam::{Ipam, Pool};
+use blixard_text::{Refusal, attrs::quote};
+
+pub(super) struct Kind {
+    pub(super) word: &'static str,
+    pub(super) table: &'static KindTable,
+    /// An object's attributes, but for its name, in their canonical form.
+    print: fn(&State, u64) -> Option<String>,
+    /// The commands that create or change a line's object. They may change nothing.
+    pub(super) commands: fn(&RequestContext<'_>, &Line) -> Result<Commands, Refusal>,
+}
+
+#[derive(Default)]
+pub(super) struct Commands {
+    pub(super) first: Vec<Command>,
+    /// These run after the first commands of all lines.
+    pub(super) last: Vec<Command>,
+}
+
+impl From<Command> for Commands {
+    fn from(command: Command) -> Commands {
+        Commands { first: vec![command], last: Vec::new() }
+    }
+}
+
+/// In the order of their creation.
+pub(super) static KINDS: [Kind; 5] = [
+    Kind { word: "user", table: &users::KIND, print: print_user, commands: user },
+    Kind {
+        word: "pool",
+        table: &ipam::KIND,
+        print: |state, id| ipam::by_id(state, id).map(ipam::spec),
+        commands: pool,
+    },
+    Kind { word: "queue", table: &jobs::queues::KIND, print: print_queue, commands: queue },
+    Kind { word: "vm", table: &vms::KIND, print: print_vm, commands: vm },
+    Kind { word: "hook", table: &hooks::KIND, print: print_hook, commands: hook },
+];
+
+impl Kind {
+    pub(super) fn attributes(&self, state: &State, name: &str) -> Option<String> {
+        (self.print)(state, (self.table.find)(state, name)?)
+    }
+
+    /// The ids and names of the objects that the user may change, in the order of their names.
+    pub(super) fn objects<'s>(&self, state: &'s State, user: &str) -> Vec<(u64, Option<&'s str>)> {
+        let target = |id| match self.table.entity {
+            ObjectKind::Vm => AccessTarget::Vm(VmId(id)),
+            ObjectKind::Hook => AccessTarget::Hook(HookId(id)),
+            _ => AccessTarget::Cluster,
+        };
+        let all = (self.table.after)(state, 0);
+        let mut objects = Vec::from_iter(all.filter(|(id, _)| state.may(user, target(*id), Permission::Control)));
+        objects.sort_by_key(|(_, name)| *name);
+        objects
+    }
+}
+
+pub(super) fn export(state: &State, user: &str) -> String {
+    let mut text = String::new();
+    for kind in &KINDS {
+        let objects = kind.objects(state, user);
+        if kind.table.entity == ObjectKind::Hook && !objects.is_empty() {
+            text += "# A hook's URL may hold a token. Check that before you share this file.\n";
+        }
+        text.extend(objects.into_iter().map(|(id, name)| match name.zip((kind.print)(state, id)) {
+            Some((name, attributes)) => format!("{} name={name} {attributes}\n", kind.word),
+            None => format!("# {}/{id} is left out, because it has no name.\n", kind.table.name),
+        }));
+    }
+    text
+}
+
+fn unexpected(command: &Command) -> Result<Commands, Refusal> {
+    Err(Refusal::fault(format!("a spec file cannot have '{command}'")))
+}
+
+fn print_vm(state: &State, id: u64) -> Option<String> {
+    let vm = state.vms.get(VmId(id))?;
+    // Without it, a new VM would get the latest.
+    let spec = VmSpec { hardware: vm.spec.hardware.or(Some(0)), ..VmSpec::clone(&vm.spec) };
+    Some(format!("{spec} owner={}", quote(&vm.owner)))
+}
+
+fn vm(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let new = vms::attrs::new(request, &line.without("owner"), OpenMode::default())?;
+    let new = vms::publish::checked(request, new)?;
+    let Command::VmNew { spec, .. } = new else { return unexpected(&new) };
+    let owner = line.value("owner").map(str::to_owned);
+    Ok(Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() }).into())
+}
+
+fn print_hook(state: &State, id: u64) -> Option<String> {
+    let hook = state.hooks.get(HookId(id))?;
+    let others = HookChanges { url: None, ..HookChanges::from(&*hook.spec) };
+    Some(format!("url={}{others} owner={}", quote(&hook.spec.url), hook.owner))
+}
+
+fn hook(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let new = hooks::attrs::new(request, &line.without("owner"), OpenMode::default())?;
+    let Command::HookNew { changes, .. } = new else { return unexpected(&new) };
+    let owner = line.value("owner").map(str::to_owned);
+    Ok(Command::Declare(Declaration::Hook { name: line.name.clone(), owner, changes }).into())
+}
+
+fn pool(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let new = ipam::new(request, &line.attrs, OpenMode::default())?;
+    let Some(old) = request.state.ipam.pool(&line.name) else { return Ok(new.into()) };
+    let Command::PoolNew { name, network, gateway, reserved, mut settings } = new.clone() else {
+        return unexpected(&new);
+    };
+    let mut wanted = Ipam::default();
+    wanted.new_pool(&name, network, gateway, &reserved, request.state.now(), 0)?;
+    let addresses = |pool: &Pool| (pool.network(), pool.gateway(), pool.reserved().to_vec());
+    if wanted.pool(&name).map(addresses) == Some(addresses(old)) {
+        settings.overlay = settings.overlay.or(old.settings().overlay.filter(|_| settings.bridge.is_none()));
+        return Ok(Command::Declare(Declaration::Pool { name, settings }).into());
+    }
+    if old.leases().len() > 0 {
+        return Err(Refusal::busy(format!(
+            "pool '{name}' is busy: its network, gateway and reserved addresses cannot change while it has VMs"
+        )));
+    }
+    Ok(Commands { first: vec![Command::PoolDelete { name }, new], last: Vec::new() })
+}
+
+fn print_queue(state: &State, id: u64) -> Option<String> {
+    let settings = state.queues.settings(&state.queues.get(id)?.name);
+    Some(QueueChanges::from(settings).to_string().trim_start().to_owned())
+}
+
+fn queue(_request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let attrs = line.without("name");
+    let given = if attrs.is_empty() { QueueChanges::default() } else { QueueChanges::parse(&attrs)? };
+    let verb = QueueVerb::Set(QueueSettings::default().with_changes(&given).into());
+    Ok(Command::Queue { name: line.name.clone(), verb }.into())
+}
+
+fn print_user(state: &State, id: u64) -> Option<String> {
+    let user = state.users.get(UserId(id))?;
+    let uid = user.uid.map(|uid| format!(" uid={uid}")).unwrap_or_default();
+    let within = state.users.confined_vms(&user.name).map(|within| {
+        // A deleted VM matters only if it is the last, because no VM at all would mean no confinement.
+        let is_listed = |id: &&VmId| state.vms.contains(**id) || !within.iter().any(|id| state.vms.contains(*id));
+        let name =
+            |id: &VmId| state.vms.get(*id).and_then(|vm| vm.name.as_deref()).map_or(id.to_string(), str::to_owned);
+        let mut paths = Vec::from_iter(within.iter().filter(is_listed).map(|id| format!("vms/{}", name(id))));
+        paths.sort_unstable();
+        format!(" within={}", paths.join(","))
+    });
+    let limits = QuotaResource::ALL.iter().filter_map(|resource| Some((*resource, Some(user.quota.limit(*resource)?))));
+    Some(format!("role={}{uid}{}{}", user.role, within.unwrap_or_default(), QuotaChanges(limits.collect())))
+}
+
+/// Users and VMs name each other. So a user is created first, and gets a role only together with the confinement.
+fn user(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let (role, uid, mut quota) = match users::new(request, &line.without("within"), OpenMode::default())? {
+        Command::UserNew { role, uid, .. } => (role, uid, QuotaChanges::default()),
+        Command::UserNewWithin { role, uid, quota, .. } => (role, uid, quota),
+        other => return unexpected(&other),
+    };
+    for resource in QuotaResource::ALL {
+        quota.0.entry(*resource).or_default();
+    }
+    let name = || line.name.clone();
+    let set_quota = Command::UserChange { name: name(), role: None, uid: None, within: None, quota };
+    let mut commands = match request.state.users.named(&line.name) {
+        Some(_) => Commands::from(set_quota),
+        None => Commands {
+            first: vec![Command::UserNew { name: name(), role: Role::Viewer, uid: None }],
+            last: vec![set_quota],
+        },
+    };
+    let vms: Vec<String> =
+        users::vm_names(line.value("within").unwrap_or_default())?.into_iter().map(str::to_owned).collect();
+    if vms.is_empty() {
+        commands.last.push(Command::UserSetWithin { name: name(), role, uid, within: Vec::new() });
+    } else {
+        commands.last.push(Command::UserSet { name: name(), role, uid });
+        commands.last.push(Command::Declare(Declaration::Confinement { user: name(), vms }));
+    }
+    Ok(commands)
+}

@@ -1,0 +1,148 @@
+//! `/export` and `/apply`: the cluster's objects as a spec file, with one line `KIND name=NAME attr=value...` each.
+
+mod document;
+mod kinds;
+mod plan;
+
+use crate::access::open_quota::QuotaGuard;
+use crate::core::commit::{self, End, Progress, Sink, WriteError};
+use crate::core::handles::{OpenContext, not_open_for, slice};
+use crate::core::reply_buffer::ReplyBuffer;
+use crate::core::table::RequestContext;
+use blixard_engine_log::RECORD_BYTES_MAX;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal};
+use blixard_util::blocking;
+use bytes::Bytes;
+use document::Document;
+use plan::{Plan, Step};
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
+/// Leaves room in a log record for the entry's header.
+const TRANSACTION_BYTES_MAX: usize = RECORD_BYTES_MAX - 4096;
+
+pub(crate) const USAGE: &str = "\
+# Write a spec file of up to 16 MiB and then one of these lines. Read the changes from the same open file.
+diff              # only show the changes
+apply             # make them; if a line is refused, nothing is changed
+apply prune=yes   # also delete the objects of the file's set that it no longer has; diff takes it too
+# A spec file has lines such as `vm name=web image=debian`, with the attributes of that kind's `new`. The kinds are
+# user, pool, queue, vm and hook. The line `set name=NAME` names the set of the objects that the file creates.
+";
+
+pub(super) fn open_export(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let quota = request.server.open_quota().acquire(request.caller)?.into();
+    Ok(Arc::new(Export { open: OpenContext::of(request), quota, text: Arc::default() }))
+}
+
+#[derive(Clone)]
+struct Export {
+    open: OpenContext,
+    quota: Arc<QuotaGuard>,
+    text: Arc<OnceCell<Bytes>>,
+}
+
+impl Handle for Export {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        let Export { open, quota, text } = self.clone();
+        let render = async move || {
+            let text = blocking::run(move || kinds::export(&open.server.state(), &open.caller.user));
+            let text = text.await.map_err(Refusal::fault)?;
+            quota.charge(text.len()).map(|()| Bytes::from(text))
+        };
+        Completion::Later(Box::pin(async move { Ok(slice(text.get_or_try_init(render).await?, offset, count)) }))
+    }
+
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
+    }
+
+    fn is_confidential(&self) -> bool {
+        true
+    }
+}
+
+pub(super) fn open_apply(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let open = OpenContext::of(request);
+    let reply = ReplyBuffer::default();
+    let quota = request.server.open_quota().acquire(request.caller)?;
+    let sink = Apply { open: open.clone(), quota, text: Vec::new(), reply: reply.clone(), shown_deletions: None };
+    Ok(commit::open(open, sink, move |_, count| reply.read(count, || Bytes::from_static(USAGE.as_bytes()))))
+}
+
+struct Apply {
+    open: OpenContext,
+    quota: QuotaGuard,
+    text: Vec<u8>,
+    reply: ReplyBuffer,
+    /// Those of a `diff prune=yes` on this open file, which its user may have confirmed.
+    shown_deletions: Option<Vec<String>>,
+}
+
+impl Sink for Apply {
+    const IS_CONFIDENTIAL: bool = true;
+
+    async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        self.reply.set(String::new());
+        let bytes = self.text.len() + data.len();
+        if bytes as u64 > DOCUMENT_BYTES_MAX {
+            let message = format!("the spec file exceeds the limit of {} MiB; split it", DOCUMENT_BYTES_MAX >> 20);
+            return Err(Refusal::new(Code::TooLong, message).into());
+        }
+        self.quota.charge(bytes)?;
+        self.text.extend_from_slice(&data);
+        Ok(if Document::is_complete(&self.text) { Progress::Complete } else { Progress::Accepted })
+    }
+
+    async fn commit(&mut self) -> Result<(), WriteError> {
+        let text = std::mem::take(&mut self.text);
+        let open = self.open.clone();
+        open.server.engine().sync().await?;
+        let plan =
+            blocking::run(move || Plan::new(&open, &Document::parse(&text)?)).await.map_err(Refusal::fault)??;
+        if !plan.is_applied {
+            self.shown_deletions = plan.deletions;
+        } else if self.shown_deletions.take().zip(plan.deletions).is_some_and(|(shown, now)| shown != now) {
+            return Err(Refusal::stale("the set has changed since the diff; nothing was done; try again").into());
+        } else {
+            submit(&self.open, plan.steps).await?;
+        }
+        self.reply.set(plan.report);
+        Ok(())
+    }
+
+    fn discard(&mut self) {
+        self.text = Vec::new();
+    }
+
+    fn close(&mut self, _end: End) -> Result<(), Refusal> {
+        match self.text.is_empty() {
+            true => Ok(()),
+            false => Err(Refusal::invalid("invalid spec file: nothing was done; end it with the line 'apply'")),
+        }
+    }
+}
+
+/// Submits the steps in as few transactions as they fit in.
+async fn submit(open: &OpenContext, steps: Vec<Step>) -> Result<(), Refusal> {
+    let size = |step: &Step| rmp_serde::to_vec_named(&step.commands).map_or(0, |encoded| encoded.len());
+    let mut rest = steps.as_slice();
+    while !rest.is_empty() {
+        let fits = |room: &mut usize, step| room.checked_sub(size(step)).map(|left| *room = left);
+        let (batch, later) = rest.split_at(rest.iter().scan(TRANSACTION_BYTES_MAX, fits).count().max(1));
+        let commands = || batch.iter().flat_map(|step| step.commands.iter().map(move |command| (step, command)));
+        let submitted =
+            open.server.engine().submit(open.principal(), commands().map(|(_, command)| command.clone()).collect());
+        submitted.await.map_err(|refusal| {
+            let step = refusal.index.and_then(|index| commands().nth(index));
+            let origin = step.map(|(step, _)| format!("{}: ", step.origin)).unwrap_or_default();
+            let partly =
+                if rest.len() < steps.len() { "; a part of the file is in effect; apply it again" } else { "" };
+            Refusal::new(refusal.code, format!("{origin}{}{partly}", refusal.message))
+        })?;
+        rest = later;
+    }
+    Ok(())
+}

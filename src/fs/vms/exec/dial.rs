@@ -1,0 +1,52 @@
+//! The line that `vms/ID/dial` accepts. A connection is an exec session that runs a service of the guest agent.
+
+use super::request::{ExecRequest, InputMode, LINGER_DEFAULT, parse_input_mode, parse_line, parse_linger};
+use crate::core::verbs::Attributes;
+use blixard_engine_state::Vm;
+use blixard_guest::session::{DIAL_SERVICE, EXPORTFS_SERVICE, SessionSpec};
+use blixard_text::{Refusal, attrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU16;
+
+pub(crate) const USAGE: &str = "\
+# Write one line, then read a session's number N from the same open file.
+# Send through exec/N/in, and receive from exec/N/out. The end of either is a half-close.
+port=NUMBER       # a TCP port on the guest's loopback or on its own address; or:
+dir=DIRECTORY     # a 9P2000.L server for this directory of the guest
+in=open           # open: sending ends when N/in is closed; held: when `eof` is written to N/ctl
+linger=1m         # disconnect when none of the session's files has been open this long
+";
+
+pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
+    let words = parse_line(data)?;
+    attrs::check_no_duplicates(&words)?;
+    let attributes = Attributes::new(&words, &["port", "dir", "in", "linger"], "dial")?;
+    let parse_port =
+        |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
+    let argv = match (attributes.parsed("port", parse_port)?, attributes.text("dir")) {
+        (Some(port), None) => {
+            let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+            let hosts = [loopback, Ipv6Addr::LOCALHOST.into()].into_iter().chain(vm.ip);
+            let addresses = hosts.map(|host| SocketAddr::new(host, port.get()).to_string());
+            [DIAL_SERVICE.to_owned()].into_iter().chain(addresses).collect()
+        }
+        (None, Some(dir)) => vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()],
+        _ => return Err(Refusal::invalid("invalid dial: give either port= or dir=")),
+    };
+    Ok(ExecRequest {
+        spec: SessionSpec { argv, is_service: true, ..SessionSpec::default() },
+        input: attributes.text("in").map_or(Ok(InputMode::Open), parse_input_mode)?,
+        linger: attributes.text("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,
+    })
+}
+
+/// The refusal for a service that did not start. `reason` is empty if another node knows it.
+pub(super) fn unreachable(request: &ExecRequest, reason: &str) -> Refusal {
+    let target = request.spec.argv.get(1).map_or("", String::as_str);
+    let target = match target.parse::<SocketAddr>() {
+        Ok(address) => format!("a server on port {}", address.port()),
+        Err(_) => format!("the directory '{}'", attrs::shown(target)),
+    };
+    let separator = if reason.is_empty() { "" } else { ": " };
+    Refusal::not_found(format!("{target} was not found in the guest{separator}{}", attrs::shown(reason)))
+}

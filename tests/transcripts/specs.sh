@@ -1,0 +1,63 @@
+# Spec files. $OTHER is a second, empty cluster with the same images.
+$ exec 2>&1; cd "$SCRATCH"
+$ line() { echo "$*" >> lab.blx; }
+$ line set name=lab
+$ line "vm name=web image=tiny memory=1024M disk=1G pool=back owner=ann users=ci tags=b,a note='it''s the shop'"
+$ line vm name=db image=tiny protect=yes ip=10.42.0.9 mac=bc:24:11:00:00:01 publish=8080:80 restart=always
+$ line vm name=old image=tiny disk=1G
+$ line user name=ci role=operator within=vms/web
+$ line user name=ann role=operator uid=54321 max-vms=3
+$ line pool name=back network=10.77.0.0/24 nat=no users=ann
+$ line queue name=builds limit=2
+$ line "hook name=chat url=https://chat.example/in events='vms/* failed' secret=chat-key"
+$ blixard apply lab.blx
+create user ci
+create user ann
+create pool back
+create queue builds
+create vm web
+create vm db
+create vm old
+create hook chat
+...sends nothing until user 'root' has set the secret 'chat-key'
+$ printf hunter2 | blixard secret set chat-key; blixard export > first.blx; grep -c hunter2 first.blx
+0
+$ blixard apply --at "$OTHER" first.blx > /dev/null; blixard export --at "$OTHER" | diff first.blx -
+# Values are compared after parsing, and a run without a difference commits nothing.
+$ entries() { echo from=1 | blixard write --read log | grep -c user=root; }; before=$(entries)
+$ sed -i s/1024M/1G/ lab.blx; blixard apply lab.blx; blixard apply first.blx; echo $((before > 0 && $(entries) == before))
+1
+# One bad line stops the whole file, also if only the cluster's state makes it bad.
+$ try() { printf '%s\n' 'vm name=new image=tiny' "$1" | blixard apply -; }
+$ try 'vm name=bad image=tiny memroy=1G'
+blixard: ...line 2: ...memroy...memory...nothing was done
+$ try 'vm name=bad image=tiny ip=10.42.0.9'
+blixard: ...line 2: ...10.42.0.9...nothing was done
+$ try 'vm name=old image=tiny disk=1M'
+blixard: ...line 2: ...nothing was done
+$ try 'vm name=new image=tiny'
+blixard: ...line 2: ...line 1 has it too...
+$ echo nonsense | blixard diff - 2> /dev/null; echo $?; blixard export | diff first.blx -
+2
+# Only --prune deletes, and only what the set has created.
+$ blixard new vms name=manual image=tiny > /dev/null; sed -i '/name=\(old\|db\|chat\)/d' lab.blx; blixard apply lab.blx
+$ blixard apply --prune lab.blx
+blixard: nothing was changed; add --yes to confirm these:
+delete hook chat
+delete vm old, with its disk and snapshots
+$ blixard apply --prune --yes lab.blx
+delete hook chat
+...vm db stays, because it has protect=yes
+delete vm old, with its disk and snapshots
+$ blixard list --json | jq -r '.[].name' | xargs
+web db manual
+$ blixard apply --prune --yes first.blx
+blixard: ...the file names no set...
+# By files alone.
+$ exec 3<> "$OLDPWD/apply"; sed 's/tags=b,a/tags=c/' lab.blx >&3; echo apply >&3; cat <&3; exec 3<&-
+change vm web: tags a,b -> c
+# More than fits in one transaction.
+$ seq -f "vm name=v%g image=tiny pool=back note=$(printf %01000d 0)" 250 > many.blx; blixard apply many.blx | wc -l
+250
+$ blixard diff many.blx; echo $?
+0
