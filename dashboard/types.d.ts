@@ -30,7 +30,8 @@ interface Command {
 /** The tree's /schema. */
 interface Schema {
   new: Record<string, Attribute[] | undefined>;
-  verbs: Record<"vms" | "jobs" | "nodes" | "images" | "queues", Verb[]>;
+  verbs: Record<"vms" | "jobs" | "nodes" | "images" | "queues" | "users" | "ipam", Verb[]>;
+  reset: Record<string, Fields | undefined>;
 }
 
 interface Attribute {

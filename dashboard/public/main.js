@@ -4,8 +4,7 @@ import { connect } from "./live/connection.js";
 import { useStore } from "./live/store.js";
 import { Frame } from "./pages/frame.js";
 import { LoginPage } from "./pages/login.js";
-import { isLoggedOut, logIn, logOut, messageOf, read } from "./tree/client.js";
-import { parseFields } from "./tree/parse.js";
+import { isLoggedOut, logIn, messageOf, read } from "./tree/client.js";
 import { restoreTheme } from "./ui/theme.js";
 import { h, render } from "./vendor/preact.js";
 
@@ -26,11 +25,7 @@ async function redeemLoginCode() {
 async function start() {
   const loginError = await redeemLoginCode();
   try {
-    const [me] = await Promise.all([read("me").then(parseFields), connect()]);
-    if (me.within) {
-      await logOut();
-      return h(LoginPage, { reason: `${me.user} is confined, and cannot use the dashboard. Use 'blixard top'.` });
-    }
+    await Promise.all([read("me"), connect()]);
     // An earlier session may be another user's, so it does not silently replace a failed login.
     return loginError ? h(LoginPage, { reason: loginError, hasSession: true }) : h(App, {});
   } catch (error) {

@@ -68,6 +68,59 @@ async function editSendsOnlyChanges(page) {
   await see(page, "dialog code", "blixard write vms/1/ctl 'set cpus=2'");
   await press(page, "Save");
   await see(page, ".fields", "next-start");
+  await press(page, "Edit");
+  await field(page, "cpus").fill("");
+  await field(page, "memory").fill("");
+  await field(page, "tags").fill("prod");
+  await see(page, "dialog code", "'set cpus=1 tags=prod'");
+  await press(page, "Save");
+  await see(page, ".page-header .tag", "prod");
+  assert.doesNotMatch(await page.locator(".verbs .row").first().textContent() ?? "", /Start|Cancel migration|Delete/);
+}
+
+/** @param {Page} page */
+async function deleteSeveralVms(page) {
+  await page.getByLabel("Filter").fill("bulk-5");
+  await see(page, ".segments", "all11");
+  await page.getByLabel("Select all").check();
+  await page.getByLabel("Select bulk-55").uncheck();
+  await press(page, "Delete");
+  await see(page, "dialog", "Delete 10 VMs");
+  await press(page.getByRole("dialog"), "Delete");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+  assert.deepEqual(blixard("list").match(/bulk-5\d?/g), ["bulk-55"]);
+}
+
+/** @param {Page} page */
+async function createInOwnPoolAndAudit(page) {
+  await follow(page, "Pools");
+  await press(page, "New pool");
+  await field(page, "name").fill("back");
+  await field(page, "network").fill("10.77.0.0/24");
+  await press(page, "Create");
+  await see(page, "tr", "10.77.0.1");
+  await follow(page, "Users");
+  await see(page, "tr", "admin");
+
+  await follow(page, "VMs");
+  await press(page, "New VM");
+  await field(page, "name").fill("db");
+  await page.locator("select#field-image").selectOption("uploaded");
+  await page.locator("select#field-pool").selectOption("back");
+  await field(page, "userdata").fill("#cloud-config\na: b: c");
+  await press(page, "Create");
+  await see(page, "dialog [role=alert]", "line 2");
+  await field(page, "userdata").fill("#!/bin/sh\ntrue");
+  await press(page, "Create");
+  await see(page, ".page-header", "10.77.0.");
+  assert.equal(blixard("cat", "vms/db/userdata"), "#!/bin/sh\ntrue");
+  await page.getByText("More", { exact: true }).click();
+  await press(page, "Delete");
+  await press(page.getByRole("dialog"), "Delete");
+  await see(page, "h1", "Virtual machines");
+
+  await follow(page, "Audit");
+  await see(page, "tr", /root.*done.*ipam\/new name=back/);
 }
 
 /** @param {Page} page */
@@ -144,16 +197,24 @@ async function typeAtTheConsole(page) {
 }
 
 /** @param {Page} page */
-async function viewerIsRefused(page) {
+async function offersFollowRights(page) {
   blixard("new", "users", "name=vic", "role=viewer");
   await press(page, "Log out");
   await page.getByLabel("token").fill(blixard("token", "issue", "vic"));
   await press(page, "Log in");
   await see(page, "[aria-label='Serial console'] [role=alert]", /permission/);
-  await press(page, "Stop");
-  await press(page.getByRole("dialog"), "Stop");
-  await see(page, "dialog [role=alert]", "user 'vic' lacks the right");
-  assert.equal(blixard("cat", "vms/web/state"), "running");
+  assert.equal(await page.locator(".verbs button").count(), 0);
+
+  blixard("set", "web", "users=vic");
+  blixard("user", "set", "vic", "within=vms/web");
+  await page.reload();
+  await see(page, ".verbs button", "Stop");
+  assert.deepEqual(await page.locator(".verbs button").allTextContents(), ["Stop", "Restart", "Pause", "Kill"]);
+  await follow(page, "VMs");
+  await see(page, "tr", "web");
+  assert.equal(await page.locator("tbody tr").count(), 1);
+  blixard("pause", "web");
+  await see(page, "tr", "paused");
   blixard("rm", "users/vic");
   await see(page, ".login", "Your session has ended");
 }
@@ -165,10 +226,12 @@ const STEPS = [
   editSendsOnlyChanges,
   seeChangesFromTheShell,
   resumeAfterLostConnection,
+  deleteSeveralVms,
   jobOutputStaysText,
   uploadImage,
+  createInOwnPoolAndAudit,
   typeAtTheConsole,
-  viewerIsRefused,
+  offersFollowRights,
 ];
 
 const tab = await browser.newPage();

@@ -1,6 +1,6 @@
 // The dialog behind every write that takes attributes or needs confirmation.
 
-import { images, nodes } from "../live/cluster.js";
+import { images, nodes, pools } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { messageOf } from "../tree/client.js";
 import { el } from "../ui/element.js";
@@ -21,6 +21,7 @@ import { assignmentsOf, field } from "./field.js";
  * @property {string[]} [featured] the other attributes are folded away; by default, none is
  * @property {Fields} [initial] suggested values
  * @property {Fields} [current] the object's values, which are sent only if they are changed
+ * @property {Fields} [resets] what is sent for a cleared field; one without an entry keeps its value
  * @property {(assignments: Assignment[]) => Command} toCommand
  * @property {(command: Command, values: Fields) => Promise<void>} submit
  * @property {() => void} onClose
@@ -29,20 +30,33 @@ import { assignmentsOf, field } from "./field.js";
 /** The values that attributes which name an object can take. @returns {Record<string, string[] | undefined>} */
 function useChoices() {
   const ready = useStore(images).data?.filter(({ state }) => state === "ready");
-  return { image: ready?.map(({ name }) => name), node: useStore(nodes).data?.map(({ name }) => name) };
+  /** @param {Fields[] | undefined} rows */
+  const names = (rows) => rows?.map(({ name }) => name);
+  return {
+    image: names(ready),
+    cdrom: names(ready?.filter(({ format }) => format === "iso")),
+    node: names(useStore(nodes).data),
+    pool: names(useStore(pools).data),
+    role: ["viewer", "operator", "admin"],
+  };
 }
 
 /** @param {CommandDialogProps} props */
 export function CommandDialog(props) {
-  const { title, attributes, featured, current = {} } = props;
+  const { title, attributes, featured, current = {}, resets = {} } = props;
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [values, setValues] = useState({ ...current, ...props.initial });
   const [outcome, setOutcome] = useState(/** @type {{isPending?: boolean, error?: string}} */ ({}));
   const choices = useChoices();
   useLayoutEffect(() => dialog.current?.showModal(), []);
 
-  const changed = attributes.filter(({ name }) => (values[name] ?? "") !== (current[name] ?? ""));
-  const command = props.toCommand(changed.flatMap((attribute) => assignmentsOf(attribute, values[attribute.name])));
+  /** @param {Attribute} attribute */
+  const assignments = (attribute) => {
+    const { name } = attribute;
+    const value = values[name] || (current[name] ? resets[name] : undefined);
+    return value === undefined || value === current[name] ? [] : assignmentsOf(attribute, value);
+  };
+  const command = props.toCommand(attributes.flatMap(assignments));
   const folded = attributes.filter(({ name }) => featured && !featured.includes(name));
   // A pending write keeps the dialog open, because its refusal would have no other place.
   const onClose = () => (outcome.isPending ? dialog.current?.showModal() : props.onClose());
@@ -60,7 +74,8 @@ export function CommandDialog(props) {
   /** @param {Attribute[]} group */
   const fields = (group) => group.length > 0 && el(".form-grid", group.map((attribute) => {
     const { name } = attribute;
-    return field(attribute, values[name] ?? "", choices[name], (value) => setValues({ ...values, [name]: value }));
+    const shown = current[name] && !(name in resets) ? { ...attribute, default: current[name] } : attribute;
+    return field(shown, values[name] ?? "", choices[name], (value) => setValues({ ...values, [name]: value }));
   }));
 
   return el("dialog", { ref: dialog, "aria-label": title, onClose },

@@ -4,7 +4,7 @@ import { el } from "../ui/element.js";
 import { capitalised } from "../ui/format.js";
 
 /** The forms whose values may have several lines. */
-const MULTILINE_FORMS = ["LINE", "WORDS", "VARIABLES"];
+const MULTILINE_FORMS = ["LINE", "WORDS", "VARIABLES", "TEXT"];
 
 /**
  * An empty value stays, because `set` clears an attribute with it.

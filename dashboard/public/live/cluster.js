@@ -13,15 +13,15 @@ const CONCURRENT_READS_MAX = 3;
 /** One silent node must not hold up the figures of the others. */
 const NODE_TIMEOUT_MS = 3000;
 
-/** @param {string} path @param {number} [timeoutMs] */
-const readTable = (path, timeoutMs) => read(path, timeoutMs).then(parseTable);
+/** @param {string} path */
+const readTable = (path) => read(path).then(parseTable);
 
 /**
  * @template T
  * @param {string[]} names
  * @param {(name: string) => Promise<T>} readOne
  */
-async function readEach(names, readOne) {
+export async function readEach(names, readOne) {
   /** @type {T[]} */
   const results = [];
   const remaining = names.entries();
@@ -57,12 +57,17 @@ function numberedList(kind) {
   return new Resource(load, { subjects: [kind] });
 }
 
-/** One table from each node that is up, by node name. An unreachable node has no rows. @param {string} file */
-function tablePerNode(file) {
+/**
+ * One file from each node that is up, by node name. That of an unreachable node is empty.
+ * @template T
+ * @param {string} file
+ * @param {(text: string) => T} parse
+ */
+function filePerNode(file, parse) {
   const load = async () => {
     const names = (await readTable("nodes/list")).filter(({ state }) => state === "up").map(({ name }) => name);
-    const tables = await readEach(names, (name) => readTable(`nodes/${name}/${file}`, NODE_TIMEOUT_MS).catch(() => []));
-    return new Map(names.map((name, index) => [name, tables[index]]));
+    const texts = await readEach(names, (name) => read(`nodes/${name}/${file}`, NODE_TIMEOUT_MS).catch(() => ""));
+    return new Map(names.map((name, index) => [name, parse(texts[index])]));
   };
   return new Resource(load, { subjects: ["nodes"], everyMs: USAGE_INTERVAL_MS });
 }
@@ -72,8 +77,11 @@ export const jobs = numberedList("jobs");
 export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });
 export const images = new Resource(() => readTable("images/list"), { subjects: ["images"] });
 export const queues = new Resource(() => readTable("jobs/queues/list"), { subjects: ["jobs"] });
-export const nodeUsage = tablePerNode("usage");
-export const vmUsage = tablePerNode("vm-usage");
+export const nodeUsage = filePerNode("usage", parseTable);
+export const vmUsage = filePerNode("vm-usage", parseTable);
+export const nodeLocal = filePerNode("local", parseFields);
+export const pools = new Resource(() => readTable("ipam/list"), { subjects: ["ipam", "vms"] });
+export const users = new Resource(() => readTable("users/list"), { subjects: ["users"] });
 
 /** @type {Resource<Schema>} */
 export const schema = new Resource(() => read("schema").then(JSON.parse));

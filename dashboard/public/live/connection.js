@@ -1,6 +1,6 @@
 // The page's one event stream. After an interruption it resumes at the next sequence number.
 
-import { isTransient, read } from "../tree/client.js";
+import { isNotFound, isTransient, read } from "../tree/client.js";
 import { parseEvents, parseFields } from "../tree/parse.js";
 import { Store } from "./store.js";
 
@@ -25,11 +25,15 @@ let source;
 let lastSeq;
 let timer = 0;
 
+/** A confined user has no /status, and gets the lines that the page needs in /me. */
+export const readStatus = () =>
+  read("status").catch((error) => (isNotFound(error) ? read("me") : Promise.reject(error))).then(parseFields);
+
 /** Once this has returned, every change that a later read misses arrives in `changes`. */
 export async function connect() {
   try {
     // Unlike an EventSource, a read can tell an ended session from a lost connection.
-    const [identity, status] = await Promise.all([read("me").then(parseFields), read("status").then(parseFields)]);
+    const [identity, status] = await Promise.all([read("me").then(parseFields), readStatus()]);
     // A login in another tab replaces this tab's cookie too.
     if (me.value.user && me.value.user !== identity.user) return location.reload();
     me.set(identity);

@@ -1,7 +1,8 @@
 // The cluster's newest events, oldest first.
 
-import { read, readAvailable } from "../tree/client.js";
-import { parseEvents, parseFields } from "../tree/parse.js";
+import { readAvailable } from "../tree/client.js";
+import { parseEvents } from "../tree/parse.js";
+import { readStatus } from "./connection.js";
 import { Resource } from "./resource.js";
 
 const EVENTS_MAX = 200;
@@ -10,7 +11,7 @@ const FIRST_SPAN = 4;
 const SPAN_FACTOR = 16;
 
 async function readPast() {
-  const newest = Number(parseFields(await read("status")).seq);
+  const newest = Number((await readStatus()).seq);
   for (let span = FIRST_SPAN; ; span *= SPAN_FACTOR) {
     const text = await readAvailable("events", `from=${Math.max(1, newest - span)}`);
     const oldestKept = /^# lost:.*(from=\d+)/m.exec(text)?.[1];

@@ -15,10 +15,25 @@ import { useEffect, useLayoutEffect, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { OverviewPage } from "./overview/overview.js";
 
-const SECTIONS = { overview: "Overview", vms: "VMs", jobs: "Jobs", images: "Images", events: "Events" };
+const SECTIONS = {
+  overview: "Overview",
+  vms: "VMs",
+  jobs: "Jobs",
+  images: "Images",
+  ipam: "Pools",
+  users: "Users",
+  events: "Events",
+  audit: "Audit",
+};
+
+/** @param {string} section */
+const isVisible = (section) => !me.value.within || section === "vms" || section === "events";
 
 /** The parts of a fragment such as `#/vms/3/console`. */
-const currentRoute = () => /^#\/(\w+)(?:\/(\w[\w.-]*))?(?:\/(\w+))?$/.exec(location.hash)?.slice(1) ?? ["overview"];
+function currentRoute() {
+  const route = /^#\/(\w+)(?:\/(\w[\w.-]*))?(?:\/(\w+))?$/.exec(location.hash)?.slice(1) ?? ["overview"];
+  return isVisible(route[0]) ? route : ["vms"];
+}
 
 /** The overview is the first screen, so it does not wait for the modules of the other pages. */
 const routes = new Resource(() => import("./routes.js").catch(() => {
@@ -87,7 +102,7 @@ function Sidebar({ current }) {
 
   return el("aside.sidebar",
     el(".brand", el("img", { src: "/assets/logo.svg", alt: "" }), el("strong", "Blixard"), el("span.tag", cluster)),
-    el("nav.sections", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([path, title]) =>
+    el("nav.sections", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([path, title]) => isVisible(path) &&
       item(path, icon(path), title, path === "vms" && vmCount > 0 && el("small.optional", count(vmCount))))),
     nodeRows && el("nav.optional", { "aria-label": "Nodes" }, el("h2", "Nodes"), nodeRows.map((node) =>
       item(`nodes/${node.name}`, dot(condition(node)), node.name, node.name === leader && el("small", "leader")))),

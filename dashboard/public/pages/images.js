@@ -1,6 +1,7 @@
 // The images, and the progress of imports.
 
 import { ImportDialog } from "../actions/import-image.js";
+import { mayCreate } from "../actions/offers.js";
 import { Verbs } from "../actions/verbs.js";
 import { images, schema } from "../live/cluster.js";
 import { useFile } from "../live/resource.js";
@@ -30,14 +31,15 @@ const COLUMNS = [
   {
     key: "actions",
     title: "",
-    cell: ({ name }) => h(Verbs, { kind: "images", object: `images/${name}`, name, featured: ["delete"] }),
+    cell: (status) =>
+      h(Verbs, { kind: "images", object: `images/${status.name}`, name: status.name, status, featured: ["delete"] }),
   },
 ];
 
 export function ImagesPage() {
   const [isImporting, setImporting] = useState(false);
   const attributes = useStore(schema).data?.new.images;
-  const importButton = () =>
+  const importButton = () => mayCreate("images") &&
     el("button.button.primary", { onClick: () => setImporting(true) }, icon("add"), "Import image");
   const advice = "Upload a disk image, or choose a distribution from the catalogue.";
   return [

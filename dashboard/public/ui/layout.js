@@ -17,6 +17,9 @@ export const link = (path, ...children) => el("a", { href: `#/${path}` }, ...chi
 /** @param {string | undefined} name */
 export const nodeLink = (name) => name && link(`nodes/${name}`, name);
 
+/** @param {string | undefined} tags separated by commas */
+export const tagList = (tags) => tags && el("span.row", tags.split(",").map((tag) => el("span.tag", tag)));
+
 /** @param {string} path */
 export function navigate(path) {
   location.hash = `#/${path}`;

@@ -63,8 +63,27 @@ function sorted(rows, columns, { key, isDescending }) {
   return [...rows].sort((a, b) => (isDescending ? -1 : 1) * compare(a[key] ?? "", b[key] ?? ""));
 }
 
-/** A table with a filter, sorting and pages. @param {{columns: Column[], rows: Fields[], initialOrder: Order}} props */
-export function BrowsableTable({ columns, rows, initialOrder }) {
+/**
+ * @param {string} label
+ * @param {Fields[]} rows
+ * @param {[Set<string>, (ids: Set<string>) => void]} selection
+ */
+function checkbox(label, rows, [ids, setIds]) {
+  const checked = rows.length > 0 && rows.every(({ id }) => ids.has(id));
+  const onChange = () => {
+    const changed = new Set(ids);
+    for (const { id } of rows) changed[checked ? "delete" : "add"](id);
+    setIds(changed);
+  };
+  return el("input", { type: "checkbox", "aria-label": label, checked, onChange });
+}
+
+/**
+ * A table with a filter, sorting and pages. With `actions`, rows can be selected; those that are filtered out are not.
+ * @param {{columns: Column[], rows: Fields[], initialOrder: Order, actions?: (selected: Fields[]) => Child}} props
+ */
+export function BrowsableTable({ columns, rows, initialOrder, actions }) {
+  const selection = useState(/** @type {Set<string>} */ (new Set()));
   const [view, setView] = useState({ query: "", state: "", order: initialOrder, page: 0 });
   const { query, state, order } = view;
   /** @param {Partial<typeof view>} change */
@@ -77,8 +96,12 @@ export function BrowsableTable({ columns, rows, initialOrder }) {
   // The selected state keeps its button when its last row has gone.
   const counts = new Map([[state, 0], ["", found.length], ...countByState(found)]);
 
+  /** @type {Column} */
+  const selector = { key: "", title: "", cell: (row) => checkbox(`Select ${row.name || row.id}`, [row], selection) };
+
   /** @param {Column} column */
   const sortHeading = (column) => {
+    if (column === selector) return el("th", checkbox("Select all", shown, selection));
     const isCurrent = column.key === order.key;
     const onClick = () => update({ order: { key: column.key, isDescending: isCurrent && !order.isDescending } });
     const direction = order.isDescending ? "descending" : "ascending";
@@ -98,7 +121,9 @@ export function BrowsableTable({ columns, rows, initialOrder }) {
         el("button", { key: name, "aria-pressed": name === state, onClick: () => update({ state: name }) },
           name || "all", el("span.muted", count(total))))),
     ),
-    table(columns, shown.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS), sortHeading),
+    actions?.(shown.filter(({ id }) => selection[0].has(id))),
+    table(actions ? [selector, ...columns] : columns,
+      shown.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS), sortHeading),
     shown.length === 0 && el("p.empty.muted", "Nothing matches. Shorten the filter, or choose another state."),
     shown.length > PAGE_ROWS && pager(page, shown.length, (next) => update({ page: next })),
   );

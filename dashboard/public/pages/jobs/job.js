@@ -20,7 +20,7 @@ export function JobPage({ id }) {
   const why = useFile(object, "why", String, { subjects: [object, "nodes", "jobs/queues"] }).data;
   return objectPage(useFile(object, "status", parseFields), "jobs", (job) => [
     pageHeader({ title: `Job ${id}`, badges: badge(job.state, jobTone), subtitle: el("code", job.command) },
-      h(Verbs, { kind: "jobs", object, name: `job ${id}`, featured: verbsFor(job), hasMenu: true })),
+      h(Verbs, { kind: "jobs", object, name: `job ${id}`, status: job, featured: verbsFor(job), hasMenu: true })),
     notice(job.error),
     notice(job.warning, "warn"),
     el(".with-aside",

@@ -50,7 +50,7 @@ function Queue({ name }) {
   return whenLoaded(useFile(object, "status", parseFields, { subjects: ["jobs"] }), (queue) => el(".queue",
     el(".spread",
       el(".row", el("strong", name), queue.state !== "open" && badge(queue.state)),
-      h(Verbs, { kind: "queues", object, name, featured: [toggleVerb(queue)], hasMenu: true }),
+      h(Verbs, { kind: "queues", object, name, status: queue, featured: [toggleVerb(queue)], hasMenu: true }),
     ),
     el(".figures", ["running", "waiting", "dead"].map((key) =>
       el("span.muted", el("strong", count(Number(queue[key]))), ` ${key}`))),

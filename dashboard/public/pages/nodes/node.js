@@ -20,6 +20,7 @@ const OMITTED_FIELDS = ["name", "state", "health", "missing", "task", "cpu-model
 export function NodePage({ name }) {
   const object = `nodes/${name}`;
   const status = useFile(object, "status", parseFields, { subjects: [object, "vms"] });
+  const { data: local } = useFile(object, "local", parseFields, { everyMs: USAGE_INTERVAL_MS });
   const health = useFile(object, "health", parseFields);
   const { data: rows = [], error } = useFile(object, "usage", parseTable, { everyMs: USAGE_INTERVAL_MS });
   const capacity = useCapacity(name, error ? undefined : rows.at(-1));
@@ -38,6 +39,7 @@ export function NodePage({ name }) {
         kind: "nodes",
         object,
         name,
+        status: node,
         featured: [node.schedule === "open" ? "cordon" : "undrain", "drain", "set"],
         hasMenu: true,
       })),
@@ -49,9 +51,9 @@ export function NodePage({ name }) {
       chart("Disk", "bytes", "disk"),
     ),
     vmRows.length > 0 && h(VmTable, { rows: vmRows }),
-    notice(node.missing, "warn"),
+    notice(local?.missing, "warn"),
     el(".with-aside",
-      card("Status", fieldList(node, OMITTED_FIELDS)),
+      card("Status", fieldList({ ...node, ...local }, OMITTED_FIELDS)),
       el(".stack", card("Health", whenLoaded(health, fieldList)), h(ObjectEvents, { object })),
     ),
   ]);

@@ -1,6 +1,8 @@
 // The cluster's warnings, and the nodes and VMs that are unhealthy, each with its reason.
 
+import { nodeLocal } from "../../live/cluster.js";
 import { useFile, useResource } from "../../live/resource.js";
+import { useStore } from "../../live/store.js";
 import { read } from "../../tree/client.js";
 import { parseFields } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
@@ -15,16 +17,23 @@ const VM_PROBLEMS = ["failed", "unhealthy", "degraded", "waiting"];
 /** A full disk and an expiring certificate cause no event. */
 const WARNINGS_INTERVAL_MS = 60_000;
 
+/** @param {Fields} status */
+const warningsIn = (status) =>
+  ["disk-full", "history-fault", "warning"].flatMap((key) => status[key]?.split("\n") ?? []);
+
 /** @param {{nodeRows: Fields[], vmRows: Fields[]}} props */
 export function Problems({ nodeRows, vmRows }) {
   const triggers = { subjects: ["cluster", "nodes"], everyMs: WARNINGS_INTERVAL_MS };
   const { data: status } = useResource("status", () => read("status").then(parseFields), triggers);
-  const warnings = [status?.["disk-full"], status?.warning].flatMap((text) => text?.split("\n") ?? []);
+  const ofNodes = [...(useStore(nodeLocal).data ?? [])].flatMap(([name, local]) =>
+    warningsIn(local).map((warning) => ({ subject: link(`nodes/${name}`, name), warning })));
+  const ofCluster = warningsIn(status ?? {}).filter((text) => !ofNodes.some(({ warning }) => warning === text));
+  const warnings = [...ofCluster.map((warning) => ({ subject: "cluster", warning })), ...ofNodes];
   const troubledVms = VM_PROBLEMS.flatMap((problem) => vmRows.filter((vm) => condition(vm) === problem));
   const items = [
     ...nodeRows.filter((node) => condition(node) !== "up").map((node) => h(NodeProblem, { key: node.name, node })),
     ...troubledVms.slice(0, VMS_SHOWN).map((vm) => h(VmProblem, { key: vm.id, vm })),
-    ...warnings.map((warning) => item(badge("warning", () => "warn"), "cluster", warning)),
+    ...warnings.map(({ subject, warning }) => item(badge("warning", () => "warn"), subject, warning)),
   ];
   const hidden = troubledVms.length - VMS_SHOWN;
   return items.length > 0 &&

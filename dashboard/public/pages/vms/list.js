@@ -1,11 +1,12 @@
 // The list of VMs.
 
+import { BulkVerbs } from "../../actions/bulk.js";
 import { CreateButton } from "../../actions/create.js";
 import { images, vms, vmUsage } from "../../live/cluster.js";
 import { useStore } from "../../live/store.js";
 import { el } from "../../ui/element.js";
 import { bytes, dateTime, percent, plural, vmName } from "../../ui/format.js";
-import { emptyState, link, nodeLink, pageHeader, whenLoaded } from "../../ui/layout.js";
+import { emptyState, link, nodeLink, pageHeader, tagList, whenLoaded } from "../../ui/layout.js";
 import { badge } from "../../ui/states.js";
 import { BrowsableTable } from "../../ui/table.js";
 import { useMemo } from "../../vendor/hooks.js";
@@ -20,9 +21,16 @@ const COLUMNS = [
   { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
   { key: "ip", title: "Address", isOptional: true },
   { key: "cpu", title: "CPU", isNumeric: true, cell: ({ cpu }) => cpu && percent(Number(cpu)) },
-  { key: "used", title: "Memory", isNumeric: true, isOptional: true, cell: ({ used }) => used && bytes(Number(used)) },
+  { key: "used", title: "Memory", isNumeric: true, isOptional: true, cell: memoryCell },
+  { key: "owner", title: "Owner", isOptional: true },
+  { key: "tags", title: "Tags", isOptional: true, cell: ({ tags }) => tagList(tags) },
   { key: "created", title: "Created", isOptional: true, cell: ({ created }) => el("span.muted", dateTime(created)) },
 ];
+
+/** @param {Fields} vm */
+function memoryCell({ used, inGuest }) {
+  return used && [bytes(Number(used)), !inGuest && el("small.muted", " on host")];
+}
 
 export function VmsPage() {
   const list = useStore(vms);
@@ -40,10 +48,16 @@ export function VmTable({ rows }) {
     const samples = new Map([...(usage?.values() ?? [])].flat().map((sample) => [sample.vm, sample]));
     return rows.map((vm) => {
       const sample = samples.get(vm.id);
-      return sample ? { ...vm, cpu: sample.cpu, used: sample["guest-memory"] || sample.memory } : vm;
+      const inGuest = sample?.["guest-memory"] ?? "";
+      return sample ? { ...vm, cpu: sample.cpu, inGuest, used: inGuest || sample.memory } : vm;
     });
   }, [rows, usage]);
-  return h(BrowsableTable, { columns: COLUMNS, rows: withUsage, initialOrder: { key: "id" } });
+  return h(BrowsableTable, {
+    columns: COLUMNS,
+    rows: withUsage,
+    initialOrder: { key: "id" },
+    actions: (selected) => h(BulkVerbs, { rows: selected }),
+  });
 }
 
 function NoVms() {

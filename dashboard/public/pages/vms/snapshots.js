@@ -24,7 +24,7 @@ export function Snapshots({ object, vm }) {
   const list = useFile(object, "snapshots/list", parseTable);
   /** @param {Record<string, Fields>} initial */
   const verbs = (initial) =>
-    h(Verbs, { kind: "vms", object, name: vmName(vm), featured: Object.keys(initial), initial });
+    h(Verbs, { kind: "vms", object, name: vmName(vm), status: vm, featured: Object.keys(initial), initial });
   /** @param {Fields} snapshot */
   const actions = ({ name }) => verbs({ revert: { name }, clone: { snapshot: name }, "remove-snapshot": { name } });
   const advice = vm.disk

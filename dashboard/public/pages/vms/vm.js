@@ -6,7 +6,7 @@ import { parseFields, parseSize } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
 import { bytes, capitalised, plural, vmName } from "../../ui/format.js";
 import { transferProgress } from "../../ui/gauges.js";
-import { card, notice, objectPage, pageHeader } from "../../ui/layout.js";
+import { card, notice, objectPage, pageHeader, tagList } from "../../ui/layout.js";
 import { badge } from "../../ui/states.js";
 import { useEffect } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
@@ -16,7 +16,7 @@ import { Snapshots } from "./snapshots.js";
 import { Summary } from "./summary.js";
 
 const PROGRESS_INTERVAL_MS = 1000;
-const ERROR_FIELDS = ["error", "migration-error", "disk-trouble", "disk-job-error", "disk-write-error"];
+const ERROR_FIELDS = ["error", "warning", "migration-error", "disk-trouble", "disk-job-error", "disk-write-error"];
 
 /** @type {Map<string, import("preact").FunctionComponent<{object: string, vm: Fields}>>} */
 const TABS = new Map(
@@ -44,7 +44,8 @@ export function VmPage({ id, tab = "summary" }) {
 
   return objectPage(status, "vms", (vm) => [
     header(object, vm),
-    ERROR_FIELDS.map((key) => notice(vm[key] && `${key}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
+    ERROR_FIELDS.filter((key) => vm[key] && !vm[key].endsWith("it was cancelled"))
+      .map((key) => notice(`${key}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
     vm.migration && h(Migration, { object }),
     el("nav.tabs", { "aria-label": "VM" }, [...TABS.keys()].map((name) =>
       el("a", { href: `#/${object}/${name}`, "aria-current": name === tab && "page" }, capitalised(name)))),
@@ -56,11 +57,11 @@ export function VmPage({ id, tab = "summary" }) {
 function header(object, vm) {
   const name = vmName(vm);
   const facts = [vm.image, plural(Number(vm.cpus), "vCPU"), bytes(parseSize(vm.memory)), vm.ip, vm.node];
-  const badges = [badge(vm.state), vm.health !== "unknown" && badge(vm.health)];
+  const badges = [badge(vm.state), vm.health !== "unknown" && badge(vm.health), tagList(vm.tags)];
   const verbs = vm.migration ? ["migrate-cancel", "stop"] : (VERBS_BY_STATE[vm.state] ?? ["start"]);
   return pageHeader(
     { title: name, badges, subtitle: facts.filter(Boolean).join(" · ") },
-    h(Verbs, { kind: "vms", object, name, featured: [...verbs, "set"], hasMenu: true }),
+    h(Verbs, { kind: "vms", object, name, status: vm, featured: [...verbs, "set"], hasMenu: true }),
   );
 }
 

@@ -1,0 +1,71 @@
+// Which verbs to offer. This only spares the user a refusal; the server decides.
+
+import { me } from "../live/connection.js";
+
+/** What the users of a shared VM may do. */
+const SHARED_VERBS = ["start", "stop", "kill", "restart", "pause", "resume", "snapshot"];
+
+/** @typedef {(status: Fields) => unknown} Condition */
+
+/** @param {string} values @returns {Condition} */
+const is = (values, key = "state") => (status) => values.split(" ").includes(status[key]);
+const isOff = is("defined stopped failed");
+const isUnfinished = is("pending ready assigned running");
+/** @type {Condition} */
+const isMoving = (vm) => vm.migration || vm["disk-from"];
+
+/** A verb without a condition fits every state. @type {Record<string, Record<string, Condition> | undefined>} */
+const CONDITIONS = {
+  vms: {
+    start: isOff,
+    stop: is("waiting starting running paused failed"),
+    kill: is("starting running paused stopping"),
+    restart: is("running paused"),
+    pause: (vm) => vm.state === "running" && !isMoving(vm),
+    resume: is("paused"),
+    delete: (vm) => isOff(vm) && !vm.protect,
+    address: isOff,
+    snapshot: (vm) => vm.disk && vm.node && !isMoving(vm),
+    revert: (vm) => vm.snapshots,
+    "remove-snapshot": (vm) => vm.snapshots,
+    clone: () => mayCreate("vms"),
+    migrate: (vm) => is("running stopped")(vm) && !isMoving(vm),
+    "migrate-cancel": isMoving,
+    "blank-disk": (vm) => vm["disk-missing"],
+  },
+  jobs: {
+    cancel: isUnfinished,
+    go: is("pending"),
+    retry: is("failed dead timed-out cancelled"),
+    delete: (job) => !isUnfinished(job),
+  },
+  nodes: {
+    promote: is("learner", "role"),
+    demote: is("voter", "role"),
+    cordon: is("open draining", "schedule"),
+    drain: is("open cordoned", "schedule"),
+    undrain: (node) => node.schedule !== "open",
+    uncordon: () => false,
+  },
+  queues: { pause: is("open"), resume: is("paused") },
+};
+
+export const isAdmin = () => me.value.role === "admin";
+
+/** @param {string} kind */
+export function mayCreate(kind) {
+  return isAdmin() || (me.value.role === "operator" && !me.value.within && !["users", "ipam"].includes(kind));
+}
+
+/**
+ * @param {string} kind
+ * @param {string} verb
+ * @param {Fields} status
+ */
+export function isOffered(kind, verb, status) {
+  const { user, role } = me.value;
+  const isShared = kind === "vms" && SHARED_VERBS.includes(verb) && status.users?.split(",").includes(user);
+  const isPermitted = isAdmin() || (role === "operator" && status.owner === user) || isShared;
+  const fits = CONDITIONS[kind]?.[verb] ?? (() => status.state !== "deleting");
+  return Boolean(isPermitted && fits(status));
+}

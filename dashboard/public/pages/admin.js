@@ -1,0 +1,41 @@
+// The users and the address pools.
+
+import { CreateButton } from "../actions/create.js";
+import { Verbs } from "../actions/verbs.js";
+import { pools, users } from "../live/cluster.js";
+import { useStore } from "../live/store.js";
+import { el } from "../ui/element.js";
+import { pageHeader, whenLoaded } from "../ui/layout.js";
+import { table } from "../ui/table.js";
+import { h } from "../vendor/preact.js";
+
+const PAGES = {
+  users: {
+    heading: { title: "Users", subtitle: "A new user logs in with a token from 'blixard token issue NAME'" },
+    list: users,
+    titles: { role: "Role", uid: "Unix uid", within: "Confined to" },
+  },
+  ipam: {
+    heading: { title: "Pools", subtitle: "The networks that VMs get their addresses from" },
+    list: pools,
+    titles: { network: "Network", gateway: "Gateway", used: "Used", size: "Size" },
+  },
+};
+
+/** @param {{kind: keyof PAGES}} props */
+export function AdminPage({ kind }) {
+  const { heading, list, titles } = PAGES[kind];
+  /** @param {Fields} status */
+  const verbs = (status) =>
+    h(Verbs, { kind, object: `${kind}/${status.name}`, name: status.name, status, featured: ["set", "delete"] });
+  /** @type {import("../ui/table.js").Column[]} */
+  const columns = [
+    { key: "name", title: "Name", cell: ({ name }) => el("strong", name) },
+    ...Object.entries(titles).map(([key, title], index) => ({ key, title, isOptional: index > 0 })),
+    { key: "actions", title: "", cell: verbs },
+  ];
+  return [
+    pageHeader(heading, h(CreateButton, { kind })),
+    el(".card", whenLoaded(useStore(list), (rows) => table(columns, rows))),
+  ];
+}
