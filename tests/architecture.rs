@@ -22,6 +22,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
     ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "serve"]),
     ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
+    ("cli::guest_access::ssh", &["cli", "guest::ssh_keys", "ninep"]),
+    ("cli::kind", &["fs::reference"]),
     ("cli::mount", &["cli", "fs::fuse", "fs::remote", "ninep"]),
 ];
 

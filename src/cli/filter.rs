@@ -29,7 +29,9 @@ impl<'a> Filter<'a> {
 
     pub(super) fn matches(&mut self, object: &Object) -> bool {
         let known = self.known.get_or_insert_default();
-        let field = |key: &str| object.0.get(key).or(object.value("spec").get(key));
+        let field = |key: &str| {
+            [&object.0, object.value("machine"), object.value("spec")].iter().find_map(|part| part.get(key))
+        };
         let mut all_match = true;
         for (key, wanted) in &self.conditions {
             let value = field(key).or_else(|| field(SYNONYMS.iter().find(|(word, _)| word == key)?.1));
@@ -50,13 +52,13 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// A list must have each of the comma-separated words.
+/// A list must have each of the comma-separated words, and a string must be one of them.
 fn equals(value: &Value, wanted: &str) -> bool {
     match value {
         Value::Null => matches!(wanted, "" | "no"),
         Value::Bool(flag) => yes_no::print(*flag) == wanted || flag.to_string() == wanted,
         Value::Number(number) => size::parse(wanted).is_ok_and(|wanted| number.as_u64() == Some(wanted)),
-        Value::String(text) => text == wanted,
+        Value::String(text) => text == wanted || wanted.split(',').any(|word| text == word),
         Value::Array(items) if wanted.is_empty() => items.is_empty(),
         Value::Array(items) => wanted.split(',').all(|word| items.iter().any(|item| equals(item, word))),
         Value::Object(_) => false,

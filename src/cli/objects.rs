@@ -34,6 +34,9 @@ struct List {
     /// Conditions on the keys of --json, such as state=running or tag=prod
     #[arg(value_name = "KEY=VALUE")]
     conditions: Vec<String>,
+    /// The same as tag=TAG
+    #[arg(long)]
+    tag: Vec<String>,
     /// Print a JSON array
     #[arg(long)]
     json: bool,
@@ -66,9 +69,14 @@ struct Operands {
     objects: Vec<String>,
 }
 
+/// Verbs such as `revert` destroy data without asking, so their VMs must be named.
+fn takes_group(kind: &Kind, command: &str) -> bool {
+    kind.is_vm() && matches!(command, "set" | "delete")
+}
+
 /// The subcommands of a kind.
 pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
-    let grouped = |command: Command| match kind.is_vm() {
+    let grouped = |command: Command| match takes_group(kind, command.get_name()) {
         true => Group::augment_args(command).mut_arg("objects", |arg| arg.required_unless_present_any(["all", "tag"])),
         false => command.mut_arg("objects", |arg| arg.required(true)),
     };
@@ -93,7 +101,7 @@ impl ObjectCommand {
         name: &str,
         matches: &ArgMatches,
     ) -> Result<ObjectCommand, clap::Error> {
-        let group = || if kind.is_vm() { Group::from_arg_matches(matches) } else { Ok(Group::default()) };
+        let group = || if takes_group(kind, name) { Group::from_arg_matches(matches) } else { Ok(Group::default()) };
         let action = match name {
             "list" => Action::List(List::from_arg_matches(matches)?),
             "show" => Action::Show(Show::from_arg_matches(matches)?),
@@ -105,7 +113,7 @@ impl ObjectCommand {
 
     /// A kind without a subcommand is listed.
     pub(super) fn listing(kind: &'static Kind, json: bool) -> ObjectCommand {
-        ObjectCommand { kind, action: Action::List(List { conditions: Vec::new(), json }) }
+        ObjectCommand { kind, action: Action::List(List { conditions: Vec::new(), tag: Vec::new(), json }) }
     }
 
     pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
@@ -120,18 +128,24 @@ impl ObjectCommand {
             Action::Verb(verb, Operands { objects: words }, group) => {
                 // A word without '=' among the attributes is an unquoted value, and must not name another object.
                 let (names, attrs) = words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
+                if attrs.is_empty() && matches!(&**verb, "set" | "revert" | "remove-snapshot") {
+                    return Err(Failure::InvalidArguments(
+                        "give ATTR=VALUE after the name; the object's ctl file lists the attributes",
+                    ));
+                }
                 self.write_each(client, &self.select(client, names, group).await?, verb, attrs).await
             }
         }
     }
 
-    async fn list(&self, client: &Client, List { conditions, json }: &List) -> Result<(), Failure> {
+    async fn list(&self, client: &Client, List { conditions, tag, json }: &List) -> Result<(), Failure> {
+        let conditions = Vec::from_iter(tag.iter().map(|tag| format!("tag={tag}")).chain(conditions.clone()));
         let directory = &self.kind.directory;
         let path = format!("{directory}/{}", if *json { "json" } else { "list" });
         if conditions.is_empty() && (*json || !self.kind.is_vm()) {
             return cat(client, &[path]).await;
         }
-        let mut filter = Filter::parse(conditions)?;
+        let mut filter = Filter::parse(&conditions)?;
         let cells = |object: &Object| match (json, self.kind.is_vm()) {
             (true, _) => vec![object.0.to_string()],
             (false, true) => describe::row(object),

@@ -5,7 +5,7 @@ use crate::files::cat;
 use crate::output::{confirm, print};
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
-use blixard_text::yes_no;
+use blixard_text::{escaped, yes_no};
 use clap::Args;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -39,7 +39,12 @@ pub struct Apply {
 }
 
 pub(super) async fn export(client: &Client) -> Result<(), Failure> {
-    cat(client, &["export".to_owned()]).await
+    if !io::stdout().is_terminal() {
+        return cat(client, &["export".to_owned()]).await;
+    }
+    // The values are exact, and may be other users' text.
+    let text = client.read_all("export").await.map_err(at("export"))?;
+    String::from_utf8_lossy(&text).lines().try_for_each(|line| print(format!("{}\n", escaped(line)).as_bytes()))
 }
 
 impl SpecFile {

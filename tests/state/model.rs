@@ -498,7 +498,11 @@ impl Model {
             VmVerb::Address { .. } => "address",
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => panic!("migration has its own model"),
-            VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } => {
+            VmVerb::Snapshot { .. }
+            | VmVerb::Revert { .. }
+            | VmVerb::RemoveSnapshot { .. }
+            | VmVerb::Clone { .. }
+            | VmVerb::CloneCurrent { .. } => {
                 panic!("snapshots have their own tests")
             }
         };

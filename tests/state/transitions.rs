@@ -208,7 +208,11 @@ fn table_is_complete_and_closed() {
         // They need a second node; see migration/.
         VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => {}
         // They need a disk; see snapshots.rs.
-        VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } => {}
+        VmVerb::Snapshot { .. }
+        | VmVerb::Revert { .. }
+        | VmVerb::RemoveSnapshot { .. }
+        | VmVerb::Clone { .. }
+        | VmVerb::CloneCurrent { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {

@@ -33,8 +33,11 @@ precious
 0
 $ blixard cat vms/web/wait; blixard ls vms/web/snapshots
 running
+list
 $ blixard stop --tag test > /dev/null; blixard vms ls --json | jq -r '.[].state' | xargs
 running stopped running
+$ blixard vm revert --all name=a 2>&1 | head -n 1
+error: unexpected argument '--all' found
 $ blixard rm old
 blixard: ...blixard delete old...
 $ blixard delete --tag test

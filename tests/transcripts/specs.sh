@@ -6,10 +6,10 @@ $ line "vm name=web image=tiny memory=1024M disk=1G pool=back owner=ann users=ci
 $ line vm name=db image=tiny protect=yes ip=10.42.0.9 mac=bc:24:11:00:00:01 publish=8080:80 restart=always
 $ line vm name=old image=tiny disk=1G
 $ line user name=ci role=operator within=vms/web
-$ line user name=ann role=operator uid=54321 max-vms=3
+$ line user name=ann role=operator uid=54321 vms-max=3
 $ line pool name=back network=10.77.0.0/24 nat=no users=ann
-$ line queue name=builds limit=2
-$ line "hook name=chat url=https://chat.example/in events='vms/* failed' secret=chat-key"
+$ line queue name=builds running-max=2
+$ line "hook name=chat url=https://chat.example/in events=vm.failed secret=chat-key"
 $ blixard apply lab.blx
 create user ci
 create user ann
@@ -24,38 +24,53 @@ $ printf hunter2 | blixard secret set chat-key; blixard export > first.blx; grep
 0
 $ blixard apply --at "$OTHER" first.blx > /dev/null; blixard export --at "$OTHER" | diff first.blx -
 # Values are compared after parsing, and a run without a difference commits nothing.
-$ entries() { echo from=1 | blixard write --read log | grep -c user=root; }; before=$(entries)
+$ entries() { { echo from=1 >&0; cat; } <> "$OLDPWD/log" | grep -c user=root; }; before=$(entries)
 $ sed -i s/1024M/1G/ lab.blx; blixard apply lab.blx; blixard apply first.blx; echo $((before > 0 && $(entries) == before))
+...the set lab can still prune objects of this file...
 1
 # One bad line stops the whole file, also if only the cluster's state makes it bad.
-$ try() { printf '%s\n' 'vm name=new image=tiny' "$1" | blixard apply -; }
+$ try() { printf '%s\n' 'vm name=fresh image=tiny' "$1" | blixard apply -; }
 $ try 'vm name=bad image=tiny memroy=1G'
 blixard: ...line 2: ...memroy...memory...nothing was done
 $ try 'vm name=bad image=tiny ip=10.42.0.9'
 blixard: ...line 2: ...10.42.0.9...nothing was done
-$ try 'vm name=old image=tiny disk=1M'
+$ try 'vm name=web image=tiny'
+blixard: ...line 2: ...add owner=ann...
+$ try 'vm name=old image=tiny owner=anm'
+blixard: ...line 2: ...anm...
+$ blixard start old > /dev/null; try 'vm name=old image=tiny disk=1M'
 blixard: ...line 2: ...nothing was done
-$ try 'vm name=new image=tiny'
+$ try 'vm name=fresh image=tiny'
 blixard: ...line 2: ...line 1 has it too...
 $ echo nonsense | blixard diff - 2> /dev/null; echo $?; blixard export | diff first.blx -
 2
 # Only --prune deletes, and only what the set has created.
-$ blixard new vms name=manual image=tiny > /dev/null; sed -i '/name=\(old\|db\|chat\)/d' lab.blx; blixard apply lab.blx
+$ blixard new vms name=manual image=tiny > /dev/null; sed -i '/name=\(old\|db\|chat\|ann\)/d' lab.blx; blixard apply lab.blx
 $ blixard apply --prune lab.blx
 blixard: nothing was changed; add --yes to confirm these:
 delete hook chat
-delete vm old, with its disk and snapshots
+delete vm old of user root, with its disk and snapshots
 $ blixard apply --prune --yes lab.blx
+blixard: ...delete vm old: ...stop it first...
+$ blixard kill old > /dev/null; blixard apply --prune --yes lab.blx
 delete hook chat
 ...vm db stays, because it has protect=yes
-delete vm old, with its disk and snapshots
-$ blixard list --json | jq -r '.[].name' | xargs
+delete vm old of user root, with its disk and snapshots
+...user ann stays...
+$ blixard list --json | jq -r '.[].name // empty' | xargs
 web db manual
 $ blixard apply --prune --yes first.blx
 blixard: ...the file names no set...
 # By files alone.
+$ blixard export | cmp - "$OLDPWD/export"
 $ exec 3<> "$OLDPWD/apply"; sed 's/tags=b,a/tags=c/' lab.blx >&3; echo apply >&3; cat <&3; exec 3<&-
 change vm web: tags a,b -> c
+# A port passes from a later line to an earlier one.
+$ printf 'vm image=tiny %s\n' 'name=manual publish=8080:80' name=db | blixard apply - | grep -c ^change
+2
+# A user whose VMs are gone stays confined.
+$ blixard delete web; blixard export | grep name=ci | blixard apply --at "$OTHER" -
+change user ci: within vms/web -> vms/0
 # More than fits in one transaction.
 $ seq -f "vm name=v%g image=tiny pool=back note=$(printf %01000d 0)" 250 > many.blx; blixard apply many.blx | wc -l
 250

@@ -1,8 +1,9 @@
 //! `blixard dial` and `blixard forward`.
 
+use super::Sink;
 use super::session::Session;
-use super::{Sink, vm_directory};
 use crate::failure::{Failure, explained};
+use crate::json::Object;
 use crate::listen;
 use crate::output::log_to_stderr;
 use blixard_ninep::client::Client;
@@ -53,22 +54,28 @@ impl DialArgs {
 
 impl Forward {
     pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let path = format!("{}/dial", vm_directory(client, &self.vm).await?);
+        // Its name may pass to another VM.
+        let vm = Object::of_vm(client, &self.vm).await?.id();
+        let path = format!("vms/{vm}/dial");
         client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(crate::failure::at(&path))?;
         let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
             let failed = |error| format!("cannot listen on {address}: {error}");
             let listener = TcpListener::bind(address).await.map_err(failed)?;
             let place = listener.local_addr().map_err(failed)?;
-            listen::serve(&place, async || listener.accept().await, |(socket, _)| self.serve(client, socket, port))
-                .await
+            listen::serve(
+                &place,
+                async || listener.accept().await,
+                |(socket, _)| Self::serve(client, &vm, socket, port),
+            )
+            .await
         };
         while_connected(client, try_join_all(self.ports.iter().map(serve))).await
     }
 
-    async fn serve(&self, client: &Client, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
+    async fn serve(client: &Client, vm: &str, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
         socket.set_nodelay(true).map_err(Failure::Input)?;
         let (input, output) = socket.split();
-        let served = connect(client, &self.vm, &format!("port={port}"), input, output).await;
+        let served = connect(client, vm, &format!("port={port}"), input, output).await;
         // A reset, so that the client does not take a cut stream for a whole one.
         served.inspect_err(|_| rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).unwrap_or(()))
     }

@@ -3,6 +3,7 @@
 use super::dial::{connect, while_connected};
 use super::session::{Session, attribute};
 use crate::failure::Failure;
+use crate::json::Object;
 use crate::listen::{serve_private, socket_path};
 use blixard_ninep::client::Client;
 use clap::Args;
@@ -35,6 +36,7 @@ fn parse_source(text: &str) -> Result<(String, String), &'static str> {
 impl Exportfs {
     pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let (vm, directory) = &self.source;
+        let vm = &Object::of_vm(client, vm).await?.id();
         let target = attribute("dir", directory);
         // A client could report only an errno.
         Session::dial(client, vm, &target).await?;

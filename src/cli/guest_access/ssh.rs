@@ -26,9 +26,12 @@ pub struct Ssh {
 
 #[derive(Debug, Clone, Args)]
 pub struct Inventory {
-    /// Conditions as for 'blixard list', such as state=running or owner=ann
+    /// Conditions as for 'blixard list', such as state=running. Without owner= or --all, only your own VMs are listed
     #[arg(value_name = "KEY=VALUE")]
     conditions: Vec<String>,
+    /// Include other users' VMs that you may enter. Their owners choose their tags, and so their groups
+    #[arg(long)]
+    all: bool,
     /// Print the whole inventory, which is the default; Ansible passes this
     #[arg(long = "list", conflicts_with = "host")]
     _list: bool,
@@ -86,7 +89,11 @@ fn shell_line(words: &[String]) -> String {
 
 impl Inventory {
     pub(crate) async fn run(&self, client: &Client, program: &[String]) -> Result<(), Failure> {
-        let mut filter = Filter::parse(&self.conditions)?;
+        let mut conditions = self.conditions.clone();
+        if !self.all && !conditions.iter().any(|condition| condition.starts_with("owner=")) {
+            conditions.push(format!("owner={}", Object::read_lines(client, "me").await?.get("user")));
+        }
+        let mut filter = Filter::parse(&conditions)?;
         let mut groups = BTreeMap::<String, Vec<String>>::new();
         let hosts = usable(client, |vm| {
             filter.matches(&vm).then_some(())?;

@@ -70,7 +70,7 @@ pub struct Logs {
     /// Follow the output until the job or the VM ends
     #[arg(short, long)]
     pub(super) follow: bool,
-    /// A job's number, or a VM's name
+    /// A job's number, or a VM's name; after 'vm', a number is a VM too
     #[arg(value_name = "JOB")]
     pub(super) job: String,
 }

@@ -105,7 +105,7 @@ fn mount(args: &HelperArgs) -> Result<(), HelperError> {
     let identity = identity.map_err(system)?;
     let (access, owner) = check(&nodes, &identity, &options).map_err(|message| (EXIT_MOUNT_FAILED, message))?;
     if !args.fake {
-        let (socket, flags) = match guest_export(&nodes) {
+        let (socket, flags) = match guest_export(&nodes).map_err(system)? {
             // A guest's absolute link would lead to a file of this host.
             Some(path) => (UnixStream::connect(path), options.flags | MountFlags::NOSYMFOLLOW),
             None => (start_relay(&nodes, &identity, owner, access), options.flags),
@@ -146,9 +146,9 @@ fn check(nodes: &NodeList, identity: &Path, options: &MountOptions) -> Result<(A
 }
 
 /// The socket, if `blixard exportfs` serves it. It gets no relay, which can reopen only the files of a node.
-fn guest_export(nodes: &NodeList) -> Option<&Path> {
-    let [Dial::Unix(path)] = nodes.dials() else { return None };
-    is_export(path).unwrap_or(false).then_some(path)
+fn guest_export(nodes: &NodeList) -> std::io::Result<Option<&Path>> {
+    let [Dial::Unix(path)] = nodes.dials() else { return Ok(None) };
+    Ok(is_export(path)?.then_some(path))
 }
 
 fn mount_error(dir: &Path, errno: Errno) -> HelperError {

@@ -30,6 +30,11 @@ pub enum Declaration {
     Member { set: String, kind: ObjectKind, name: String },
 }
 
+impl Declaration {
+    /// Stands for the deleted VMs of a confined user. No VM has this number.
+    pub const NO_VM: VmId = VmId(0);
+}
+
 impl State {
     /// The object of this name, for the kinds that a spec file can have.
     pub fn subject_named(&self, kind: ObjectKind, name: &str) -> Option<Subject> {
@@ -93,6 +98,10 @@ pub(crate) fn declare(tx: &mut Transaction<'_>, declaration: &Declaration) -> Re
 
 fn confine(tx: &mut Transaction<'_>, user: &str, names: &[String]) -> Result<Reply, Refusal> {
     let State { users, vms, .. } = &mut *tx.state;
+    if names == [Declaration::NO_VM.to_string()] {
+        let user = users.existing(user)?;
+        return users.store_confined(tx.cx, &user.name, (user.role, user.uid), vec![Declaration::NO_VM], false);
+    }
     let current = users.confined_vms(user).unwrap_or_default();
     // In another cluster a number is another VM, so it can only keep what the user has.
     let find = |name: &String| {

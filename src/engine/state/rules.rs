@@ -23,7 +23,7 @@ pub const RULES_HISTORY: u8 = 21;
 pub const RULES_SNAPSHOTS: u8 = 22;
 /// Live migration, CPU models and shared storage.
 pub const RULES_MIGRATION: u8 = 23;
-/// Volumes that can be missing, numbered operations, stored devices, protection from deletion, shared VMs and spec files.
+/// Volumes that can be missing, numbered operations, stored devices, `protect=`, shared VMs and spec files.
 pub const RULES_VOLUMES: u8 = 24;
 
 /// True if one of the events is a raise of the rules.

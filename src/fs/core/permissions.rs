@@ -128,14 +128,18 @@ impl ReadGrant {
         ReadGrant { file, qid_path, view: view(state, caller, file, qid_path), is_owner }
     }
 
-    /// Resolves when the caller may no longer read a console or a session, which could stay silent for ever. Reads of
-    /// other files are checked when they complete.
+    /// Resolves when the caller may no longer read a console, a session or a confined user's events, which could stay
+    /// silent for ever. Reads of other files are checked when they complete.
     pub(super) async fn revoked(self, server: &Server, caller: &Caller) -> Refusal {
-        if self.file.write_right(true) == Some(Permission::Use) {
+        let is_confined = server.state().users.confined_vms(&caller.user).is_some();
+        if is_confined || self.file.write_right(true) == Some(Permission::Use) {
             let mut changes = server.engine().coalesced_changes();
-            while changes.changed().await.is_ok() {
+            loop {
                 if let Err(refusal) = self.recheck(server, caller) {
                     return refusal;
+                }
+                if changes.changed().await.is_err() {
+                    break;
                 }
             }
         }

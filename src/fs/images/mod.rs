@@ -124,7 +124,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: &["size", "users"],
-        help: "users= names who else may boot it (empty: everyone); size= follows size=later, before data is closed",
+        help: "name the users who may boot it (empty: everyone), or give the size of an upload with size=later",
         action: VerbAction::Command(set),
     },
 ];

@@ -16,7 +16,6 @@ use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestCon
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
-use crate::core::handles::FixedText;
 use crate::core::json;
 use blixard_engine::storage::archive::Archive;
 use blixard_engine_state::vm::constraints::parse_labels;
@@ -302,8 +301,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn open_local(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let here = || Arc::new(FixedText(local_status(request, KeyValues::new()).print().into())) as _;
-    Ok(crate::forward::open_node_file(request, "local", mode)?.unwrap_or_else(here))
+    if let Some(forwarded) = forward::open_node_file(request, "local", mode)? {
+        return Ok(forwarded);
+    }
+    let text = local_status(request, KeyValues::new()).print();
+    Ok(streams::text(request, mode, move || Ok(text.clone())))
 }
 
 /// Adds the lines that only the node itself knows.

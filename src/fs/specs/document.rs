@@ -1,52 +1,22 @@
 //! Splits a spec file into its lines. The kinds parse the attributes.
 
 use super::kinds::{KINDS, Kind};
+use super::line::{Line, refused_at, value};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::ObjectKind;
 use blixard_text::attrs::{self, AttrLine};
-use blixard_text::{Attr, Refusal, name, typography, unknown, yes_no};
+use blixard_text::{Refusal, name, unknown, yes_no};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(super) struct Document {
     pub(super) set: Option<String>,
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Vec<(&'static Kind, Line)>,
     /// The line number of each object.
     pub(super) declared: BTreeMap<(ObjectKind, String), usize>,
     /// False for `diff`.
     pub(super) is_applied: bool,
     pub(super) prunes: bool,
-}
-
-pub(super) struct Line {
-    pub(super) number: usize,
-    pub(super) kind: &'static Kind,
-    pub(super) name: String,
-    /// They include the name.
-    pub(super) attrs: Vec<Attr>,
-}
-
-impl Line {
-    pub(super) fn value(&self, key: &str) -> Option<&str> {
-        value(&self.attrs, key)
-    }
-
-    /// The attributes that remain if this one has a value.
-    pub(super) fn without(&self, key: &str) -> Vec<Attr> {
-        self.attrs.iter().filter(|attr| attr.key != key || attr.value.is_none()).cloned().collect()
-    }
-
-    pub(super) fn refusal(&self, refusal: Refusal) -> Refusal {
-        refused_at(format_args!("line {}", self.number), &typography::explain(refusal, &self.attrs))
-    }
-}
-
-pub(super) fn refused_at(origin: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
-    Refusal::new(refusal.code, format!("{origin}: {}; nothing was done", refusal.message))
-}
-
-fn value<'a>(attrs: &'a [Attr], key: &str) -> Option<&'a str> {
-    attrs.iter().find(|attr| attr.key == key)?.value.as_deref()
 }
 
 impl Document {
@@ -95,7 +65,7 @@ impl Document {
         if value(&attrs, "id").is_some() {
             return Err(Refusal::invalid("invalid id=: the name identifies the object; leave it out"));
         }
-        self.lines.push(Line { number, kind, name, attrs });
+        self.lines.push((kind, Line { number, name, attrs }));
         Ok(())
     }
 }

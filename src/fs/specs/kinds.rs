@@ -1,13 +1,13 @@
 //! The kinds of object in a spec file: how each is printed, and which commands make it match a line.
 
-use super::document::Line;
+use super::line::Line;
 use crate::core::table::{KindTable, RequestContext};
 use crate::{hooks, ipam, jobs, users, vms};
 use blixard_engine_state::hook::HookChanges;
 use blixard_engine_state::queue::settings::QueueSettings;
 use blixard_engine_state::{
-    AccessTarget, Command, Declaration, HookId, ObjectKind, Permission, QueueChanges, QueueVerb, QuotaChanges,
-    QuotaResource, Role, State, UserId, VmId, VmSpec,
+    AccessTarget, ActualState, Command, Declaration, HookId, ObjectKind, Permission, QueueChanges, QueueVerb,
+    QuotaChanges, QuotaResource, Role, State, UserId, VmId, VmSpec,
 };
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Ipam, Pool};
@@ -152,11 +152,13 @@ fn print_user(state: &State, id: u64) -> Option<String> {
     let user = state.users.get(UserId(id))?;
     let uid = user.uid.map(|uid| format!(" uid={uid}")).unwrap_or_default();
     let within = state.users.confined_vms(&user.name).map(|within| {
-        // A deleted VM matters only if it is the last, because no VM at all would mean no confinement.
-        let is_listed = |id: &&VmId| state.vms.contains(**id) || !within.iter().any(|id| state.vms.contains(*id));
-        let name =
-            |id: &VmId| state.vms.get(*id).and_then(|vm| vm.name.as_deref()).map_or(id.to_string(), str::to_owned);
-        let mut paths = Vec::from_iter(within.iter().filter(is_listed).map(|id| format!("vms/{}", name(id))));
+        let vms = within.iter().filter_map(|id| state.vms.get(*id)).filter(|vm| vm.actual != ActualState::Deleting);
+        let mut paths =
+            Vec::from_iter(vms.map(|vm| format!("vms/{}", vm.name.as_deref().unwrap_or(&vm.id.to_string()))));
+        // An empty list would lift the confinement.
+        if paths.is_empty() {
+            paths.push(format!("vms/{}", Declaration::NO_VM));
+        }
         paths.sort_unstable();
         format!(" within={}", paths.join(","))
     });

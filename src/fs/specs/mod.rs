@@ -2,14 +2,14 @@
 
 mod document;
 mod kinds;
+mod line;
 mod plan;
 
 use crate::access::open_quota::QuotaGuard;
 use crate::core::commit::{self, End, Progress, Sink, WriteError};
-use crate::core::handles::{OpenContext, not_open_for, slice};
+use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
-use blixard_engine_log::RECORD_BYTES_MAX;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
 use blixard_util::blocking;
@@ -20,8 +20,6 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
-/// Leaves room in a log record for the entry's header.
-const TRANSACTION_BYTES_MAX: usize = RECORD_BYTES_MAX - 4096;
 
 pub(crate) const USAGE: &str = "\
 # Write a spec file of up to 16 MiB and then one of these lines. Read the changes from the same open file.
@@ -34,7 +32,7 @@ apply prune=yes   # also delete the objects of the file's set that it no longer 
 
 pub(super) fn open_export(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let quota = request.server.open_quota().acquire(request.caller)?.into();
-    Ok(Arc::new(Export { open: OpenContext::of(request), quota, text: Arc::default() }))
+    Ok(Arc::new(Export { open: OpenContext::of(request), quota, text: Arc::default(), cursor: ReplyBuffer::default() }))
 }
 
 #[derive(Clone)]
@@ -42,17 +40,22 @@ struct Export {
     open: OpenContext,
     quota: Arc<QuotaGuard>,
     text: Arc<OnceCell<Bytes>>,
+    /// A stream has no offsets.
+    cursor: ReplyBuffer,
 }
 
 impl Handle for Export {
-    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        let Export { open, quota, text } = self.clone();
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let Export { open, quota, text, cursor } = self.clone();
         let render = async move || {
             let text = blocking::run(move || kinds::export(&open.server.state(), &open.caller.user));
             let text = text.await.map_err(Refusal::fault)?;
             quota.charge(text.len()).map(|()| Bytes::from(text))
         };
-        Completion::Later(Box::pin(async move { Ok(slice(text.get_or_try_init(render).await?, offset, count)) }))
+        Completion::Later(Box::pin(async move {
+            let text = text.get_or_try_init(render).await?;
+            cursor.read(count, || text.clone()).resolve().await
+        }))
     }
 
     fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
@@ -125,17 +128,20 @@ impl Sink for Apply {
     }
 }
 
-/// Submits the steps in as few transactions as they fit in.
+/// Submits the steps in one transaction, or in several if that is too long.
 async fn submit(open: &OpenContext, steps: Vec<Step>) -> Result<(), Refusal> {
-    let size = |step: &Step| rmp_serde::to_vec_named(&step.commands).map_or(0, |encoded| encoded.len());
-    let mut rest = steps.as_slice();
+    let (mut rest, mut batch_max) = (steps.as_slice(), steps.len());
     while !rest.is_empty() {
-        let fits = |room: &mut usize, step| room.checked_sub(size(step)).map(|left| *room = left);
-        let (batch, later) = rest.split_at(rest.iter().scan(TRANSACTION_BYTES_MAX, fits).count().max(1));
+        let (batch, later) = rest.split_at(rest.len().min(batch_max));
         let commands = || batch.iter().flat_map(|step| step.commands.iter().map(move |command| (step, command)));
         let submitted =
             open.server.engine().submit(open.principal(), commands().map(|(_, command)| command.clone()).collect());
-        submitted.await.map_err(|refusal| {
+        let outcome = submitted.await;
+        if batch.len() > 1 && matches!(outcome, Err(Refusal { code: Code::TooLong, index: None, .. })) {
+            batch_max = batch.len() / 2;
+            continue;
+        }
+        outcome.map_err(|refusal| {
             let step = refusal.index.and_then(|index| commands().nth(index));
             let origin = step.map(|(step, _)| format!("{}: ", step.origin)).unwrap_or_default();
             let partly =

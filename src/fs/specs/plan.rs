@@ -2,13 +2,14 @@
 //!
 //! So the state machine makes every check, and a difference is whatever changes an object's canonical form.
 
-use super::document::{Document, Line, refused_at};
+use super::document::Document;
 use super::kinds::{KINDS, Kind};
+use super::line::{Line, refused_at};
 use crate::core::handles::OpenContext;
-use blixard_engine_state::{Command, Declaration, ObjectKind, State, VmId};
+use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State};
 use blixard_text::attrs::{parse_words, quote};
 use blixard_text::{Attr, Refusal, escaped};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 #[derive(Default)]
@@ -45,16 +46,29 @@ impl Plan {
         let plan =
             Plan { is_applied: document.is_applied, deletions: document.prunes.then(Vec::new), ..Plan::default() };
         let mut planner = Planner { open, document, set, after: before.clone(), before, plan };
+        let lines = KINDS.iter().flat_map(|kind| document.lines.iter().filter(|(other, _)| other.word == kind.word));
+        let mut queue = VecDeque::from_iter(lines.map(|(kind, line)| (*kind, line, true)));
         let mut deferred = Vec::new();
-        for line in KINDS.iter().flat_map(|kind| document.lines.iter().filter(|line| line.kind.word == kind.word)) {
+        while let Some((kind, line, is_first_try)) = queue.pop_front() {
             let commands =
-                (line.kind.commands)(&open.request(&planner.after), line).map_err(|refusal| line.refusal(refusal))?;
-            deferred.push((line, planner.run(line, commands.first)?, commands.last));
-        }
-        for (line, has_changed, last) in deferred {
-            if planner.run(line, last)? || has_changed {
-                planner.describe(line);
+                (kind.commands)(&open.request(&planner.after), line).map_err(|refusal| line.refusal(refusal))?;
+            match planner.run(kind, line, commands.first) {
+                // A later line may free the port or the quota that it needs.
+                Err(_) if is_first_try => queue.push_back((kind, line, false)),
+                has_changed => deferred.push((kind, line, has_changed?, commands.last)),
             }
+        }
+        let mut other_sets = BTreeSet::new();
+        for (kind, line, has_changed, last) in deferred {
+            if planner.run(kind, line, last)? || has_changed {
+                planner.describe(kind, &line.name);
+            }
+            if planner.set.is_none() {
+                other_sets.extend(set_of(&planner.after, kind, &line.name).map(str::to_owned));
+            }
+        }
+        for set in other_sets {
+            planner.say(&format!("# the set {set} can still prune objects of this file; a 'set' line takes them over"));
         }
         if document.prunes {
             KINDS.iter().rev().try_for_each(|kind| planner.prune(kind))?;
@@ -64,8 +78,14 @@ impl Plan {
 }
 
 impl Planner<'_> {
-    fn rehearse(&mut self, command: &Command) -> Result<(), Refusal> {
-        Arc::make_mut(&mut self.after).rehearse(self.open.server.node(), self.open.principal(), command.clone())
+    /// A refusal leaves the copy as it was.
+    fn rehearse(&mut self, commands: &[Command]) -> Result<(), Refusal> {
+        let mut state = State::clone(&self.after);
+        for command in commands {
+            state.rehearse(self.open.server.node(), self.open.principal(), command.clone())?;
+        }
+        self.after = state.into();
+        Ok(())
     }
 
     fn say(&mut self, line: &str) {
@@ -73,30 +93,27 @@ impl Planner<'_> {
     }
 
     /// Adds the commands to the plan if they change the line's object, and returns whether they do.
-    fn run(&mut self, line: &Line, mut commands: Vec<Command>) -> Result<bool, Refusal> {
+    fn run(&mut self, kind: &Kind, line: &Line, mut commands: Vec<Command>) -> Result<bool, Refusal> {
         if commands.is_empty() {
             return Ok(false);
         }
-        let old = line.kind.attributes(&self.after, &line.name);
+        let old = kind.attributes(&self.after, &line.name);
         // An object that has moved to this file must not be pruned by its earlier one.
-        let joins = old.is_none()
-            || set_of(&self.after, line.kind, &line.name).is_some_and(|set| Some(set) != self.set.as_deref());
+        let joins =
+            old.is_none() || set_of(&self.after, kind, &line.name).is_some_and(|set| Some(set) != self.set.as_deref());
         let set = self.document.set.as_ref().filter(|_| joins);
-        let member = |set: &String| Declaration::Member {
-            set: set.clone(),
-            kind: line.kind.table.entity,
-            name: line.name.clone(),
-        };
+        let member =
+            |set: &String| Declaration::Member { set: set.clone(), kind: kind.table.entity, name: line.name.clone() };
         commands.extend(set.map(member).map(Command::Declare));
-        commands.iter().try_for_each(|command| self.rehearse(command)).map_err(|refusal| line.refusal(refusal))?;
-        let has_changed = set.is_some() || old != line.kind.attributes(&self.after, &line.name);
+        self.rehearse(&commands).map_err(|refusal| line.refusal(refusal))?;
+        let has_changed = set.is_some() || old != kind.attributes(&self.after, &line.name);
         if has_changed {
             self.plan.steps.push(Step { origin: format!("line {}", line.number), commands });
         }
         Ok(has_changed)
     }
 
-    fn describe(&mut self, Line { kind, name, .. }: &Line) {
+    fn describe(&mut self, kind: &Kind, name: &str) {
         let words = |state: &State| {
             let set = set_of(state, kind, name).map(|set| format!(" set={set}")).unwrap_or_default();
             parse_words(&(kind.attributes(state, name)? + &set)).ok()
@@ -118,29 +135,50 @@ impl Planner<'_> {
             if self.document.declared.contains_key(&(kind.table.entity, name.to_owned())) {
                 continue;
             }
-            let vm = state.vms.get(VmId(id)).filter(|_| kind.table.entity == ObjectKind::Vm);
-            if vm.is_some_and(|vm| vm.spec.is_protected()) {
-                self.say(&format!("# vm {name} stays, because it has protect=yes"));
-                continue;
-            }
-            // A deleted VM keeps its address until its node has removed its files.
-            let pool = state.ipam.pool(name).filter(|_| kind.table.entity == ObjectKind::Pool);
-            if pool.is_some_and(|pool| pool.leases().len() > 0) {
-                self.say(&format!("# pool {name} stays, because it has VMs; prune again when they are gone"));
+            if let Some(reason) = reason_to_keep(&state, kind, name) {
+                self.say(&format!("# {} {name} stays, because {reason}", kind.word));
                 continue;
             }
             let origin = format!("delete {} {name}", kind.word);
+            self.say(&format!("{origin}{}", loss(&state, kind, name)));
             let commands = Vec::from_iter((kind.table.delete)(&state, id));
-            commands
-                .iter()
-                .try_for_each(|command| self.rehearse(command))
-                .map_err(|refusal| refused_at(&origin, &refusal))?;
-            let data = if vm.is_some_and(|vm| !vm.is_diskless()) { ", with its disk and snapshots" } else { "" };
-            self.say(&format!("{origin}{data}"));
+            match self.rehearse(&commands) {
+                Err(refusal) if !self.plan.is_applied => self.say(&format!("# {refusal}")),
+                rehearsed => rehearsed.map_err(|refusal| refused_at(&origin, &refusal))?,
+            }
             self.plan.deletions.get_or_insert_default().push(format!("{}/{id}", kind.table.name));
             self.plan.steps.push(Step { origin, commands });
         }
         Ok(())
+    }
+}
+
+fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str> {
+    match kind.table.entity {
+        ObjectKind::Vm => state.vms.named(name)?.spec.is_protected().then_some("it has protect=yes"),
+        // A deleted VM keeps its address until its node has removed its files.
+        ObjectKind::Pool => {
+            (state.ipam.pool(name)?.leases().len() > 0).then_some("it has VMs; prune again when they are gone")
+        }
+        ObjectKind::User => {
+            let is_among = |users: &[String]| users.iter().any(|user| user == name);
+            let mut vms = state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting);
+            let is_named = vms.any(|vm| *vm.owner == *name || is_among(&vm.spec.users))
+                || state.ipam.pools().any(|pool| is_among(pool.settings().users()))
+                || state.hooks.iter().any(|hook| *hook.owner == *name);
+            is_named.then_some("an owner= or a users= has that name; 'blixard user delete' revokes it now")
+        }
+        _ => None,
+    }
+}
+
+/// What goes with a deleted object.
+fn loss(state: &State, kind: &Kind, name: &str) -> String {
+    match (kind.table.entity, state.vms.named(name)) {
+        (ObjectKind::Vm, Some(vm)) if vm.is_diskless() => format!(" of user {}", vm.owner),
+        (ObjectKind::Vm, Some(vm)) => format!(" of user {}, with its disk and snapshots", vm.owner),
+        (ObjectKind::User, _) => ", with their secrets and tokens".to_owned(),
+        _ => String::new(),
     }
 }
 

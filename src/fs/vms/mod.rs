@@ -204,7 +204,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "dial",
         content: FileContent::Stream(exec::open_dial, Some(Permission::Use)),
         readers: Readers::ANYONE,
-        help: "write a port of the guest, read the number of the exec session that is connected to it",
+        help: "write a port of the guest, read the number of a connected exec session",
     },
 ];
 

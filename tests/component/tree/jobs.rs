@@ -240,10 +240,10 @@ async fn queues_are_a_subdirectory_of_jobs() {
     let names = |path: &str| -> Vec<String> {
         cluster.list(cluster.find(path).unwrap()).into_iter().map(|entry| entry.name).collect()
     };
-    assert_eq!(names("jobs/queues"), ["list", "new"]);
+    assert_eq!(names("jobs/queues"), ["list", "new", "json"]);
     cluster.write("jobs/new", "cmd=true queue=ci").await.unwrap();
     cluster.write("jobs/queues/new", "name=night running-max=2 weight=3").await.unwrap();
-    assert_eq!(names("jobs/queues"), ["list", "new", "ci", "night"]);
+    assert_eq!(names("jobs/queues"), ["list", "new", "json", "ci", "night"]);
     assert!(names("jobs").contains(&"queues".to_owned()) && !names("").contains(&"queues".to_owned()));
     let status = cluster.read("jobs/queues/night/status").await;
     assert_eq!(status, "state open\nwaiting 0\nrunning 0\nrunning-max 2\nweight 3\nwaiting-max 100000\ndead 0\n");
@@ -281,14 +281,14 @@ async fn queues_are_a_subdirectory_of_jobs() {
     let refusal = cluster.write("jobs/queues/ci/ctl", "delete").await.unwrap_err();
     assert!(refusal.message.contains("it still has jobs (1,"), "{refusal}");
     cluster.write("jobs/queues/night/ctl", "delete").await.unwrap();
-    assert_eq!(names("jobs/queues"), ["list", "new", "ci"]);
+    assert_eq!(names("jobs/queues"), ["list", "new", "json", "ci"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn adapters_list_their_nodes_and_can_be_disabled() {
     let cluster = Cluster::new().await;
     let names = cluster.list(cluster.find("adapters").unwrap());
-    assert_eq!(names.into_iter().map(|entry| entry.name).collect::<Vec<_>>(), ["list", "process"]);
+    assert_eq!(names.into_iter().map(|entry| entry.name).collect::<Vec<_>>(), ["list", "json", "process"]);
     cluster.write("jobs/new", "cmd=true").await.unwrap();
     report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
     let status = cluster.read("adapters/process/status").await;

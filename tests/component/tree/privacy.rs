@@ -72,14 +72,19 @@ async fn anonymous_callers_see_only_states() {
     let cluster = populated().await;
     let files = readable(&cluster, NONE).await;
     let names: BTreeSet<&str> = files.iter().map(|(path, _)| path.rsplit('/').next().unwrap()).collect();
-    let expected = "README clock ctl err events json list me new ready schema state status sync version wait";
+    let expected =
+        "README apply clock ctl dial err events json list me new ready schema state status sync version wait";
     assert_eq!(names, expected.split(' ').collect());
     for (path, text) in &files {
         assert!(["deploy", "hunter2", "owner ann"].iter().all(|word| !text.contains(word)), "{path}: {text}");
     }
     for (path, text) in [
         ("vms/1/status", "id 1\nname web\nstate running\n"),
-        ("vms/list", "id  name  state    node  ip  created  health\n1   web   running  -     -   -        -\n"),
+        (
+            "vms/list",
+            "id  name  state    node  ip  created  health  owner  tags  users\n\
+             1   web   running  -     -   -        -       -      -     -\n",
+        ),
         ("jobs/1/status", "id 1\nstate assigned\n"),
         ("jobs/json", "[{\"id\":1,\"state\":\"assigned\"}]\n"),
         ("nodes/alpha/status", "id 1\nname alpha\nstate up\n"),
@@ -99,7 +104,7 @@ async fn consoles_and_messages_are_for_the_owner() {
     let live = [ANN, BOB, VIC, NONE].map(|uid| open(&cluster, uid, "events"));
     fail_job(&cluster).await;
     let owners = "/jobs/1/events /jobs/1/json /jobs/1/result /jobs/1/spec /jobs/1/status /jobs/json /vms/1/log \
-                  /vms/1/status";
+                  /vms/1/json /vms/1/status";
     for (uid, events) in [ANN, BOB, VIC, NONE].into_iter().zip(live) {
         let files = readable(&cluster, uid).await;
         let found: BTreeSet<&str> =
@@ -240,7 +245,7 @@ async fn no_line_has_characters_that_control_a_terminal() {
     assert!(events.contains(r"a\u{1b}[2K\u{9b}\u{202e}"), "{events}");
     for (path, text) in readable(&cluster, ROOT).await {
         // Programs read these, and need the exact values.
-        let is_data = ["json", "spec", "backup", "work"].iter().any(|name| path.ends_with(name));
+        let is_data = ["json", "spec", "export", "backup", "work"].iter().any(|name| path.ends_with(name));
         assert!(is_data || !text.contains(['\x1b', '\u{9b}', '\u{202e}']), "{path}: {text:?}");
     }
 }

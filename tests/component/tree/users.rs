@@ -10,7 +10,8 @@ const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, app
 const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: false, append: false, nonblock: true };
 
 /// Each path, with the access of five users: the admin root, the operator ann, the viewer vic, an unknown user, and
-/// con, an operator confined to vms/1 (root's) and vms/4 (con's own). vms/3 is ann's.
+/// con, an operator confined to vms/1 (root's) and vms/4 (con's own). vms/3 is ann's, and root shares vms/2 with ann
+/// and vic.
 ///
 /// r: read; w: write; l: list or follow; d: delete; 0: no access; -: hidden. The first matching row applies.
 const TABLE: &str = "
@@ -21,23 +22,27 @@ const TABLE: &str = "
 /me                 r   r   r   r   r
 /schema             r   r   r   r   r
 /login              rw  rw  rw  rw  rw
-/events             rw  rw  rw  rw  -
+/events             rw  rw  rw  rw  rw
 /log                rw  rw  rw  rw  -
 /backup             r   0   0   0   -
 /ctl                rw  r   r   r   -
 /status             r   r   r   r   -
+/json               r   r   r   r   -
+/export             r   r   r   r   -
+/apply              rw  rw  r   r   -
 /clock              r   r   r   r   -
 /metrics            r   r   r   r   -
 /vms                l   l   l   l   l
 /vms/new            rw  rw  r   r   -
-/vms/list           r   r   r   r   -
-/vms/json           r   r   r   r   -
-/vms/events         rw  rw  rw  rw  -
+/vms/list           r   r   r   r   r
+/vms/json           r   r   r   r   r
+/vms/events         rw  rw  rw  rw  rw
 /vms/1              ld  l   l   l   l
 /vms/1/ctl          rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
 /vms/1/save         rw  r   r   r   r
 /vms/1/exec/new     rw  r   r   r   r
+/vms/1/dial         rw  r   r   r   r
 /vms/1/snapshots/list r r   r   r   r
 /vms/1/disk         rw  0   0   0   0
 /vms/1/efivars      rw  0   0   0   0
@@ -46,10 +51,11 @@ const TABLE: &str = "
 /vms/1/*            r   r   r   r   r
 /vms/web            l   l   l   l   l
 /vms/2              ld  l   l   l   -
-/vms/2/ctl          rw  r   r   r   -
-/vms/2/console      rw  r   r   r   -
+/vms/2/ctl          rw  rw  rw  r   -
+/vms/2/console      rw  rw  rw  r   -
 /vms/2/save         rw  r   r   r   -
-/vms/2/exec/new     rw  r   r   r   -
+/vms/2/exec/new     rw  rw  rw  r   -
+/vms/2/dial         rw  rw  rw  r   -
 /vms/2/snapshots/list r r   r   r   -
 /vms/2/disk         rw  0   0   0   -
 /vms/2/efivars      rw  0   0   0   -
@@ -61,6 +67,7 @@ const TABLE: &str = "
 /vms/3/console      rw  rw  r   r   -
 /vms/3/save         rw  rw  r   r   -
 /vms/3/exec/new     rw  rw  r   r   -
+/vms/3/dial         rw  rw  r   r   -
 /vms/3/snapshots/list r r   r   r   -
 /vms/3/disk         rw  rw  0   0   -
 /vms/3/efivars      rw  rw  0   0   -
@@ -73,12 +80,14 @@ const TABLE: &str = "
 /vms/4/console      rw  r   r   r   rw
 /vms/4/save         rw  r   r   r   rw
 /vms/4/exec/new     rw  r   r   r   rw
+/vms/4/dial         rw  r   r   r   rw
 /vms/4/snapshots/list r r   r   r   r
 /vms/4/disk         rw  0   0   0   rw
 /vms/4/efivars      rw  0   0   0   rw
 /vms/4/events       rw  rw  rw  rw  rw
 /vms/4/userdata     rw  0   0   0   rw
 /vms/4/*            r   r   r   r   r
+/*/json             r   r   r   r   -
 /nodes              l   l   l   l   -
 /nodes/list         r   r   r   r   -
 /nodes/alpha        l   l   l   l   -
@@ -137,9 +146,9 @@ const TABLE: &str = "
 /jobs/ctl           rw  rw  rw  rw  -
 /jobs/evicted       rw  0   0   0   -
 /jobs/routes        rw  r   r   r   -
-/jobs/json          r   r   r   r   -
 /jobs/queues        l   l   l   l   -
 /jobs/queues/list   r   r   r   r   -
+/jobs/queues/json   r   r   r   r   -
 /jobs/queues/new    rw  r   r   r   -
 /jobs/queues/*      ld  l   l   l   -
 /jobs/queues/*/ctl  rw  r   r   r   -
@@ -156,7 +165,7 @@ const TABLE: &str = "
 /adapters/list      r   r   r   r   -
 /adapters/*         l   l   l   l   -
 /adapters/*/ctl     rw  r   r   r   -
-/adapters/*/status  r   r   r   r   -
+/adapters/*/*       r   r   r   r   -
 ";
 
 struct Row {
@@ -189,7 +198,7 @@ async fn populated() -> Cluster {
     cluster.write("ctl", "set private=no").await.unwrap();
     cluster.submit(confined(&[])).await;
     cluster.create_vm("name=web image=tiny memory=64M").await;
-    cluster.create_vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M users=ann,vic").await;
     cluster.write_as(&cluster.caller(1001), "vms/new", "image=tiny memory=64M name=anns").await.unwrap();
     cluster.write_as(&cluster.caller(1003), "vms/new", "image=tiny memory=64M").await.unwrap();
     cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true at=1h").await.unwrap();
@@ -311,16 +320,32 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
         found
     };
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
-    assert_eq!(only(names(QidPath::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "schema", "login", "vms"]);
+    assert_eq!(
+        only(names(QidPath::ROOT, 0, 99)),
+        ["README", "version", "events", "err", "sync", "me", "schema", "login", "vms"]
+    );
     let vms = cluster.find("vms").unwrap();
-    assert_eq!(only(names(vms, 0, 99)), ["1", "4", "web"]);
+    let visible = only(names(vms, 0, 99));
+    assert_eq!(visible, ["list", "json", "events", "1", "4", "web"]);
+    let events = cluster.open(&con, "events", OpenMode { nonblock: false, ..READ }).unwrap().handle;
+    for vm in [3, 1] {
+        cluster.write(&format!("vms/{vm}/ctl"), "set cpus=2").await.unwrap();
+    }
+    let seen = String::from_utf8(resolve(events.read(0, 1 << 16)).await.unwrap().to_vec()).unwrap();
+    assert!(seen.contains("vms/1") && !seen.contains("vms/3"), "{seen}");
+    for path in ["vms/list", "vms/json"] {
+        assert!(cluster.read(path).await.contains("anns"));
+        let text = read_all(&*cluster.open(&con, path, READ).unwrap().handle).await.unwrap();
+        let text = String::from_utf8(text).unwrap();
+        assert!(text.contains("web") && !text.contains("anns"), "{text}");
+    }
     // Read one entry at a time while other VMs are created.
     let (mut one_by_one, mut after) = (Vec::new(), 0);
     while let Some((name, cookie)) = names(vms, after, 1).pop() {
         (after, _) = (cookie, one_by_one.push(name));
         cluster.create_vm("image=tiny memory=64M").await;
     }
-    assert_eq!(one_by_one, ["1", "4", "web"]);
+    assert_eq!(one_by_one, visible);
     // The directory's stat does not reveal the activity of others either.
     let before = cluster.server.stat(&con, vms).unwrap();
     cluster.create_vm("image=tiny memory=64M").await;

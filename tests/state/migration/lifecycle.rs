@@ -118,7 +118,7 @@ fn a_bad_request_is_refused_with_its_reason() {
         (vm, migrate("gamma"), Code::NoSpace, "gamma"),
         (vm, VmVerb::Migrate { node: None, bandwidth: Some(100) }, Code::Invalid, "1M"),
         (without_hardware, migrate(""), Code::Busy, "restart it"),
-        (stopped, migrate(""), Code::Busy, "only a running VM"),
+        (stopped, migrate(""), Code::Busy, "before its first start"),
         (paused, migrate(""), Code::Busy, "resume it"),
     ] {
         assert_refused(&mut cluster, vm, refused, code, hint);

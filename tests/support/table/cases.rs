@@ -125,7 +125,7 @@ const VM_VERBS: Rows = &[
     ("restart", Busy, "use start"),
     ("pause", Busy, "not running"),
     ("resume", Busy, "not paused"),
-    ("migrate", Busy, "only a running VM"),
+    ("migrate", Busy, "before its first start"),
     ("migrate node=no-such", NotFound, "nodes/list"),
     ("migrate bandwidth=fast", Invalid, "512M"),
     ("migrate bandwidth=100", Invalid, "1M"),

@@ -6,7 +6,7 @@ use super::launch::{fails, succeeds};
 #[test]
 fn help_is_a_command() {
     let node = simulated();
-    assert!(succeeds(&node, "blixard help").contains("Commands:"));
+    assert!(succeeds(&node, "blixard help").contains("VMs:\n  list "));
     assert!(succeeds(&node, "blixard help run").contains("--follow"));
     assert!(succeeds(&node, "blixard help ca revoke").contains("SERIAL"));
     assert!(fails(&node, "blixard help fly").contains("'fly'"));

@@ -18,7 +18,7 @@ pub type TreeEntry = (PathBuf, Metadata);
 
 /// Files whose contents depend on the time, the caller or earlier requests. The second list applies under `nodes/`.
 const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync", "metrics"];
-const VOLATILE_NODE_FILES: &[&str] = &["sessions", "stats", "status", "usage"];
+const VOLATILE_NODE_FILES: &[&str] = &["json", "local", "sessions", "stats", "status", "usage"];
 
 /// A node with one of everything: a running VM, one never started, a deleted one, a pool and users.
 pub fn populated_node() -> Node {
@@ -285,10 +285,11 @@ fn every_file_follows_its_format() {
         assert!(!text.contains('\r') && !text.contains('\t') && !text.contains('\0'), "{path:?}: {text:?}");
         checked += 1;
         match path.file_name().and_then(OsStr::to_str).unwrap() {
-            "status" | "stats" | "health" | "version" | "clock" | "me" => check_key_values(&path, &text),
+            "status" | "stats" | "health" | "version" | "clock" | "me" | "local" => check_key_values(&path, &text),
             "list" | "leases" | "sessions" | "tokens" | "usage" | "vm-usage" => check_table(&path, &text),
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
+            "export" => assert!(text.lines().all(|line| line.starts_with("# ") || line.contains(" name=")), "{text}"),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
             "data" | "userdata" | "efivars" => assert_eq!(text, "", "kernel images have none"),
@@ -299,7 +300,7 @@ fn every_file_follows_its_format() {
             }
             "err" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
-            "ctl" | "new" | "save" | "restore" => {
+            "ctl" | "new" | "save" | "restore" | "dial" | "apply" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
             }
             "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),

@@ -18,7 +18,8 @@ const INTRODUCTION: &str = "This page lists every [file](#files) with its verbs 
 const FILES_INTRODUCTION: &str = "\
 In a path, `ID` is an object's number, `NAME` its name and `N` the number of an exec session. In an attribute, a value \
 in capitals is a placeholder. The columns Read and Write name the least privileged [user](security.md) who has access: \
-`anyone`, a `viewer`, an `operator`, the operator who is the object's `owner`, or an `admin`. Read is for a \
+`anyone`, a `viewer`, an `operator`, a `user` whom a VM is shared with, the operator who is the object's `owner`, \
+or an `admin`. Read is for a \
 [private cluster](security.md#who-reads-what), where some files show less to some readers. A confined user sees only \
 the permitted VMs and a few files of the root.";
 
@@ -56,6 +57,7 @@ fn generate() -> String {
     page.heading(2, "Commands");
     let mut root = blixard::cli::command();
     root.build();
+    page.paragraph("Each [kind of object](commands.md#kinds-of-object) also has `list`, `show` and its verbs.");
     page.paragraph("Every command takes these options, and `--help`.");
     page.table(["Option", "Description"], root.get_arguments().filter(|arg| arg.is_global_set()).map(argument));
     subcommands(&mut page, "blixard", &root);

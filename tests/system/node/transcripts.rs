@@ -72,8 +72,9 @@ pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) 
     let lines: Vec<&str> = stdout.lines().collect();
     let outputs: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
     let wrong = steps.iter().zip(&outputs).filter(|(step, actual)| !matches(&step.expected, actual));
-    let report: String =
-        wrong.map(|(step, actual)| format!("$ {}\nexpected {:#?}\nsaw {actual:#?}\n", step.command, step.expected)).collect();
+    let report: String = wrong
+        .map(|(step, actual)| format!("$ {}\nexpected {:#?}\nsaw {actual:#?}\n", step.command, step.expected))
+        .collect();
     assert!(report.is_empty(), "{report}{}", context());
     assert!(outputs.len() > steps.len(), "the script ended early: {stdout}{}", context());
 }

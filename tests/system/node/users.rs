@@ -197,8 +197,12 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     let identity = secure.issue("con");
     std::os::unix::fs::chown(&identity, Some(CONFINED_UID), None).unwrap();
     for (dial, identity) in [(secure.unix(), None), (secure.loopback(), None), (secure.tls(), Some(&*identity))] {
-        assert_eq!(list_dir(&secure, &dial, identity, "/"), "README version err sync me schema login vms ", "{dial}");
-        assert_eq!(list_dir(&secure, &dial, identity, "vms"), "1 web ", "{dial}");
+        assert_eq!(
+            list_dir(&secure, &dial, identity, "/"),
+            "README version events err sync me schema login vms ",
+            "{dial}"
+        );
+        assert_eq!(list_dir(&secure, &dial, identity, "vms"), "list json events 1 web ", "{dial}");
         assert!(list_dir(&secure, &dial, identity, "vms/2").contains("No such file"), "{dial}");
         assert!(list_dir(&secure, &dial, identity, "users").contains("No such file"), "{dial}");
     }
@@ -212,9 +216,9 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     };
     // Root reads first, to check that the kernel's cache reveals nothing to other users.
     std::fs::read_to_string(secure.node.mount().join("vms/2/status")).unwrap();
-    assert_eq!(by_mount("ls"), "README err login me schema sync version vms ");
-    assert_eq!(by_mount("ls vms"), "1 web ");
-    for path in ["vms/2/status", "vms/hidden/status", "events", "log", "vms/list", "users/list", "nodes"] {
+    assert_eq!(by_mount("ls"), "README err events login me schema sync version vms ");
+    assert_eq!(by_mount("ls vms"), "1 events json list web ");
+    for path in ["vms/2/status", "vms/hidden/status", "export", "log", "vms/new", "users/list", "nodes"] {
         assert!(
             by_mount(&format!("cat {path}")).contains("No such file"),
             "{path}: {}",
@@ -236,7 +240,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     secure.node.write("users/con/ctl", "set within=vms/2").unwrap();
     waiting.await.unwrap();
     secure.wait_for_log("the confinement of user 'con' has changed");
-    assert_eq!(by_mount("ls vms"), "2 hidden ");
+    assert_eq!(by_mount("ls vms"), "2 events hidden json list ");
 }
 
 /// Runs in a private network namespace with a non-loopback address.

@@ -10,6 +10,7 @@ role admin
 $ ls vms/$id | cat
 console
 ctl
+dial
 disk
 efivars
 events

@@ -56,6 +56,11 @@ impl<'t> Transaction<'t> {
         if !self.state.users.confinement_allows(user, target) {
             return Err(Refusal::denied(format!("no permission for {object}: user '{}' is confined", shown(user))));
         }
+        if self.state.is_shared_with(user, target) {
+            return Err(Refusal::denied(format!(
+                "no permission for {object}: it is shared with you, but only its owner may do this"
+            )));
+        }
         let owner = self.state.owner_of(target);
         let role = self.state.users.named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));
         let owned = owner.map(|owner| format!(", which belongs to user '{owner}'")).unwrap_or_default();

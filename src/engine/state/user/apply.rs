@@ -100,6 +100,18 @@ impl Users {
         if let Some(id) = within.iter().find(|id| !vms.contains(**id)) {
             return Err(Refusal::not_found(format!("vm {id} was not found, so no user can be confined to it")));
         }
+        self.store_confined(cx, name, (role, uid), within, is_new)
+    }
+
+    /// `within` is sorted.
+    pub(crate) fn store_confined(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        (role, uid): (Role, Option<u32>),
+        within: Vec<VmId>,
+        is_new: bool,
+    ) -> Result<Reply, Refusal> {
         if role == Role::Admin && !within.is_empty() {
             return Err(Refusal::invalid("invalid within=: an admin cannot be confined; choose another role"));
         }

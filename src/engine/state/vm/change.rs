@@ -36,7 +36,6 @@ pub(super) fn set_vm(
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default())?;
     let change = vm.set(name, spec)?;
     let Some(owner) = changes.owner.as_deref().filter(|owner| **owner != *vm.owner) else { return Ok(change) };
-    tx.state.users.existing(owner)?;
     change_owner(tx, vm, owner).map(|()| VmTransition::Changed(EventKind::Set))
 }
 
@@ -48,6 +47,12 @@ pub(crate) fn redefine(
     owner: Option<&str>,
 ) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Vm(old.id), Permission::Control, format_args!("vm {}", old.id))?;
+    // An admin who adds a line may not know that a user has a VM of that name.
+    let is_of_admin = tx.state.may(&old.owner, AccessTarget::Cluster, Permission::Administer);
+    if owner.is_none() && *old.owner != *tx.user() && !is_of_admin {
+        let (name, owner) = (old.display_name(), &old.owner);
+        return Err(Refusal::exists(format!("{name} exists, and is another user's; add owner={owner} to change it")));
+    }
     let mut vm = old.clone();
     if given.pool() != old.spec.pool() || given.ip.is_some() {
         change_address(tx, &mut vm, Some(given.pool()), given.ip)?;
@@ -75,6 +80,7 @@ pub(crate) fn redefine(
 
 fn change_owner(tx: &Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
+    tx.state.users.existing(owner)?;
     vm.owner = owner.into();
     Ok(())
 }

@@ -62,7 +62,7 @@ impl Syntax<String> for Label {
     }
 
     fn check(&self, name: &str, label: &String) -> Result<(), Refusal> {
-        check_label(label).map_err(|refusal| Refusal::invalid(format!("{name}: {}", refusal.message)))
+        check_label("label", label).map_err(|refusal| Refusal::invalid(format!("{name}: {}", refusal.message)))
     }
 
     fn print(&self, label: &String, line: &mut Printer<'_>) -> fmt::Result {
@@ -125,16 +125,16 @@ fn check_label_list(name: &str, labels: &[String]) -> Result<(), Refusal> {
     if !labels.is_sorted_by(|a, b| a < b) {
         return Err(Refusal::invalid(format!("invalid {name}=: they must be sorted and unique")));
     }
-    labels.iter().try_for_each(|label| check_label(label))
+    labels.iter().try_for_each(|label| check_label(if name == "tags" { "tag" } else { "label" }, label))
 }
 
-fn check_label(label: &str) -> Result<(), Refusal> {
+fn check_label(noun: &str, label: &str) -> Result<(), Refusal> {
     let legal = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b':');
     if (1..=63).contains(&label.len()) && all_bytes(label, legal) {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
-        "invalid label '{}': use 1 to 63 characters from a-z, 0-9, '.', '-', '_' and ':', as in ssd or rack:3",
+        "invalid {noun} '{}': use 1 to 63 characters from a-z, 0-9, '.', '-', '_' and ':', as in ssd or rack:3",
         shown(label)
     )))
 }

@@ -109,7 +109,7 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
 }
 
 async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
-    let slot = open.server.extension::<ExecSessions>()?.reserve(vm)?;
+    let slot = open.server.extension::<ExecSessions>()?.reserve(vm, request.spec.is_service)?;
     let guest = open.server.host().guest(vm).await?;
     let (command, lease) = guest.start_session(&request.spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),

@@ -12,6 +12,8 @@ use tokio::runtime::Handle as Runtime;
 
 /// Sessions per VM: half of the commands that the guest agent accepts.
 const SESSIONS_PER_VM_MAX: usize = 32;
+/// `dial` stops earlier, so that idle connections cannot lock the owner out of a shell.
+const DIAL_SESSIONS_MAX: usize = 28;
 
 type Key = (VmId, u64);
 
@@ -44,7 +46,8 @@ fn keys_of(vm: VmId) -> RangeInclusive<Key> {
 /// The refusal for a VM that has reached its limit.
 pub(super) fn too_many(vm: VmId) -> Refusal {
     Refusal::no_space(format!(
-        "no capacity: VM {vm} has reached the limit of {SESSIONS_PER_VM_MAX} exec sessions; wait for one to end"
+        "no capacity: VM {vm} has reached the limit of {SESSIONS_PER_VM_MAX} exec sessions ({DIAL_SESSIONS_MAX} for \
+         dial); wait for one to end"
     ))
 }
 
@@ -60,9 +63,9 @@ impl ExecSessions {
     }
 
     /// Reserves a number. At the limit, a session that only lingers after its status was read makes room.
-    pub(super) fn reserve(&self, vm: VmId) -> Result<Slot, Refusal> {
+    pub(super) fn reserve(&self, vm: VmId, is_dial: bool) -> Result<Slot, Refusal> {
         let mut table = lock(&self.table);
-        if table.sessions.range(keys_of(vm)).count() >= SESSIONS_PER_VM_MAX {
+        if table.sessions.range(keys_of(vm)).count() >= if is_dial { DIAL_SESSIONS_MAX } else { SESSIONS_PER_VM_MAX } {
             let mut started = table.sessions.range(keys_of(vm)).filter_map(|(key, entry)| Some((*key, entry.clone()?)));
             let (key, spent) = started.find(|(_, session)| session.is_spent()).ok_or_else(|| too_many(vm))?;
             spent.close();
@@ -118,15 +121,23 @@ mod tests {
     use blixard_text::Code;
 
     #[test]
+    fn connections_leave_room_for_commands() {
+        let sessions = ExecSessions::new();
+        let connections = Vec::from_iter(std::iter::from_fn(|| sessions.reserve(VmId(1), true).ok()));
+        assert!(connections.len() == DIAL_SESSIONS_MAX && sessions.reserve(VmId(1), false).is_ok());
+    }
+
+    #[test]
     fn the_limit_is_per_vm_and_numbers_wrap_around_those_in_use() {
         let sessions = ExecSessions::new();
         lock(&sessions.table).last_number = MEMBER_MAX - 1;
-        let mut slots: Vec<Slot> = (0..SESSIONS_PER_VM_MAX).map(|_| sessions.reserve(VmId(1)).unwrap()).collect();
+        let mut slots: Vec<Slot> =
+            (0..SESSIONS_PER_VM_MAX).map(|_| sessions.reserve(VmId(1), false).unwrap()).collect();
         assert_eq!((slots[0].number(), slots[1].number()), (MEMBER_MAX, 1));
-        assert_eq!(sessions.reserve(VmId(1)).err().map(|refusal| refusal.code), Some(Code::NoSpace));
-        assert!(sessions.reserve(VmId(2)).is_ok());
+        assert_eq!(sessions.reserve(VmId(1), false).err().map(|refusal| refusal.code), Some(Code::NoSpace));
+        assert!(sessions.reserve(VmId(2), false).is_ok());
         let freed = slots.pop().unwrap().number();
         lock(&sessions.table).last_number = 0;
-        assert_eq!(sessions.reserve(VmId(1)).unwrap().number(), freed);
+        assert_eq!(sessions.reserve(VmId(1), false).unwrap().number(), freed);
     }
 }

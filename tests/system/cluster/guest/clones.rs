@@ -53,6 +53,7 @@ fn clones_and_images_boot_from_the_snapshot_of_a_running_vm() {
     }
 
     // A stopped VM moves with its disk, and is cloned without a snapshot.
+    alpha.blixard(&["set", "fresh", "node="]);
     alpha.blixard(&["migrate", "fresh", "beta"]);
     alpha.blixard(&["clone", "fresh", "last"]);
     ctl(alpha, "last", "start", "running");

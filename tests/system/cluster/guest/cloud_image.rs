@@ -1,8 +1,8 @@
 //! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
 //! everything that needs only one.
 
-use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
+use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
@@ -259,7 +259,7 @@ impl Drop for Web {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("console of web:\n{}", self.node.try_read("vms/web/log").unwrap_or_default());
-            let _ = self.node.command(&["kill", "web"]).output();
+            let _ = self.node.command(&["kill", "web", "--timeout", "30s"]).output();
         }
     }
 }

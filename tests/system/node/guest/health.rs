@@ -66,5 +66,5 @@ fn a_guest_whose_service_stops_is_restarted_and_a_hook_is_told() {
     let expected: Vec<String> = expected.iter().map(|event| format!("vm.{event} vms/1")).collect();
     assert_eq!(received().lines().skip(1).collect::<Vec<_>>(), expected);
     assert_eq!(node.value("vms/web/health", "restarts").as_deref(), Some("1"));
-    assert!(node.read("vms/list").ends_with(" healthy\n"));
+    assert!(node.read("vms/list").contains(" healthy "));
 }

@@ -91,6 +91,8 @@ pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     admit(state, vm, OperationKind::Migrate)?;
     let reason = if vm.desired == DesiredState::Paused {
         "it is paused; resume it first".to_owned()
+    } else if vm.actual == ActualState::Defined {
+        "it has no node before its first start; 'set node=' chooses one".to_owned()
     } else if vm.actual != ActualState::Running {
         format!("it is {}, and only a running or stopped VM can migrate", vm.actual)
     } else if vm.run.hardware.is_none() {

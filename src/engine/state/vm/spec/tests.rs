@@ -25,7 +25,7 @@ fn every_field_has_a_row() {
     let without_row = [spec.fields_at_default(), spec.constraints.fields_at_default()].concat();
     assert!(without_row.is_empty(), "add rows to table.rs for {without_row:?}");
     let not_settable = [changes.fields_at_default(), changes.constraints.fields_at_default()].concat();
-    assert!(not_settable.is_empty(), "the rows for {not_settable:?} must be settable!");
+    assert_eq!(not_settable, ["added_disk_bytes", "owner"], "the verb parses these; other rows must be settable!");
 }
 
 #[test]

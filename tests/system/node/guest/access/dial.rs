@@ -45,7 +45,10 @@ fn a_user_reaches_the_guest_only_while_the_vm_is_shared() {
     f.node.write("users/new", "name=ann role=operator uid=54321\n").unwrap();
     std::fs::set_permissions(f.node.dir(), PermissionsExt::from_mode(0o755)).unwrap();
     // The build directory may be closed to ann.
-    f.ok(&format!("chmod 777 .; cp $(type -P blixard) .; chmod a+rwx {0}/sock; chmod a+x {0}", f.node.data().display()));
+    f.ok(&format!(
+        "chmod 777 .; cp $(type -P blixard) .; chmod a+rwx {0}/sock; chmod a+x {0}",
+        f.node.data().display()
+    ));
     let lines = ["dial web 7", "exec web cat", "console web", "exportfs web:/ --listen unix!sock"];
     let check_refused = || {
         for line in lines.iter().chain(&["forward web 0:7"]) {

@@ -1,0 +1,33 @@
+//! The line of one object in a spec file.
+
+use blixard_text::{Attr, Refusal, typography};
+
+pub(super) struct Line {
+    pub(super) number: usize,
+    pub(super) name: String,
+    /// They include the name.
+    pub(super) attrs: Vec<Attr>,
+}
+
+impl Line {
+    pub(super) fn value(&self, key: &str) -> Option<&str> {
+        value(&self.attrs, key)
+    }
+
+    /// The attributes that remain if this one has a value.
+    pub(super) fn without(&self, key: &str) -> Vec<Attr> {
+        self.attrs.iter().filter(|attr| attr.key != key || attr.value.is_none()).cloned().collect()
+    }
+
+    pub(super) fn refusal(&self, refusal: Refusal) -> Refusal {
+        refused_at(format_args!("line {}", self.number), &typography::explain(refusal, &self.attrs))
+    }
+}
+
+pub(super) fn refused_at(origin: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("{origin}: {}; nothing was done", refusal.message))
+}
+
+pub(super) fn value<'a>(attrs: &'a [Attr], key: &str) -> Option<&'a str> {
+    attrs.iter().find(|attr| attr.key == key)?.value.as_deref()
+}
