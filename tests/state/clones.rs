@@ -1,7 +1,7 @@
 //! Clones and images that are made from a snapshot: identity, rights, quotas, and the protection of the source.
 
 use super::cluster::{Cluster, new_vm, node_verb, spec, user, verb};
-use crate::reschedule::{node_of, node_report, placed_at, submit_from, three_nodes};
+use crate::reschedule::{expire_lease, node_of, node_report, placed_at, submit_from, three_nodes};
 use blixard::engine::state::image::{ImageSource, ImportReport, ImportRequest};
 use blixard::engine::state::{
     ActualState, Command, DiskJobOutcome, NodeId, NodeVerb, QuotaChanges, QuotaResource, Reply, SnapshotOrigin, VmId,
@@ -118,6 +118,40 @@ fn a_failed_clone_never_starts_and_releases_its_source() {
     assert!(code == Code::Invalid && message.contains("not copied"), "{code:?}: {message}");
     for vm in [source, clone] {
         cluster.verb(vm, VmVerb::Delete).unwrap();
+    }
+}
+
+#[test]
+fn a_clone_of_the_current_disk_leaves_no_snapshot_however_it_ends() {
+    let failed = || DiskJobOutcome::Failed("no space".to_owned());
+    for (snapshot, copy) in [(DONE, DONE), (DONE, failed()), (failed(), failed())] {
+        let (mut cluster, source) = source_on_beta();
+        let clone = created(&mut cluster, "root", verb(source, VmVerb::CloneCurrent { name: None }));
+        end_job(&mut cluster, source, snapshot);
+        assert!(cluster.expect_vm(source).is_settled(), "nothing is removed during the copy");
+        for (vm, outcome) in [(clone, copy.clone()), (source, DONE)] {
+            if cluster.expect_vm(vm).operations.disk_job().is_some() {
+                end_job(&mut cluster, vm, outcome);
+            }
+        }
+        assert_eq!(cluster.expect_vm(source).volume.snapshots.len(), 1, "only base is left");
+        assert_eq!(cluster.verb(clone, VmVerb::Start).is_ok(), copy == DONE);
+    }
+}
+
+#[test]
+fn a_stopped_vm_stays_with_its_disk_if_its_move_is_cancelled_or_its_target_is_lost() {
+    for is_cancelled in [true, false] {
+        let (mut cluster, vm) = source_on_beta();
+        cluster.verb(vm, crate::migration::migrate("gamma")).unwrap();
+        assert_eq!(cluster.verb(vm, VmVerb::CloneCurrent { name: None }).unwrap_err().code, Code::Busy);
+        if is_cancelled {
+            cluster.verb(vm, VmVerb::MigrateCancel).unwrap();
+        } else {
+            expire_lease(&mut cluster, 3);
+        }
+        cluster.verb(vm, VmVerb::Start).unwrap();
+        assert_eq!(node_of(&cluster, vm), Some(2), "cancelled: {is_cancelled}");
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) async fn while_connected<T>(
     log_to_stderr();
     tokio::select! {
         served = server => served.map(drop).map_err(Failure::GuestAccess),
-        () = client.closed() => Err(Failure::GuestAccess("the connection to the node was lost; run this again".to_owned())),
+        () = client.closed() => Err(Failure::GuestAccess("lost the connection to the node; run this again".to_owned())),
     }
 }
 
