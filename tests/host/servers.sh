@@ -53,7 +53,8 @@ power_on() {
     for host; do eventually on "$host" true; done
 }
 
-is_off() { [ ! -e "/proc/$(< "$work/$1.pid")/exe" ]; }
+# QEMU holds the lock of its disk until its last thread has ended.
+is_off() { qemu-img info "$work/$1.qcow2"; }
 
 reboot_host() {
     on "$1" 'systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1 systemctl reboot'
