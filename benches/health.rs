@@ -116,7 +116,7 @@ fn main() {
     daemon.wait_until_all(vms, " running ");
     let (idle, _) = daemon.measure(period / 2);
     daemon.write_to_all(vms, "set check=tcp:80 check-every=10s check-rise=1");
-    daemon.wait_until_all(vms, " healthy\n");
+    daemon.wait_until_all(vms, " healthy ");
     let (checking, rate) = daemon.measure(period);
     println!("{vms} simulated VMs, each with a TCP check every 10 s");
     println!("{:<44} {:>6.1} % of a core", "bare connect and close", bare_connections(vms) / 10.0 * 100.0);
