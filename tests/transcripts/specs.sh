@@ -65,6 +65,13 @@ blixard: ...the file names no set...
 $ blixard export | cmp - "$OLDPWD/export"
 $ exec 3<> "$OLDPWD/apply"; sed 's/tags=b,a/tags=c/' lab.blx >&3; echo apply >&3; cat <&3; exec 3<&-
 change vm web: tags a,b -> c
+# Garbage is refused at the last line, and so is a plain copy without that line.
+$ printf '\377\0}{\napply\n' | tee "$OLDPWD/apply" > /dev/null
+tee: ...Invalid argument
+...
+$ echo vm name=cut image=tiny | tee "$OLDPWD/apply" > /dev/null; blixard show cut
+tee: ...Invalid argument
+blixard: ...not found...
 # A port passes from a later line to an earlier one.
 $ printf 'vm image=tiny %s\n' 'name=manual publish=8080:80' name=db | blixard apply - | grep -c ^change
 2

@@ -53,7 +53,7 @@ impl State {
         self.sets.get(object).map(AsRef::as_ref)
     }
 
-    /// Admins share their sets. Those of other users are apart, so that nobody prunes another's by choosing its name.
+    /// Admins share their sets. Other users' sets have a prefix, so that equal names do not collide.
     pub fn full_set_name(&self, user: &str, set: &str) -> String {
         if self.may(user, AccessTarget::Cluster, Permission::Administer) {
             set.to_owned()

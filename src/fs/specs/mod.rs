@@ -67,11 +67,18 @@ impl Handle for Export {
     }
 }
 
-pub(super) fn open_apply(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+pub(super) fn open_apply(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let open = OpenContext::of(request);
     let reply = ReplyBuffer::default();
     let quota = request.server.open_quota().acquire(request.caller)?;
-    let sink = Apply { open: open.clone(), quota, text: Vec::new(), reply: reply.clone(), shown_deletions: None };
+    let sink = Apply {
+        open: open.clone(),
+        quota,
+        text: Vec::new(),
+        reply: reply.clone(),
+        is_readable: mode.read,
+        shown_deletions: None,
+    };
     Ok(commit::open(open, sink, move |_, count| reply.read(count, || Bytes::from_static(USAGE.as_bytes()))))
 }
 
@@ -80,6 +87,7 @@ struct Apply {
     quota: QuotaGuard,
     text: Vec<u8>,
     reply: ReplyBuffer,
+    is_readable: bool,
     /// Those of a `diff prune=yes` on this open file, which its user may have confirmed.
     shown_deletions: Option<Vec<String>>,
 }
@@ -96,7 +104,15 @@ impl Sink for Apply {
         }
         self.quota.charge(bytes)?;
         self.text.extend_from_slice(&data);
-        Ok(if Document::is_complete(&self.text) { Progress::Complete } else { Progress::Accepted })
+        match Document::is_complete(&self.text) {
+            true => Ok(Progress::Complete),
+            false if self.is_readable => Ok(Progress::Accepted),
+            // A close cannot fail, so `cp FILE apply` would seem to have worked.
+            false => Err(Refusal::invalid(
+                "invalid spec file: end it with the line 'apply'; to write it in parts, open this file read-write",
+            )
+            .into()),
+        }
     }
 
     async fn commit(&mut self) -> Result<(), WriteError> {

@@ -25,7 +25,7 @@ fn check(names: &[String]) -> Result<(), Refusal> {
 }
 
 impl Users {
-    /// Refuses an unknown name, whose rights would go to whoever gets that name later.
+    /// Refuses an unknown name, whose rights would go to a later user of that name.
     pub(crate) fn check_known(&self, names: &[String]) -> Result<(), Refusal> {
         check(names)?;
         names.iter().filter(|name| *name != ANONYMOUS_USER).try_for_each(|name| self.existing(name).map(drop))
