@@ -30,7 +30,7 @@ interface Command {
 /** The tree's /schema. */
 interface Schema {
   new: Record<string, Attribute[] | undefined>;
-  verbs: Record<"vms" | "jobs" | "nodes" | "images" | "queues" | "users" | "ipam", Verb[]>;
+  verbs: Record<"vms" | "jobs" | "nodes" | "images" | "queues" | "users" | "ipam" | "volumes", Verb[]>;
   reset: Record<string, Fields | undefined>;
 }
 
@@ -57,3 +57,11 @@ type ElementAttributes = Omit<import("preact").AllHTMLAttributes<HTMLInputElemen
     ref?: { current: HTMLElement | null };
     onClose?: () => void;
   };
+
+/** The part of noVNC's `RFB` that is used. Its package has no types. */
+interface VncViewer extends EventTarget {
+  background: string;
+  scaleViewport: boolean;
+  focus(): void;
+  sendCtrlAltDel(): void;
+}

@@ -1,10 +1,12 @@
 // node vendor.js [--check]: copies the pinned libraries and their licences from node_modules to public/vendor, or
 // checks that the copies are current. The copies are committed, so building Blixard needs no Node.js.
 
+import { buildSync } from "esbuild";
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 
 const PACKAGES = ["preact", "uplot", "@xterm/xterm", "@xterm/addon-fit", "@fontsource-variable/inter"];
+const NOVNC_LICENCES = ["LICENSE.txt", "docs/LICENSE.MPL-2.0", "vendor/pako/LICENSE", "core/crypto/des.js"];
 const DIRECTORY = new URL("public/vendor/", import.meta.url);
 
 /** @typedef {[pattern: RegExp, replacement: string]} Patch */
@@ -31,14 +33,24 @@ function script(path, patches = []) {
   return text;
 }
 
+/** A package that is published as many modules, as one. @param {string} name */
+function bundle(name) {
+  const { outputFiles } = buildSync({ entryPoints: [name], bundle: true, format: "esm", minify: true, write: false });
+  return `// Built from the unchanged source in the npm package ${name}. See LICENSES.txt.\n${outputFiles[0].text}`;
+}
+
 /** @param {string} name */
-function licence(name) {
+function licence(name, paths = ["LICENSE"]) {
   const { version } = JSON.parse(installed(`${name}/package.json`).toString());
-  return `== ${name} ${version} ==\n\n${installed(`${name}/LICENSE`).toString().trim()}\n`;
+  // A source file has its licence in its first comment.
+  const texts = paths.map((path) => installed(`${name}/${path}`).toString().split(/(?<=^ \*\/)$/m)[0].trim());
+  return `== ${name} ${version} ==\n\n${texts.join("\n\n")}\n`;
 }
 
 const files = {
-  "LICENSES.txt": PACKAGES.map(licence).join("\n"),
+  "LICENSES.txt": [...PACKAGES.map((name) => licence(name)), licence("@novnc/novnc", NOVNC_LICENCES)].join("\n"),
+  "novnc.js": bundle("@novnc/novnc"),
+  "novnc.d.ts": "declare const RFB: new (parent: HTMLElement, socket: WebSocket) => VncViewer;\nexport default RFB;\n",
   "preact.js": script("preact/dist/preact.module.js"),
   "preact.d.ts": 'export * from "preact";\n',
   "hooks.js": script("preact/hooks/dist/hooks.module.js", HOOKS_PATCHES),

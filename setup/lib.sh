@@ -11,7 +11,7 @@ die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 
 # Debian packages needed to run a node, and in addition to build, to test and to benchmark.
 RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificates cpio gzip zstd lz4 xz-utils kmod
-    bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base util-linux"
+    bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base swtpm util-linux"
 BUILD_PACKAGES="gcc libc6-dev make"
 TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck
     zsh dash procps python3-venv systemd rsync vim less tmux curl jq ansible-core

@@ -182,6 +182,41 @@ async function uploadImage(page) {
 }
 
 /** @param {Page} page */
+async function attachVolumeAndUseTheScreen(page) {
+  await follow(page, "Volumes");
+  await press(page, "New volume");
+  await field(page, "name").fill("data");
+  await field(page, "size").fill("8M");
+  await press(page, "Create");
+  await see(page, "tr", /data.*ready/);
+  blixard("launch", "tiny", "desk", "memory=128M", "display=vnc");
+  await page.goto(new URL("#/vms/desk/screen", page.url()).href);
+  await page.locator(".screen canvas[width='720']").waitFor();
+  await page.locator("summary", { hasText: "More" }).click();
+  await press(page, "Attach");
+  await page.locator("select#field-volume").selectOption("data");
+  await press(page.getByRole("dialog"), "Attach");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+  assert.match(blixard("cat", "vms/desk/status"), /^volumes data$/m);
+
+  // The typed line becomes the colour of the screen: 42 is green.
+  const paint = `read colour; printf "\\e[%sm\\e[2J" $colour`;
+  blixard("exec", "-n", "desk", "--", "sh", "-c", `setsid sh -c '${paint}' </dev/tty1 >/dev/tty1 2>&1 &`);
+  await page.locator(".screen canvas").click();
+  await page.keyboard.type("42\n", { delay: 50 });
+  await page.waitForFunction(() => {
+    const [red, green] = document.querySelector("canvas")?.getContext("2d")?.getImageData(300, 300, 1, 1).data ?? [];
+    return red < 50 && green > 150;
+  });
+  await page.keyboard.press("Control+]");
+  await page.locator("main:focus").waitFor();
+  await press(page, "Full screen");
+  await page.locator(".screen :fullscreen").waitFor();
+  await page.evaluate(() => document.exitFullscreen());
+  blixard("kill", "desk");
+}
+
+/** @param {Page} page */
 async function typeAtTheConsole(page) {
   await follow(page, "Overview");
   await follow(page, "web");
@@ -230,6 +265,7 @@ const STEPS = [
   jobOutputStaysText,
   uploadImage,
   createInOwnPoolAndAudit,
+  attachVolumeAndUseTheScreen,
   typeAtTheConsole,
   offersFollowRights,
 ];

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 10] = [
     ("Jobs", "run jobs cancel"),
     (
         "Other objects; each has list, show and its verbs",
-        "vm node image pool users queue hook secret tofu operation adapter",
+        "vm volume node image pool users queue hook secret tofu operation adapter",
     ),
     ("Watching", "status top dashboard usage sql"),
     ("The file tree", "ls cat write new rm mount proxy"),

@@ -6,6 +6,8 @@ use crate::filter::Filter;
 use crate::json::{self, Object};
 use crate::kind::Kind;
 use crate::output::{confirm, print, print_error};
+use crate::progress::with_spinner;
+use crate::vms::backup::settle;
 use crate::vms::group::Group;
 use crate::vms::{describe, parse_vm};
 use blixard_ninep::client::Client;
@@ -14,6 +16,9 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+
+/// A running guest can still refuse these after the write, so their commands wait.
+const DEVICE_VERBS: [&str; 6] = ["attach", "detach", "add-nic", "remove-nic", "eject", "insert"];
 
 #[derive(Debug, Clone)]
 pub struct ObjectCommand {
@@ -25,6 +30,7 @@ pub struct ObjectCommand {
 enum Action {
     List(List),
     Show(Show),
+    Create(Create),
     Delete(Delete, Group),
     Verb(String, Operands, Group),
 }
@@ -53,11 +59,20 @@ struct Show {
 }
 
 #[derive(Debug, Clone, Args)]
+struct Create {
+    /// Its name
+    name: String,
+    /// Such as size=100G; 'blixard cat volumes/new' lists them
+    #[arg(value_name = "ATTR=VALUE")]
+    attrs: Vec<String>,
+}
+
+#[derive(Debug, Clone, Args)]
 struct Delete {
     /// Names or numbers
     #[arg(value_name = "NAME")]
     objects: Vec<String>,
-    /// Do not ask before a VM or a workspace is deleted
+    /// Do not ask before a VM, a volume or a workspace is deleted
     #[arg(short, long)]
     yes: bool,
 }
@@ -91,7 +106,9 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
     let list =
         List::augment_args(Command::new("list")).visible_alias("ls").about(format!("List the {}", kind.plural()));
     let show = Show::augment_args(Command::new("show")).about("Print the status of one");
-    [list, show].into_iter().chain(kind.verbs.iter().map(verb)).collect()
+    let create =
+        (kind.singular() == "volume").then(|| Create::augment_args(Command::new("create")).about("Create one"));
+    [list, show].into_iter().chain(create).chain(kind.verbs.iter().map(verb)).collect()
 }
 
 impl ObjectCommand {
@@ -105,6 +122,7 @@ impl ObjectCommand {
         let action = match name {
             "list" => Action::List(List::from_arg_matches(matches)?),
             "show" => Action::Show(Show::from_arg_matches(matches)?),
+            "create" => Action::Create(Create::from_arg_matches(matches)?),
             "delete" => Action::Delete(Delete::from_arg_matches(matches)?, group()?),
             verb => Action::Verb(verb.to_owned(), Operands::from_arg_matches(matches)?, group()?),
         };
@@ -124,6 +142,7 @@ impl ObjectCommand {
                 let file = if *json { "json" } else { "status" };
                 cat(client, &[format!("{directory}/{file}")]).await.map(|()| ExitCode::SUCCESS)
             }
+            Action::Create(create) => self.create(client, create).await.map(|()| ExitCode::SUCCESS),
             Action::Delete(delete, group) => self.delete(client, delete, group).await,
             Action::Verb(verb, Operands { objects: words }, group) => {
                 // A word without '=' among the attributes is an unquoted value, and must not name another object.
@@ -168,10 +187,19 @@ impl ObjectCommand {
         lines.next().into_iter().chain(lines.filter(is_selected)).try_for_each(print)
     }
 
+    async fn create(&self, client: &Client, Create { name, attrs }: &Create) -> Result<(), Failure> {
+        let words =
+            Vec::from_iter([&format!("name={name}")].into_iter().chain(attrs).map(|word| quote_attribute(word)));
+        let parent = &self.kind.directory;
+        explained(client, files::write(client, &format!("{parent}/new"), Some(&words.join(" ")), false, None)).await?;
+        await_outcome(client, &format!("{parent}/{name}"), "error").await
+    }
+
     async fn delete(&self, client: &Client, delete: &Delete, group: &Group) -> Result<ExitCode, Failure> {
         let objects = self.select(client, &delete.objects, group).await?;
         let loss = |(_, object): &(String, Object)| match self.kind.singular() {
             "vm" => Some(format!("  {}\n", describe::loss(object))),
+            "volume" => Some(format!("  {}, with all its data\n", object.label())),
             "workspace" => Some(format!("  {}, with every version of its state\n", object.label())),
             _ => None,
         };
@@ -233,6 +261,9 @@ impl ObjectCommand {
                 done = describe::after_set(client, &object.id(), attrs.iter().any(|word| word.starts_with("ssh-key=")))
                     .await;
             }
+            if done.is_ok() && self.kind.is_vm() && DEVICE_VERBS.contains(&verb) {
+                done = await_outcome(client, directory, "device_error").await;
+            }
             if let Err(failure) = done {
                 print_error(failure);
                 exit_code = ExitCode::FAILURE;
@@ -240,4 +271,10 @@ impl ObjectCommand {
         }
         Ok(exit_code)
     }
+}
+
+/// Waits until the object has settled, and fails if its `json` has this key.
+async fn await_outcome(client: &Client, directory: &str, key: &str) -> Result<(), Failure> {
+    with_spinner(&format!("waiting for {directory}"), settle(client, directory)).await?;
+    Object::read(client, directory).await?.text(key).map_or(Ok(()), |error| Err(Failure::Object(error.to_owned())))
 }

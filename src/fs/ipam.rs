@@ -116,6 +116,7 @@ const SETTINGS: &[&str] = &[
     "mtu",
     "nameservers",
     "users",
+    "vlan",
 ];
 
 static VERBS: &[Verb] = &[
@@ -143,6 +144,7 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
         isolate_host: attributes.parsed("isolate-host", yes_no::parse)?,
         overlay: attributes.parsed("overlay", yes_no::parse)?,
         bridge: attributes.parsed("bridge", |text| Ok(text.to_owned()))?,
+        vlan: attributes.number("vlan")?,
         mtu: attributes.number("mtu")?,
         nameservers: attributes
             .parsed("nameservers", |text| text.split_terminator(',').map(parse_address).collect())?,
@@ -195,6 +197,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("isolate-host", yes_no::print(services.isolate_host))
         .line("overlay", yes_no::print(pool.attachment() == Attachment::Overlay))
         .optional_line("bridge", pool.settings().bridge())
+        .optional_line("vlan", pool.settings().vlan)
         .line("mtu", pool.mtu().unwrap_or(ETHERNET_MTU))
         .optional_line("nameservers", comma_separated(pool.nameservers().iter().map(ToString::to_string)))
         .optional_line("node-addresses", comma_separated(node_addresses))
@@ -250,6 +253,7 @@ fn usage(_state: &State) -> String {
      # overlay=yes|no     span the cluster over VXLAN; default: yes, except in small pools and upgraded clusters\n\
      # bridge=NAME        put guests on this existing bridge of each host; needs range= or reserved=\n\
      # nameservers=LIST   with bridge=: up to 3 DNS servers; default: the gateway\n\
+     # vlan=NUMBER        the VLAN of the guests on that bridge, 1 to 4094; 0 removes it\n\
      # mtu=BYTES          1280 to 9216; default: 1500, or 1450 on an overlay\n\
      # dhcp=yes|no        serve leases by DHCP or DHCPv6; default: network-services in /status\n\
      # dns=yes|no         run a resolver on the gateway address; same default\n\
@@ -316,7 +320,7 @@ pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         strings: "gateway bridge",
-        numbers: "id size used quarantined mtu",
+        numbers: "id size used quarantined mtu vlan",
         flags: "dhcp dns nat anti-spoofing isolate-pools isolate-host overlay",
         lists: "reserved nameservers node-addresses users",
         ..json::Types::default()

@@ -29,6 +29,7 @@ mod tofu;
 mod usage;
 mod users;
 mod vms;
+mod volumes;
 
 pub use core::server::Server;
 

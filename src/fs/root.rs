@@ -7,7 +7,7 @@ use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{
     backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, schema, secrets, specs, tofu, users,
-    vms,
+    vms, volumes,
 };
 use crate::core::json;
 use blixard_engine_log::Role;
@@ -33,6 +33,7 @@ pub(super) static LAYOUT: Layout = Layout {
         &history::KIND,
         &operations::KIND,
         &images::catalogue::KIND,
+        &volumes::KIND,
     ],
 };
 

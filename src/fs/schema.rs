@@ -1,7 +1,7 @@
 //! `/schema`: the attribute and verb tables as JSON, for clients that generate forms.
 
 use super::core::table::{FileContent, KindTable, RequestContext};
-use super::{images, ipam, jobs, nodes, users, vms};
+use super::{images, ipam, jobs, nodes, users, vms, volumes};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{JobSpec, SpecChanges, State, VmSpec};
 use blixard_text::{Attr, Refusal};
@@ -16,7 +16,16 @@ pub(super) fn text(_request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn schema() -> Value {
-    let kinds = [&vms::KIND, &jobs::KIND, &nodes::KIND, &images::KIND, &jobs::queues::KIND, &users::KIND, &ipam::KIND];
+    let kinds = [
+        &vms::KIND,
+        &jobs::KIND,
+        &nodes::KIND,
+        &images::KIND,
+        &jobs::queues::KIND,
+        &users::KIND,
+        &ipam::KIND,
+        &volumes::KIND,
+    ];
     let verbs: Map<String, Value> = kinds.into_iter().map(|kind| (kind.name.to_owned(), verbs_of(kind))).collect();
     json!({
         "new": {
@@ -25,6 +34,7 @@ fn schema() -> Value {
             "users": from_usage(&users::KIND),
             "ipam": from_usage(&ipam::KIND),
             "images": attributes(&images::attribute_docs()),
+            "volumes": attributes(&volumes::attribute_docs()),
         },
         "verbs": verbs,
         "reset": { "vms": Map::from_iter(VmSpec::ATTRIBUTES.docs().iter().filter_map(vm_reset)) },

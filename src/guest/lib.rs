@@ -28,6 +28,7 @@ pub mod client;
 pub mod cloud_init;
 pub mod exec_protocol;
 pub mod handshake;
+pub mod script;
 pub mod session;
 pub mod ssh_keys;
 

@@ -221,9 +221,14 @@ impl Ipam {
     pub fn release_holder(&mut self, holder: u64, now: HybridTime, seq: u64) {
         let held: Vec<String> = self.pools.values().filter(|p| p.holds(holder)).map(|p| p.name().to_owned()).collect();
         for name in held {
-            if let Some(pool) = self.pools.get_mut(&name) {
-                pool.release_holder(holder, now, seq);
-            }
+            self.release(&name, holder, now, seq);
+        }
+    }
+
+    /// Like [`Ipam::release_holder`], in one pool.
+    pub fn release(&mut self, pool: &str, holder: u64, now: HybridTime, seq: u64) {
+        if let Some(pool) = self.pools.get_mut(pool) {
+            pool.release_holder(holder, now, seq);
         }
     }
 

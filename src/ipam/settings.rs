@@ -9,6 +9,8 @@ use std::ops::RangeInclusive;
 
 /// From the minimum of IPv6 to the usual limit of jumbo frames.
 const MTU_RANGE: RangeInclusive<u16> = 1_280..=9_216;
+/// IEEE 802.1Q reserves 4095.
+const VLAN_MAX: u16 = 4_094;
 /// IFNAMSIZ without the terminating NUL.
 const BRIDGE_NAME_BYTES_MAX: usize = 15;
 /// A guest's resolver uses no more (MAXNS).
@@ -46,6 +48,9 @@ pub struct PoolSettings {
     /// The only users, besides admins, who may put VMs into the pool. Empty means all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub users: Option<Vec<String>>,
+    /// The VLAN of the guests on `bridge`. 0 means none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
 }
 
 /// The services in effect for one pool.
@@ -79,6 +84,7 @@ impl fmt::Display for PoolSettings {
             ("isolate-host", flag(self.isolate_host)),
             ("overlay", flag(self.overlay)),
             ("bridge", self.bridge().map(|bridge| quote(bridge).into_owned())),
+            ("vlan", self.vlan.map(|vlan| vlan.to_string())),
             ("mtu", self.mtu.map(|mtu| mtu.to_string())),
             ("nameservers", nameservers.map(|all| all.join(","))),
             ("users", self.users.as_ref().map(|all| all.join(","))),
@@ -100,6 +106,7 @@ impl PoolSettings {
             isolate_host: changes.isolate_host.or(self.isolate_host),
             overlay: changes.overlay.or(self.overlay),
             bridge: changes.bridge.as_ref().or(self.bridge.as_ref()).filter(|name| !name.is_empty()).cloned(),
+            vlan: changes.vlan.or(self.vlan).filter(|vlan| *vlan != 0),
             mtu: changes.mtu.or(self.mtu),
             nameservers: changes
                 .nameservers
@@ -126,6 +133,9 @@ impl PoolSettings {
         }
         if self.nameservers.as_ref().is_some_and(|all| all.len() > NAMESERVERS_MAX) {
             return Err(format!("invalid nameservers: the limit is {NAMESERVERS_MAX} addresses"));
+        }
+        if let Some(vlan) = self.vlan.filter(|vlan| *vlan > VLAN_MAX || self.bridge.is_none()) {
+            return Err(format!("invalid vlan={vlan}: it needs bridge= and a number up to {VLAN_MAX}; 0 removes it"));
         }
         match self.bridge() {
             Some(bridge) => self.check_bridged(bridge),

@@ -1,6 +1,7 @@
-//! Reads VM disks and images from other nodes, through `vms/ID/disk` and `images/NAME/data` of their trees.
+//! Reads disks, volumes and images from other nodes, through their trees.
 
 use blixard_engine::Engine;
+use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_agent::{OpenRemoteDisk, PeerReader};
 use blixard_engine_state::NodeId;
 use blixard_ninep::client::{Client, ClientError, ClientFile, ClientOptions};
@@ -26,7 +27,14 @@ struct RemoteRead {
 /// Creates the [`OpenRemoteDisk`] callback. `identity` is the path of this node's identity.
 pub(super) fn disk_reader(engine: &Engine, identity: PathBuf) -> OpenRemoteDisk {
     let read = peer_reader(engine, identity);
-    Arc::new(move |node, vm| read(node, format!("vms/{vm}/disk"), 0))
+    let engine = engine.clone();
+    Arc::new(move |node, disk| match disk {
+        DiskKey::Root(vm) => read(node, format!("vms/{vm}/disk"), 0),
+        DiskKey::Named(id) => match engine.state().volumes.existing(id) {
+            Ok(volume) => read(node, format!("volumes/{}/data", volume.name), 0),
+            Err(refusal) => stream::iter([Err(refusal)]).boxed(),
+        },
+    })
 }
 
 /// Creates the [`PeerReader`] callback. `identity` is the path of this node's identity.

@@ -6,6 +6,7 @@ STEPS=(
     a_guest_uses_kvm_and_vhost_net
     a_job_is_held_to_its_memory
     an_upgrade_keeps_the_guest
+    a_plugged_card_reaches_only_its_vlan
     the_remedy_for_ufw_is_whole
     a_live_snapshot_restores_the_disk
 )
@@ -45,6 +46,24 @@ an_upgrade_keeps_the_guest() {
         DEBIAN_FRONTEND=noninteractive apt-get install -y -qq /srv/newer.deb > /dev/null
         [ "$(systemctl show -P MainPID blixard)" != "$before" ]'
     eventually expect remembered in_guest web 'cat /tmp/note'
+}
+
+a_plugged_card_reaches_only_its_vlan() {
+    on alpha 'ip link add trunk up type bridge vlan_filtering 1
+        for vlan in 7 8; do
+            ip netns add vlan$vlan
+            ip link add port$vlan up master trunk type veth peer name eth0 netns vlan$vlan
+            bridge vlan add dev port$vlan vid $vlan
+            ip -n vlan$vlan link set eth0 up
+            ip -n vlan$vlan link add tagged up link eth0 type vlan id $vlan
+            ip -n vlan$vlan addr add 10.77.0.$vlan/24 dev tagged
+        done
+        ip addr add 10.77.0.1/24 dev trunk
+        blixard new ipam name=seven bridge=trunk vlan=7 network=10.77.0.0/24 range=10.77.0.100-10.77.0.110
+        blixard vm add-nic web name=lan pool=seven'
+    eventually in_guest web 'ping -c 1 -W 5 10.77.0.7'
+    in_guest web '! ping -c 1 -W 5 10.77.0.8 && ! ping -c 1 -W 5 10.77.0.1'
+    on alpha 'blixard vm remove-nic web name=lan; blixard write ipam/seven/ctl delete'
 }
 
 the_remedy_for_ufw_is_whole() {

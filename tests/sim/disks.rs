@@ -5,6 +5,8 @@ use crate::operator::id_of;
 use crate::world::World;
 use blixard::engine::agent::OpenRemoteDisk;
 use blixard::engine::hypervisor::LaunchSpec;
+use blixard::engine::hypervisor::ROOT_DISK;
+use blixard::engine::local::vm_disks;
 use blixard::engine::state::{SnapshotId, Vm, VmId};
 use blixard::engine::volumes::MemoryDriver;
 use blixard::engine::volumes::memory::MemoryStorage;
@@ -172,9 +174,9 @@ impl DiskModel {
 
     /// Records that a VM process starts and writes to its disk.
     pub fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
-        let Some(path) = machine.devices.root_file() else { return };
+        let Some(disk) = machine.devices.disk(ROOT_DISK) else { return };
         self.writes += 1;
-        let found = self.replace(DiskKey::at(host, path), self.writes);
+        let found = self.replace(DiskKey::at(host, &disk.active), self.writes);
         let reference = world.reference();
         let Some(vm) = reference.state.vms.get(VmId(machine.vm)) else { return };
         if vm.disk_node() != Some(id_of(host)) {
@@ -195,7 +197,8 @@ impl DiskModel {
 /// Fetches disks from other hosts, with delays and occasional failures.
 pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
     let world = world.clone();
-    Arc::new(move |node, vm| {
+    Arc::new(move |node, disk| {
+        let vm_disks::DiskKey::Root(vm) = disk else { panic!("the simulator has no named volumes") };
         let world = world.clone();
         let read = async move {
             let (slow_ms, fails) = {

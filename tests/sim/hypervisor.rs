@@ -115,6 +115,8 @@ impl Hypervisor for SimHypervisor {
             version: "simulated".to_owned(),
             accelerator: "simulated".to_owned(),
             warnings: Vec::new(),
+            lacks_tpm: true,
+            lacks_secure_boot: true,
             memory_bytes: self.world.config.memory_bytes,
             machine_types: self.machine_type().into_iter().collect(),
             cpu_models: self.cpu(None).map(|cpu| cpu.model).into_iter().collect(),

@@ -8,6 +8,7 @@ use crate::migration::guest::{Guests, Memory};
 use crate::world::World;
 use blixard::engine::host::BootClock;
 use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
+use blixard::engine::hypervisor::ROOT_DISK;
 use blixard::engine::hypervisor::{FenceSpec, LaunchSpec, VmExit, VmProcessId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -311,7 +312,7 @@ impl VmProcesses {
             vm: machine.vm,
             generation: machine.generation,
             migration_epoch: machine.migration_epoch,
-            disk: machine.devices.root_file().map(|path| DiskKey::at(host, path)),
+            disk: machine.devices.disk(ROOT_DISK).map(|disk| DiskKey::at(host, &disk.active)),
             run_dir: machine.run_dir.clone(),
             addresses,
             record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },

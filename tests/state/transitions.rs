@@ -205,6 +205,8 @@ fn table_is_complete_and_closed() {
         VmVerb::Userdata { .. } => {}
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
+        // See devices.rs.
+        VmVerb::Device(_) => {}
         // They need a second node; see migration/.
         VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => {}
         // They need a disk; see snapshots.rs.
@@ -226,6 +228,7 @@ fn table_is_complete_and_closed() {
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
         VmReport::Hardware(_)
+        | VmReport::Device { .. }
         | VmReport::Irreversible { .. }
         | VmReport::VolumeSearched { .. }
         | VmReport::VolumeMissing { .. }

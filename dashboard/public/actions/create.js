@@ -1,6 +1,6 @@
 // The buttons that create an object. Their forms come from /schema.
 
-import { schema } from "../live/cluster.js";
+import { images, schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { execute } from "../tree/client.js";
 import { createCommand, verbCommand } from "../tree/commands.js";
@@ -17,7 +17,7 @@ const USERDATA = { name: "userdata", form: "TEXT", help: "cloud-init user data: 
 
 /** @typedef {{title: string, submitLabel: string, featured: string[], initial?: Fields}} Form */
 
-/** @type {Record<"vms" | "jobs" | "users" | "ipam", Form>} */
+/** @type {Record<"vms" | "jobs" | "users" | "ipam" | "volumes", Form>} */
 export const FORMS = {
   vms: {
     title: "New VM",
@@ -32,6 +32,7 @@ export const FORMS = {
     initial: { in: "none" },
   },
   users: { title: "New user", submitLabel: "Create", featured: ["name", "role", "within"] },
+  volumes: { title: "New volume", submitLabel: "Create", featured: ["name", "size", "image", "from"] },
   ipam: { title: "New pool", submitLabel: "Create", featured: ["name", "network", "users"] },
 };
 
@@ -45,7 +46,7 @@ export function CreateButton({ kind, isSecondary }) {
     isOpen && attributes && h(CommandDialog, {
       ...FORMS[kind],
       attributes: kind === "vms" ? [...attributes, USERDATA] : attributes,
-      toCommand: (assignments) => createCommand(kind, assignments.filter(([name]) => name !== USERDATA.name)),
+      toCommand: (assignments) => createCommand(kind, kind === "vms" ? vmAssignments(assignments) : assignments),
       submit: async (command, { userdata, id }) => {
         if (userdata?.trim() && id) throw new Error("With user data, leave out id, which may name an existing VM.");
         const object = `${kind}/${parseInt(await execute(command))}`;
@@ -55,6 +56,15 @@ export function CreateButton({ kind, isSecondary }) {
       onClose: () => setOpen(false),
     }),
   ];
+}
+
+/** An installer usually needs a display, so an ISO gets one by default. @param {Assignment[]} entered */
+function vmAssignments(entered) {
+  const { image, display } = Object.fromEntries(entered);
+  const isIso = images.value.data?.some(({ name, format }) => name === image && format === "iso");
+  const assignments = entered.filter(([name]) => name !== USERDATA.name);
+  if (isIso && !display) assignments.push(["display", "vnc"]);
+  return assignments;
 }
 
 /** Deletes the new VM if that fails, so that the form can be sent again. @param {string} vm @param {string} text */

@@ -32,7 +32,10 @@ const CONDITIONS = {
     migrate: (vm) => is("running stopped")(vm) && !isMoving(vm),
     "migrate-cancel": isMoving,
     "blank-disk": (vm) => vm["disk-missing"],
+    detach: (vm) => vm.volumes,
+    "remove-nic": (vm) => vm.nics,
   },
+  volumes: { delete: (volume) => !volume.vm },
   jobs: {
     cancel: isUnfinished,
     go: is("pending"),

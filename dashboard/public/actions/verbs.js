@@ -25,6 +25,11 @@ const HIDDEN_ATTRIBUTES = ["version", "id", "origin"];
 const LABELS = {
   set: "Edit",
   address: "Change address",
+  "add-nic": "Add NIC",
+  "remove-nic": "Remove NIC",
+  "set-nic": "Limit NIC",
+  eject: "Eject CD-ROM",
+  insert: "Insert CD-ROM",
   "migrate-cancel": "Cancel migration",
   "remove-snapshot": "Remove snapshot",
 };
@@ -32,12 +37,13 @@ const LABELS = {
 /** @type {Fields} */
 export const VM_WARNINGS = {
   revert: "Everything written since the snapshot is lost, and a running guest is killed. Take a snapshot to keep it.",
-  delete: "The disk and all snapshots are deleted too. This cannot be undone.",
+  delete: "The disk and all snapshots are deleted too; attached volumes stay. This cannot be undone.",
   "blank-disk": "The cluster stops looking for the disk, and the guest starts afresh.",
 };
 /** The values that clear the attributes for which /schema has none. @type {Fields} */
 const RESETS = Object.fromEntries([
   ...["labels", "within", "users", "bridge", "nameservers"].map((name) => [name, ""]),
+  ...["iops", "bandwidth"].map((name) => [name, "0"]),
   ...["per-second", "allow-isolation"].map((name) => [name, "none"]),
   ..."running per-user vms cpus memory disk images queued-jobs".split(" ").map((name) => [`${name}-max`, "none"]),
 ]);

@@ -81,6 +81,7 @@ export const nodeUsage = filePerNode("usage", parseTable);
 export const vmUsage = filePerNode("vm-usage", parseTable);
 export const nodeLocal = filePerNode("local", parseFields);
 export const pools = new Resource(() => readTable("ipam/list"), { subjects: ["ipam", "vms"] });
+export const volumes = new Resource(() => readTable("volumes/list"), { subjects: ["volumes", "vms"] });
 export const users = new Resource(() => readTable("users/list"), { subjects: ["users"] });
 
 /** @type {Resource<Schema>} */

@@ -20,6 +20,7 @@ const SECTIONS = {
   vms: "VMs",
   jobs: "Jobs",
   images: "Images",
+  volumes: "Volumes",
   ipam: "Pools",
   users: "Users",
   events: "Events",

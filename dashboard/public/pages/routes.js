@@ -1,12 +1,12 @@
 // Chooses the page for a route.
 
 import { h } from "../vendor/preact.js";
-import { AdminPage } from "./admin.js";
 import { AuditPage } from "./audit.js";
 import { EventsPage } from "./events.js";
 import { ImagesPage } from "./images.js";
 import { JobPage } from "./jobs/job.js";
 import { JobsPage } from "./jobs/list.js";
+import { ListPage } from "./lists.js";
 import { NodePage } from "./nodes/node.js";
 import { OverviewPage } from "./overview/overview.js";
 import { VmsPage } from "./vms/list.js";
@@ -19,7 +19,9 @@ export function page([section, id, tab]) {
   if (section === "nodes" && id) return h(NodePage, { key: id, name: id });
   if (section === "images") return h(ImagesPage, {});
   if (section === "events") return h(EventsPage, {});
-  if (section === "users" || section === "ipam") return h(AdminPage, { key: section, kind: section });
+  if (section === "users" || section === "ipam" || section === "volumes") {
+    return h(ListPage, { key: section, kind: section });
+  }
   if (section === "audit") return h(AuditPage, {});
   return h(OverviewPage, {});
 }

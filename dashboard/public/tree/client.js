@@ -61,6 +61,10 @@ export const logIn = (secret) => request("POST", "/session", secret);
 
 export const logOut = () => request("DELETE", "/session");
 
+/** @param {string} path @param {"r" | "w" | "rw"} mode */
+export const socketUrl = (path, mode) =>
+  `${location.origin.replace("http", "ws")}/socket/${encodePath(path)}?mode=${mode}`;
+
 /**
  * Opens a file as a websocket. `onEnd` gets no message at the end of the file.
  * @param {string} path
@@ -68,7 +72,7 @@ export const logOut = () => request("DELETE", "/session");
  * @param {{onText?: (text: string) => void, onEnd: (error?: string) => void}} handlers
  */
 export function openSocket(path, mode, { onText, onEnd }) {
-  const socket = new WebSocket(`${location.origin.replace("http", "ws")}/socket/${encodePath(path)}?mode=${mode}`);
+  const socket = new WebSocket(socketUrl(path, mode));
   const decoder = new TextDecoder();
   /** @type {string | undefined} */
   let refusal;

@@ -62,7 +62,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
             Some(dir) => Some(shared_storage(&dir.to_string_lossy(), is_root).await),
             None => None,
         },
-        missing_firmware: qemu::missing_firmware(),
+        missing_firmware: qemu::missing_firmware(false),
         missing_programs: missing_programs().await,
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
             .map(|agent| GuestAgent { is_dynamic: has_interpreter(&agent.bytes), path: agent.path }),

@@ -1,5 +1,6 @@
 //! `blixard console`.
 
+use super::dial::parse_local;
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
 use crate::failure::{Failure, at};
@@ -8,6 +9,7 @@ use blixard_ninep::linux::open;
 use blixard_text::Code;
 use clap::Args;
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use tokio::io::{AsyncReadExt, Stdin};
 
@@ -21,10 +23,18 @@ const INPUT_BYTES: usize = 4096;
 pub struct Console {
     /// The VM's name or number
     vm: String,
+    /// Serve its display to VNC viewers instead. Every user who can reach the address gets in; default: a free port of
+    /// 127.0.0.1
+    #[arg(long, value_name = "[ADDRESS:]PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
+    #[arg(value_parser = parse_local)]
+    vnc: Option<SocketAddr>,
 }
 
 /// Connects the terminal to the serial console until the user detaches or the VM stops.
-pub async fn console(client: &Client, Console { vm }: &Console) -> Result<ExitCode, Failure> {
+pub async fn console(client: &Client, Console { vm, vnc }: &Console) -> Result<ExitCode, Failure> {
+    if let Some(address) = vnc {
+        return super::vnc::serve(client, vm, *address).await.map(|()| ExitCode::SUCCESS);
+    }
     let console = OpenConsole::open(client, &vm_directory(client, vm).await?, vm).await?;
     let (mut signals, mut stdin) = (catch_all_signals()?, tokio::io::stdin());
     tokio::select! {

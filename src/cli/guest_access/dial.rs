@@ -33,10 +33,18 @@ pub struct Forward {
     ports: Vec<(SocketAddr, NonZeroU16)>,
 }
 
+/// A port alone is one of the loopback address.
+pub(super) fn parse_local(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse().or_else(|_| text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into()));
+    address.map_err(|_| "expected a port, or an address and a port")
+}
+
 fn parse_ports(text: &str) -> Result<(SocketAddr, NonZeroU16), &'static str> {
     let (local, guest) = text.rsplit_once(':').unwrap_or((text, text));
-    let local = local.parse().or_else(|_| local.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into()));
-    local.ok().zip(guest.parse().ok()).ok_or("expected ports up to 65535, as in 80, 8080:80 or [::1]:8080:80")
+    parse_local(local)
+        .ok()
+        .zip(guest.parse().ok())
+        .ok_or("expected ports up to 65535, as in 80, 8080:80 or [::1]:8080:80")
 }
 
 impl DialArgs {
@@ -59,15 +67,7 @@ impl Forward {
         let path = format!("vms/{vm}/dial");
         client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(crate::failure::at(&path))?;
         let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
-            let failed = |error| format!("cannot listen on {address}: {error}");
-            let listener = TcpListener::bind(address).await.map_err(failed)?;
-            let place = listener.local_addr().map_err(failed)?;
-            listen::serve(
-                &place,
-                async || listener.accept().await,
-                |(socket, _)| Self::serve(client, &vm, socket, port),
-            )
-            .await
+            serve_tcp(address, |socket| Self::serve(client, &vm, socket, port)).await
         };
         while_connected(client, try_join_all(self.ports.iter().map(serve))).await
     }
@@ -79,6 +79,16 @@ impl Forward {
         // A reset, so that the client does not take a cut stream for a whole one.
         served.inspect_err(|_| rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).unwrap_or(()))
     }
+}
+
+pub(super) async fn serve_tcp<F: Future<Output = Result<(), Failure>>>(
+    address: SocketAddr,
+    serve: impl Fn(TcpStream) -> F,
+) -> Result<(), String> {
+    let failed = |error| format!("cannot listen on {address}: {error}");
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let place = listener.local_addr().map_err(failed)?;
+    listen::serve(&place, async || listener.accept().await, |(socket, _)| serve(socket)).await
 }
 
 /// Runs a server that is useless without its node.

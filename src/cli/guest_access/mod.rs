@@ -13,6 +13,7 @@ mod ssh;
 mod terminal;
 mod unpack;
 mod upload;
+mod vnc;
 
 pub(super) use console::{Console, OpenConsole, console};
 pub(super) use copy::{Cp, copy};

@@ -1,5 +1,6 @@
 //! `blixard launch`: `vms/new`, `userdata`, `start` and `ready` in one command.
 
+use super::backup::operation::is_supported;
 use super::wait::{self, Goal};
 use super::{parse_duration, write};
 use crate::failure::{Failure, at};
@@ -40,7 +41,10 @@ pub struct Launch {
 }
 
 pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure> {
-    let spec = spec_line(launch)?;
+    let mut spec = spec_line(launch)?;
+    if !launch.attrs.iter().any(|word| word.starts_with("display=")) && needs_display(client, &launch.image).await {
+        spec.insert_str(0, "display=vnc ");
+    }
     let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, path)).transpose()?;
     let id = create(client, &spec).await?;
     if let Err(failure) = start(client, &id, userdata.as_deref()).await {
@@ -57,6 +61,13 @@ pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure>
         let _ = writeln!(io::stderr(), "{} is ready at {}", launch.name, status.get("ip"));
     }
     Ok(())
+}
+
+/// Most installers use no serial console.
+async fn needs_display(client: &Client, image: &str) -> bool {
+    let is_iso =
+        Object::read(client, &format!("images/{image}")).await.is_ok_and(|image| image.text("format") == Some("iso"));
+    is_iso && is_supported(client).await.unwrap_or_default()
 }
 
 /// The line for `vms/new`.

@@ -1,6 +1,6 @@
 //! Commands that create, start and stop VMs.
 
-mod backup;
+pub(crate) mod backup;
 mod clone;
 pub(super) mod describe;
 pub(super) mod group;

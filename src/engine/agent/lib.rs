@@ -3,7 +3,7 @@
 //! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
 //!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
 //!   The actors of one VM on two nodes carry out its live migration.
-//! - Volumes: decides which copy of a disk is a VM's own, and answers the searches for missing ones.
+//! - Volumes: decides which copy of a disk is a VM's own, answers searches, and does the work of named volumes.
 //! - Operations: snapshots, clones, writes, transfers and backups of those volumes.
 //! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
 //! - Jobs: runs the attempts that are placed on this node.
@@ -69,6 +69,7 @@ pub use retention::prune_history;
 pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
 pub use vm::resources::{Leftovers, Resource};
 pub use vm::seed::find_guest_agent;
+use volumes::named::work::Worker;
 
 use blixard_engine::Engine;
 use blixard_engine_host::{HostError, HostParts};
@@ -137,6 +138,7 @@ struct AgentShared {
     actors_created: AtomicU64,
     volumes: Arc<Volumes>,
     disk_writes: DiskWrites,
+    volume_worker: Arc<Worker>,
     instances: Instances,
     usage: usage::UsageHistory,
     migrations: vm::migration::Migrations,
@@ -201,7 +203,7 @@ impl Agent {
         // Register images before `NodeUp` restarts this node's VMs, which need them.
         let image_faults = scan_images(&engine, &images, &options).await;
         let rules = engine.state().rules();
-        let platform = platform::command(&capabilities, &volumes, rules).await;
+        let platform = platform::command(&capabilities, &host, &volumes, rules).await;
         engine
             .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
             .await
@@ -216,6 +218,12 @@ impl Agent {
             clock_offset,
             supervisor: supervisor.downgrade(),
         };
+        let volume_worker = Arc::new(Worker {
+            volumes: volumes.clone(),
+            instances: instances.clone(),
+            records: records.clone(),
+            open_remote_disk: options.open_remote_disk.clone(),
+        });
         let agent = Agent(Arc::new(AgentShared {
             network: Arc::new(network),
             engine,
@@ -235,6 +243,7 @@ impl Agent {
             actors: Mutex::default(),
             actors_created: AtomicU64::new(0),
             disk_writes: DiskWrites::new(volumes.clone(), supervisor.downgrade()),
+            volume_worker,
             volumes,
             instances,
             usage: usage::UsageHistory::default(),
@@ -245,6 +254,7 @@ impl Agent {
         vm::reconciler::clean_up_orphans(&agent.0).await?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
+        volumes::named::reconciler::start(&agent.0.volume_worker, &supervisor).map_err(AgentError::Task)?;
         platform::start(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
     }

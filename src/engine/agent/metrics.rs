@@ -100,8 +100,8 @@ pub(super) fn read_vms(meters: &Meters, vms: Vec<(VmUsage, Option<u32>)>, errors
     let complete = |(mut usage, pid): (VmUsage, Option<u32>)| {
         if let Some(pid) = pid {
             usage.process = errors.check(stats::of_process(pid)).flatten();
-            usage.tap =
-                errors.check(meters.records.tap(usage.id.0)).flatten().and_then(|tap| devices.get(&tap).copied());
+            let taps = errors.check(meters.records.taps(usage.id.0)).unwrap_or_default();
+            usage.tap = taps.iter().filter_map(|tap| devices.get(tap).copied()).reduce(stats::DeviceStats::plus);
         }
         usage
     };

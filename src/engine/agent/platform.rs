@@ -1,17 +1,25 @@
 //! Reports this node's platform. The log accepts each part of it only once the cluster has the rules for that part.
 
+use super::vm::actor::VM_RETRY_DELAY;
 use super::vm::reconciler::wake_all;
 use super::volumes::Volumes;
 use super::{AgentShared, HOST_RETRY_DELAY};
+use blixard_engine_host::net::probe;
+use blixard_engine_host::{HostParts, ServiceMode};
 use blixard_engine_hypervisor::{Capabilities, CpuSpec};
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
-use blixard_engine_state::{Command, Platform};
+use blixard_engine_state::{Command, Feature, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// The report that these rules accept, if any.
-pub(super) async fn command(capabilities: &Capabilities, volumes: &Volumes, rules: u8) -> Option<Command> {
+pub(super) async fn command(
+    capabilities: &Capabilities,
+    host: &HostParts,
+    volumes: &Volumes,
+    rules: u8,
+) -> Option<Command> {
     // A baseline needs the other nodes' features.
     let is_offered = |model: &&String| rules >= RULES_VOLUMES || *model != CpuSpec::BASELINE;
     let platform = Platform {
@@ -20,9 +28,36 @@ pub(super) async fn command(capabilities: &Capabilities, volumes: &Volumes, rule
         cpu_models: capabilities.cpu_models.iter().filter(is_offered).cloned().collect(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
         shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
+        lacks: if rules >= RULES_VOLUMES { lacks(capabilities, host).await } else { Vec::new() },
         cpu_features: if rules >= RULES_VOLUMES { capabilities.cpu_features.clone() } else { Default::default() },
     };
     (rules >= RULES_MIGRATION).then_some(Command::NodePlatform(platform))
+}
+
+async fn lacks(capabilities: &Capabilities, host: &HostParts) -> Vec<Feature> {
+    let lacks_nftables = lacks_nftables(host).await;
+    let features = [
+        (Feature::Tpm, capabilities.lacks_tpm),
+        (Feature::SecureBoot, capabilities.lacks_secure_boot),
+        (Feature::PortFilter, lacks_nftables),
+        (Feature::Firewall, lacks_nftables || host.services == ServiceMode::UserMode),
+    ];
+    features.into_iter().filter_map(|(feature, is_lacking)| is_lacking.then_some(feature)).collect()
+}
+
+async fn lacks_nftables(host: &HostParts) -> bool {
+    matches!(&host.services, ServiceMode::Bridged(options) if probe::nftables(&options.names.table()).await.is_err())
+}
+
+/// Resolves when nftables, which the log records as lacking, works. The kernel has no event for that.
+async fn nftables_repaired(shared: &AgentShared) {
+    let node = shared.options.node;
+    if !shared.engine.state().nodes.get(node).is_some_and(|node| node.platform.lacks.contains(&Feature::PortFilter)) {
+        return std::future::pending().await;
+    }
+    while lacks_nftables(&shared.host).await {
+        tokio::time::sleep(VM_RETRY_DELAY).await;
+    }
 }
 
 /// Storage that is not available keeps its last known size.
@@ -56,10 +91,11 @@ async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
             biased;
             raised = raised, if rules < RULES_VOLUMES => raised?,
             () = probe_after_change(shared) => {}
+            () = nftables_repaired(shared) => {}
         }
         rules = shared.engine.state().rules();
         let capabilities = shared.capabilities().clone();
-        if let Some(report) = command(&capabilities, &shared.volumes, rules).await {
+        if let Some(report) = command(&capabilities, &shared.host, &shared.volumes, rules).await {
             shared.report(report).await.map_err(|refusal| refusal.message)?;
             // The actors have held back the hardware of their VMs too.
             wake_all(shared);

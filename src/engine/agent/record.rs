@@ -68,9 +68,14 @@ impl VmRecords {
         }
     }
 
-    /// The tap of the VM's process, if it has one.
-    pub(crate) fn tap(&self, vm: u64) -> io::Result<Option<String>> {
-        Ok(self.read(vm)?.and_then(|record| record.machine.devices.tap().map(str::to_owned)))
+    /// The taps of the VM's process.
+    pub(crate) fn taps(&self, vm: u64) -> io::Result<Vec<String>> {
+        Ok(self
+            .read(vm)?
+            .iter()
+            .flat_map(|record| record.machine.devices.nics())
+            .filter_map(|nic| nic.tap.clone())
+            .collect())
     }
 
     pub(crate) fn write(&self, record: &VmRecord) -> io::Result<()> {

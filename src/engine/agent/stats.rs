@@ -57,12 +57,11 @@ pub(super) async fn of_vm(meters: &Meters, vm: VmId) -> Result<StatLines, Refusa
     Ok(lines)
 }
 
-/// The counters of the VM's tap, if it has one. QEMU's user-mode network has no counters.
+/// The counters of the VM's taps, if it has any. QEMU's user-mode network has no counters.
 fn tap_stats(meters: &Meters, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
-    match meters.records.tap(vm.0).map_err(fault)? {
-        Some(tap) => stats::of_device(&tap).map_err(fault),
-        None => Ok(None),
-    }
+    let each: Result<Vec<_>, _> =
+        meters.records.taps(vm.0).map_err(fault)?.iter().map(|tap| stats::of_device(tap)).collect();
+    Ok(each.map_err(fault)?.into_iter().flatten().reduce(DeviceStats::plus))
 }
 
 pub(super) fn of_host(meters: &Meters) -> Result<StatLines, Refusal> {

@@ -34,6 +34,18 @@ pub struct DeviceStats {
     pub sent_packets: u64,
 }
 
+impl DeviceStats {
+    #[must_use]
+    pub fn plus(self, other: DeviceStats) -> DeviceStats {
+        DeviceStats {
+            received_bytes: self.received_bytes.saturating_add(other.received_bytes),
+            received_packets: self.received_packets.saturating_add(other.received_packets),
+            sent_bytes: self.sent_bytes.saturating_add(other.sent_bytes),
+            sent_packets: self.sent_packets.saturating_add(other.sent_packets),
+        }
+    }
+}
+
 /// A host's uptime, load and memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostStats {

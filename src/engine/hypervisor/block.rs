@@ -3,7 +3,7 @@
 use crate::HypervisorError;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The data of a disk, as a volume driver hands it to the hypervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,8 +88,9 @@ pub trait BlockControl: Send + Sync {
     async fn await_space(&self);
     /// Grows the disk to this size. A disk that is already as large is left alone.
     async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError>;
-    /// Freezes the active layer as snapshot `id`, and directs the guest's writes to this empty overlay beside it.
-    async fn add_layer(&self, device: &str, id: u64, overlay: &Path) -> Result<(), HypervisorError>;
+    /// Freezes the active layers of these disks as snapshot `id`, all at one instant, and directs the guest's writes to
+    /// the empty overlay beside each.
+    async fn add_layers(&self, id: u64, overlays: &[(&str, PathBuf)]) -> Result<(), HypervisorError>;
     /// Starts or continues a merge. Returns true once the remaining layer has all data. The disk then reads the same
     /// with and without the other one until [`BlockControl::end_merge`], for which the guest's I/O may have to wait.
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError>;

@@ -41,8 +41,12 @@ pub struct KernelBoot {
 }
 
 /// The firmware that boots a disk or a CD-ROM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct FirmwareBoot {
     /// The UEFI variable store, created at the first launch. None selects SeaBIOS.
     pub uefi_vars: Option<PathBuf>,
+    pub has_secure_boot: bool,
+    /// The CD-ROMs are tried before the disk.
+    pub prefers_cdrom: bool,
 }

@@ -32,6 +32,10 @@ pub enum Address {
     Sata(u8),
     /// A target of the virtio-scsi controller.
     Scsi(u8),
+    /// A slot of the PCI bridge, where devices can be hot-plugged.
+    Bridge(u8),
+    /// A fixed place on the board.
+    Board,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +44,17 @@ pub enum DeviceKind {
     Nic(Nic),
     /// The cloud-init seed: a raw, read-only disk.
     Seed(PathBuf),
-    Cdrom(PathBuf),
+    /// None is an empty drive.
+    Cdrom(Option<PathBuf>),
+    /// A further disk.
+    Volume {
+        serial: String,
+        source: BlockSource,
+    },
+    /// A VGA card and a tablet.
+    Display,
+    /// The file with its state, which is created at the first launch.
+    Tpm(PathBuf),
 }
 
 /// A VM's network card.
@@ -66,13 +80,17 @@ pub struct Nic {
     /// The queues of a tap that has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u32>,
+    /// Otherwise it is virtio.
+    #[serde(default)]
+    pub is_e1000e: bool,
 }
 
 impl Devices {
     /// The writable disks, with their names.
     pub fn disks(&self) -> impl Iterator<Item = (&str, &Qcow2Chain)> {
         self.list.iter().filter_map(|device| match &device.kind {
-            DeviceKind::Disk(BlockSource::Qcow2(chain)) => Some((device.name.as_str(), chain)),
+            DeviceKind::Disk(BlockSource::Qcow2(chain))
+            | DeviceKind::Volume { source: BlockSource::Qcow2(chain), .. } => Some((device.name.as_str(), chain)),
             _ => None,
         })
     }
@@ -82,13 +100,26 @@ impl Devices {
     }
 
     /// The file that takes the writes to the first disk.
-    pub fn root_file(&self) -> Option<&Path> {
+    fn root_file(&self) -> Option<&Path> {
         Some(&self.disk(ROOT_DISK)?.active)
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Device> {
+        self.list.iter().find(|device| device.name == name)
+    }
+
+    /// The file with the state of the TPM.
+    pub fn tpm(&self) -> Option<&Path> {
+        self.list.iter().find_map(|device| if let DeviceKind::Tpm(path) = &device.kind { Some(&**path) } else { None })
     }
 
     /// The first network card.
     pub fn nic(&self) -> Option<&Nic> {
-        self.list.iter().find_map(|device| match &device.kind {
+        self.nics().next()
+    }
+
+    pub fn nics(&self) -> impl Iterator<Item = &Nic> {
+        self.list.iter().filter_map(|device| match &device.kind {
             DeviceKind::Nic(nic) => Some(nic),
             _ => None,
         })
@@ -124,7 +155,7 @@ impl From<FirstLayout> for Devices {
         let cdrom = |(path, port)| Device {
             name: format!("cdrom{port}"),
             address: Address::Sata(port),
-            kind: DeviceKind::Cdrom(path),
+            kind: DeviceKind::Cdrom(Some(path)),
         };
         let mut list = Vec::new();
         list.extend(parts.disk.map(|chain| pci(ROOT_DISK, 2, DeviceKind::Disk(BlockSource::Qcow2(chain)))));

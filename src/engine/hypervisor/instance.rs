@@ -1,9 +1,13 @@
 //! The handle to a running VM, with one trait per subject.
 
-use crate::{BlockControl, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault};
+use crate::{
+    BlockControl, Device, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault,
+};
 use async_trait::async_trait;
 use blixard_guest::client::GuestClient;
+use std::path::Path;
 use std::sync::Arc;
+use tokio::net::UnixStream;
 
 /// Whether a VM's virtual CPUs are running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +57,14 @@ pub trait Instance: Power + GuestLink + Migratable + 'static {
     }
     /// None if its disk is simulated.
     fn block(&self) -> Option<&dyn BlockControl> {
+        None
+    }
+    /// None if its devices are simulated.
+    fn hot_plug(&self) -> Option<&dyn HotPlug> {
+        None
+    }
+    /// None if it has no display.
+    fn screen(&self) -> Option<&dyn Screen> {
         None
     }
     /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).
@@ -107,6 +119,31 @@ pub trait GuestLink: Send + Sync {
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
     /// Attaches to the live serial console. Earlier output is not replayed.
     async fn console(&self) -> Result<Console, HypervisorError>;
+}
+
+/// Changes the devices of a running VM. Each call is idempotent. `Permanent` means that the change was not made; after
+/// any other error the call must be repeated.
+#[async_trait]
+pub trait HotPlug: Send + Sync {
+    /// Adds a device to the bridge, or puts one back that the guest has ejected.
+    async fn plug(&self, device: &Device) -> Result<(), HypervisorError>;
+    /// Asks the guest to release a device, and closes its files. A guest that does not in time may do so later.
+    async fn unplug(&self, name: &str) -> Result<(), HypervisorError>;
+    /// Resolves while a device is missing that has not been unplugged.
+    async fn ejected(&self);
+    /// Limits a disk's operations and bytes per second; 0 is no limit. A migration does not carry the limits.
+    async fn limit(&self, name: &str, iops: u32, bandwidth: u64) -> Result<(), HypervisorError>;
+    /// Empties a CD-ROM drive even if the guest has locked it, and inserts the file if there is one.
+    async fn change_medium(&self, name: &str, iso: Option<&Path>) -> Result<(), HypervisorError>;
+}
+
+/// The display of a running or paused VM.
+#[async_trait]
+pub trait Screen: Send + Sync {
+    /// A PNG file.
+    async fn screenshot(&self) -> Result<Vec<u8>, HypervisorError>;
+    /// A new connection to the VNC server, which asks for no password.
+    async fn viewer(&self) -> Result<UnixStream, HypervisorError>;
 }
 
 /// Both sides of a live migration.

@@ -18,7 +18,9 @@ pub use block::{
 };
 pub use boot::{Boot, FirmwareBoot, KernelBoot};
 pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};
-pub use instance::{Console, DiskStats, GuestLink, GuestMemory, Instance, Migratable, Power, VcpuState, VmStats};
+pub use instance::{
+    Console, DiskStats, GuestLink, GuestMemory, HotPlug, Instance, Migratable, Power, Screen, VcpuState, VmStats,
+};
 pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
@@ -151,6 +153,8 @@ pub struct Capabilities {
     pub cpu_models: Vec<String>,
     /// Those of its default CPU.
     pub cpu_features: CpuFeatures,
+    pub lacks_tpm: bool,
+    pub lacks_secure_boot: bool,
 }
 
 impl Capabilities {

@@ -21,8 +21,8 @@ pub type Channel = Box<dyn ByteStream>;
 /// The connections that carry a guest from one hypervisor to another.
 pub struct MigrationChannels {
     pub memory: Channel,
-    /// None if the VM has no disk, or a shared one.
-    pub disk: Option<Channel>,
+    /// One for each disk that is not shared, with the disk's name.
+    pub disks: Vec<(String, Channel)>,
 }
 
 /// How far the source of a migration has got.

@@ -4,11 +4,12 @@ use super::StatLines;
 use super::port_check::PortCheck;
 use super::usage::VmUsageRow;
 use super::vm_disks::VmDisks;
-use blixard_engine_hypervisor::Console;
+use blixard_engine_hypervisor::{Console, Instance};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::sync::Arc;
 
 /// The host side of the files in `/vms/ID`.
 pub trait LocalVms {
@@ -16,6 +17,10 @@ pub trait LocalVms {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>>;
+    /// A VM's process, if it runs here.
+    fn instance(&self, _vm: VmId) -> Option<Arc<dyn Instance>> {
+        None
+    }
     /// Export and write-back of disks; None if this host stores none.
     fn disks(&self) -> Option<&dyn VmDisks> {
         None

@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], affinity groups |
 //! | `volume` | [`DeletedVolumes`] | a VM's [`Volume`]: its location, its snapshots, the search for a missing one |
+//! | `volume/named` | [`NamedVolumes`] | [`NamedVolume`], which follows the VM that it is attached to |
 //! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
 //! | `queue` | [`Queues`] | which ready job starts next |
@@ -97,7 +98,7 @@ pub use network::{AllowRule, PUBLISHED_PORTS_MAX, PortForward, Protocol};
 pub use node::health::{NodePart, NodeProblem};
 pub use node::lease::{ConsistencyChecksum, Lease};
 pub use node::membership::{Invite, NodeRole, NodeVerb, RaftId};
-pub use node::platform::{Platform, VirtualHardware};
+pub use node::platform::{Feature, Platform, VirtualHardware};
 pub use node::table::Nodes;
 pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
@@ -131,6 +132,7 @@ pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;
 pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, Vm, VmIdentity};
 pub use volume::location::DiskMove;
+pub use volume::named::{NamedVolume, NamedVolumes, VolumeChanges, VolumeReport, VolumeSource, VolumeVerb};
 pub use volume::snapshot::{FoundSnapshot, Snapshot, SnapshotOrigin, SnapshotPhase};
 pub use volume::{Contents, DeletedVolumes, DiskId, FoundVolume, Volume};
 
@@ -160,6 +162,10 @@ id!(
 id!(
     /// A snapshot's id: the entry that requested it. Unique within its VM, and never reused.
     SnapshotId
+);
+id!(
+    /// A named volume's id. Never reused.
+    VolumeId
 );
 id!(
     /// An operation's id. Never reused.
@@ -204,6 +210,7 @@ pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
 #[serde(from = "format::stored::StoredState", into = "format::stored::StoredState")]
 pub struct State {
     pub vms: Vms,
+    pub volumes: NamedVolumes,
     pub operations: Operations,
     pub deleted_volumes: DeletedVolumes,
     pub jobs: Jobs,

@@ -38,6 +38,7 @@ impl State {
         new.nodes.restore(first, seq, now);
         new.images.restore(seq, now);
         new.vms.restore(&self.nodes, &mut new.ipam, &mut new.operations, Moment { seq, now, has_volumes: true });
+        new.volumes.restore(Moment { seq, now, has_volumes: true });
         let underlay = new.nodes.underlay();
         new.ipam.follow(&underlay, now, seq)?;
         new.jobs.restore(&mut new.queues, seq, now);
@@ -61,6 +62,7 @@ impl State {
             ObjectKind::Hook,
             ObjectKind::Workspace,
             ObjectKind::Operation,
+            ObjectKind::Volume,
         ] {
             new.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }

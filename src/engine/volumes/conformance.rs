@@ -50,6 +50,7 @@ impl Disk {
             firmware: Firmware::Bios,
         };
         let volume = VolumeRef {
+            named: None,
             vm: VmId(1),
             data_dir: data.path().to_owned(),
             shared: None,

@@ -1,11 +1,11 @@
-//! A volume's directory, `vms/NAME` in the data directory or on shared storage. With any driver it holds the label and
-//! the companion files. A driver's own files there start with `disk.` or `layer-`.
+//! A volume's directory, `vms/NAME` or `volumes/NAME` in the data directory or on shared storage. With any driver it
+//! holds the label and the companion files. A driver's own files there start with `disk.` or `layer-`.
 
 use crate::error::off_thread;
 use crate::{LABEL_FILE, Label, Labelled, Result, SharedStorage, VolumeError};
 use blixard_engine_host::files::{ignore_missing, remove_if_exists};
 use blixard_engine_hypervisor::qemu::disk_links::LINKS_DIR;
-use blixard_engine_state::{DiskImage, VmId};
+use blixard_engine_state::{DiskImage, VmId, VolumeId};
 use blixard_util::{atomic_file, disk_reserve};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -13,6 +13,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+/// The parent of the directories of named volumes.
+pub const NAMED_DIR: &str = "volumes";
+const SETTLE_READS_MAX: usize = 100;
+/// The prefix of the TPM state of a migration's target.
+const INCOMING_TPM: &str = "tpm.incoming-";
 /// The largest companion file. OVMF's variable store has 528 KiB.
 pub(crate) const COMPANION_BYTES_MAX: u64 = 4 << 20;
 
@@ -33,16 +38,19 @@ pub enum Companion {
     /// The versioned machine type of the VM's first start.
     MachineType,
     UefiVars,
+    Tpm,
 }
 
 impl Companion {
-    /// In the order of a transfer.
-    pub(crate) const ALL: [Companion; 2] = [Companion::MachineType, Companion::UefiVars];
+    const ALL: [Companion; 3] = [Companion::MachineType, Companion::UefiVars, Companion::Tpm];
+    /// Those that a guest changes, each with the extension of its copy in a snapshot.
+    pub(crate) const IN_SNAPSHOTS: [(Companion, &str); 2] = [(Companion::UefiVars, "efivars"), (Companion::Tpm, "tpm")];
 
     fn name(self) -> &'static str {
         match self {
             Companion::MachineType => "machine-type",
             Companion::UefiVars => "efivars.fd",
+            Companion::Tpm => "tpm.state",
         }
     }
 }
@@ -50,7 +58,10 @@ impl Companion {
 /// Locates a volume, which may not exist.
 #[derive(Debug, Clone)]
 pub struct VolumeRef {
+    /// 0 for a named volume that is detached.
     pub vm: VmId,
+    /// The id and the directory name of a named volume; None for a VM's first disk.
+    pub named: Option<(VolumeId, String)>,
     pub data_dir: PathBuf,
     /// The storage of a shared volume, and its name there.
     pub shared: Option<(Arc<SharedStorage>, String)>,
@@ -58,21 +69,28 @@ pub struct VolumeRef {
     pub owner: Option<(u32, u32)>,
     /// The VM's disk image or ISO, and its path on this node.
     pub image: Option<(Arc<DiskImage>, PathBuf)>,
-    /// One per VM. File I/O outlives a dropped call, and the next call must wait for it.
+    /// One per volume. File I/O outlives a dropped call, and the next call must wait for it.
     pub io_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl VolumeRef {
     pub fn directory(&self) -> PathBuf {
-        self.shared.as_ref().map_or_else(|| self.vm_dir(), |(storage, name)| storage.root().join("vms").join(name))
+        let (root, name) = self.root_and_name();
+        root.join(if self.named.is_some() { NAMED_DIR } else { "vms" }).join(name)
     }
 
-    /// The file that records that the volume was created. It is kept apart, because the directory may vanish.
-    pub fn marker(&self) -> PathBuf {
-        match &self.shared {
-            Some((storage, name)) => markers_dir(storage.root()).join(name),
-            None => markers_dir(&self.data_dir).join(self.vm.to_string()),
+    fn root_and_name(&self) -> (&Path, String) {
+        match (&self.shared, &self.named) {
+            (Some((storage, name)), _) => (storage.root(), name.clone()),
+            (None, Some((_, name))) => (&self.data_dir, name.clone()),
+            (None, None) => (&self.data_dir, self.vm.to_string()),
         }
+    }
+
+    /// The file that records that a first disk was created. It is kept apart, because the directory may vanish.
+    pub fn marker(&self) -> PathBuf {
+        let (root, name) = self.root_and_name();
+        markers_dir(root).join(name)
     }
 
     pub fn companion_path(&self, companion: Companion) -> PathBuf {
@@ -82,7 +100,7 @@ impl VolumeRef {
     /// Fails if it is on shared storage that is not available. Call this before any other access.
     pub async fn reach(&self) -> Result<()> {
         let Some((storage, _)) = &self.shared else { return Ok(()) };
-        let paths = [storage.root().join("vms"), self.directory(), self.directory().join(LINKS_DIR)];
+        let paths = [self.directory().with_file_name(""), self.directory(), self.directory().join(LINKS_DIR)];
         // Opening a directory makes an NFS client notice the names that other nodes have changed in it.
         let refresh = |path: &PathBuf| ignore_missing(fs::read_dir(path).map(drop));
         storage.access(move |_| paths.iter().try_for_each(refresh)).await
@@ -121,7 +139,7 @@ impl VolumeRef {
 
     /// Empty if it does not exist.
     pub async fn companion(&self, companion: Companion) -> Result<Vec<u8>> {
-        self.io(move |volume| read_small(&volume.companion_path(companion))).await
+        self.io(move |volume| read_settled(&volume.companion_path(companion))).await
     }
 
     /// Empty contents remove it.
@@ -133,9 +151,30 @@ impl VolumeRef {
         .await
     }
 
+    /// Where the target of this migration keeps the TPM's state. On shared storage, the source maps the usual file.
+    pub fn incoming_tpm(&self, migration: u64) -> PathBuf {
+        self.directory().join(format!("{INCOMING_TPM}{migration}"))
+    }
+
+    /// Gives that file the usual name once the log has confirmed the migration, and removes those of earlier ones.
+    pub async fn confirm_tpm(&self, migration: u64) -> Result<()> {
+        let is_earlier = move |name: &str| {
+            name.strip_prefix(INCOMING_TPM).and_then(|id| id.parse().ok()).is_some_and(|id: u64| id < migration)
+        };
+        self.io(move |volume| {
+            let incoming = volume.incoming_tpm(migration);
+            if incoming.try_exists()? {
+                fs::rename(incoming, volume.companion_path(Companion::Tpm))?;
+                sync(&volume.directory())?;
+            }
+            remove_matching(&volume.directory(), is_earlier)
+        })
+        .await
+    }
+
     /// At startup: removes the files of the previous run's readers.
     pub async fn remove_scratch_files(&self) -> Result<()> {
-        self.io(|volume| remove_matching(&volume.vm_dir(), |name| name.starts_with(SCRATCH))).await
+        self.io(|volume| remove_matching(&volume.scratch_dir(), |name| name.starts_with(SCRATCH))).await
     }
 
     /// Runs file I/O off the runtime's threads, after any earlier I/O on this volume. The methods below block.
@@ -152,15 +191,17 @@ impl VolumeRef {
         .await
     }
 
-    /// The VM's directory on this node.
-    pub(crate) fn vm_dir(&self) -> PathBuf {
-        self.data_dir.join("vms").join(self.vm.to_string())
+    /// A directory on this node for a reader's files.
+    pub(crate) fn scratch_dir(&self) -> PathBuf {
+        self.data_dir.join(if self.named.is_some() { NAMED_DIR.to_owned() } else { format!("vms/{}", self.vm) })
     }
 
     pub(crate) fn create_directory(&self) -> Result<()> {
         let directory = self.directory();
         if self.shared.is_some() {
             create_searchable(&directory.join(LINKS_DIR))?;
+        }
+        if self.shared.is_some() || self.named.is_some() {
             directory.parent().map_or(Ok(()), create_searchable)?;
         }
         Ok(create_searchable(&directory)?)
@@ -170,7 +211,7 @@ impl VolumeRef {
     /// VM.
     pub(crate) fn move_files_aside(&self) -> Result<()> {
         let directory = self.directory();
-        remove_if_exists(&self.marker())?;
+        self.remove_marker()?;
         if holds_data(&directory)? {
             let aside = unused_aside_path(&directory)?;
             disk_reserve::retry(0, || fs::create_dir(&aside))?;
@@ -184,14 +225,18 @@ impl VolumeRef {
         Ok(remove_if_exists(&directory.join(LABEL_FILE))?)
     }
 
+    fn remove_marker(&self) -> io::Result<()> {
+        if self.named.is_some() { Ok(()) } else { remove_if_exists(&self.marker()) }
+    }
+
     /// The label goes last: without it, the rest could not be deleted after a crash.
     pub(crate) fn delete_files(&self) -> Result<()> {
         let directory = self.directory();
         remove_matching(&directory, |name| is_data(name) || is_temporary(name) || is_companion(name))?;
-        remove_if_exists(&self.marker())?;
-        match self.shared {
-            Some(_) => Ok(ignore_missing(fs::remove_dir_all(directory))?),
-            None => Ok(remove_if_exists(&directory.join(LABEL_FILE))?),
+        self.remove_marker()?;
+        match self.shared.is_some() || self.named.is_some() {
+            true => Ok(ignore_missing(fs::remove_dir_all(directory))?),
+            false => Ok(remove_if_exists(&directory.join(LABEL_FILE))?),
         }
     }
 }
@@ -239,7 +284,7 @@ fn is_companion(name: &str) -> bool {
 }
 
 /// The names in a directory, which may not exist.
-pub(crate) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+pub fn names_in(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     let listed = fs::read_dir(directory).and_then(|mut entries| {
         entries.try_for_each(|entry| entry.map(|entry| names.extend(entry.file_name().into_string())))
@@ -265,6 +310,17 @@ pub(crate) fn read_small(path: &Path) -> Result<Vec<u8>> {
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     if contents.len() as u64 > COMPANION_BYTES_MAX {
         return Err(VolumeError::invalid(format!("{} is too large", path.display())));
+    }
+    Ok(contents)
+}
+
+/// Like [`read_small`], for a file that a running VM rewrites in place now and then.
+pub(crate) fn read_settled(path: &Path) -> Result<Vec<u8>> {
+    let mut contents = read_small(path)?;
+    for _ in 0..SETTLE_READS_MAX {
+        if std::mem::replace(&mut contents, read_small(path)?) == contents {
+            break;
+        }
     }
     Ok(contents)
 }

@@ -1,6 +1,6 @@
 //! The label of a volume, which identifies its VM and its copy.
 
-use blixard_engine_state::{DiskId, Vm};
+use blixard_engine_state::{DiskId, NamedVolume, Vm};
 use std::fmt;
 
 /// The file in a volume's directory that holds its [`Label`].
@@ -10,7 +10,7 @@ pub const LABEL_FILE: &str = "disk.of";
 /// may also hold an obsolete copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Label {
-    /// The VM's creation timestamp.
+    /// The creation timestamp of the VM, or of a named volume.
     pub vm_created: u64,
     pub disk: DiskId,
     /// It is an incoming copy, which is valid only once the log confirms it.
@@ -23,7 +23,32 @@ impl Label {
     }
 
     pub fn incoming(vm: &Vm, copy: u64) -> Label {
-        Label { vm_created: vm.created.0, disk: DiskId { copy, ..vm.volume.id }, is_incoming: true }
+        Label::of(vm).for_copy(copy)
+    }
+
+    pub fn of_named(volume: &NamedVolume) -> Label {
+        Label { vm_created: volume.created.0, disk: volume.copy, is_incoming: false }
+    }
+
+    /// The label of the copy that the entry `copy` has requested.
+    #[must_use]
+    pub fn for_copy(self, copy: u64) -> Label {
+        Label { disk: DiskId { copy, ..self.disk }, is_incoming: true, ..self }
+    }
+
+    /// True if it marks the copy that the log expects, or the one that a search has adopted.
+    pub fn matches(self, expected: Label, found_as: Option<DiskId>) -> bool {
+        // It was moved here in entries that the log has lost, and holds the latest data.
+        let is_newer = self.disk > expected.disk && !self.is_incoming;
+        self.vm_created == expected.vm_created
+            && (self.disk == expected.disk || Some(self.disk) == found_as || is_newer)
+    }
+
+    /// True if it marks an earlier copy than `current`, or one that was requested by `seq` and has not been confirmed.
+    pub fn is_superseded(self, current: DiskId, seq: u64) -> bool {
+        // A transfer that began in an entry that the log has lost may have been confirmed in another.
+        let is_abandoned = self.is_incoming && self.disk.copy != current.copy && self.disk.copy <= seq;
+        self.disk.since == current.since && (self.disk.copy < current.copy || is_abandoned)
     }
 
     fn parse(text: &str) -> Option<Label> {

@@ -19,17 +19,19 @@ mod shared;
 mod transfer;
 
 pub use dir::DirDriver;
-pub use directory::{Companion, VolumeRef, create_searchable, holds_data, markers_dir, set_directory_aside};
+pub use directory::{
+    Companion, NAMED_DIR, VolumeRef, create_searchable, holds_data, markers_dir, names_in, set_directory_aside,
+};
 pub use error::{Result, VolumeError};
 pub use label::{LABEL_FILE, Label, Labelled};
 pub use live::LiveDisk;
-pub use locks::VmLocks;
+pub use locks::Locks;
 pub use memory::MemoryDriver;
 pub use shared::SharedStorage;
 pub use transfer::{Chunks, Reader, Transfer, read_chunks};
 
 use async_trait::async_trait;
-use blixard_engine_hypervisor::BlockSource;
+use blixard_engine_hypervisor::{BlockSource, Instance};
 use blixard_engine_state::{FoundSnapshot, OperationId, SnapshotId};
 use std::ops::Range;
 
@@ -53,6 +55,13 @@ pub trait VolumeDriver: Send + Sync + 'static {
     async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()>;
     /// Takes the next short step of a prepared change. It may hold up the guest, so the caller lets it finish.
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress>;
+    /// Applies a prepared [`Change::Snapshot`] to several disks of a VM at one instant. Each comes with its name there.
+    async fn take_snapshot(
+        &self,
+        disks: &[(&VolumeRef, &str)],
+        id: SnapshotId,
+        live: Option<&dyn Instance>,
+    ) -> Result<Taken>;
     /// Does the long part of a change after [`Progress::Copying`]. In a running VM that goes on if the call is dropped.
     async fn copy(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<()>;
     /// Frees what was prepared for changes that have ended, and the remains of interrupted calls.
@@ -96,7 +105,9 @@ pub struct Layout {
 pub enum Origin<'a> {
     /// Its image if it has one, and zeros up to this size. An existing volume stays as it is.
     Image { bytes: u64 },
-    /// A snapshot of another volume, with which the new one shares only the image.
+    /// A full copy of its image.
+    ImageCopy,
+    /// A snapshot of another volume. The new one shares at most the image with it.
     Snapshot(&'a VolumeRef, SnapshotId),
 }
 
@@ -137,6 +148,13 @@ impl Progress {
     fn done(stored_bytes: u64) -> Progress {
         Progress::Done { stored_bytes, was_frozen: false }
     }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Taken {
+    /// The size of each disk's new layer.
+    pub stored_bytes: Vec<u64>,
+    pub was_frozen: bool,
 }
 
 /// A snapshot as a guest would see it. After a call has failed or was dropped, the reader must not be used again.

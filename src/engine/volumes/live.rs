@@ -16,21 +16,28 @@ pub struct LiveDisk<'a> {
 
 impl<'a> LiveDisk<'a> {
     pub(crate) fn block(self) -> Result<&'a dyn BlockControl, HypervisorError> {
-        self.instance.block().ok_or_else(|| HypervisorError::Permanent("the VM's disk is simulated".to_owned()))
+        block_control(self.instance)
     }
+}
 
-    /// Returns whether the guest's file systems were frozen throughout `work`. A snapshot without a freeze is still
-    /// consistent, as after a crash.
-    pub(crate) async fn while_frozen<E>(self, work: impl Future<Output = Result<(), E>>) -> Result<bool, E> {
-        let is_running = matches!(self.instance.vcpu_state().await, Ok(VcpuState::Running));
-        let guest = self.instance.guest().now_or_never().and_then(Result::ok).filter(|_| is_running);
-        let Some(guest) = guest else { return work.await.map(|()| false) };
-        let frozen = guest.freeze(FREEZE_TIMEOUT).await;
-        let done = work.await;
-        let was_frozen = frozen.and(guest.thaw().await).unwrap_or_else(|error| {
-            blixard_util::info!(%error, "the guest's file systems were not frozen for a snapshot");
-            false
-        });
-        done.map(|()| was_frozen)
-    }
+pub(crate) fn block_control(instance: &dyn Instance) -> Result<&dyn BlockControl, HypervisorError> {
+    instance.block().ok_or_else(|| HypervisorError::Permanent("the VM's disk is simulated".to_owned()))
+}
+
+/// Returns whether the guest's file systems were frozen throughout `work`. A snapshot without a freeze is still
+/// consistent, as after a crash.
+pub(crate) async fn while_frozen<E>(
+    instance: &dyn Instance,
+    work: impl Future<Output = Result<(), E>>,
+) -> Result<bool, E> {
+    let is_running = matches!(instance.vcpu_state().await, Ok(VcpuState::Running));
+    let guest = instance.guest().now_or_never().and_then(Result::ok).filter(|_| is_running);
+    let Some(guest) = guest else { return work.await.map(|()| false) };
+    let frozen = guest.freeze(FREEZE_TIMEOUT).await;
+    let done = work.await;
+    let was_frozen = frozen.and(guest.thaw().await).unwrap_or_else(|error| {
+        blixard_util::info!(%error, "the guest's file systems were not frozen for a snapshot");
+        false
+    });
+    done.map(|()| was_frozen)
 }

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `id` | identifies the storage, so that an unmounted or swapped file system is detected |
 //! | `vms/NAME/` | the files of one VM's disk |
-//! | `disks/NAME` | the marker of that disk's creation |
+//! | `volumes/NAME/` | the files of a named volume |
+//! | `disks/NAME` | the marker of the creation of a VM's disk |
 
 use crate::{Result, VolumeError};
 use blixard_engine_state::{NodeId, State};
@@ -43,7 +44,8 @@ impl SharedStorage {
         let of_node = state.nodes.get(node).and_then(|node| node.platform.shared_storage.clone());
         let known = of_node
             .or_else(|| state.nodes.iter().find_map(|node| node.platform.shared_storage.clone()))
-            .or_else(|| state.vms.iter().find_map(|vm| vm.volume.shared_storage.clone()));
+            .or_else(|| state.vms.iter().find_map(|vm| vm.volume.shared_storage.clone()))
+            .or_else(|| state.volumes.iter().find_map(|volume| volume.shared_storage.clone()));
         SharedStorage::open_with(dir, known, node).await
     }
 

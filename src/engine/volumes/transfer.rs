@@ -33,7 +33,11 @@ pub enum Transfer {
 
 impl Transfer {
     fn companions(self, volume: &VolumeRef) -> &'static [Companion] {
-        if self == Transfer::Migration || volume.image.is_some() { &Companion::ALL } else { &[] }
+        if self == Transfer::Migration || volume.image.is_some() {
+            &[Companion::MachineType, Companion::UefiVars]
+        } else {
+            &[]
+        }
     }
 
     /// It blocks.

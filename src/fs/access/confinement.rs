@@ -3,7 +3,8 @@
 
 use crate::core::qid::{QidParts, ROOT, kind, public_file};
 use blixard_engine_state::{
-    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, OperationId, SecretId, State, VmId, WorkspaceId,
+    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, OperationId, SecretId, State, VmId, VolumeId,
+    WorkspaceId,
 };
 use blixard_fs_tree::{Caller, QidPath, gone};
 use blixard_text::Refusal;
@@ -19,6 +20,7 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
         QidParts { kind: kind::JOBS, object, .. } => AccessTarget::Job(JobId(object)),
         QidParts { kind: kind::IMAGES, object, .. } => AccessTarget::Image(ImageId(object)),
         QidParts { kind: kind::SECRETS, object, .. } => AccessTarget::Secret(SecretId(object)),
+        QidParts { kind: kind::VOLUMES, object, .. } => AccessTarget::Volume(VolumeId(object)),
         QidParts { kind: kind::HOOKS, object, .. } => AccessTarget::Hook(HookId(object)),
         QidParts { kind: kind::TOFU, object, .. } => AccessTarget::Workspace(WorkspaceId(object)),
         QidParts { kind: kind::OPERATIONS, object, .. } => AccessTarget::Operation(OperationId(object)),

@@ -33,6 +33,7 @@ enum EventFilter {
     Secrets,
     Hooks,
     Hook(HookId),
+    Volumes,
 }
 
 impl EventFilter {
@@ -42,6 +43,7 @@ impl EventFilter {
             (EventFilter::Vm(id), Subject::Vm(vm)) => id == *vm,
             (EventFilter::Node(id), Subject::Node(node, _)) => id == *node,
             (EventFilter::Job(id), Subject::Job(job)) => id == *job,
+            (EventFilter::Volumes, Subject::Volume(_)) => true,
             (EventFilter::Hooks, Subject::Hook(_)) => true,
             (EventFilter::Hook(id), Subject::Hook(hook)) => id == *hook,
             (EventFilter::Secrets, Subject::Secret(_)) => true,
@@ -142,6 +144,11 @@ pub(crate) fn open_all_secrets(request: &RequestContext<'_>, mode: OpenMode) -> 
 /// `/hooks/events`.
 pub(crate) fn open_all_hooks(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(events(request, mode, EventFilter::Hooks, std::iter::empty::<Event>()))
+}
+
+/// `/volumes/events`.
+pub(crate) fn open_all_volumes(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(events(request, mode, EventFilter::Volumes, std::iter::empty::<Event>()))
 }
 
 /// `/hooks/ID/events`: live events until the hook is removed.

@@ -46,7 +46,9 @@ pub(super) fn truncate(server: &Server, caller: &Caller, qid_path: QidPath, size
     let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
     match file.content {
         FileContent::Blob(BlobFile { truncate: Some(truncate), .. }) => truncate(&request, size),
-        _ => server.extensions().iter().for_each(|extension| extension.truncated(request.object, file.name, size)),
+        _ => server.extensions().iter().for_each(|extension| {
+            extension.truncated(QidParts::unpack(qid_path).kind, request.object, file.name, size)
+        }),
     }
     Ok(())
 }

@@ -32,6 +32,7 @@ pub(crate) mod kind {
     pub(crate) const HISTORY: u8 = 12;
     pub(crate) const OPERATIONS: u8 = 13;
     pub(crate) const CATALOGUE: u8 = 14;
+    pub(crate) const VOLUMES: u8 = 15;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

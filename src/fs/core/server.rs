@@ -63,7 +63,7 @@ pub(crate) trait Extension: Any + Send + Sync {
     fn forget_user(&self, _user: &str) {}
 
     /// A file of this object, other than a blob, was given a size with ftruncate(2).
-    fn truncated(&self, _object: u64, _file: &str, _bytes: u64) {}
+    fn truncated(&self, _kind: u8, _object: u64, _file: &str, _bytes: u64) {}
 }
 
 impl Server {

@@ -9,6 +9,7 @@ pub(super) mod peer_pool;
 
 use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
+use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_state::rules::RULES_STORED_INPUT;
 use blixard_engine_state::{Image, Node, NodeId, NodeRole, VmId};
 use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
@@ -64,9 +65,17 @@ pub(super) fn open_vm_file(
     open_at(request, node, format!("vms/{}/{file}", request.object), mode, read_timeout, moved).map(Some)
 }
 
-/// Opens a VM's disk on the node that stores it. Returns `None` if it needs no forwarding.
-pub(super) fn open_disk(request: &RequestContext<'_>, mode: OpenMode) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    open_at_disk(request, "disk", mode)
+/// Opens a VM's `disk` or a volume's `data` on the node that has it. None if that is this node, or there is none.
+pub(super) fn open_disk(
+    request: &RequestContext<'_>,
+    disk: DiskKey,
+    mode: OpenMode,
+) -> Result<Option<Arc<dyn Handle>>, Refusal> {
+    let DiskKey::Named(id) = disk else { return open_at_disk(request, "disk", mode) };
+    let volume = request.state.volumes.existing(id)?;
+    let node = volume.node.filter(|node| *node != request.server.node()).and_then(|id| request.state.nodes.get(id));
+    let moved = || format!("volume '{}' has moved to another node; try again", volume.name);
+    node.map(|node| open_at(request, node, format!("volumes/{}/data", volume.name), mode, None, moved)).transpose()
 }
 
 /// Like [`open_disk`], for any file of the VM that is made from its disk.

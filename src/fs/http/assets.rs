@@ -13,11 +13,12 @@ use xxhash_rust::xxh3::xxh3_64;
 static ASSETS: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
 /// The nonce admits the style elements that xterm.js creates. It is new in each response, which is never cached.
+/// noVNC draws the cursor and compressed rectangles from data URLs.
 pub(super) async fn page() -> Result<Response, HttpError> {
     let nonce = random_secret()?;
     let policy = format!(
-        "default-src 'none'; script-src 'self'; style-src 'self' 'nonce-{nonce}'; img-src 'self'; font-src 'self'; \
-         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        "default-src 'none'; script-src 'self'; style-src 'self' 'nonce-{nonce}'; img-src 'self' data:; \
+         font-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     );
     let page = String::from_utf8_lossy(find("index.html")?).replace("{{nonce}}", &nonce);
     Ok(([(CONTENT_SECURITY_POLICY, policy)], Html(page)).into_response())

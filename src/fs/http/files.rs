@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// How long the headers of a blocking file wait for its first data, so that an immediate error gets its own status.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(200);
 /// The streams whose writes are data, so that a read does not return a reply.
-const DATA_STREAMS: [&str; 3] = ["in", "console", "disk"];
+const DATA_STREAMS: [&str; 5] = ["in", "console", "disk", "data", "vnc"];
 
 const TEXT_TYPE: &str = "text/plain; charset=utf-8";
 
@@ -111,7 +111,8 @@ fn is_blocking(file: QidInfo, name: &str) -> bool {
 fn content_type(name: &str) -> &'static str {
     match name {
         "json" => "application/json",
-        "backup" | "data" | "disk" | "get" => "application/octet-stream",
+        "screen" => "image/png",
+        "tpm" | "backup" | "data" | "disk" | "get" => "application/octet-stream",
         _ => TEXT_TYPE,
     }
 }

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Other files take their close for the end of their data, and would commit the part that a broken socket has written.
-const WRITABLE_FILES: [&str; 2] = ["console", "data"];
+const WRITABLE_FILES: [&str; 3] = ["console", "vnc", "data"];
 /// How long a file may take to accept one message. An upload may have to wait for other imports.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time for the closing handshake.
@@ -100,9 +100,7 @@ impl Relay {
     /// The file is opened after the upgrade, because a page cannot see why a handshake has failed.
     async fn copy(&self, sender: &mut Sender, receiver: &mut Receiver) -> Result<(), Refusal> {
         if self.mode.write && !WRITABLE_FILES.contains(&self.path.rsplit('/').next().unwrap_or_default()) {
-            return Err(Refusal::invalid(
-                "invalid mode: a websocket writes only a console or an image's data; use POST",
-            ));
+            return Err(Refusal::invalid("invalid mode: a websocket writes only console, vnc or data; use POST"));
         }
         let mut file = SocketFile { handle: files::open(&self.access, &self.path, self.mode)?, is_complete: false };
         tokio::select! {

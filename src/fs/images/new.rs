@@ -2,13 +2,14 @@
 
 use crate::core::table::{CloneFile, RequestContext};
 use crate::core::verbs::Attributes;
+use crate::vms::attrs::snapshot_path;
 use blixard_engine_agent::{catalogue, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::image::{ImageSource, ImportRequest};
 use blixard_engine_state::user::names;
-use blixard_engine_state::{Command, Firmware, Permission, State, VmId};
+use blixard_engine_state::{Command, Firmware, Permission, State};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, size};
+use blixard_text::{Attr, Refusal, size};
 
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
@@ -67,10 +68,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
 
 /// Parses `from=VM/SNAPSHOT`. Also returns the VM's firmware.
 fn snapshot_source(state: &State, from: &str) -> Result<(ImageSource, Firmware), Refusal> {
-    let malformed = || Refusal::invalid(format!("invalid from={}: write VM/SNAPSHOT, as in web/nightly", shown(from)));
-    let (vm, name) = from.split_once('/').ok_or_else(malformed)?;
-    let found = vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id)));
-    let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;
+    let (vm, name) = snapshot_path(state, from)?;
     Ok((ImageSource::Snapshot { vm: vm.id, name: name.to_owned() }, vm.spec.firmware.unwrap_or_default()))
 }
 

@@ -6,8 +6,8 @@
 use crate::core::handles::{OpenContext, submit};
 use crate::core::table::RequestContext;
 use crate::core::verbs::{ParsedLine, Verb, parse_verb, usage};
-use blixard_engine_state::operation::CLIENT_TIMEOUT_MS;
-use blixard_engine_state::{Command, OperationId, OperationVerb, Principal, Reply, State, Work};
+use blixard_engine_state::operation::{CLIENT_TIMEOUT_MS, SavedVolume};
+use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, State, Work};
 use blixard_fs_tree::{Completion, Handle, gone};
 use blixard_text::{Refusal, attrs};
 use blixard_util::task::TaskKind;
@@ -88,7 +88,21 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
         Some(Work::Backup(snapshot)) => vm.volume.snapshot(*snapshot).map(|snapshot| &snapshot.name),
         _ => None,
     };
-    Some(json!({ "operation": id.0, "vm": vm.id.0, "snapshot": snapshot }))
+    let is_included = |volume: &&NamedVolume| {
+        vm.operations.restore().map_or(!volume.settings.skips_backups, |restore| restore.volumes.contains(&volume.id))
+    };
+    let saved = |NamedVolume { id, name, settings, .. }: &NamedVolume| {
+        let serial = vm.plug_of(*id)?.name().to_owned();
+        Some(SavedVolume {
+            name: name.to_string(),
+            serial,
+            size: settings.bytes,
+            iops: settings.iops,
+            bandwidth: settings.bandwidth,
+        })
+    };
+    let volumes = Vec::from_iter(state.volumes.attached_to(vm).filter(is_included).filter_map(saved));
+    Some(json!({ "operation": id.0, "vm": vm.id.0, "snapshot": snapshot, "volumes": volumes }))
 }
 
 /// If the cancel fails, the operation expires.

@@ -275,7 +275,7 @@ impl Sizing {
     pub fn of_stream(name: &str) -> Option<Sizing> {
         match name {
             "log" | "out" | "err" => Some(Sizing::Growing),
-            "backup" | "disk" => Some(Sizing::Generated),
+            "backup" | "disk" | "data" => Some(Sizing::Generated),
             _ => None,
         }
     }

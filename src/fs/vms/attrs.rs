@@ -5,9 +5,9 @@ use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
 use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
-use blixard_engine_state::{Command, SpecChanges, State, VmSpec, VmVerb};
+use blixard_engine_state::{Command, SpecChanges, State, Vm, VmId, VmSpec, VmVerb};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, name};
+use blixard_text::{Attr, Refusal, attrs::shown, name};
 
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
@@ -65,6 +65,15 @@ pub(super) fn address_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusa
     Ok(VmVerb::Address { pool: attributes.parsed("pool", parse_name)?, ip: attributes.parsed("ip", parse_address)? })
 }
 
-fn parse_name(text: &str) -> Result<String, Refusal> {
+/// Splits `from=VM/SNAPSHOT` into the VM and the rest.
+pub(crate) fn snapshot_path<'s, 't>(state: &'s State, from: &'t str) -> Result<(&'s Vm, &'t str), Refusal> {
+    let malformed = || Refusal::invalid(format!("invalid from={}: write VM/SNAPSHOT, as in web/nightly", shown(from)));
+    let (vm, name) = from.split_once('/').ok_or_else(malformed)?;
+    let found = vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id)));
+    let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;
+    Ok((vm, name))
+}
+
+pub(crate) fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }

@@ -23,13 +23,13 @@ static BACKUP_VERBS: &[Verb] = &[Verb {
 static RESTORE_VERBS: &[Verb] = &[
     Verb {
         name: "fill",
-        attributes: &["identity", "name", "instance-id", "disk", "replace"],
+        attributes: &["identity", "name", "instance-id", "disk", "replace", "volumes"],
         help: "reserve the saved VM, whose disk is missing; read its number here, write its files, then write finish",
         action: VerbAction::Command(fill),
     },
     Verb {
         name: "create",
-        attributes: &["spec", "name", "instance-id", "owner"],
+        attributes: &["spec", "name", "instance-id", "owner", "volumes"],
         help: "the same for a new VM, which is deleted if the file is closed first",
         action: VerbAction::Command(create),
     },
@@ -46,7 +46,11 @@ pub(crate) fn open_restore(request: &RequestContext<'_>, _mode: OpenMode) -> Res
 fn saved_vm(attributes: &Attributes<'_>) -> Result<SavedVm, Refusal> {
     let text = |key| attributes.text(key).map(str::to_owned);
     let identity = attributes.parsed("identity", str::parse)?;
-    Ok(SavedVm { identity, name: text("name"), owner: text("owner"), instance_id: text("instance-id") })
+    let malformed =
+        |error| Refusal::invalid(format!("invalid volumes=: expected the list that a backup was given: {error}"));
+    let volumes =
+        attributes.parsed("volumes", |text| serde_json::from_str(text).map_err(malformed))?.unwrap_or_default();
+    Ok(SavedVm { identity, volumes, name: text("name"), owner: text("owner"), instance_id: text("instance-id") })
 }
 
 fn fill(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {

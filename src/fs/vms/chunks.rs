@@ -7,13 +7,15 @@ use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine::local::vm_disks::SnapshotChunks;
-use blixard_engine_state::{SnapshotId, VmId};
+use blixard_engine_state::{SnapshotId, VmId, VolumeId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::chunk_request::{ChunkRequest, USAGE};
 use blixard_text::{Refusal, attrs};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
+
+const VOLUME_USAGE: &str = "# volume NAME: during a backup, selects one of its volumes for the following requests\n";
 
 struct ChunksHandle {
     open: OpenContext,
@@ -22,6 +24,8 @@ struct ChunksHandle {
 
 struct Exchange {
     snapshot: SnapshotId,
+    /// None selects the VM's first disk.
+    volume: Option<VolumeId>,
     /// Opened for the first request, so that an open alone costs nothing.
     disk: Option<Box<dyn SnapshotChunks>>,
     /// A request that has no reply yet.
@@ -35,12 +39,30 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     if let Some(forwarded) = forward::open_at_disk(request, &format!("snapshots/{}/chunks", snapshot.name), mode)? {
         return Ok(forwarded);
     }
-    let exchange =
-        Exchange { snapshot: snapshot.id, disk: None, request: None, reply: Bytes::from_static(USAGE.as_bytes()) };
+    let exchange = Exchange {
+        snapshot: snapshot.id,
+        volume: None,
+        disk: None,
+        request: None,
+        reply: [USAGE, VOLUME_USAGE].concat().into(),
+    };
     Ok(Arc::new(ChunksHandle { open: OpenContext::of(request), exchange: Arc::new(Mutex::new(exchange)) }))
 }
 
 impl Exchange {
+    fn write(&mut self, open: &OpenContext, data: &[u8]) -> Result<(), Refusal> {
+        let line = attrs::utf8(data)?;
+        let Some(name) = line.trim().strip_prefix("volume ") else {
+            return line.parse().map(|request| self.request = Some(request));
+        };
+        let state = open.server.state();
+        let vm = state.vms.get(VmId(open.object)).ok_or_else(blixard_fs_tree::gone)?;
+        let found = state.volumes.in_snapshot(vm, self.snapshot).find(|(volume, _)| *volume.name == *name);
+        self.volume = Some(found.ok_or_else(|| Refusal::not_found("the volume was not found in this snapshot"))?.0.id);
+        self.disk = None;
+        Ok(())
+    }
+
     async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
         if let Some(request) = self.request {
             self.reply = self.disk(open).await?.reply(request).await?.into();
@@ -56,7 +78,7 @@ impl Exchange {
         // The node that forwarded the request may have seen the snapshot become ready before this one.
         open.server.engine().sync().await?;
         let disks = open.server.host().disks().ok_or_else(|| Refusal::fault("this node stores no disks"))?;
-        let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot).await?;
+        let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot, self.volume).await?;
         Ok(self.disk.insert(disk))
     }
 }
@@ -73,8 +95,7 @@ impl Handle for ChunksHandle {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let (open, exchange) = (self.open.clone(), self.exchange.clone());
         Completion::Later(Box::pin(async move {
-            let request = open.record_error(attrs::utf8(&data).and_then(str::parse::<ChunkRequest>))?;
-            exchange.lock().await.request = Some(request);
+            open.record_error(exchange.lock().await.write(&open, &data))?;
             Ok(data.len())
         }))
     }

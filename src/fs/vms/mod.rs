@@ -4,9 +4,11 @@ pub(super) mod attrs;
 pub(super) mod backup;
 mod chunks;
 mod console;
+mod devices;
 pub(super) mod disk;
-mod efivars;
+mod display;
 pub(super) mod exec;
+mod firmware_state;
 mod following;
 mod health;
 mod ip;
@@ -25,6 +27,7 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
+use blixard_engine::local::vm_disks::{DiskKey, FirmwareState};
 use blixard_engine_state::{Command, Conditions, ObjectKind, Permission, VmId, VmVerb};
 use blixard_text::{Refusal, duration};
 
@@ -153,7 +156,9 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 13,
         name: "disk",
-        content: FileContent::Restricted(disk::open),
+        content: FileContent::Restricted(|request, mode| {
+            disk::open(request, DiskKey::Root(VmId(request.object)), mode)
+        }),
         readers: Readers::OWNER,
         help: "its disk as a qcow2 file, to read or replace while it is off",
     },
@@ -181,7 +186,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 29,
         name: "efivars",
-        content: FileContent::Restricted(efivars::open),
+        content: FileContent::Restricted(|request, mode| firmware_state::open(request, FirmwareState::UefiVars, mode)),
         readers: Readers::OWNER,
         help: "its UEFI variable store; it can be replaced while the VM is off",
     },
@@ -205,6 +210,34 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Stream(exec::open_dial, Some(Permission::Use)),
         readers: Readers::ANYONE,
         help: "write a port of the guest, read the number of a connected exec session",
+    },
+    FileDef {
+        number: 33,
+        name: "devices",
+        content: FileContent::Text(|request| Ok(devices::list(request.state, render::vm(request)?))),
+        readers: Readers::USERS,
+        help: "one line per disk, NIC and drive",
+    },
+    FileDef {
+        number: 34,
+        name: "vnc",
+        content: FileContent::Stream(display::open_vnc, Some(Permission::Use)),
+        readers: Readers::OWNER,
+        help: "a VNC connection to its display: read and write",
+    },
+    FileDef {
+        number: 35,
+        name: "screen",
+        content: FileContent::Stream(display::open_screen, None),
+        readers: Readers::OWNER,
+        help: "its display as a PNG file",
+    },
+    FileDef {
+        number: 36,
+        name: "tpm",
+        content: FileContent::Restricted(|request, mode| firmware_state::open(request, FirmwareState::Tpm, mode)),
+        readers: Readers::OWNER,
+        help: "the state of its TPM; it can be replaced while the VM is off",
     },
 ];
 
@@ -278,7 +311,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "delete",
         attributes: CONDITIONS,
-        help: "remove the VM and its disk; fails while it is running",
+        help: "remove the VM and its disk, but not its volumes; fails while it is running",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Delete)),
     },
     Verb {
@@ -298,7 +331,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "snapshot",
         attributes: &["name", "origin", "version", "id"],
-        help: "take a snapshot of its disk, whether it is running or not",
+        help: "take a snapshot of its disk and volumes, whether it is running or not",
         action: VerbAction::Command(snapshots::take),
     },
     Verb {
@@ -336,6 +369,48 @@ static VERBS: &[Verb] = &[
         attributes: CONDITIONS,
         help: "give up its missing disk; the next start creates a new one",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::BlankDisk)),
+    },
+    Verb {
+        name: "attach",
+        attributes: &["volume", "serial", "version", "id"],
+        help: "give it a volume; the guest sees serial=, by default the volume's name",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::attach(line)?))),
+    },
+    Verb {
+        name: "detach",
+        attributes: &["volume", "force", "version", "id"],
+        help: "take a volume away; without force=yes, this fails while the guest has it mounted",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::detach(line)?))),
+    },
+    Verb {
+        name: "add-nic",
+        attributes: &["name", "pool", "ip", "bandwidth", "version", "id"],
+        help: "give it a further NIC, in another pool",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::add_nic(line)?))),
+    },
+    Verb {
+        name: "remove-nic",
+        attributes: &["name", "version", "id"],
+        help: "take a further NIC away",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::remove_nic(line)?))),
+    },
+    Verb {
+        name: "set-nic",
+        attributes: &["name", "bandwidth", "version", "id"],
+        help: "limit a NIC's bytes per second, or with 0 lift the limit; the first is called net",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::set_nic(line)?))),
+    },
+    Verb {
+        name: "eject",
+        attributes: &["image", "version", "id"],
+        help: "empty its CD-ROM drives, or the one that has image=",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::eject(line)?))),
+    },
+    Verb {
+        name: "insert",
+        attributes: &["image", "version", "id"],
+        help: "put an ISO into its CD-ROM drive",
+        action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::insert(line)?))),
     },
 ];
 

@@ -1,6 +1,6 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
-use super::{migration, warning};
+use super::{devices, migration, warning};
 use crate::core::listing::{Listing, ListingFormat};
 use crate::core::table::RequestContext;
 use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
@@ -142,6 +142,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("pool", vm.spec.pool())
         .optional_line("publish", word_list(&vm.spec.publish))
         .optional_line("allow", word_list(&vm.spec.allow))
+        .optional_line("egress", word_list(&vm.spec.egress));
+    let text = devices::add_status_lines(text, request.state, vm)
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
@@ -243,7 +245,7 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
             vm.run.started_spec.as_ref().and_then(|_| vm.effective_spec().pending_changes(&vm.spec)).map(Value::from),
         ),
     ];
-    let entries = entries.into_iter().chain(migration::json_entries(state, vm));
+    let entries = entries.into_iter().chain(migration::json_entries(state, vm)).chain(devices::json_entries(state, vm));
     entries.filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
 

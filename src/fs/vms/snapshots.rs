@@ -104,8 +104,11 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let lines = FIELDS.into_iter().zip(fields(render::snapshot(request)?.1));
-    Ok(lines.fold(KeyValues::new(), |text, (key, value)| text.line(key, value)).print())
+    let (vm, snapshot) = render::snapshot(request)?;
+    let text =
+        FIELDS.into_iter().zip(fields(snapshot)).fold(KeyValues::new(), |text, (key, value)| text.line(key, value));
+    let volumes = Vec::from_iter(request.state.volumes.in_snapshot(vm, snapshot.id).map(|(volume, _)| &*volume.name));
+    Ok(text.optional_line("volumes", (!volumes.is_empty()).then(|| volumes.join(","))).print())
 }
 
 /// The verb `snapshot`.

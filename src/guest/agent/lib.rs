@@ -7,6 +7,7 @@
 
 mod cloud_init;
 mod command;
+mod disks;
 mod file_system;
 mod freeze;
 mod leader;

@@ -64,6 +64,7 @@ pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
             let now = Timespec { tv_sec: ms / 1_000, tv_nsec: ms % 1_000 * 1_000_000 };
             clock_settime(ClockId::Realtime, now).map_err(kernel_error)
         }
-        _ => Err(Refusal::invalid(format!("invalid verb '{}': expected ping, poweroff or clock MS", shown(verb)))),
+        ("unused", serial) => super::disks::check_unused(serial),
+        _ => Err(Refusal::invalid(format!("invalid verb '{}': expected ping, poweroff, clock or unused", shown(verb)))),
     }
 }

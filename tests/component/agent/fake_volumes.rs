@@ -3,7 +3,7 @@
 use super::fake_host::FakeHost;
 use async_trait::async_trait;
 use blixard::engine::host::HostError;
-use blixard::engine::hypervisor::BlockSource;
+use blixard::engine::hypervisor::{BlockSource, Instance};
 use blixard::engine::state::{OperationId, SnapshotId};
 use blixard::engine::volumes::*;
 
@@ -38,6 +38,14 @@ impl VolumeDriver for FakeHost {
     }
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress> {
         self.driver().apply(volume, change, live).await
+    }
+    async fn take_snapshot(
+        &self,
+        disks: &[(&VolumeRef, &str)],
+        id: SnapshotId,
+        live: Option<&dyn Instance>,
+    ) -> Result<Taken> {
+        self.driver().take_snapshot(disks, id, live).await
     }
     async fn copy(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<()> {
         self.driver().copy(volume, change, live).await

@@ -34,7 +34,7 @@ pub async fn send(
     for round in 0..rounds {
         send_round(world, process, &mut channels, false).await?;
         let (sent_bytes, remaining_bytes) = (round * ROUND_BYTES, (rounds - round) * ROUND_BYTES);
-        let is_disk = round == 0 && channels.disk.is_some();
+        let is_disk = round == 0 && !channels.disks.is_empty();
         progress(TransferProgress { is_disk, sent_bytes, remaining_bytes, throttle_percent: 0 });
         let round_ms = bandwidth.map_or_else(|| world.random().below(200), |limit| ROUND_BYTES * 1_000 / limit);
         sleep(Duration::from_millis(round_ms)).await;
@@ -63,7 +63,7 @@ async fn send_round(
     channels: &mut MigrationChannels,
     is_last: bool,
 ) -> Result<(), HypervisorError> {
-    if let Some((channel, key)) = channels.disk.as_mut().zip(process.disk) {
+    if let Some(((_, channel), key)) = channels.disks.first_mut().zip(process.disk) {
         let contents = world.disks().read(key).unwrap_or_default();
         write(channel, &[contents]).await?;
         read(channel).await?;
@@ -82,10 +82,10 @@ pub async fn receive(world: &World, process: &VmProcess, channels: MigrationChan
     if process.stage() != Stage::Receiving {
         world.violation(format!("{process} receives a guest while it is {:?}", process.stage()));
     }
-    let MigrationChannels { mut memory, mut disk } = channels;
+    let MigrationChannels { mut memory, mut disks } = channels;
     let mut is_last = false;
     while !is_last {
-        if let Some((channel, key)) = disk.as_mut().zip(process.disk) {
+        if let Some(((_, channel), key)) = disks.first_mut().zip(process.disk) {
             let contents = read(channel).await?;
             world.disks().mirror(key, contents);
             write(channel, &[contents]).await?;

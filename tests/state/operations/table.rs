@@ -16,6 +16,7 @@ fn during(kind: OperationKind) -> (Cluster, u64) {
         Revert => Some(VmVerb::Revert { name: take(&mut cluster) }),
         Clone => Some(VmVerb::Clone { snapshot: take(&mut cluster), name: None }),
         GrowDisk => Some(set(SpecChanges { disk_bytes: Some(200 * MIB), ..SpecChanges::default() })),
+        Devices => Some(set(SpecChanges { iops: Some(100), ..SpecChanges::default() })),
         Migrate => Some(migrate("gamma")),
         // A VM that is still starting cannot migrate.
         Relocate => Some(VmVerb::Restart),

@@ -212,7 +212,7 @@ impl Node {
         self.command_of(Path::new(env!("CARGO_BIN_EXE_blixard")), arguments)
     }
 
-    fn command_of(&self, program: &Path, arguments: &[&str]) -> Command {
+    pub fn command_of(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace));
         self.clocks.wrap(&mut command);

@@ -1,6 +1,7 @@
 //! The contract of live migration, and the helpers that the tests with real guests share.
 
 use super::*;
+use blixard::engine::hypervisor::ROOT_DISK;
 use blixard::engine::hypervisor::{Channel, MigrationChannels};
 
 /// Like a TLS stream, each end holds written data back until it is flushed.
@@ -12,7 +13,11 @@ fn channel() -> (Channel, Channel) {
 /// The source's ends and the target's.
 pub fn channels(copies_disk: bool) -> (MigrationChannels, MigrationChannels) {
     let (memory, disk) = (channel(), copies_disk.then(channel).unzip());
-    (MigrationChannels { memory: memory.0, disk: disk.0 }, MigrationChannels { memory: memory.1, disk: disk.1 })
+    let end = |memory, disk: Option<_>| MigrationChannels {
+        memory,
+        disks: Vec::from_iter(disk.map(|disk| (ROOT_DISK.to_owned(), disk))),
+    };
+    (end(memory.0, disk.0), end(memory.1, disk.1))
 }
 
 /// Leaves both copies of the guest stopped.

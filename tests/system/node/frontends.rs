@@ -210,7 +210,7 @@ fn modes_match_each_users_access() {
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private
                 || path.ends_with("/data")
-                || (path.ends_with("/userdata") || path.ends_with("/efivars")) && !is_own_vm;
+                || ["/userdata","/efivars","/tpm"].iter().any(|name| path.ends_with(name)) && !is_own_vm;
             let is_correct = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
@@ -286,13 +286,13 @@ fn every_file_follows_its_format() {
         checked += 1;
         match path.file_name().and_then(OsStr::to_str).unwrap() {
             "status" | "stats" | "health" | "version" | "clock" | "me" | "local" => check_key_values(&path, &text),
-            "list" | "leases" | "sessions" | "tokens" | "usage" | "vm-usage" => check_table(&path, &text),
+            "list" | "devices" | "leases" | "sessions" | "tokens" | "usage" | "vm-usage" => check_table(&path, &text),
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "export" => assert!(text.lines().all(|line| line.starts_with("# ") || line.contains(" name=")), "{text}"),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
-            "data" | "userdata" | "efivars" => assert_eq!(text, "", "kernel images have none"),
+            "data" | "userdata" | "efivars" | "tpm" => assert_eq!(text, "", "kernel images have none"),
             "state" => assert_eq!(text.split_whitespace().count(), 1, "{path:?}: {text}"),
             "spec" => {
                 let first = if path.starts_with("nodes") { "labels=" } else { "image=" };

@@ -10,6 +10,7 @@ role admin
 $ ls vms/$id | cat
 console
 ctl
+devices
 dial
 disk
 efivars
@@ -34,6 +35,7 @@ $ find . -name state -o -name new | sort
 ./users/new
 ...
 ./vms/new
+./volumes/new
 $ echo start > vms/$id/ctl; cat vms/$id/wait
 running
 $ grep -E '^(state|memory|generation) ' vms/$id/status

@@ -12,15 +12,18 @@ import { useEffect } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 import { ObjectEvents } from "../events.js";
 import { Console } from "./console.js";
+import { Screen } from "./screen.js";
 import { Snapshots } from "./snapshots.js";
 import { Summary } from "./summary.js";
 
 const PROGRESS_INTERVAL_MS = 1000;
-const ERROR_FIELDS = ["error", "warning", "migration-error", "disk-trouble", "disk-job-error", "disk-write-error"];
+const ERROR_FIELDS = [
+  "error", "warning", "migration-error", "device-error", "disk-trouble", "disk-job-error", "disk-write-error",
+];
 
 /** @type {Map<string, import("preact").FunctionComponent<{object: string, vm: Fields}>>} */
 const TABS = new Map(
-  Object.entries({ summary: Summary, console: Console, snapshots: Snapshots, events: ObjectEvents }),
+  Object.entries({ summary: Summary, console: Console, screen: Screen, snapshots: Snapshots, events: ObjectEvents }),
 );
 
 /** @type {Record<string, string[] | undefined>} */

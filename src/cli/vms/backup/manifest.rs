@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 /// The first word of a manifest.
 const MAGIC: &str = "blixard-vm-backup";
-const VERSION: &str = "1";
 /// The largest `disk=`.
 const DISK_BYTES_MAX: u64 = 16 << 40;
 
@@ -57,6 +56,17 @@ pub(super) struct Manifest {
     pub(super) instance_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) owner: Option<String>,
+    /// Either of these two takes format 2, because a reader of format 1 would ignore it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) volumes: Vec<Volume>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tpm: Option<ChunkId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Volume {
+    pub(super) settings: SavedVolume,
+    pub(super) disk: Disk,
 }
 
 /// The guest's view of a disk.
@@ -71,10 +81,15 @@ pub(super) struct Disk {
 pub(super) type Index = BTreeMap<u64, ChunkId>;
 
 impl Manifest {
+    pub(super) fn disks(&self) -> impl Iterator<Item = &Disk> {
+        self.disk.iter().chain(self.volumes.iter().map(|volume| &volume.disk))
+    }
+
     /// A line with the format's version and a checksum, then JSON.
     pub(super) fn encode(&self) -> Result<String, serde_json::Error> {
         let body = serde_json::to_string_pretty(self)? + "\n";
-        Ok(format!("{MAGIC} {VERSION} {}\n{body}", ChunkId::of(body.as_bytes()).as_str()))
+        let version = if self.volumes.is_empty() && self.tpm.is_none() { 1 } else { 2 };
+        Ok(format!("{MAGIC} {version} {}\n{body}", ChunkId::of(body.as_bytes()).as_str()))
     }
 
     /// The error completes the sentence "the manifest ...".
@@ -82,14 +97,15 @@ impl Manifest {
         let text = String::from_utf8_lossy(bytes);
         let (first_line, body) = text.split_once('\n').unwrap_or_default();
         match first_line.split(' ').collect::<Vec<_>>().as_slice() {
-            [MAGIC, VERSION, checksum] if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
-            [MAGIC, version, ..] if version.parse::<u32>().is_ok_and(|version| version > 1) => {
+            [MAGIC, "1" | "2", checksum] if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
+            [MAGIC, version, ..] if version.parse::<u32>().is_ok_and(|version| version > 2) => {
                 return Err(format!("has format {version}, which needs a newer release"));
             }
             _ => return Err("is damaged: its checksum is wrong".to_owned()),
         }
         let manifest: Manifest = serde_json::from_str(body).map_err(|error| format!("is damaged: {error}"))?;
-        match manifest.disk.as_ref().is_none_or(Disk::is_valid) {
+        let is_valid = manifest.disks().all(Disk::is_valid);
+        match is_valid {
             true => Ok(manifest),
             false => Err("is damaged: the size of its disk or an offset is out of range".to_owned()),
         }
@@ -114,6 +130,16 @@ pub(super) fn parse_index(bytes: &[u8], segment: u64) -> Option<Index> {
     str::from_utf8(bytes).ok()?.lines().map(entry).collect()
 }
 
+/// A volume's settings, as `save` gives them and `restore` takes them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedVolume {
+    pub(super) name: String,
+    pub(super) serial: String,
+    pub(super) size: u64,
+    pub(super) iops: u32,
+    pub(super) bandwidth: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,6 +147,8 @@ mod tests {
     #[test]
     fn every_changed_or_missing_byte_of_a_manifest_is_detected() {
         let manifest = Manifest {
+            tpm: None,
+            volumes: Vec::new(),
             name: Some("web".to_owned()),
             created: "2026-01-01T00:00:00.000Z".to_owned(),
             spec: "image=tiny disk=1G".to_owned(),

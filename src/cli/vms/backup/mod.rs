@@ -3,7 +3,7 @@
 //! The directory is a stored format, which docs/snapshots.md specifies.
 
 mod manifest;
-mod operation;
+pub(super) mod operation;
 mod qcow2;
 pub(super) mod restore;
 mod restore_spec;
@@ -57,7 +57,7 @@ async fn read_if_exists(client: &Client, path: &str) -> Result<Option<String>, F
 }
 
 /// Blocks on the `wait` file of an object's directory, and returns the state.
-async fn settle(client: &Client, directory: &str) -> Result<String, Failure> {
+pub(crate) async fn settle(client: &Client, directory: &str) -> Result<String, Failure> {
     let path = format!("{directory}/wait");
     let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     Ok(String::from_utf8_lossy(&file.read(0).await.map_err(at(&path))?).trim().to_owned())

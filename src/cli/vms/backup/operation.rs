@@ -1,5 +1,6 @@
 //! The client's end of a backup or restore operation. Dropping it cancels the operation.
 
+use super::manifest::SavedVolume;
 use super::{explained, read};
 use crate::failure::{Failure, at};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
@@ -14,6 +15,8 @@ const RULES_MIN: u8 = 24;
 pub(super) struct Operation {
     file: ClientFile,
     path: String,
+    /// The volumes to read or write.
+    pub(super) volumes: Vec<SavedVolume>,
 }
 
 /// Where the data of an operation is.
@@ -21,10 +24,12 @@ pub(super) struct Operation {
 pub(super) struct Subject {
     pub(super) vm: u64,
     pub(super) snapshot: Option<String>,
+    #[serde(default)]
+    volumes: Vec<SavedVolume>,
 }
 
 /// False until every node has been upgraded to a release with operations.
-pub(super) async fn is_supported(client: &Client) -> Result<bool, Failure> {
+pub(in crate::vms) async fn is_supported(client: &Client) -> Result<bool, Failure> {
     let version = read(client, "version").await?;
     Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(RULES_MIN))
 }
@@ -46,8 +51,8 @@ impl Operation {
         explained(client, async {
             let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
             file.write(0, line.as_bytes()).await.map_err(at(path))?;
-            let subject = parse_json(path, &file.read(0).await.map_err(at(path))?)?;
-            Ok((Operation { file, path: path.to_owned() }, subject))
+            let mut subject: Subject = parse_json(path, &file.read(0).await.map_err(at(path))?)?;
+            Ok((Operation { file, path: path.to_owned(), volumes: std::mem::take(&mut subject.volumes) }, subject))
         })
         .await
     }

@@ -5,7 +5,7 @@ use super::operation::{self, Operation, parse_json};
 use super::qcow2::Layout;
 use super::restore_spec::RestoreSpec;
 use super::store::Store;
-use super::upload::{Upload, write_disk, write_userdata};
+use super::upload::{Upload, write_disk, write_userdata, write_volumes};
 use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
 use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
@@ -39,7 +39,7 @@ pub struct RestoreVm {
     /// Restore a copy under this name, or with --replace into the VM of this name
     #[arg(long, conflicts_with_all = ["list", "check"])]
     name: Option<String>,
-    /// Replace the disk of the existing, stopped VM, once the new one has been verified
+    /// Replace the disk and volumes of the existing, stopped VM, once the backup has been verified
     #[arg(long, conflicts_with_all = ["list", "check"])]
     replace: bool,
     /// Restore every missing disk of the cluster from its VM's newest backup
@@ -133,7 +133,12 @@ async fn restore(client: &Client, arguments: &RestoreVm, backup: String) -> Resu
     if arguments.replace && !has_operations {
         return Err(Failure::InvalidArguments("--replace needs every node to be upgraded first"));
     }
-    let restore = Restore { client, store, backup, manifest, spec, has_operations };
+    if !manifest.volumes.is_empty() && !has_operations {
+        return Err(Failure::InvalidArguments("a backup with volumes needs every node to be upgraded first"));
+    }
+    let volumes = Vec::from_iter(manifest.volumes.iter().map(|volume| &volume.settings));
+    let volumes = serde_json::json!(volumes).to_string();
+    let restore = Restore { client, store, backup, manifest, spec, volumes, has_operations };
     let id = match restore.reserve_saved_vm(arguments).await? {
         Some((operation, id)) => restore.fill(operation, &id).await.map(|()| id)?,
         None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
@@ -148,6 +153,8 @@ struct Restore<'c> {
     backup: String,
     manifest: Manifest,
     spec: RestoreSpec,
+    /// The settings of the saved volumes, as JSON.
+    volumes: String,
     has_operations: bool,
 }
 
@@ -160,6 +167,7 @@ impl Restore<'_> {
         let attributes = [
             ("identity", self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name)),
             ("name", self.spec.name.as_deref()),
+            ("volumes", Some(&*self.volumes)),
             ("instance-id", self.manifest.instance_id.as_deref()),
             ("disk", Some(disk.as_str())),
             ("replace", arguments.replace.then_some("yes")),
@@ -181,7 +189,7 @@ impl Restore<'_> {
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let filling = interruptible(self.client, &mut signals, async {
             write_disk(self.client, &self.store, &self.manifest, id).await?;
-            operation.finish().await
+            self.finish(operation).await
         });
         with_spinner(&format!("restoring {}", self.backup), filling).await
     }
@@ -237,6 +245,7 @@ impl Restore<'_> {
         let attributes = [
             ("spec", Some(spec.trim_end())),
             ("name", self.spec.name.as_deref()),
+            ("volumes", Some(&*self.volumes)),
             ("instance-id", self.manifest.instance_id.as_deref()),
             ("owner", self.manifest.owner.as_deref()),
         ];
@@ -244,11 +253,16 @@ impl Restore<'_> {
         Ok((Some(operation), subject.vm.to_string()))
     }
 
+    async fn finish(&self, operation: Operation) -> Result<(), Failure> {
+        write_volumes(self.client, &self.store, &self.manifest, &operation.volumes).await?;
+        operation.finish().await
+    }
+
     async fn complete(&self, operation: Option<Operation>, id: &str) -> Result<(), Failure> {
         write_userdata(self.client, &self.store, &self.manifest, id).await?;
         write_disk(self.client, &self.store, &self.manifest, id).await?;
         match (operation, &self.spec.name) {
-            (Some(operation), _) => operation.finish().await,
+            (Some(operation), _) => self.finish(operation).await,
             // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
             (None, Some(name)) => write(self.client, id, "ctl", &format!("set name={name}\n")).await,
             (None, None) => Ok(()),

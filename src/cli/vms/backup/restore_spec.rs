@@ -73,7 +73,9 @@ impl RestoreSpec {
 
     /// Whether the VM needs a stand-in for its disk image. Fails if only the user can supply the image.
     pub(super) async fn lacks_disk_image(&self, client: &Client, manifest: &Manifest) -> Result<bool, Failure> {
-        let Some(image) = self.saved("image") else { return Ok(false) };
+        let Some(image) = self.saved("image").filter(|_| self.saved("ejected").as_deref() != Some("yes")) else {
+            return Ok(false);
+        };
         let status = Object::read_if_exists(client, &format!("images/{image}")).await?;
         let is_same = |status: &Object| match &manifest.image_sha256 {
             Some(hash) => status.text("sha256") == Some(hash.as_str()) && status.text("state") == Some("ready"),
@@ -109,6 +111,8 @@ mod tests {
     #[test]
     fn given_attributes_replace_or_remove_saved_ones() {
         let manifest = Manifest {
+            tpm: None,
+            volumes: Vec::new(),
             name: Some("web".to_owned()),
             created: String::new(),
             identity: None,

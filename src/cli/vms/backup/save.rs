@@ -1,6 +1,6 @@
 //! `blixard backup`: copies a temporary snapshot of a VM. Only the chunks that the directory lacks are transferred.
 
-use super::manifest::{ChunkId, Disk, Manifest, parse_index};
+use super::manifest::{ChunkId, Disk, Manifest, Volume, parse_index};
 use super::operation::{self, Operation};
 use super::store::{FILE_BYTES_MAX, Store};
 use super::vm_json::VmJson;
@@ -55,8 +55,11 @@ pub(in crate::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(
         identity: vm.identity,
         instance_id: vm.instance_id,
         owner: Some(vm.owner),
+        volumes: Vec::new(),
+        tpm: None,
     };
-    let has_disk = vm.spec.disk.is_some() && vm.state != "defined";
+    // The cluster refuses the backup of volumes without a first disk, and says why.
+    let has_disk = vm.spec.disk.is_some() && vm.state != "defined" || vm.volumes.is_some();
     if !has_disk && vm.spec.disk.is_some() {
         note(&format!("VM {} has never started, so it has no disk to save", arguments.vm));
     }
@@ -89,7 +92,7 @@ fn add_unless_empty(store: &Store, bytes: &[u8]) -> Result<Option<ChunkId>, Fail
     if bytes.is_empty() { Ok(None) } else { store.add(bytes).map(Some) }
 }
 
-/// Copies the disk and the UEFI variables. Returns the name of the temporary snapshot, which is being removed.
+/// Copies the disks and the firmware state. Returns the name of the temporary snapshot, which is being removed.
 async fn save_disk(
     client: &Client,
     id: &str,
@@ -109,8 +112,15 @@ async fn save_disk(
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
     }
     manifest.efivars = add_unless_empty(store, &read(client, &format!("vms/{id}/efivars")).await?)?;
+    if operation.is_some() {
+        manifest.tpm = add_unless_empty(store, &read(client, &format!("vms/{id}/tpm")).await?)?;
+    }
     let source = ChunkSource::open(client, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
     manifest.disk = Some(copy_disk(&source, store, transfer).await?);
+    for settings in operation.iter().flat_map(|operation| operation.volumes.clone()) {
+        source.file.write(0, format!("volume {}\n", settings.name).as_bytes()).await.map_err(at(&source.path))?;
+        manifest.volumes.push(Volume { settings, disk: copy_disk(&source, store, transfer).await? });
+    }
     drop(source);
     match operation {
         Some(operation) => operation.finish().await?,
@@ -130,7 +140,7 @@ async fn take_plain_snapshot(client: &Client, id: &str, vm: &VmJson) -> Result<S
 }
 
 async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), Failure> {
-    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing")).await?;
+    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing") && vm.is_idle()).await?;
     match vm.snapshot_state(snapshot) {
         None => Ok(()),
         Some(_) => Err(Failure::Vm(vm.disk_job_error.unwrap_or_default())),

@@ -1,9 +1,9 @@
 //! Writes the contents of a backup to the files of a VM.
 
-use super::manifest::{Disk, Manifest};
+use super::manifest::{Disk, Manifest, SavedVolume, Volume};
 use super::qcow2::Layout;
 use super::store::Store;
-use super::{read, settle};
+use super::{note, read, settle};
 use crate::failure::{Failure, at};
 use crate::json::Object;
 use blixard_ninep::client::{Client, ClientFile};
@@ -31,7 +31,7 @@ pub(super) async fn write_userdata(
     Ok(())
 }
 
-/// Writes the disk and the UEFI variables.
+/// Writes the first disk and the firmware state.
 pub(super) async fn write_disk(client: &Client, store: &Store, manifest: &Manifest, id: &str) -> Result<(), Failure> {
     let Some(disk) = &manifest.disk else { return Ok(()) };
     send_disk(Upload::open(client, &format!("vms/{id}/disk")).await?, store, disk).await?;
@@ -42,10 +42,36 @@ pub(super) async fn write_disk(client: &Client, store: &Store, manifest: &Manife
     if status.get("disk_write") != "done" {
         return Err(Failure::Vm(format!("the disk was not written: {}", status.message("disk_write_error"))));
     }
-    let Some(efivars) = &manifest.efivars else { return Ok(()) };
-    let mut upload = Upload::open(client, &format!("vms/{id}/efivars")).await?;
-    for part in store.chunk(efivars)?.chunks(FORWARDED_WRITE_BYTES) {
-        upload.send(part).await?;
+    for (file, chunk) in [("efivars", &manifest.efivars), ("tpm", &manifest.tpm)] {
+        let Some(chunk) = chunk else { continue };
+        let mut upload = Upload::open(client, &format!("vms/{id}/{file}")).await?;
+        for part in store.chunk(chunk)?.chunks(FORWARDED_WRITE_BYTES) {
+            upload.send(part).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes each saved volume to the target with its serial. The end of the operation checks the outcomes.
+pub(super) async fn write_volumes(
+    client: &Client,
+    store: &Store,
+    manifest: &Manifest,
+    targets: &[SavedVolume],
+) -> Result<(), Failure> {
+    for Volume { settings: SavedVolume { name, serial, .. }, disk } in &manifest.volumes {
+        let Some(target) = targets.iter().find(|target| target.serial == *serial) else {
+            note(&format!("volume '{name}' still has its data, and keeps it; --replace would overwrite it"));
+            continue;
+        };
+        if target.name != *name {
+            note(&format!("volume '{name}' is restored as '{}'", target.name));
+        }
+        let directory = format!("volumes/{}", target.name);
+        settle(client, &directory).await?;
+        send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
+        read(client, "sync").await?;
+        settle(client, &directory).await?;
     }
     Ok(())
 }

@@ -55,8 +55,13 @@ pub(super) fn select(store: &Store, which: Option<&str>) -> Result<String, Failu
 pub(super) fn verify(store: &Store, backup: &str) -> Result<Manifest, Failure> {
     let (manifest, _spinner) = (store.manifest(backup)?, Spinner::new(&format!("verifying {backup}")));
     let read_chunks = || -> Result<(), Failure> {
-        manifest.userdata.iter().chain(&manifest.efivars).try_for_each(|id| store.chunk(id).map(drop))?;
-        for (segment, index) in manifest.disk.iter().flat_map(|disk| &disk.indexes) {
+        manifest
+            .userdata
+            .iter()
+            .chain(&manifest.efivars)
+            .chain(&manifest.tpm)
+            .try_for_each(|id| store.chunk(id).map(drop))?;
+        for (segment, index) in manifest.disks().flat_map(|disk| &disk.indexes) {
             store.index(*segment, index)?.values().try_for_each(|id| store.disk_chunk(id).map(drop))?;
         }
         Ok(())

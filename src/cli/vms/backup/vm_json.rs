@@ -7,6 +7,7 @@ use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::time::Duration;
 
 /// A stopped VM has no event when its node goes down.
@@ -27,6 +28,8 @@ pub(super) struct VmJson {
     pub(super) disk_missing: bool,
     pub(super) disk_job: Option<String>,
     pub(super) disk_job_error: Option<String>,
+    pub(super) volumes: Option<IgnoredAny>,
+    devices: Option<IgnoredAny>,
     #[serde(default)]
     pub(super) snapshots: Vec<SnapshotJson>,
 }
@@ -82,7 +85,7 @@ impl VmJson {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.disk_job.is_none()
+        self.disk_job.is_none() && self.devices.is_none()
     }
 
     pub(super) fn snapshot_state(&self, name: &str) -> Option<&str> {

@@ -41,6 +41,8 @@ pub(super) enum Owner {
     Vm(u64),
     /// A VM's number and creation time. Every node sees its files.
     SharedDisk(u64, u64),
+    /// A named volume's number and creation time.
+    Volume(u64, u64),
     /// A job and the number of one of its attempts.
     Attempt(u64, u64),
     Pool(u64),
@@ -110,6 +112,7 @@ impl Expected {
             Owner::Vm(vm) => self.vms.get(&vm).cloned().unwrap_or_else(|| format!("vm {vm} is not on this node")),
             Owner::Attempt(job, attempt) => format!("attempt {attempt} of job {job} is not running on this node"),
             Owner::Pool(pool) => format!("no pool has the number {pool}"),
+            Owner::Volume(..) => "its volume is on another node, or not in this cluster".to_owned(),
             Owner::SharedDisk(..) => "its vm is not in this cluster".to_owned(),
             Owner::Image => "no image or disk uses it".to_owned(),
             Owner::InUse | Owner::Unknown => "nothing in the state uses it".to_owned(),

@@ -2,11 +2,12 @@
 
 use super::compare::{Expected, Kind, Owner};
 use crate::network;
-use crate::volumes::{ready_snapshots, shared_name};
+use crate::volumes::{named, ready_snapshots, shared_name};
 use blixard_engine_adapters::SIMULATED;
-use blixard_engine_host::net::{Names, inventory};
+use blixard_engine_host::net::{Names, card_id, inventory, vm_of_card};
 use blixard_engine_hypervisor::qemu::CONTROL_SOCKETS;
 use blixard_engine_state::{ActualState, Contents, JobId, JobState, NodeId, State, Vm, VmId};
+use blixard_engine_volumes::NAMED_DIR;
 use blixard_engine_volumes::dir::layer_name;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub(super) fn of_node(state: &Arc<State>, node: NodeId, host: &HostProfile) -> E
     if let Some(names) = &host.names {
         add_network(&mut expected, state, node, names);
     }
+    add_volumes(&mut expected, state, node, host);
     add_jobs(&mut expected, state, node);
     add_images(&mut expected, state, node);
     add_inputs(&mut expected, state, node);
@@ -106,6 +108,27 @@ fn has_disk(vm: &Vm, has_marker: bool) -> bool {
     vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || was_created)
 }
 
+fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &HostProfile) {
+    for volume in state.volumes.iter() {
+        let mut nodes = volume.nodes().chain(volume.vm.and_then(|vm| state.vms.get(vm)?.migration_target()));
+        if !volume.is_local() || volume.node.is_none() || nodes.any(|at| at == node) {
+            expected.allow_owner(&[Kind::Disk], Owner::Volume(volume.id.0, volume.created.0));
+        }
+        let directory = match volume.directory_name() {
+            _ if !host.has_qemu || !volume.is_ready_on(node) => continue,
+            name if volume.is_local() => format!("{NAMED_DIR}/{name}"),
+            name => format!("{SHARED}/{NAMED_DIR}/{}", named::shared_name(state, &name)),
+        };
+        for layer in named::taken_layers(volume).map(Some).chain([None]) {
+            expected.require(
+                Kind::Disk,
+                format!("{directory}/{}", layer_name(layer)),
+                &format!("volume '{}' is ready", volume.name),
+            );
+        }
+    }
+}
+
 fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names: &Names) {
     let mut topology = network::topology(node, state.clone());
     topology.pools.keys().for_each(|pool| expected.allow_owner(&[Kind::Bridge], Owner::Pool(*pool)));
@@ -113,9 +136,17 @@ fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names:
     for entry in inventory::possible_entries(names, &topology) {
         expected.allow(Kind::Nftables, entry.name);
     }
-    let running = |id: u64| state.vms.get(VmId(id)).filter(|vm| is_running(vm)).map(|vm| describe(vm));
+    let running = |id: u64| state.vms.get(VmId(vm_of_card(id))).filter(|vm| is_running(vm)).map(|vm| describe(vm));
+    for vm in state.vms.on_node(node) {
+        for card in
+            vm.plugs.iter().filter(|plug| plug.pending_change().is_some()).map(|plug| card_id(vm.id.0, plug.slot))
+        {
+            topology.guests.remove(&card);
+            expected.allow(Kind::Tap, names.tap(card));
+        }
+    }
     // The tap of an incoming VM may not exist yet.
-    topology.guests.retain(|id, _| !topology.incoming.contains(id) && running(*id).is_some());
+    topology.guests.retain(|id, _| !topology.incoming.contains(&vm_of_card(*id)) && running(*id).is_some());
     topology.overlay.endpoints.retain(|_, vms| vms.keys().any(|id| running(*id).is_some()));
     let shared_reason = "running VMs need it";
     for (pool, _) in topology.tunnelled_pools() {

@@ -11,7 +11,7 @@ use blixard_engine_adapters::vm::pool::is_warm_dir;
 use blixard_engine_host::ServiceMode;
 use blixard_engine_host::net::{Names, inventory};
 use blixard_engine_volumes::dir::{bases, is_layer};
-use blixard_engine_volumes::markers_dir;
+use blixard_engine_volumes::{NAMED_DIR, markers_dir};
 use blixard_util::blocking;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -123,9 +123,26 @@ fn shared_disks(root: &Path, cluster: &str) -> Listing {
     };
     let markers = entries(&markers_dir(root))?.into_iter().filter_map(with_owner);
     let mut found: Vec<_> = markers.map(|(owner, vm)| Found::new(format!("{SHARED}/disks/{vm}"), owner)).collect();
+    found.extend(named_volumes(root, &format!("{SHARED}/"), &format!("-{cluster}"))?);
     for (owner, vm) in entries(&root.join("vms"))?.into_iter().filter_map(with_owner) {
         let names = layer_names(&root.join("vms").join(&vm))?;
         found.extend(names.iter().map(|name| Found::new(format!("{SHARED}/vms/{vm}/{name}"), owner)));
+    }
+    Ok(found)
+}
+
+/// The layers of the named volumes whose directories end with `suffix`, or did before they were set aside.
+fn named_volumes(root: &Path, prefix: &str, suffix: &str) -> Listing {
+    let owner = |name: &str| {
+        let (id, created) = name.strip_suffix(suffix)?.split_once('-')?;
+        Some(Owner::Volume(id.parse().ok()?, created.parse().ok()?))
+    };
+    let mut found = Vec::new();
+    for (name, _) in entries(&root.join(NAMED_DIR))? {
+        let aside = name.rsplit_once(".removed-").and_then(|(former, _)| owner(former)).map(|_| Owner::Unknown);
+        let Some(owner) = owner(&name).or(aside) else { continue };
+        let layers = layer_names(&root.join(NAMED_DIR).join(&name))?;
+        found.extend(layers.iter().map(|layer| Found::new(format!("{prefix}{NAMED_DIR}/{name}/{layer}"), owner)));
     }
     Ok(found)
 }
@@ -202,6 +219,7 @@ impl FileScanner {
     fn disks(&self) -> Listing {
         let markers = entries(&markers_dir(&self.data))?;
         let mut found: Vec<_> = markers.iter().map(|(vm, _)| Found::new(format!("disks/{vm}"), vm_owner(vm))).collect();
+        found.extend(named_volumes(&self.data, "", "")?);
         for vm in self.vm_dirs()? {
             for name in layer_names(&self.data.join("vms").join(&vm))? {
                 found.push(Found::new(format!("vms/{vm}/{name}"), vm_owner(&vm)));

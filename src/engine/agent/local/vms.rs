@@ -4,11 +4,12 @@ use crate::{Agent, stats};
 use blixard_engine::local::usage::VmUsageRow;
 use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::local::{LocalVms, PortCheck, StatLines};
-use blixard_engine_hypervisor::{Console, HypervisorError};
+use blixard_engine_hypervisor::{Console, HypervisorError, Instance};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::sync::Arc;
 
 impl LocalVms for Agent {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
@@ -25,6 +26,10 @@ impl LocalVms for Agent {
                 other => Refusal::fault(other.to_string()),
             })
         })
+    }
+
+    fn instance(&self, vm: VmId) -> Option<Arc<dyn Instance>> {
+        self.0.instances.get(vm)
     }
 
     fn disks(&self) -> Option<&dyn VmDisks> {

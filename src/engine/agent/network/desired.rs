@@ -1,10 +1,13 @@
 //! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
 use super::overlay;
-use blixard_engine_host::net::{AllowedPort, Guest, HostNames, MigratedGuest, Pool, Port, Topology, Transport};
+use blixard_engine_host::net::{
+    AllowedPort, Destination, Guest, HostNames, MigratedGuest, Pool, Port, Topology, Transport, card_id,
+};
+use blixard_engine_state::network::EgressRule;
 use blixard_engine_state::{AllowRule, NodeId, ObjectKind, PortForward, Protocol, State, Vm};
 use blixard_ipam::PoolServices;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -36,10 +39,13 @@ impl DesiredNetwork {
         let (mut old_names, mut new_names) = (Vec::new(), Vec::new());
         for (before, now) in state.vms.changed_since(&known.vms) {
             let Some(id) = now.or(before).map(|vm| vm.id.0) else { continue };
-            changed |= match now.and_then(|vm| self.guest(&state, vm)) {
-                Some(guest) => self.topology.guests.insert(id, guest.clone()) != Some(guest),
-                None => self.topology.guests.remove(&id).is_some(),
-            };
+            let [old_cards, new_cards] = [(&known, before), (&state, now)]
+                .map(|(state, vm)| vm.map(|vm| self.cards(state, vm)).unwrap_or_default());
+            if old_cards != new_cards {
+                self.topology.guests.retain(|card, _| !old_cards.contains_key(card));
+                self.topology.guests.extend(new_cards);
+                changed = true;
+            }
             changed |= match now.is_some_and(|vm| self.is_incoming(vm)) {
                 true => self.topology.incoming.insert(id),
                 false => self.topology.incoming.remove(&id),
@@ -107,18 +113,36 @@ impl DesiredNetwork {
     }
 
     /// A VM counts from before its process is created until that is gone.
-    fn guest(&self, state: &State, vm: &Vm) -> Option<Guest> {
+    fn cards(&self, state: &State, vm: &Vm) -> BTreeMap<u64, Guest> {
         let is_here = vm.node == Some(self.node) && vm.is_active();
-        let address = vm.ip.filter(|_| is_here || self.is_incoming(vm))?;
-        let pool = state.ipam.pool(vm.spec.pool())?.id();
-        // Published ports stay with the source of a migration until the switch-over.
-        let ports = vm.spec.publish.iter().filter(|_| is_here).flat_map(|forward| ports(forward, address)).collect();
-        let allowed = vm.spec.allow.iter().map(allowed_port).collect();
-        // Without a filter the checks need no rule, and changing them needs no pass.
-        let checks = vm.spec.checks.iter().filter(|_| !vm.spec.allow.is_empty());
-        let checked = checks.filter_map(|check| check.port()).collect();
-        Some(Guest { pool, mac: vm.mac().to_string(), address, ports, allowed, checked })
+        if !is_here && !self.is_incoming(vm) {
+            return BTreeMap::new();
+        }
+        let spec = &vm.spec;
+        let cards = vm.nics().filter_map(|(slot, nic)| {
+            // Published ports stay with the source of a migration until the switch-over.
+            let published = spec.publish.iter().filter(|_| is_here && slot == 0);
+            // Without a filter the checks need no rule, and changing them needs no pass.
+            let checks = spec.checks.iter().filter(|_| !spec.allow.is_empty() && slot == 0);
+            let guest = Guest {
+                pool: state.ipam.pool(&nic.spec.pool)?.id(),
+                mac: nic.mac.to_string(),
+                address: nic.ip,
+                ports: published.flat_map(|forward| ports(forward, nic.ip)).collect(),
+                allowed: spec.allow.iter().map(allowed_port).collect(),
+                checked: checks.filter_map(|check| check.port()).collect(),
+                egress: (!spec.egress.is_empty()).then(|| spec.egress.iter().filter_map(destination).collect()),
+                bandwidth: nic.spec.bandwidth,
+            };
+            Some((card_id(vm.id.0, slot), guest))
+        });
+        cards.collect()
     }
+}
+
+fn destination(rule: &EgressRule) -> Option<Destination> {
+    let EgressRule::To { network, ports } = rule.clone() else { return None };
+    Some(Destination { network, ports: ports.map(|(protocol, range)| (transport(protocol), range)) })
 }
 
 /// The host's form of each port of a mapping, for a guest with an address like `guest`.

@@ -263,7 +263,7 @@ fn check_user_mode_restrictions(state: &State, vm: u64) -> Result<(), Hypervisor
         )));
     }
     let services = pool.map(|pool| state.pool_services(pool)).unwrap_or_default();
-    if services.isolate_pools || services.isolate_host {
+    if services.isolate_pools || services.isolate_host || !vm.spec.egress.is_empty() {
         return Err(HypervisorError::Transient(user_mode::CANNOT_ISOLATE.to_owned()));
     }
     let ports: Vec<_> = vm.spec.publish.iter().flat_map(|forward| desired::ports(forward, address)).collect();

@@ -1,6 +1,7 @@
 //! Derives from the replicated state where the cluster's nodes and running VMs are, for overlay pools.
 
 use blixard_engine_host::net::{Endpoint, Overlay, Segment};
+use blixard_engine_state::vm::device::VmNic;
 use blixard_engine_state::{NodeId, ObjectKind, State, Vm};
 use blixard_ipam::{Attachment, Pool};
 use std::collections::BTreeMap;
@@ -25,25 +26,26 @@ pub(super) fn update_layout(overlay: &mut Overlay, node: NodeId, known: &State, 
 ///
 /// The VMs of all pools are tracked, because a pool can become an overlay while they run.
 pub(super) fn update_vm(overlay: &mut Overlay, state: &State, id: u64, vm: Option<&Vm>) -> bool {
-    let old = overlay.endpoints.iter().find_map(|(pool, vms)| Some((*pool, *vms.get(&id)?)));
-    let new = vm.and_then(|vm| endpoint(state, vm));
+    let old = BTreeMap::from_iter(overlay.endpoints.iter().filter_map(|(pool, vms)| Some((*pool, *vms.get(&id)?))));
+    let new = vm.and_then(|vm| endpoints(state, vm)).unwrap_or_default();
     if old == new {
         return false;
     }
-    if let Some(vms) = old.and_then(|(pool, _)| overlay.endpoints.get_mut(&pool)) {
+    for vms in overlay.endpoints.values_mut() {
         vms.remove(&id);
     }
-    if let Some((pool, endpoint)) = new {
-        overlay.endpoints.entry(pool).or_default().insert(id, endpoint);
+    for (pool, endpoint) in &new {
+        overlay.endpoints.entry(*pool).or_default().insert(id, *endpoint);
     }
     overlay.endpoints.retain(|_, vms| !vms.is_empty());
-    old.into_iter().chain(new).any(|(pool, _)| overlay.spans(pool))
+    old.keys().chain(new.keys()).any(|pool| overlay.spans(*pool))
 }
 
-/// An active VM's pool and place.
-fn endpoint(state: &State, vm: &Vm) -> Option<(u64, Endpoint)> {
-    let (node, address) = vm.node.zip(vm.ip).filter(|_| vm.is_active())?;
-    Some((state.ipam.pool(vm.spec.pool())?.id(), Endpoint { node: node.0, mac: vm.mac().octets(), address }))
+/// An active VM's card in each of its pools.
+fn endpoints(state: &State, vm: &Vm) -> Option<BTreeMap<u64, Endpoint>> {
+    let node = vm.node.filter(|_| vm.is_active())?.0;
+    let endpoint = |nic: VmNic| Endpoint { node, mac: nic.mac.octets(), address: nic.ip };
+    vm.nics().map(|(_, nic)| Some((state.ipam.pool(&nic.spec.pool)?.id(), endpoint(nic)))).collect()
 }
 
 /// True if the two nodes are on different machines, as far as their addresses show.

@@ -33,11 +33,10 @@ pub(super) async fn watch(network: &GuestNetwork) -> Infallible {
     }
 }
 
-/// Makes the VM a suspect if it has a process and no tap.
+/// Makes the VM a suspect if it has a process.
 pub(super) fn inspect(network: &GuestNetwork, vm: VmId) {
-    let ServiceMode::Bridged(options) = &network.host.services else { return };
     let has_process = |vm: VmId| network.instances.get(vm).is_some();
-    if has_process(vm) && !link_exists(&options.names.tap(vm.0)).unwrap_or(false) {
+    if has_process(vm) && matches!(network.host.services, ServiceMode::Bridged(_)) {
         network.tap_suspects.send_modify(|suspects| {
             suspects.retain(|other| has_process(*other));
             suspects.insert(vm);
@@ -72,8 +71,5 @@ pub(crate) async fn tap_lost(network: &GuestNetwork, vm: VmId) {
 /// None if the host cannot be examined now, for example for lack of descriptors.
 fn is_lost(network: &GuestNetwork, vm: VmId) -> Option<bool> {
     // A process that was started under user-mode networking never had a tap.
-    match network.records.tap(vm.0).ok()? {
-        Some(tap) => link_exists(&tap).ok().map(|exists| !exists),
-        None => Some(false),
-    }
+    network.records.taps(vm.0).ok()?.iter().try_fold(false, |is_lost, tap| Some(is_lost || !link_exists(tap).ok()?))
 }

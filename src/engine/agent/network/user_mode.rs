@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// QEMU makes a guest's connections as an ordinary program of the host.
 pub(super) const CANNOT_ISOLATE: &str =
-    "user-mode networking cannot enforce isolate-pools= or isolate-host=; run the node as root, or use another pool";
+    "user-mode networking cannot enforce isolate-pools=, isolate-host= or egress=; run the node as root";
 
 /// The network settings of one QEMU process.
 #[derive(Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl UserMode {
         let (mut report, mut updates) = (Report::default(), Vec::new());
         for (vm, guest) in topology.guests.iter().filter(|(vm, _)| !topology.incoming.contains(vm)) {
             let Some(instance) = instances.get(VmId(*vm)) else { continue };
-            let is_connected = !topology.is_isolated(guest);
+            let is_connected = !topology.is_isolated(guest) && guest.egress.is_none();
             if !is_connected {
                 report.warnings.push(format!("vm {vm} has no network: {CANNOT_ISOLATE}"));
             }

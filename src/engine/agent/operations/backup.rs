@@ -3,7 +3,7 @@
 use crate::volumes::Volumes;
 use async_trait::async_trait;
 use blixard_engine::local::vm_disks::SnapshotChunks;
-use blixard_engine_state::{SnapshotId, VmId};
+use blixard_engine_state::{SnapshotId, VmId, VolumeId, Work};
 use blixard_engine_volumes::{Result, SnapshotReader, VolumeRef, chunks};
 use blixard_text::Refusal;
 use blixard_text::chunk_request::ChunkRequest;
@@ -14,6 +14,8 @@ pub(crate) struct Backup {
     volumes: Arc<Volumes>,
     volume: VolumeRef,
     snapshot: SnapshotId,
+    /// None for the VM's first disk.
+    named: Option<VolumeId>,
     /// None during a request, so that a reader whose call has failed or was dropped is not used again.
     open: Option<OpenReader>,
     _slot: OwnedSemaphorePermit,
@@ -28,9 +30,14 @@ struct OpenReader {
 }
 
 impl Backup {
-    pub(crate) async fn open(volumes: &Arc<Volumes>, vm: VmId, snapshot: SnapshotId) -> Result<Backup> {
+    pub(crate) async fn open(
+        volumes: &Arc<Volumes>,
+        vm: VmId,
+        snapshot: SnapshotId,
+        named: Option<VolumeId>,
+    ) -> Result<Backup> {
         let (_, volume) = volumes.for_request(vm).await?;
-        Ok(Backup { volumes: volumes.clone(), volume, snapshot, open: None, _slot: volumes.try_reader_slot()? })
+        Ok(Backup { volumes: volumes.clone(), volume, snapshot, named, open: None, _slot: volumes.try_reader_slot()? })
     }
 
     async fn try_reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>> {
@@ -39,15 +46,18 @@ impl Backup {
         let version = (*pin, vm.volume.snapshots.partition_point(|older| older.id < *snapshot));
         let mut reader = match self.open.take().filter(|open| open.version == version) {
             Some(open) => open.reader,
-            None => {
-                let layout = volumes.own_created(&vm, volume).await?;
-                volumes.verify_image(&vm, volume, &layout).await?;
-                volumes.driver.read(volume, *snapshot).await?
-            }
+            None => volumes.driver.read(&volumes.readable(&vm, self.named).await?, *snapshot).await?,
         };
         let reply = chunks::reply(&mut *reader, request).await?;
         // The pin does not hold back a merge on another node.
         volumes.confirm_assigned(volume).await?;
+        // Only the backup's operation keeps a named volume from being merged or moved.
+        if self.named.is_some() && volumes.vm(vm.id)?.operations.iter().all(|held| held.work != Work::Backup(*snapshot))
+        {
+            return Err(
+                Refusal::busy("busy: a volume's chunks can be read only during the backup of that snapshot").into()
+            );
+        }
         self.open = Some(OpenReader { reader, version, _merge_count: OwnedRwLockReadGuard::rwlock(&pin).clone() });
         Ok(reply)
     }

@@ -10,10 +10,7 @@ use blixard_engine_volumes::{Companion, Labelled, Origin, Result, VolumeRef};
 pub(super) async fn run(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, source: VmId, at: SnapshotId) -> Result<()> {
     let _slot = volumes.reader_slot().await;
     let (source_vm, _pinned) = volumes.pin(source, Some(at)).await?;
-    let source = volumes.reach(&source_vm).await?;
-    let layout = volumes.own_created(&source_vm, &source).await?;
-    volumes.verify_image(&source_vm, &source, &layout).await?;
-
+    let source = volumes.readable(&source_vm, None).await?;
     // Nothing says that an unlabelled disk is an earlier attempt.
     if volume.shared.is_none() && volume.marks().await?.0 == Labelled::No {
         volumes.driver.set_aside(volume).await?;

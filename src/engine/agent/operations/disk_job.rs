@@ -2,27 +2,41 @@
 
 use super::clone;
 use crate::volumes::Volumes;
-use blixard_engine_state::{DiskJob, DiskJobOutcome, Operation, Vm, VmReport};
+use crate::volumes::named::device_name;
+use blixard_engine_hypervisor::ROOT_DISK;
+use blixard_engine_state::{
+    DiskJob, DiskJobOutcome, Operation, SnapshotId, State, Vm, VmReport, VolumeId, VolumeReport,
+};
 use blixard_engine_volumes::{Change, Data, LiveDisk, Progress, Result, VolumeError, VolumeRef};
 use blixard_text::Refusal;
 use blixard_util::failpoint;
 use futures::FutureExt;
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) struct JobRun<'a> {
     pub(crate) volumes: &'a Volumes,
     pub(crate) vm: &'a Vm,
     pub(crate) job: DiskJob,
+    pub(crate) members: &'a [VolumeId],
     pub(crate) operation: &'a Operation,
     pub(crate) live: Option<LiveDisk<'a>>,
     /// Ends the run, but not within a step that holds up the guest.
     pub(crate) interrupt: &'a CancellationToken,
 }
 
+/// The named volumes that a job changes together with the first disk. They merge their own layers.
+pub(crate) fn members(state: &State, vm: &Vm, job: DiskJob) -> Vec<VolumeId> {
+    let (DiskJob::Take(id) | DiskJob::Revert(id)) = job else { return Vec::new() };
+    state.volumes.in_snapshot(vm, id).filter(|(_, layer)| !layer.was_detached).map(|(volume, _)| volume.id).collect()
+}
+
 impl JobRun<'_> {
     /// Returns the outcome, or the request to go on. After an error the job must run again.
     pub(crate) async fn run(&self) -> Result<VmReport> {
         let _writer = self.interruptible(self.volumes.lock(self.vm.id).map(Ok)).await?;
+        let _writers =
+            self.interruptible(join_all(self.members.iter().map(|id| self.volumes.lock_named(*id))).map(Ok)).await?;
         let volume = self.interruptible(self.volumes.reach(self.vm)).await?;
         let advance = self.advance(&volume).boxed();
         // No other node takes over a guest that runs without a fence, and its I/O must not wait for a lease.
@@ -51,20 +65,27 @@ impl JobRun<'_> {
                 return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(|()| done());
             }
         };
-        let layout = volumes.own_created(vm, volume).await.map_err(|error| match error {
+        let classify = |error| match error {
             VolumeError::Io(_) if operation.is_irreversible => VolumeError::unfinished(error),
             other => other,
-        })?;
+        };
+        let layout = volumes.own_created(vm, volume).await.map_err(classify)?;
+        let mut disks = vec![volume.clone()];
+        for id in self.members {
+            disks.push(volumes.own_named(*id).await.map_err(classify)?.0);
+        }
         if !operation.is_irreversible {
             if matches!(change, Change::Revert(_)) {
                 self.interruptible(volumes.verify_image(vm, volume, &layout)).await?;
             }
-            self.interruptible(self.prepare(volume, change)).await?;
+            for disk in &disks {
+                self.interruptible(self.prepare(disk, change)).await?;
+            }
             if let Some(operation) = operation.id {
                 return Ok(VmReport::Irreversible { operation });
             }
         }
-        self.apply(volume, change).await
+        self.apply(volume, &disks, change).await
     }
 
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
@@ -81,11 +102,35 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    async fn apply(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {
+    async fn apply(&self, root: &VolumeRef, disks: &[VolumeRef], change: Change) -> Result<VmReport> {
         if matches!(change, Change::Revert(_)) && self.live.is_some() {
             return Err(VolumeError::unfinished(Refusal::busy("the guest is still running")));
         }
-        self.interruptible(failpoint::reach(&volume.data_dir, "disk-job-irreversible").map(Ok)).await?;
+        self.interruptible(failpoint::reach(&root.data_dir, "disk-job-irreversible").map(Ok)).await?;
+        if let Change::Snapshot(id) = change {
+            return self.take_snapshot(disks, id).await;
+        }
+        for named in disks.iter().skip(1) {
+            self.apply_to(named, change).await?;
+        }
+        self.apply_to(root, change).await
+    }
+
+    async fn take_snapshot(&self, disks: &[VolumeRef], layer: SnapshotId) -> Result<VmReport> {
+        let names = Vec::from_iter(self.members.iter().copied().map(device_name));
+        let disks = Vec::from_iter(disks.iter().zip([ROOT_DISK].into_iter().chain(names.iter().map(String::as_str))));
+        let taken = self.volumes.driver.take_snapshot(&disks, layer, self.live.map(|live| live.instance)).await?;
+        let mut sizes = taken.stored_bytes.into_iter();
+        let outcome =
+            DiskJobOutcome::Done { stored_bytes: sizes.next().unwrap_or_default(), was_frozen: taken.was_frozen };
+        for (id, stored_bytes) in self.members.iter().zip(sizes) {
+            let report = self.volumes.report_named(*id, VolumeReport::Taken { layer, stored_bytes });
+            self.interruptible(report).await.map_err(VolumeError::unfinished)?;
+        }
+        Ok(self.outcome(outcome))
+    }
+
+    async fn apply_to(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {
         loop {
             match self.volumes.driver.apply(volume, change, self.live).await? {
                 Progress::Copying => self.interruptible(self.volumes.driver.copy(volume, change, self.live)).await?,

@@ -2,7 +2,8 @@
 //! only once the log confirms it.
 
 use crate::volumes::{Volumes, damaged_snapshots};
-use blixard_engine_state::{Contents, DiskMove, NodeId, Vm, VmId};
+use blixard_engine::local::vm_disks::DiskKey;
+use blixard_engine_state::{Contents, DiskMove, NodeId, SnapshotId, Vm, VmId, VolumeId};
 use blixard_engine_volumes::{Chunks, Data, Label, Labelled, Result, Transfer, VolumeError, VolumeRef, read_chunks};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -10,9 +11,9 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 
-/// Streams a VM's whole disk from the node that has it. The daemon's wiring supplies it.
+/// Streams a whole disk from the node that has it. The daemon's wiring supplies it.
 pub type OpenRemoteDisk =
-    Arc<dyn Fn(NodeId, VmId) -> BoxStream<'static, std::result::Result<Bytes, Refusal>> + Send + Sync>;
+    Arc<dyn Fn(NodeId, DiskKey) -> BoxStream<'static, std::result::Result<Bytes, Refusal>> + Send + Sync>;
 
 /// Fetches the volume of a stopped VM.
 pub(crate) async fn fetch(volumes: &Volumes, vm: &Vm, disk_move: DiskMove, open: &OpenRemoteDisk) -> Result<()> {
@@ -24,38 +25,69 @@ pub(crate) async fn fetch(volumes: &Volumes, vm: &Vm, disk_move: DiskMove, open:
     if copy.label == Labelled::As(label) && matches!(copy.data, Data::Whole(_)) {
         return volume.mark_created().await;
     }
-    let failed = |refusal: Refusal| {
-        VolumeError::Refused(Refusal::new(refusal.code, format!("{} (see the old node's log)", refusal.message)))
-    };
-    let mut chunks = open(disk_move.from, vm.id).map_err(failed);
-    // An older copy here stays until the source has shown that it has the volume.
-    let first = chunks.try_next().await?;
+    let chunks = remote_chunks(open, disk_move.from, DiskKey::Root(vm.id)).await?;
     let vm = volumes.vm(vm.id)?;
-    if first.is_none() && vm.volume.contents == Contents::Present {
+    if chunks.is_none() && vm.volume.contents == Contents::Present {
         return Err(VolumeError::Missing("the other node does not have the disk".to_owned()));
     }
     volumes.clear_for(&volume, label).await?;
-    let Some(first) = first else { return Ok(()) };
-    store(volumes, &vm, &volume, Transfer::Move, stream::iter([Ok(first)]).chain(chunks).boxed()).await
+    let Some(chunks) = chunks else { return Ok(()) };
+    store(volumes, &volume, Transfer::Move, &damaged_snapshots(&vm), chunks).await
 }
 
-/// Streams a running VM's volume without the data that the hypervisor mirrors.
-pub(crate) async fn send_frozen(volumes: &Volumes, vm: &Vm) -> Result<Chunks<'static>> {
-    let volume = volumes.reach(vm).await?;
-    volumes.own_created(vm, &volume).await?;
+/// Waits for the first data, so that an older copy here stays until the source has shown that it has the volume. None
+/// if it has none.
+pub(crate) async fn remote_chunks(
+    open: &OpenRemoteDisk,
+    from: NodeId,
+    disk: DiskKey,
+) -> Result<Option<Chunks<'static>>> {
+    let failed = |refusal: Refusal| {
+        VolumeError::Refused(Refusal::new(refusal.code, format!("{} (see the old node's log)", refusal.message)))
+    };
+    let mut chunks = open(from, disk).map_err(failed);
+    Ok(chunks.try_next().await?.map(|first| stream::iter([Ok(first)]).chain(chunks).boxed()))
+}
+
+/// Streams a running VM's first disk or named volume, without the data that the hypervisor mirrors.
+pub(crate) async fn send_frozen(volumes: &Volumes, vm: &Vm, named: Option<VolumeId>) -> Result<Chunks<'static>> {
+    let volume = match named {
+        Some(id) => volumes.own_named(id).await?.0,
+        None => {
+            let volume = volumes.reach(vm).await?;
+            volumes.own_created(vm, &volume).await.map(|_| volume)?
+        }
+    };
     volumes.driver.send(&volume, Transfer::Migration).await.map(read_chunks)
 }
 
-pub(crate) async fn receive_frozen(volumes: &Volumes, vm: &Vm, copy: u64, chunks: Chunks<'_>) -> Result<()> {
+pub(crate) async fn receive_frozen(
+    volumes: &Volumes,
+    vm: &Vm,
+    named: Option<VolumeId>,
+    copy: u64,
+    chunks: Chunks<'_>,
+) -> Result<()> {
+    if let Some(id) = named {
+        let _writer = volumes.lock_named(id).await;
+        return store(volumes, &volumes.clear_named_for(id, copy).await?, Transfer::Migration, &[], chunks).await;
+    }
     let _writer = volumes.lock(vm.id).await;
     let volume = volumes.reach(vm).await?;
     volumes.clear_for(&volume, Label::incoming(vm, copy)).await?;
-    store(volumes, vm, &volume, Transfer::Migration, chunks).await
+    store(volumes, &volume, Transfer::Migration, &damaged_snapshots(vm), chunks).await
 }
 
-async fn store(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, transfer: Transfer, chunks: Chunks<'_>) -> Result<()> {
-    volumes.driver.receive(volume, transfer, &damaged_snapshots(vm), chunks).await?;
+pub(crate) async fn store(
+    volumes: &Volumes,
+    volume: &VolumeRef,
+    transfer: Transfer,
+    damaged: &[SnapshotId],
+    chunks: Chunks<'_>,
+) -> Result<()> {
+    volumes.driver.receive(volume, transfer, damaged, chunks).await?;
     match volumes.driver.inspect(volume).await? {
+        Data::Whole(_) if volume.named.is_some() => Ok(()),
         Data::Whole(_) => volume.mark_created().await,
         Data::Incomplete(reason) => Err(VolumeError::Missing(reason)),
         Data::Absent => Err(VolumeError::Missing("the disk has not arrived".to_owned())),
@@ -64,8 +96,13 @@ async fn store(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, transfer: Transfe
 
 /// Clears the label's incoming flag, once the log has confirmed this node's copy.
 pub(crate) async fn confirm(volumes: &Volumes, id: VmId) -> Result<()> {
-    let Some(vm) = volumes.vm(id).ok().filter(|vm| vm.has_local_disk()) else { return Ok(()) };
+    let Some(vm) = volumes.vm(id).ok().filter(|vm| vm.has_local_disk() || vm.effective_spec().has_tpm()) else {
+        return Ok(());
+    };
     let volume = volumes.locate(&vm)?;
+    if volume.shared.is_some() {
+        return volume.confirm_tpm(vm.run.migration_epoch).await;
+    }
     if volume.marks().await?.0 == Labelled::As(Label::incoming(&vm, vm.volume.id.copy)) {
         volume.set_label(Label::of(&vm)).await?;
     }

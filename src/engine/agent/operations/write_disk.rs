@@ -1,13 +1,14 @@
-//! A write to `vms/ID/disk`, which replaces the volume of a stopped VM, and one to its UEFI variables.
+//! A write to `vms/ID/disk` or `volumes/NAME/data`, which replaces a volume, and one to a companion file.
 
 use crate::volumes::{Holding, Volumes};
 use blixard_engine::local::upload::{self, UploadReceiver};
-use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_engine::local::vm_disks::{DiskKey, DiskUpload};
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::{
-    Command, DiskWrite, DiskWriteStatus, Operation, OperationKind, Principal, Vm, VmId, VmReport,
+    Command, DiskWrite, DiskWriteStatus, Operation, OperationId, OperationKind, Principal, Vm, VmId, VmReport,
+    VolumeId, VolumeReport,
 };
-use blixard_engine_volumes::{Change, Companion, Label, Labelled, Result, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Change, Chunks, Companion, Label, Labelled, Result, VolumeError, VolumeRef};
 use blixard_text::{Code, Refusal};
 use blixard_util::failpoint;
 use blixard_util::supervisor::{RestartPolicy, WeakSupervisor};
@@ -42,10 +43,10 @@ impl DiskWrites {
         DiskWrites { volumes, supervisor, tasks_started: AtomicU64::new(0) }
     }
 
-    pub(crate) async fn start(&self, vm: VmId) -> Result<DiskUpload> {
+    pub(crate) async fn start(&self, disk: DiskKey) -> Result<DiskUpload> {
         let (upload, data) = upload::channel(QUEUED_WRITES_MAX, going_down());
         let (started, has_started) = oneshot::channel();
-        self.spawn(vm, Some((data, started)))?;
+        self.spawn(disk, Some((data, started)))?;
         has_started.await.map_err(|_cancelled| going_down())?.map(|()| upload)
     }
 
@@ -53,10 +54,10 @@ impl DiskWrites {
     pub(crate) fn take_over(&self, before: Option<&Vm>, vm: &Vm) -> Result<()> {
         let is_here = |vm: &Vm| vm.disk_node() == Some(self.volumes.node);
         let has_arrived = vm.is_disk_being_written() && is_here(vm) && !before.is_some_and(is_here);
-        if has_arrived { self.spawn(vm.id, None) } else { Ok(()) }
+        if has_arrived { self.spawn(DiskKey::Root(vm.id), None) } else { Ok(()) }
     }
 
-    fn spawn(&self, vm: VmId, pending: Option<PendingWrite>) -> Result<()> {
+    fn spawn(&self, disk: DiskKey, pending: Option<PendingWrite>) -> Result<()> {
         let weak = Arc::downgrade(&self.volumes);
         let pending = Mutex::new(pending);
         let task = move |stop: CancellationToken| {
@@ -64,14 +65,25 @@ impl DiskWrites {
             // It is gone if the task is restarted after a panic.
             let pending = pending.lock().unwrap_or_else(PoisonError::into_inner).take();
             async move {
-                if let Some(volumes) = volumes {
-                    stop.run_until_cancelled(run(&volumes, vm, pending)).await;
-                    stop.run_until_cancelled(volumes.tidy(vm)).await;
+                match (volumes, disk, pending) {
+                    (Some(volumes), DiskKey::Root(vm), pending) => {
+                        stop.run_until_cancelled(run(&volumes, vm, pending)).await;
+                        stop.run_until_cancelled(volumes.tidy(vm)).await;
+                    }
+                    (Some(volumes), DiskKey::Named(id), Some(pending)) => {
+                        stop.run_until_cancelled(upload_named(&volumes, id, pending)).await;
+                        stop.run_until_cancelled(volumes.tidy_named(id)).await;
+                    }
+                    _ => {}
                 }
                 Ok(())
             }
         };
-        let name = format!("disk-write/{vm}/{}", self.tasks_started.fetch_add(1, Ordering::Relaxed));
+        let number = self.tasks_started.fetch_add(1, Ordering::Relaxed);
+        let name = match disk {
+            DiskKey::Root(vm) => format!("disk-write/{vm}/{number}"),
+            DiskKey::Named(id) => format!("volume-write/{id}/{number}"),
+        };
         let supervisor = self.supervisor.upgrade().ok_or_else(going_down)?;
         Ok(supervisor.start(&name, RestartPolicy::ACTOR, task).map_err(Refusal::again)?)
     }
@@ -146,17 +158,11 @@ fn current(volumes: &Volumes, id: VmId) -> Result<(Arc<Vm>, Operation)> {
 
 async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<Bytes>) -> Result<()> {
     let (vm, operation) = current(volumes, volume.vm)?;
-    let chunks = stream::try_unfold(data, |data| async move {
-        let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
-        let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)??;
-        Ok(chunk.map(|chunk| (chunk, data)))
-    })
-    .boxed();
     let disk_bytes = vm.spec.disk_bytes.unwrap_or_default();
     tokio::select! {
         biased;
         cancelled = until_cancelled(volumes, vm.id) => cancelled?,
-        uploaded = volumes.driver.upload(volume, operation.id, disk_bytes, chunks) => uploaded?,
+        uploaded = volumes.driver.upload(volume, operation.id, disk_bytes, chunks(data)) => uploaded?,
     }
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
     if !vm.operations.has(OperationKind::Restore)
@@ -170,6 +176,51 @@ async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<
     }
     failpoint::reach(&volume.data_dir, "disk-write-irreversible").await;
     install_with_retry(volumes, vm.id).await
+}
+
+fn chunks(data: &mut UploadReceiver<Bytes>) -> Chunks<'_> {
+    stream::try_unfold(data, |data| async move {
+        let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
+        let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)??;
+        Ok(chunk.map(|chunk| (chunk, data)))
+    })
+    .boxed()
+}
+
+/// Receives the data of a named volume. Its reconciler installs that once the lock is free.
+async fn upload_named(volumes: &Volumes, id: VolumeId, (mut data, started): PendingWrite) {
+    let _writer = volumes.lock_named(id).await;
+    let admitted = async {
+        let volume = volumes.named(id)?;
+        let place = volumes.reach_named(&volume).await?;
+        // Preparing discards what other work has prepared.
+        volumes.confirm_assigned(&place).await?;
+        volumes.engine.state().check_volume_replaceable(&volumes.named(id)?)?;
+        volumes.driver.prepare(&place, Change::Replace { id: None, keeps_old: false }).await?;
+        volumes
+            .engine
+            .submit(Principal::Agent, vec![Command::VolumeReport { volume: id, report: VolumeReport::Writing }])
+            .await?;
+        Ok((place, volumes.named(id)?.work.ok_or_else(VolumeError::upload_interrupted)?.id, volume.settings.bytes))
+    };
+    let (place, work, bytes) = match admitted.await {
+        Ok(admitted) => admitted,
+        Err(error) => {
+            let _ = started.send(Err(error));
+            // If the log has admitted it after all, only its empty file shows that it has failed.
+            while volumes.engine.sync().await.is_err() {
+                tokio::time::sleep(INSTALL_RETRY_DELAY).await;
+            }
+            return;
+        }
+    };
+    let _ = started.send(Ok(()));
+    let uploaded = volumes.driver.upload(&place, Some(OperationId(work)), bytes, chunks(&mut data)).await;
+    if let Err(refusal) = uploaded.map_err(write_refusal) {
+        data.failure().set(refusal.clone());
+        drop(data);
+        let _stale = volumes.report_named(id, VolumeReport::Failed { work, reason: refusal.message }).await;
+    }
 }
 
 /// Ends only with an error.
@@ -226,8 +277,8 @@ async fn report_outcome(volumes: &Volumes, id: VmId, outcome: std::result::Resul
 }
 
 /// The next start gives the file to the VM's uid.
-pub(crate) async fn replace_uefi_vars(volumes: &Volumes, id: VmId, store: &[u8]) -> Result<()> {
+pub(crate) async fn replace_companion(volumes: &Volumes, id: VmId, companion: Companion, store: &[u8]) -> Result<()> {
     let (vm, volume) = volumes.for_request(id).await?;
     volumes.own_created(&vm, &volume).await?;
-    volume.set_companion(Companion::UefiVars, store.to_vec()).await
+    volume.set_companion(companion, store.to_vec()).await
 }

@@ -2,7 +2,9 @@
 
 use crate::condition::Condition;
 use blixard_engine_hypervisor::{VcpuState, VmExit};
-use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, Vm, VmReport};
+use blixard_engine_state::vm::device::{DeviceChange, Plug, PlugPhase};
+use blixard_engine_state::volume::named::VolumeState;
+use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, State, Vm, VmReport};
 use blixard_util::mutants::{Mutant, injected};
 
 /// The state of the VM's process, as the actor observes it.
@@ -52,6 +54,8 @@ pub(crate) enum VmStep {
     GrowDisk(u64),
     /// Do the disk job, then report its outcome.
     DiskJob(DiskJob),
+    /// Change a device of the running VM, then report it. None restores the devices that it should have.
+    Devices(Option<DeviceChange>),
     /// Send the running VM to another node, until the log has decided.
     Send(Migration),
     /// Receive the running VM from another node, until the log has decided.
@@ -88,6 +92,23 @@ pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, h
         ObservedVm::Alive { running, stop_phase, .. } => decide_with_process(vm, *running, *stop_phase, pid),
         ObservedVm::Absent => decide_without_process(vm, has_lease),
     }
+}
+
+/// The next change to a running VM's devices that waits neither for a volume nor for an image.
+pub(crate) fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<DeviceChange> {
+    let is_due = |plug: &&Plug| {
+        plug.volume().and_then(|id| state.volumes.get(id)).is_none_or(|volume| match plug.phase {
+            PlugPhase::Adding => !state.is_volume_changing(volume, Some(vm)),
+            PlugPhase::Present | PlugPhase::Removing { .. } => {
+                volume.state() != VolumeState::Merging || volume.node != vm.node
+            }
+        })
+    };
+    let is_idle = !awaits_image
+        && vm.operations.disk_job().is_none()
+        && state.volumes.plugged_into(vm).all(|volume| volume.work.is_none());
+    let settings = vm.run.device_round.filter(|_| is_idle).map(|round| DeviceChange::Settings { round });
+    vm.plugs.iter().filter(is_due).find_map(Plug::pending_change).or(settings)
 }
 
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,

@@ -2,11 +2,13 @@
 
 use super::seed::Seed;
 use crate::AgentOptions;
+use crate::volumes::named::device_name;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::Network;
+use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Address, HypervisorError, Nic};
-use blixard_engine_state::vm::device::{self, DeviceKind, Mac};
-use blixard_engine_state::{State, Vm};
+use blixard_engine_state::vm::device::{self, DeviceKind, NicModel, Plug, PlugPhase, Plugged, VmNic};
+use blixard_engine_state::{State, Vm, VolumeId};
 use blixard_ipam::{Attachment, Pool};
 use std::path::PathBuf;
 
@@ -21,10 +23,17 @@ pub(super) struct DevicePlan {
 
 /// The resource that a start prepares for a device.
 pub(super) enum Backend {
-    Volume,
-    Tap(Nic, Network),
+    Disk,
+    Volume {
+        id: VolumeId,
+        serial: String,
+    },
+    /// With the id of its card.
+    Tap(Nic, Network, u64),
     Seed(Seed),
-    Iso(PathBuf),
+    Iso(Option<PathBuf>),
+    Display,
+    Tpm,
 }
 
 pub(super) fn plan(
@@ -36,47 +45,85 @@ pub(super) fn plan(
     let mut plans = Vec::new();
     for device in &vm.devices().list {
         let backend = match &device.kind {
-            DeviceKind::Disk => Some(Backend::Volume),
-            DeviceKind::Nic { mac } => {
-                state.ipam.pool(vm.spec.pool()).and_then(|pool| tap(vm, *mac, pool, link_settings(pool)))
+            DeviceKind::Disk => Some(Backend::Disk),
+            DeviceKind::Nic { .. } => {
+                vm.nics().next().and_then(|(slot, nic)| tap(state, vm, slot, &nic, &link_settings))
             }
             DeviceKind::Seed => Seed::of(state, vm).map(Backend::Seed),
-            DeviceKind::Cdrom { image } => iso(state, vm, image, options)?.map(Backend::Iso),
+            DeviceKind::Cdrom { image: Some(image) } => iso(state, vm, image, options)?.map(Some).map(Backend::Iso),
+            DeviceKind::Cdrom { image: None } => Some(Backend::Iso(None)),
+            DeviceKind::Display => Some(Backend::Display),
+            DeviceKind::Tpm => Some(Backend::Tpm),
         };
         let address = match device.address {
             device::Address::Pci(slot) => Address::Pci(slot),
             device::Address::Sata(port) => Address::Sata(port),
             device::Address::Scsi(target) => Address::Scsi(target),
+            device::Address::Board => Address::Board,
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
+    let present = vm.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present);
+    plans.extend(present.filter_map(|plug| plan_plug(state, vm, plug, &link_settings)));
     Ok(plans)
 }
 
-fn tap(vm: &Vm, mac: Mac, pool: &Pool, link_settings: Nic) -> Option<Backend> {
+pub(super) fn plan_plug(
+    state: &State,
+    vm: &Vm,
+    plug: &Plug,
+    link_settings: impl Fn(&Pool) -> Nic,
+) -> Option<DevicePlan> {
+    let backend = match &plug.device {
+        Plugged::Volume { id, serial } => Backend::Volume { id: *id, serial: serial.to_string() },
+        Plugged::Nic(nic) => tap(state, vm, plug.slot, nic, link_settings)?,
+    };
+    Some(DevicePlan { name: plug_name(plug), address: Address::Bridge(plug.slot), backend })
+}
+
+/// The name of a device in the VM's process.
+pub(super) fn plug_name(plug: &Plug) -> String {
+    plug.volume().map_or_else(|| format!("net{}", plug.slot), device_name)
+}
+
+fn tap(state: &State, vm: &Vm, slot: u8, card: &VmNic, link_settings: impl Fn(&Pool) -> Nic) -> Option<Backend> {
+    let pool = state.ipam.pool(&card.spec.pool)?;
+    let spec = vm.effective_spec();
+    let is_e1000e = spec.nic_model == Some(NicModel::E1000e);
+    // Only the first card has the default route and name servers.
+    let settings = match slot {
+        0 => Nic { gateways: pool.gateway().into_iter().collect(), ..link_settings(pool) },
+        _ => Nic { mtu: link_settings(pool).mtu, ..Nic::default() },
+    };
     let nic = Nic {
-        mac: mac.to_string(),
-        addresses: vec![(vm.ip?, pool.network().prefix())],
-        gateways: pool.gateway().into_iter().collect(),
-        queues: Some(vm.effective_spec().cpus.min(NIC_QUEUES_MAX))
-            .filter(|queues| *queues > 1 && vm.devices().layout > 0),
-        ..link_settings
+        mac: card.mac.to_string(),
+        addresses: vec![(card.ip, pool.network().prefix())],
+        queues: Some(spec.cpus.min(NIC_QUEUES_MAX))
+            .filter(|queues| *queues > 1 && vm.devices().layout > 0 && !is_e1000e),
+        is_e1000e,
+        ..settings
     };
     let network = Network {
         pool: pool.id(),
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
         // The neighbour entry of a guest that is still on another node must keep leading there.
-        guest: vm.ip.filter(|_| vm.operations.migration().is_none()),
+        guest: vm.operations.migration().is_none().then_some(card.ip),
         mtu: pool.mtu(),
         is_multiqueue: nic.queues.is_some(),
         is_overlay: pool.attachment() == Attachment::Overlay,
         host_bridge: pool.settings().bridge().map(str::to_owned),
+        vlan: pool.settings().vlan,
     };
-    Some(Backend::Tap(nic, network))
+    Some(Backend::Tap(nic, network, card_id(vm.id.0, slot)))
 }
 
 /// None if this node lacks an ISO that the VM can do without.
-fn iso(state: &State, vm: &Vm, name: &str, options: &AgentOptions) -> Result<Option<PathBuf>, HypervisorError> {
+pub(super) fn iso(
+    state: &State,
+    vm: &Vm,
+    name: &str,
+    options: &AgentOptions,
+) -> Result<Option<PathBuf>, HypervisorError> {
     match state
         .images
         .named(name)

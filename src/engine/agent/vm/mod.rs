@@ -5,6 +5,7 @@ mod boot;
 mod decide;
 mod devices;
 mod directory;
+mod hot_plug;
 pub(super) mod migration;
 pub(super) mod reconciler;
 pub(super) mod resources;

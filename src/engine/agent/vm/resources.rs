@@ -29,7 +29,7 @@ pub enum Resource {
     Directory(PathBuf),
     /// The VM's cgroups.
     Cgroup(u64),
-    /// The VM's tap.
+    /// The VM's taps.
     Tap(u64),
     /// Only in the lists of older releases. It is dropped, because the log decides anew at startup.
     Disk(PathBuf),

@@ -12,6 +12,7 @@ use blixard_engine_hypervisor::{
     Boot, Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, VmProcessId,
 };
 use blixard_engine_state::{State, Vm};
+use blixard_engine_volumes::Companion;
 use blixard_ipam::Pool;
 use blixard_util::blocking;
 use futures::FutureExt;
@@ -124,8 +125,9 @@ async fn acquire(
     // The tap comes first, because the seed describes it. Its rules take as long to load as a disk takes to create.
     let (taps, others): (Vec<_>, _) = devices.into_iter().partition(|plan| matches!(plan.backend, Backend::Tap(..)));
     let services = OptionFuture::from(taps.first().map(|_| network::prepare(&shared.network, machine.vm)));
-    prepare_devices(shared, &vm, &mut machine, taps, guard).await?;
-    let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others, guard)).await;
+    guard.track(Resource::Tap(machine.vm)).await;
+    prepare_devices(shared, &vm, &mut machine, taps).await?;
+    let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others)).await;
     services.transpose().and(prepared)?;
     machine.devices = shared.hypervisor.tune(machine.devices).await?;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
@@ -206,28 +208,28 @@ async fn prepare_devices(
     vm: &Vm,
     machine: &mut LaunchSpec,
     plans: Vec<DevicePlan>,
-    guard: &mut StartGuard<'_>,
 ) -> Result<(), HypervisorError> {
     for DevicePlan { name, address, backend } in plans {
-        let kind = prepare_device(shared, vm, machine, backend, guard).await?;
+        let kind = prepare_device(shared, vm, machine, backend).await?;
         machine.devices.list.push(Device { name, address, kind });
     }
     Ok(())
 }
 
-async fn prepare_device(
+pub(super) async fn prepare_device(
     shared: &AgentShared,
     vm: &Vm,
     machine: &LaunchSpec,
     backend: Backend,
-    guard: &mut StartGuard<'_>,
 ) -> Result<DeviceKind, HypervisorError> {
     match backend {
-        Backend::Volume => shared.volumes.activate(vm, machine.is_incoming).await.map(DeviceKind::Disk),
-        Backend::Tap(mut nic, network) => {
-            guard.track(Resource::Tap(machine.vm)).await;
+        Backend::Disk => shared.volumes.activate(vm, machine.is_incoming).await.map(DeviceKind::Disk),
+        Backend::Volume { id, serial } => {
+            Ok(DeviceKind::Volume { serial, source: shared.volumes.activate_named(id, machine.is_incoming).await? })
+        }
+        Backend::Tap(mut nic, network, card) => {
             let owner = machine.run_as.map(|(uid, _)| uid);
-            nic.tap = shared.host.net.create_tap(machine.vm, &network, owner).await.map_err(host_failed("its tap"))?;
+            nic.tap = shared.host.net.create_tap(card, &network, owner).await.map_err(host_failed("its tap"))?;
             Ok(DeviceKind::Nic(nic))
         }
         Backend::Seed(seed) => seed
@@ -236,5 +238,13 @@ async fn prepare_device(
             .map(DeviceKind::Seed)
             .map_err(io_failed("its cloud-init seed")),
         Backend::Iso(path) => Ok(DeviceKind::Cdrom(path)),
+        Backend::Display => Ok(DeviceKind::Display),
+        Backend::Tpm => {
+            let volume = shared.volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+            Ok(DeviceKind::Tpm(match machine.is_incoming && volume.shared.is_some() {
+                true => volume.incoming_tpm(machine.migration_epoch),
+                false => volume.companion_path(Companion::Tpm),
+            }))
+        }
     }
 }

@@ -35,9 +35,14 @@ pub(super) async fn kill_processes(
     found.extend(known.map(|record| Resource::process(vm, record)));
     let AgentShared { hypervisor, host, leftovers, .. } = shared;
     let mut survivor = kill_all(host, leftovers, found).await;
-    // A fence process is in no record, and the VM's resources are free only once it is gone too.
-    let fenced = || shared.records.read(vm).is_ok_and(|record| record.is_some_and(|r| r.machine.fence.is_some()));
-    if scope == SearchScope::Everywhere || fenced() {
+    // A fence and a TPM are in no record, and the VM's resources are free only once they are gone too.
+    let has_helpers = || {
+        shared
+            .records
+            .read(vm)
+            .is_ok_and(|record| record.is_some_and(|r| r.machine.fence.is_some() || r.machine.devices.tpm().is_some()))
+    };
+    if scope == SearchScope::Everywhere || has_helpers() {
         let unrecorded = kill_orphans(&**hypervisor, host, leftovers, &shared.records.vm_dir(vm), &[]).await;
         survivor = survivor.or(unrecorded.map_err(|e| e.to_string())?);
     }

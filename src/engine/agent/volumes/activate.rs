@@ -14,14 +14,7 @@ impl Volumes {
         vm: &Vm,
         is_incoming: bool,
     ) -> std::result::Result<BlockSource, HypervisorError> {
-        self.try_activate(vm, is_incoming).await.map_err(|error| match error {
-            // A retry cannot bring back a missing file.
-            VolumeError::Missing(reason) => HypervisorError::Permanent(reason),
-            error if error.is_unreachable() => HypervisorError::Transient(error.to_string()),
-            error => {
-                HypervisorError::Transient(format!("cannot create its disk: {error}; fix that, then start the vm"))
-            }
-        })
+        self.try_activate(vm, is_incoming).await.map_err(start_error)
     }
 
     async fn try_activate(&self, vm: &Vm, is_incoming: bool) -> Result<BlockSource> {
@@ -47,6 +40,10 @@ impl Volumes {
                 self.claim(vm, &volume, &copy).await?;
                 self.driver.create(&volume, Origin::Image { bytes }).await?;
             }
+        }
+        // The target of its last migration may have been lost before it got to this.
+        if volume.shared.is_some() {
+            volume.confirm_tpm(vm.run.migration_epoch).await?;
         }
         self.discard(&volume).await?;
         let source = self.driver.activate(&volume, Access::Exclusive { bytes }).await?;
@@ -82,7 +79,7 @@ impl Volumes {
     }
 
     async fn reconcile_snapshots(&self, vm: &Vm, layout: Layout) -> Result<()> {
-        let snapshots = found_snapshots(vm, layout);
+        let snapshots = found_snapshots(vm, layout.snapshots);
         if self.engine.state().rules() < RULES_VOLUMES {
             let lost = ready_snapshots(vm).find(|id| snapshots.iter().all(|found| found.id != *id));
             let missing =
@@ -104,5 +101,14 @@ impl Volumes {
             "" => volume.set_companion(Companion::MachineType, format!("{newest}\n").into()).await.map(|()| newest),
             pinned => Ok(pinned.to_owned()),
         }
+    }
+}
+
+pub(super) fn start_error(error: VolumeError) -> HypervisorError {
+    match error {
+        // A retry cannot bring back a missing file.
+        VolumeError::Missing(reason) => HypervisorError::Permanent(reason),
+        error if error.is_unreachable() => HypervisorError::Transient(error.to_string()),
+        error => HypervisorError::Transient(format!("cannot create its disk: {error}; fix that, then start the vm")),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Volumes;
 use super::ownership::is_obsolete;
+use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_host::HostError;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_engine_volumes::{Data, Label, Labelled, Result, VolumeRef};
@@ -70,7 +71,7 @@ impl Volumes {
         volume.set_label(incoming).await
     }
 
-    async fn delete(&self, volume: &VolumeRef) -> Result<()> {
+    pub(super) async fn delete(&self, volume: &VolumeRef) -> Result<()> {
         let timed_out = |_| HostError(format!("timed out after {}s", DELETE_TIMEOUT.as_secs()));
         tokio::time::timeout(DELETE_TIMEOUT, self.driver.delete(volume)).await.map_err(timed_out)?
     }
@@ -78,7 +79,7 @@ impl Volumes {
     /// Frees what was prepared for operations that have ended or can start over. A task that holds the volume's lock
     /// does that itself.
     pub(crate) async fn tidy(&self, id: VmId) {
-        let Ok(_writer) = self.writer_locks.of(id).try_lock_owned() else { return };
+        let Ok(_writer) = self.writer_locks.of(DiskKey::Root(id)).try_lock_owned() else { return };
         let Some(vm) = self.vm(id).ok().filter(|vm| !needs_prepared(vm)) else { return };
         let discarded = async {
             let volume = self.reach(&vm).await?;

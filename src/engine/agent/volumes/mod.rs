@@ -3,6 +3,7 @@
 
 mod activate;
 mod dispose;
+pub(crate) mod named;
 mod ownership;
 mod read;
 pub(crate) mod search;
@@ -15,11 +16,12 @@ use crate::lease::renew::LeaseHolder;
 use crate::report::report;
 use crate::vm::resources::{Leftovers, Resource};
 use blixard_engine::Engine;
+use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::HostParts;
 use blixard_engine_state::{Command, NodeId, SnapshotId, SnapshotPhase, State, Vm, VmId, VmReport};
 use blixard_engine_volumes::{
-    Label, Labelled, Layout, Result, SharedStorage, VmLocks, VolumeDriver, VolumeError, VolumeRef, dir,
+    Label, Labelled, Layout, Locks, Result, SharedStorage, VolumeDriver, VolumeError, VolumeRef, dir,
 };
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -39,11 +41,11 @@ pub(crate) struct Volumes {
     leftovers: Arc<Leftovers>,
     lease: Arc<LeaseHolder>,
     reader_slots: Arc<Semaphore>,
-    io_locks: VmLocks<Mutex<()>>,
+    io_locks: Locks<DiskKey, Mutex<()>>,
     /// Gives a volume to one writer at a time. The log alone does not: a task cleans up after its last report.
-    writer_locks: VmLocks<Mutex<()>>,
+    writer_locks: Locks<DiskKey, Mutex<()>>,
     /// Counts the merges that have begun. Readers of snapshots hold it.
-    merge_counts: VmLocks<RwLock<u64>>,
+    merge_counts: Locks<VmId, RwLock<u64>>,
 }
 
 /// The name of a VM's volume on shared storage. Other clusters use the same numbers, and so does one that was restored
@@ -85,9 +87,9 @@ impl Volumes {
             leftovers,
             lease,
             reader_slots: Arc::new(Semaphore::new(read::READERS_MAX)),
-            io_locks: VmLocks::default(),
-            writer_locks: VmLocks::default(),
-            merge_counts: VmLocks::default(),
+            io_locks: Locks::default(),
+            writer_locks: Locks::default(),
+            merge_counts: Locks::default(),
         })
     }
 
@@ -100,7 +102,7 @@ impl Volumes {
     }
 
     pub(crate) async fn lock(&self, vm: VmId) -> OwnedMutexGuard<()> {
-        self.writer_locks.of(vm).lock_owned().await
+        self.writer_locks.of(DiskKey::Root(vm)).lock_owned().await
     }
 
     /// The place in the data directory for this VM number.
@@ -110,9 +112,10 @@ impl Volumes {
             vm,
             data_dir: self.data_dir.clone(),
             shared: None,
+            named: None,
             owner,
             image: None,
-            io_lock: self.io_locks.of(vm),
+            io_lock: self.io_locks.of(DiskKey::Root(vm)),
         }
     }
 
@@ -121,11 +124,14 @@ impl Volumes {
         let mut volume = self.local(vm.id);
         volume.image = vm.boot.as_ref().map(|image| (image.clone(), blobs::path(&self.data_dir, &image.sha256)));
         if let Some(id) = &vm.volume.shared_storage {
-            let storage = self.shared_storage.clone().filter(|storage| storage.id() == *id);
-            let storage = storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))?;
-            volume.shared = Some((storage, shared_name(&self.engine.state(), vm)));
+            volume.shared = Some((self.storage(id)?, shared_name(&self.engine.state(), vm)));
         }
         Ok(volume)
+    }
+
+    fn storage(&self, id: &Arc<str>) -> Result<Arc<SharedStorage>> {
+        let storage = self.shared_storage.clone().filter(|storage| storage.id() == *id);
+        storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))
     }
 
     /// Fails if the volume is on shared storage that is not available.
@@ -157,10 +163,15 @@ impl Volumes {
     }
 
     fn check_assigned(&self, volume: &VolumeRef) -> Result<()> {
-        if volume.shared.is_none() || self.vm(volume.vm)?.node == Some(self.node) {
+        let node = match &volume.named {
+            _ if volume.shared.is_none() => return Ok(()),
+            Some((id, _)) => self.engine.state().volumes.existing(*id)?.node,
+            None => self.vm(volume.vm)?.node,
+        };
+        if node == Some(self.node) {
             return Ok(());
         }
-        Err(Refusal::again(format!("interrupted: vm {} has moved to another node; try again", volume.vm)).into())
+        Err(Refusal::again("interrupted: the disk has moved to another node; try again").into())
     }
 
     /// Runs work that changes a volume. If another node may take over, the work ends before this node's lease does.
@@ -183,10 +194,7 @@ impl Volumes {
 
     /// Checks that the volume is the VM's own and whole, and readies it for use. None if it was never created.
     pub(crate) async fn own(&self, vm: &Vm, volume: &VolumeRef) -> Result<Option<Layout>> {
-        if let Some(process) = self.leftovers.processes_of(vm.id.0).first() {
-            let message = format!("the disk of vm {} is busy: {process} cannot be killed, and may write to it", vm.id);
-            return Err(Refusal::busy(message).into());
-        }
+        self.check_no_stray_process(vm.id)?;
         let copy = self.inspect(volume).await?;
         match copy.holding(vm, volume) {
             Holding::Own(layout) => self.adopt(vm, volume, &copy).await.map(|()| Some(layout)),
@@ -198,6 +206,14 @@ impl Volumes {
                 vm.id
             )))),
         }
+    }
+
+    fn check_no_stray_process(&self, vm: VmId) -> Result<()> {
+        if let Some(process) = self.leftovers.processes_of(vm.0).first() {
+            let message = format!("the disk of vm {vm} is busy: {process} cannot be killed, and may write to it");
+            return Err(Refusal::busy(message).into());
+        }
+        Ok(())
     }
 
     /// Like [`Volumes::own`], for a volume that must exist.

@@ -36,12 +36,7 @@ impl LocalCopy {
             _ if vm.volume.shared_storage.is_some() => true,
             (_, Labelled::No) => true,
             (_, Labelled::Malformed) => false,
-            (_, Labelled::As(label)) => {
-                // It was moved here in entries that the log has lost, and holds the VM's latest data.
-                let is_newer = label.disk > vm.volume.id && !label.is_incoming;
-                let is_known = label.disk == vm.volume.id || Some(label.disk) == vm.volume.found_as;
-                label.vm_created == vm.created.0 && (is_known || is_newer)
-            }
+            (_, Labelled::As(label)) => label.matches(Label::of(vm), vm.volume.found_as),
         }
     }
 
@@ -88,8 +83,6 @@ pub(super) fn is_obsolete(state: &State, node: NodeId, id: VmId, label: Labelled
     if label.disk.since != current.since {
         return is_deleted_here(vm) && Some(label.disk) == vm.volume.found_as;
     }
-    // A transfer that began in an entry that the log has lost may have been confirmed in another.
-    let is_abandoned = label.is_incoming && label.disk.copy != current.copy && label.disk.copy <= state.seq();
     let is_elsewhere = vm.disk_node().is_some_and(|holder| holder != node);
-    vm.actual == ActualState::Deleting || is_elsewhere && (label.disk.copy < current.copy || is_abandoned)
+    vm.actual == ActualState::Deleting || is_elsewhere && label.is_superseded(current, state.seq())
 }

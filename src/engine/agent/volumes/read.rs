@@ -95,9 +95,9 @@ impl Volumes {
     }
 
     /// Empty if the VM has none.
-    pub(crate) async fn uefi_vars(&self, id: VmId) -> Result<Vec<u8>> {
+    pub(crate) async fn companion(&self, id: VmId, companion: Companion) -> Result<Vec<u8>> {
         let (vm, volume) = self.for_request(id).await?;
-        let store = volume.companion(Companion::UefiVars).await?;
+        let store = volume.companion(companion).await?;
         // The store belongs with the disk, which may be another VM's.
         Ok(if store.is_empty() || self.own(&vm, &volume).await?.is_some() { store } else { Vec::new() })
     }
@@ -122,6 +122,6 @@ impl Volumes {
     }
 }
 
-fn stream(slot: OwnedSemaphorePermit, mut reader: Reader) -> ChunkReader {
+pub(super) fn stream(slot: OwnedSemaphorePermit, mut reader: Reader) -> ChunkReader {
     ChunkReader::spawn(slot, move |out| std::io::copy(&mut reader, out).map(drop))
 }

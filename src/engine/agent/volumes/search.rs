@@ -1,8 +1,8 @@
 //! Answers the cluster's searches for missing volumes. It changes no file.
 
 use super::{Volumes, damaged_snapshots};
-use blixard_engine_state::{FoundSnapshot, FoundVolume, Vm, VmId, VmReport};
-use blixard_engine_volumes::{Data, Labelled, Layout, Result, VolumeError};
+use blixard_engine_state::{DiskId, FoundSnapshot, FoundVolume, Vm, VmId, VmReport};
+use blixard_engine_volumes::{Data, Labelled, Layout, Result, VolumeError, VolumeRef};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::StreamExt;
 use std::sync::Arc;
@@ -38,26 +38,37 @@ async fn answer(volumes: &Volumes, id: VmId) {
     let Ok(vm) = volumes.vm(id) else { return };
     let Some(round) = vm.volume.search().map(|search| search.round) else { return };
     let report = |found| volumes.report(&vm, VmReport::VolumeSearched { round, found });
-    let Err(error) = async { report(find(volumes, &vm).await?).await }.await else { return };
+    let Err(error) = async { report(find_disk(volumes, &vm).await?).await }.await else { return };
     blixard_util::warn!(vm = %id, %error, "this node has no usable copy of the vm's missing disk");
     if let Err(error) = report(None).await {
         blixard_util::info!(vm = %id, %error, "the answer to a search was not recorded");
     }
 }
 
-async fn find(volumes: &Volumes, vm: &Vm) -> Result<Option<FoundVolume>> {
-    let volume = match volumes.reach(vm).await {
+async fn find_disk(volumes: &Volumes, vm: &Vm) -> Result<Option<FoundVolume>> {
+    let wanted = vm.volume.search().map(|search| search.wanted);
+    let found = find(volumes, volumes.reach(vm).await, vm.created.0, wanted).await?;
+    Ok(found.map(|found| FoundVolume { snapshots: found_snapshots(vm, found.snapshots), ..found }))
+}
+
+/// The complete copy in a place, if its label has this creation time.
+pub(super) async fn find(
+    volumes: &Volumes,
+    reached: Result<VolumeRef>,
+    created: u64,
+    wanted: Option<DiskId>,
+) -> Result<Option<FoundVolume>> {
+    let volume = match reached {
         Err(VolumeError::NoStorage(_)) => return Ok(None),
         reached => reached?,
     };
     let copy = volumes.inspect(&volume).await?;
-    let wanted = vm.volume.search().map(|search| search.wanted);
     let id = match copy.label {
         _ if volume.shared.is_some() => None,
         Labelled::No => None,
         // A migration's copy looks whole long before it is. Only the log knows that it was completed.
         Labelled::As(label) if label.is_incoming && Some(label.disk) != wanted => return Ok(None),
-        Labelled::As(label) if label.vm_created == vm.created.0 => Some(label.disk),
+        Labelled::As(label) if label.vm_created == created => Some(label.disk),
         Labelled::As(_) | Labelled::Malformed => return Ok(None),
     };
     let layout = match copy.data {
@@ -66,13 +77,13 @@ async fn find(volumes: &Volumes, vm: &Vm) -> Result<Option<FoundVolume>> {
         Data::Whole(layout) => layout,
     };
     volumes.driver.verify(&volume).await?;
-    let Layout { disk_bytes, uses_image, .. } = layout;
-    Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots: found_snapshots(vm, layout) }))
+    let Layout { disk_bytes, uses_image, snapshots } = layout;
+    Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots }))
 }
 
 /// A snapshot is damaged if either the volume or the log says so.
-pub(super) fn found_snapshots(vm: &Vm, mut layout: Layout) -> Vec<FoundSnapshot> {
+pub(super) fn found_snapshots(vm: &Vm, mut snapshots: Vec<FoundSnapshot>) -> Vec<FoundSnapshot> {
     let damaged = damaged_snapshots(vm);
-    layout.snapshots.iter_mut().for_each(|found| found.is_damaged |= damaged.contains(&found.id));
-    layout.snapshots
+    snapshots.iter_mut().for_each(|found| found.is_damaged |= damaged.contains(&found.id));
+    snapshots
 }

@@ -1,6 +1,6 @@
 //! Bridges and taps in the kernel.
 
-use super::names::{DEVICE_PREFIX, GATEWAY_MAC, Names};
+use super::names::{DEVICE_PREFIX, GATEWAY_MAC, Names, SLOTS, card_id, vm_of_card};
 use super::tap::{self, TUN};
 use super::{Net, Network, blocking, host_bridge, links, sysctl};
 use crate::HostError;
@@ -50,13 +50,19 @@ impl Bridges {
 
 #[async_trait]
 impl Net for Bridges {
-    async fn create_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError> {
-        let (network, owner) = (network.clone(), uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()));
-        self.exclusively(move |names| create_tap(names, vm, &network, owner)).await.map(Some)
+    async fn create_tap(&self, card: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError> {
+        let owner = uid.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+        let settings = network.clone();
+        let tap = self.exclusively(move |names| create_tap(names, card, &settings, owner)).await?;
+        if let Some((bridge, vlan)) = network.host_bridge.as_ref().zip(network.vlan) {
+            host_bridge::join_vlan(&tap, bridge, vlan).await?;
+        }
+        Ok(Some(tap))
     }
 
-    async fn remove_tap(&self, vm: u64) -> Result<(), HostError> {
-        self.exclusively(move |names| links::delete(&names.tap(vm))).await
+    async fn remove_tap(&self, card: u64) -> Result<(), HostError> {
+        let further = (1..SLOTS).filter(move |_| card == vm_of_card(card)).map(move |slot| card_id(card, slot));
+        self.exclusively(move |names| further.chain([card]).try_for_each(|card| links::delete(&names.tap(card)))).await
     }
 
     async fn taps(&self) -> Result<Vec<u64>, HostError> {
@@ -78,8 +84,8 @@ impl Net for Bridges {
     }
 }
 
-fn create_tap(names: &Names, vm: u64, network: &Network, owner: u32) -> Result<String, HostError> {
-    let name = names.tap(vm);
+fn create_tap(names: &Names, card: u64, network: &Network, owner: u32) -> Result<String, HostError> {
+    let name = names.tap(card);
     if let Some(bridge) = &network.host_bridge {
         let bridge = host_bridge::find(bridge, network.mtu)?;
         replace_tap(&name, owner, network)?;

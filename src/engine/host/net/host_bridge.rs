@@ -2,6 +2,7 @@
 
 use super::links::{self, Link};
 use crate::HostError;
+use crate::command::run;
 
 /// A bridge without an address of its own takes the lowest one of its ports. This is the highest unicast address.
 const TAP_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
@@ -35,4 +36,17 @@ pub(super) fn attach(tap: &str, bridge: &Link) -> Result<(), HostError> {
     // A bridge also takes the lowest MTU of its ports.
     links::set_mtu(tap, bridge.mtu)?;
     links::set_up(tap, Some(bridge.index))
+}
+
+/// Makes a tap that no guest has opened yet an access port of the VLAN.
+pub(super) async fn join_vlan(tap: &str, bridge: &str, vlan: u16) -> Result<(), HostError> {
+    let details = run("ip", &["-details", "link", "show", "dev", bridge]).await?;
+    // Without filtering, the kernel accepts the port's settings and ignores them.
+    if !String::from_utf8_lossy(&details).contains(" vlan_filtering 1 ") {
+        return Err(HostError(format!(
+            "vlan={vlan} needs a VLAN-aware bridge; run 'ip link set {bridge} type bridge vlan_filtering 1'"
+        )));
+    }
+    run("bridge", &["vlan", "del", "dev", tap, "vid", "1-4094"]).await?;
+    run("bridge", &["vlan", "add", "dev", tap, "vid", &vlan.to_string(), "pvid", "untagged"]).await.map(drop)
 }

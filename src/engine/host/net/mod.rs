@@ -1,11 +1,11 @@
-//! Guest networking on one host: a bridge per pool, a tap per VM, and the services around them.
+//! Guest networking on one host: a bridge per pool, a tap per network card, and the services around them.
 //!
 //! - `bridges`: the devices, through `links` (rtnetlink) and `tap`; `names`: their names; `tap_watch`: deletions
 //! - `host_bridge`: taps on an existing bridge of the host
 //! - `overlay`: VXLAN tunnels between the bridges of all nodes
 //! - `services`: reconciles everything below with a [`Topology`]
-//! - `ruleset`: the nftables rules, as a pure function, with `isolation`, `port_filter` and `nft_syntax`; `firewall`
-//!   loads them
+//! - `ruleset`: the nftables rules, as a pure function, with `isolation`, `port_filter`, `egress` and `nft_syntax`;
+//!   `firewall` loads them
 //! - `sysctl`: forwarding; `ports`, `conntrack`: published ports; `dnsmasq`: DHCP and DNS
 //! - `probe`: checks of the host that change nothing; `inventory`: its devices and nftables entries
 //! - `netlink`: raw netlink, for notifications and conntrack
@@ -13,6 +13,7 @@
 mod bridges;
 mod conntrack;
 mod dnsmasq;
+mod egress;
 mod firewall;
 mod host_bridge;
 pub mod inventory;
@@ -35,13 +36,13 @@ mod topology;
 
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
 pub use dnsmasq::{DOMAIN, SavedServers};
-pub use names::Names;
+pub use names::{Names, card_id, vm_of_card};
 pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};
 pub use services::{Report, ServiceMode, ServiceOptions, Services};
 pub use tap_watch::{TapWatch, link_exists};
 pub use topology::{
-    AllowedPort, Endpoint, Endpoints, Guest, HostNames, MigratedGuest, Overlay, Pool, Segment, Topology,
+    AllowedPort, Destination, Endpoint, Endpoints, Guest, HostNames, MigratedGuest, Overlay, Pool, Segment, Topology,
 };
 
 use super::HostError;
@@ -61,6 +62,8 @@ pub struct Network {
     pub mtu: Option<u16>,
     /// The existing bridge that takes the place of the pool's own.
     pub host_bridge: Option<String>,
+    /// The VLAN on that bridge.
+    pub vlan: Option<u16>,
     /// The pool spans the cluster, so its gateway has the same MAC on every node.
     pub is_overlay: bool,
     /// The tap is opened once for each queue.
@@ -70,10 +73,11 @@ pub struct Network {
 /// Manages taps and their bridges.
 #[async_trait]
 pub trait Net: Send + Sync + 'static {
-    /// Creates the VM's tap on the network's bridge, owned by `uid`. Returns its name, or `None` if this host has no
+    /// Creates a card's tap on the network's bridge, owned by `uid`. Returns its name, or `None` if this host has no
     /// taps.
-    async fn create_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError>;
-    async fn remove_tap(&self, vm: u64) -> Result<(), HostError>;
+    async fn create_tap(&self, card: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError>;
+    /// The first card's id removes all taps of its VM.
+    async fn remove_tap(&self, card: u64) -> Result<(), HostError>;
     /// The VMs that have taps.
     async fn taps(&self) -> Result<Vec<u64>, HostError>;
     async fn remove_bridge(&self, pool: u64) -> Result<(), HostError>;

@@ -13,6 +13,9 @@ pub(super) const DEVICE_PREFIX: &str = "bx";
 const LONG_VM_ID: u64 = 10_000_000;
 /// The same for a pool, whose bridge also has a `p`.
 const LONG_POOL_ID: u64 = 1_000_000;
+const SLOT_SHIFT: u32 = 56;
+/// The number of slots that a card can have.
+pub(super) const SLOTS: u8 = 32;
 /// The digits for long IDs, in base 52. Seven of them count to 10^12. They cannot be mistaken for a decimal ID.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
@@ -24,6 +27,15 @@ pub(super) const GATEWAY_MAC: [u8; 6] = [0x06, 0x58, 0, 0, 0xff, 0xff];
 pub(super) fn node_mac(node: u64) -> [u8; 6] {
     let ([a, b, ..], [.., high, low]) = (GATEWAY_MAC, (node % 0xffff + 1).to_be_bytes());
     [a, b, high, low, !high, !low]
+}
+
+/// The id of a network card: its VM's id, with its slot in the top byte. The first card thus has its VM's id.
+pub fn card_id(vm: u64, slot: u8) -> u64 {
+    vm | u64::from(slot) << SLOT_SHIFT
+}
+
+pub fn vm_of_card(card: u64) -> u64 {
+    card % (1 << SLOT_SHIFT)
 }
 
 /// An ID in decimal if it is below `first_long`, and otherwise as `marker` and letters.
@@ -96,13 +108,18 @@ impl Names {
         parse_id(name.strip_prefix(&self.prefix())?.strip_prefix('v')?, LONG_POOL_ID, "_")
     }
 
-    pub fn tap(&self, vm: u64) -> String {
-        format!("{}{}", self.prefix(), print_id(vm, LONG_VM_ID, ""))
+    pub fn tap(&self, card: u64) -> String {
+        let id = match card >> SLOT_SHIFT {
+            0 => print_id(card, LONG_VM_ID, ""),
+            slot => print_id(vm_of_card(card) * u64::from(SLOTS) + slot, 0, "_"),
+        };
+        format!("{}{id}", self.prefix())
     }
 
     /// The VM whose tap on this node has this name.
     pub fn vm_of_tap(&self, name: &str) -> Option<u64> {
-        parse_id(name.strip_prefix(&self.prefix())?, LONG_VM_ID, "")
+        let id = name.strip_prefix(&self.prefix())?;
+        parse_id(id, LONG_VM_ID, "").or_else(|| Some(parse_id(id, 0, "_")? / u64::from(SLOTS)))
     }
 
     /// A fixed, locally administered MAC. Without one a bridge borrows a tap's, and changes when that tap is removed.

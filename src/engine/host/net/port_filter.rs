@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The timeout and the size are conntrack's defaults for a UDP stream and for its table.
-const FLOW_SET_OPTIONS: &str = "flags dynamic, timeout; timeout 2m; size 262144";
+pub(super) const FLOW_SET_OPTIONS: &str = "flags dynamic, timeout; timeout 2m; size 262144";
 
 const RECORD_FLOW: &[&str] = &[
     "update @ip_flows { iifname . ip daddr . udp dport . udp sport }",
@@ -37,8 +37,8 @@ const ALWAYS_ACCEPTED: &[&str] = &[
     "ether type ip6 frag frag-off > 1 accept",
 ];
 
-/// The table, or None if no guest on this host has a filter.
-pub(super) fn table(names: &Names, topology: &Topology) -> Option<String> {
+/// The chains, or None if no guest on this host has a filter.
+pub(super) fn chains(names: &Names, topology: &Topology) -> Option<String> {
     let filtered = topology.guests.iter().filter(|(_, guest)| !guest.allowed.is_empty());
     let taps = any_of(filtered.map(|(vm, _)| format!("\"{}\"", names.tap(*vm))))?;
     let flows = |name: &str, address: &str| {
@@ -57,7 +57,7 @@ pub(super) fn table(names: &Names, topology: &Topology) -> Option<String> {
         hook("forward", record),
         hook("postrouting", format!("oifname {taps} goto incoming")),
     ];
-    Some(format!("table bridge {} {{\n{}}}\n", names.port_filter_table(), parts.concat()))
+    Some(parts.concat())
 }
 
 /// One rule per source network, for the single ports of all guests. Ranges may overlap, so each has its own rule.

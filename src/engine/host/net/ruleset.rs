@@ -8,7 +8,7 @@ use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, chain, family, set};
 use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
-use super::{isolation, migrated, overlay, port_filter};
+use super::{egress, isolation, migrated, overlay, port_filter};
 use std::net::{IpAddr, SocketAddr};
 
 /// The inputs of the rules.
@@ -69,15 +69,23 @@ const GUARD_CHAINS: &str = "\
 impl Ruleset<'_> {
     /// The tables in nft's syntax; empty if no rule is needed.
     pub(super) fn render(&self) -> String {
-        let table = |family: &str, parts: &[Option<String>]| {
+        let table = |family: &str, name: &str, parts: &[Option<String>]| {
             let body = Some(parts.iter().flatten().cloned().collect::<String>()).filter(|body| !body.is_empty());
-            body.map(|body| format!("table {family} {} {{\n{body}}}\n", self.names.table())).unwrap_or_default()
+            body.map(|body| format!("table {family} {name} {{\n{body}}}\n")).unwrap_or_default()
         };
         let bridge = [self.guards(), self.hairpins(), overlay::rules::frame_chains(self.names, self.topology)];
         let tunnel_port = overlay::rules::port_chains(self.names, self.topology, self.nodes);
         let inet = [self.routing(), isolation::chains(self.names, self.topology), tunnel_port];
-        let filter = port_filter::table(self.names, self.topology).unwrap_or_default();
-        [table("bridge", &bridge), table("inet", &inet), filter, migrated::tables(self.names, self.topology)].concat()
+        let filter =
+            [port_filter::chains, egress::filter, egress::policers].map(|part| part(self.names, self.topology));
+        let name = self.names.table();
+        [
+            table("bridge", &name, &bridge),
+            table("inet", &name, &inet),
+            table("bridge", &self.names.port_filter_table(), &filter),
+            migrated::tables(self.names, self.topology),
+        ]
+        .concat()
     }
 
     fn guards(&self) -> Option<String> {
@@ -258,6 +266,8 @@ mod tests {
             ports: vec![],
             allowed: vec![],
             checked: vec![],
+            egress: None,
+            bandwidth: 0,
         };
         Topology { pools: [(1, pool)].into(), guests: [(7, guest)].into(), ..Topology::default() }
     }

@@ -6,7 +6,7 @@
 use super::conntrack::{self, UdpForwards};
 use super::dnsmasq::Servers;
 use super::firewall::{Firewall, FirewallError};
-use super::names::{DEVICE_PREFIX, Names};
+use super::names::{DEVICE_PREFIX, Names, vm_of_card};
 use super::overlay::{Tunnels, VXLAN_PORT};
 use super::ports::{Port, PortError, Reservations, Transport};
 use super::ruleset::Ruleset;
@@ -115,7 +115,7 @@ impl Services {
             let fails_all = matches!(error, FirewallError::Failed(_));
             let needs_rules = |guest: &Guest| fails_all || !guest.ports.is_empty() || topology.is_restricted(guest);
             let affected = topology.guests.iter().filter(|(_, guest)| needs_rules(guest));
-            report.failures.extend(affected.map(|(vm, _)| (*vm, error.to_string())));
+            report.failures.extend(affected.map(|(card, _)| (vm_of_card(*card), error.to_string())));
             report.warnings.push(error.to_string());
         }
         self.connect_guests(&topology, routed.is_ok(), &mut report).await;
@@ -176,7 +176,7 @@ impl Services {
         let is_connected = |guest: &Guest| has_rules || !topology.is_restricted(guest);
         let disconnected = topology.guests.iter().filter(|(_, guest)| !is_connected(guest));
         let warnings: Vec<String> = disconnected
-            .map(|(vm, _)| format!("vm {vm} has no network until the rules for its allow= or isolation are loaded"))
+            .map(|(card, _)| format!("vm {} has no network until its firewall rules are loaded", vm_of_card(*card)))
             .collect();
         if topology.guests.is_empty() || (warnings.is_empty() && !self.may_have_disconnected) {
             return;
@@ -202,7 +202,9 @@ impl Services {
     /// which differs between nodes unless the pool is an overlay.
     async fn announce_gateways(&mut self, topology: &Topology) {
         let before = std::mem::replace(&mut self.incoming, topology.incoming.clone());
-        let arrived = before.difference(&topology.incoming).filter_map(|vm| topology.guests.get(vm));
+        let arrived = &before - &topology.incoming;
+        let arrived =
+            topology.guests.iter().filter(|(card, _)| arrived.contains(&vm_of_card(**card))).map(|(_, guest)| guest);
         for guest in arrived.filter(|guest| !topology.overlay.segments.contains_key(&guest.pool)) {
             let (bridge, address) = (self.names.bridge(guest.pool), guest.address);
             if let Err(error) = blocking(move || links::resolve_neighbour(&bridge, address)).await {

@@ -11,9 +11,9 @@ use std::ops::RangeInclusive;
 pub struct Topology {
     /// All pools, by id.
     pub pools: BTreeMap<u64, Pool>,
-    /// The VMs that run on this host, are starting on it or are migrating to it, by id.
+    /// The cards of the VMs that run on this host, are starting on it or are migrating to it, by [`super::card_id`].
     pub guests: BTreeMap<u64, Guest>,
-    /// The guests that are migrating to this host. Their traffic still goes to their source.
+    /// The VMs that are migrating to this host. Their traffic still goes to their source.
     pub incoming: BTreeSet<u64>,
     /// The guests with published TCP ports that have migrated to or from this host, or are incoming, by id.
     pub migrated: BTreeMap<u64, MigratedGuest>,
@@ -110,6 +110,17 @@ pub struct Guest {
     pub allowed: Vec<AllowedPort>,
     /// The TCP ports that the node's health checks connect to.
     pub checked: Vec<u16>,
+    /// Where it may open connections to; None: anywhere.
+    pub egress: Option<Vec<Destination>>,
+    /// Bytes per second in each direction; 0 is no limit.
+    pub bandwidth: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Destination {
+    pub network: IpNetwork,
+    /// None: all protocols.
+    pub ports: Option<(Transport, RangeInclusive<u16>)>,
 }
 
 /// Open incoming ports of a guest.
@@ -138,7 +149,7 @@ impl Topology {
 
     /// True if the guest must have no network unless its rules are loaded.
     pub(super) fn is_restricted(&self, guest: &Guest) -> bool {
-        !guest.allowed.is_empty() || self.is_isolated(guest)
+        !guest.allowed.is_empty() || guest.egress.is_some() || self.is_isolated(guest)
     }
 
     /// The pools that hosts route for, on bridges of their own.

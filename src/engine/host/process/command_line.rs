@@ -14,12 +14,17 @@ pub fn is_fence(pid: u32) -> io::Result<Option<bool>> {
     Ok(line.map(|line| runs_fence(&line)))
 }
 
-/// Is this process one of our VMs or a fence, judging by its command line? An exiting process has none and might be
-/// either, so it counts.
+/// Is this process the TPM emulator of a VM?
+pub fn is_tpm(pid: u32) -> io::Result<bool> {
+    Ok(command_line(pid)?.is_some_and(|line| runs_tpm(&line)))
+}
+
+/// Is this process one of our VMs, its TPM or a fence, judging by its command line? An exiting process has none, so it
+/// counts.
 pub fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
     let Some(line) = command_line(pid)? else { return Ok(false) };
     let is_vm = || line.split(|byte| *byte == 0).any(|word| word.starts_with(VM_NAME_PREFIX.as_bytes()));
-    Ok(line.is_empty() || runs_fence(&line) || is_vm())
+    Ok(line.is_empty() || runs_fence(&line) || is_vm() || runs_tpm(&line))
 }
 
 /// The run directory named in this process's command line, or `None` if it is not a VM.
@@ -37,6 +42,10 @@ fn command_line(pid: u32) -> io::Result<Option<Vec<u8>>> {
 
 fn runs_fence(line: &[u8]) -> bool {
     line.split(|byte| *byte == 0).nth(1) == Some(b"fence")
+}
+
+fn runs_tpm(line: &[u8]) -> bool {
+    line.split(|byte| *byte == 0).any(|word| word == b"--tpmstate")
 }
 
 fn parse_run_dir(line: &[u8]) -> Option<PathBuf> {

@@ -185,8 +185,9 @@ mod tests {
     /// a change that a guest can see takes a new layout number.
     #[test]
     fn layout_0_is_frozen() {
-        let firmware =
-            |vars: Option<&str>| Boot::Firmware { firmware: FirmwareBoot { uefi_vars: vars.map(Into::into) } };
+        let firmware = |vars: Option<&str>| Boot::Firmware {
+            firmware: FirmwareBoot { uefi_vars: vars.map(Into::into), ..FirmwareBoot::default() },
+        };
         let cases = [
             ("kernel", Boot::default(), false, 0),
             ("kernel, disk, CD-ROM", Boot::default(), true, 1),

@@ -1,4 +1,4 @@
-//! Changes to the writable disk of a running QEMU: growing it and adding a layer.
+//! Changes to the writable disks of a running QEMU: growing them and adding layers.
 //!
 //! The chain changes while QEMU runs, and an earlier run of the daemon may have changed it, so each step asks QEMU.
 //! `Permanent` means that the chain is unchanged. After any other error that is unknown, and the call must be repeated.
@@ -6,10 +6,10 @@
 use super::devices::disk::{is_layer_of, layer_node};
 use super::disk_links;
 use super::qmp::{self, Monitor};
-use crate::{HypervisorError, Qcow2Chain};
-use serde_json::Value;
+use crate::{Devices, HypervisorError};
+use serde_json::{Value, json};
 use std::iter::successors;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The node names of the disk.
 pub(super) struct Nodes {
@@ -49,38 +49,57 @@ pub(super) async fn grow(monitor: &Monitor, device: &str, bytes: u64) -> Result<
     Ok(())
 }
 
-pub(super) async fn add_layer(
+pub(super) async fn add_layers(
     monitor: &Monitor,
-    device: &str,
+    devices: &Devices,
     run_dir: &Path,
-    chain: &Qcow2Chain,
     id: u64,
-    overlay: &Path,
+    overlays: &[(&str, PathBuf)],
 ) -> Result<(), HypervisorError> {
-    let (name, active) = (format!("{device}-{id}"), Nodes::query(monitor, device).await?.active);
-    if active == name {
+    let Some((first, _)) = overlays.first() else { return Ok(()) };
+    // The transaction switches all disks or none.
+    let is_done = || async { Ok(Nodes::query(monitor, first).await?.active == format!("{first}-{id}")) };
+    if is_done().await? {
         return Ok(());
     }
-    if !disk_links::is_stable(run_dir, &active) {
-        return Err(HypervisorError::Permanent(
-            "the VM was started by an older release, or its disk is on another file system than its directory: \
-             restart it once, or stop it for the snapshot"
-                .to_owned(),
-        ));
-    }
-    let linked = disk_links::create(run_dir, &name, overlay);
-    linked.map_err(|error| HypervisorError::Permanent(format!("{}: {error}", run_dir.display())))?;
-    let node = layer_node(chain, &name, false, Value::Null);
-    // An interrupted attempt may have added the node already.
-    let added = monitor.execute(qmp::BlockdevAdd { options: node }).await;
-    let switched = monitor.execute(qmp::BlockdevSnapshot { node: &active, overlay: &name }).await;
-    let Err(error) = switched else { return Ok(()) };
+    let Err(error) = switch(monitor, devices, run_dir, id, overlays).await else { return Ok(()) };
     // QEMU runs commands in order, so this also settles one that timed out.
-    if Nodes::query(monitor, device).await?.active == name {
+    if is_done().await? {
         return Ok(());
     }
-    close_unused_layers(monitor, device, run_dir).await?;
-    Err(HypervisorError::Permanent(added.err().unwrap_or(error).to_string()))
+    for (device, _) in overlays {
+        close_unused_layers(monitor, device, run_dir).await?;
+    }
+    Err(HypervisorError::Permanent(error.to_string()))
+}
+
+async fn switch(
+    monitor: &Monitor,
+    devices: &Devices,
+    run_dir: &Path,
+    id: u64,
+    overlays: &[(&str, PathBuf)],
+) -> Result<(), HypervisorError> {
+    let mut actions = Vec::new();
+    let mut first_error = None;
+    for (device, overlay) in overlays {
+        let name = format!("{device}-{id}");
+        let active = Nodes::query(monitor, device).await?.active;
+        if !disk_links::is_stable(run_dir, &active) {
+            return Err(HypervisorError::Permanent(
+                "the VM was started by an older release, or its disk is on another file system than its directory: \
+             restart it once, or stop it for the snapshot"
+                    .to_owned(),
+            ));
+        }
+        let linked = disk_links::create(run_dir, &name, overlay);
+        linked.map_err(|error| HypervisorError::Permanent(format!("{}: {error}", run_dir.display())))?;
+        let options = layer_node(devices.disk(device).ok_or_else(no_disk)?, &name, false, Value::Null);
+        // An interrupted attempt may have added the node already.
+        first_error = first_error.or(monitor.execute(qmp::BlockdevAdd { options }).await.err());
+        actions.push(json!({"type": "blockdev-snapshot", "data": {"node": active, "overlay": name}}));
+    }
+    monitor.execute(qmp::Transaction { actions }).await.map(drop).map_err(|error| first_error.unwrap_or(error))
 }
 
 /// Closes the layers that are not in the chain. An open file would keep its space after it is deleted.

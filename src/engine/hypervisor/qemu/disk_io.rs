@@ -25,7 +25,9 @@ pub(super) struct DiskSupport {
 pub(super) fn tune(mut devices: Devices, mut qemu: DiskSupport) -> Devices {
     qemu.has_io_uring &= !std::fs::read_to_string(IO_URING_DISABLED).is_ok_and(|text| text.trim() != "0");
     for device in &mut devices.list {
-        if let DeviceKind::Disk(BlockSource::Qcow2(chain)) = &mut device.kind {
+        if let DeviceKind::Disk(BlockSource::Qcow2(chain))
+        | DeviceKind::Volume { source: BlockSource::Qcow2(chain), .. } = &mut device.kind
+        {
             chain.io = choose(devices.layout, direct_file_system(&chain.active), qemu);
         }
     }

@@ -23,10 +23,11 @@ fn name(node: &str) -> String {
     format!("{node}{LINK_SUFFIX}")
 }
 
-/// Links the layers for a launch.
-pub(super) fn create_all(spec: &LaunchSpec) -> io::Result<()> {
+/// Links the layers of the disks that QEMU is about to open.
+pub(super) fn create_all(spec: &LaunchSpec, is_new: impl Fn(&str) -> bool) -> io::Result<()> {
     spec.devices
         .disks()
+        .filter(|(device, _)| is_new(device))
         .flat_map(|(device, chain)| layers(device, chain))
         .try_for_each(|(node, file)| create(&spec.run_dir, &node, file))
 }

@@ -7,7 +7,7 @@
 use super::disk_chain::{Nodes, close_unused_layers};
 use super::migration::{SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
 use super::qmp::{self, Job, JobStatus, Monitor, QmpEvent, RunState};
-use crate::{HypervisorError, LayerMerge, MergeDirection};
+use crate::{HypervisorError, LayerMerge, MergeDirection, ROOT_DISK};
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
@@ -15,21 +15,20 @@ use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, HypervisorError>;
 
-/// A VM has one such job at a time.
-const JOB: &str = "merge";
 /// How long one call waits for a job to catch up with the guest's last writes, or to end.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn advance(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<bool> {
-    match find(monitor).await?.map(|job| job.status) {
+    let id = &*job_id(device);
+    match find(monitor, id).await?.map(|job| job.status) {
         None => start(monitor, device, merge).await?,
         Some(JobStatus::Ready) => {
-            monitor.execute(qmp::JobComplete { id: JOB }).await?;
-            timeout(SETTLE_TIMEOUT, wait_for(monitor, &[JobStatus::Pending])).await.unwrap_or(Ok(()))?;
+            monitor.execute(qmp::JobComplete { id }).await?;
+            timeout(SETTLE_TIMEOUT, wait_for(monitor, id, &[JobStatus::Pending])).await.unwrap_or(Ok(()))?;
         }
         Some(_) => {}
     }
-    match find(monitor).await?.map(|job| (job.status, job.error)) {
+    match find(monitor, id).await?.map(|job| (job.status, job.error)) {
         Some((JobStatus::Working | JobStatus::Ready, _)) => Ok(false),
         Some((JobStatus::Pending, _)) => Ok(true),
         Some((JobStatus::Concluded, Some(error))) => {
@@ -38,7 +37,7 @@ pub(super) async fn advance(monitor: &Monitor, device: &str, merge: &LayerMerge)
                 qemu_io(monitor, lower, "flush").await?;
                 let _best_effort = qemu_io(monitor, lower, "reopen -r").await;
             }
-            monitor.execute(qmp::JobDismiss { id: JOB }).await?;
+            monitor.execute(qmp::JobDismiss { id }).await?;
             Err(HypervisorError::Permanent(format!("QEMU cannot copy the layer: {error}")))
         }
         // The job may leave new metadata in QEMU's cache.
@@ -49,17 +48,19 @@ pub(super) async fn advance(monitor: &Monitor, device: &str, merge: &LayerMerge)
     }
 }
 
-pub(super) async fn wait(monitor: &Monitor) -> Result<()> {
-    wait_for(monitor, &[JobStatus::Ready, JobStatus::Pending]).await
+pub(super) async fn wait(monitor: &Monitor, device: &str) -> Result<()> {
+    let id = &*job_id(device);
+    wait_for(monitor, id, &[JobStatus::Ready, JobStatus::Pending]).await
 }
 
 pub(super) async fn end(monitor: &Monitor, device: &str, run_dir: &Path) -> Result<()> {
-    if find(monitor).await?.is_some_and(|job| job.status == JobStatus::Pending) {
-        monitor.execute(qmp::JobFinalize { id: JOB }).await?;
-        timeout(SETTLE_TIMEOUT, wait_for(monitor, &[])).await.map_err(transient)??;
+    let id = &*job_id(device);
+    if find(monitor, id).await?.is_some_and(|job| job.status == JobStatus::Pending) {
+        monitor.execute(qmp::JobFinalize { id }).await?;
+        timeout(SETTLE_TIMEOUT, wait_for(monitor, id, &[])).await.map_err(transient)??;
     }
-    if let Some(job) = find(monitor).await? {
-        monitor.execute(qmp::JobDismiss { id: JOB }).await?;
+    if let Some(job) = find(monitor, id).await? {
+        monitor.execute(qmp::JobDismiss { id }).await?;
         job.error.map_or(Ok(()), |error| Err(transient(format!("QEMU cannot switch to the merged layer: {error}"))))?;
     }
     close_unused_layers(monitor, device, run_dir).await
@@ -67,6 +68,7 @@ pub(super) async fn end(monitor: &Monitor, device: &str, run_dir: &Path) -> Resu
 
 /// Starts the job, unless a layer has already left the chain.
 async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()> {
+    let id = &*job_id(device);
     let Nodes { image, frozen, active } = Nodes::query(monitor, device).await?;
     if frozen.len() + 1 == merge.frozen_layers {
         return Ok(());
@@ -75,21 +77,21 @@ async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()
         return Err(HypervisorError::Permanent("QEMU's layers differ from the files: restart the VM".to_owned()));
     };
     let backing_file = merge.backing_name.as_deref();
-    let commit = qmp::BlockCommit { job_id: JOB, device: &active, base_node: lower, ..Default::default() };
+    let commit = qmp::BlockCommit { job_id: id, device: &active, base_node: lower, ..Default::default() };
     match (merge.direction, frozen.get(merge.index + 1)) {
         (MergeDirection::Up, upper) => {
             let base = merge.index.checked_sub(1).map_or(image.as_ref(), |below| frozen.get(below));
             let job = qmp::BlockStream {
-                job_id: JOB,
+                job_id: id,
                 device: upper.unwrap_or(&active),
                 base_node: base.map(String::as_str),
                 backing_file: base.and(backing_file),
                 auto_dismiss: false,
             };
-            create(monitor, job).await
+            create(monitor, id, job).await
         }
         (MergeDirection::Down, Some(upper)) => {
-            create(monitor, qmp::BlockCommit { top_node: Some(upper), backing_file, auto_finalize: true, ..commit })
+            create(monitor, id, qmp::BlockCommit { top_node: Some(upper), backing_file, auto_finalize: true, ..commit })
                 .await
         }
         (MergeDirection::Down, None) => commit_active(monitor, commit).await,
@@ -98,19 +100,20 @@ async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()
 
 /// This job is a mirror, so some versions of QEMU lose the writes of a guest that runs during its first scan.
 async fn commit_active(monitor: &Monitor, job: qmp::BlockCommit<'_>) -> Result<()> {
+    let id = job.job_id;
     if !monitor.execute(qmp::QueryVersion {}).await?.qemu.has_lossy_mirror_scan() {
-        return create(monitor, job).await;
+        return create(monitor, id, job).await;
     }
     let was_running = monitor.run_state().await? == RunState::Running;
     let scan = async {
         monitor.execute(qmp::Stop {}).await?;
-        create(monitor, job).await?;
-        timeout(SCAN_TIMEOUT, wait_for_scan(monitor)).await.map_err(transient)?
+        create(monitor, id, job).await?;
+        timeout(SCAN_TIMEOUT, wait_for_scan(monitor, id)).await.map_err(transient)?
     };
     let scanned = scan.await;
     if scanned.is_err() {
         // QEMU runs commands in order, and refuses this one if there is no job.
-        let _ = monitor.execute(qmp::BlockJobCancel { device: JOB, force: true }).await;
+        let _ = monitor.execute(qmp::BlockJobCancel { device: id, force: true }).await;
     }
     if was_running {
         monitor.execute(qmp::Cont {}).await?;
@@ -118,23 +121,26 @@ async fn commit_active(monitor: &Monitor, job: qmp::BlockCommit<'_>) -> Result<(
     scanned
 }
 
-async fn wait_for_scan(monitor: &Monitor) -> Result<()> {
-    while find(monitor).await?.is_some_and(|job| job.status == JobStatus::Working && job.total_progress == 0) {
+async fn wait_for_scan(monitor: &Monitor, id: &str) -> Result<()> {
+    while find(monitor, id).await?.is_some_and(|job| job.status == JobStatus::Working && job.total_progress == 0) {
         tokio::time::sleep(SCAN_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn create(monitor: &Monitor, job: impl qmp::Command) -> Result<()> {
+async fn create(monitor: &Monitor, id: &str, job: impl qmp::Command) -> Result<()> {
     let Err(error) = monitor.execute(job).await else { return Ok(()) };
     // This also settles a command that timed out.
-    find(monitor).await?.map(drop).ok_or_else(|| HypervisorError::Permanent(error.to_string()))
+    find(monitor, id).await?.map(drop).ok_or_else(|| HypervisorError::Permanent(error.to_string()))
 }
 
 /// Waits until the job has one of these states, or has ended.
-async fn wait_for(monitor: &Monitor, states: &[JobStatus]) -> Result<()> {
+async fn wait_for(monitor: &Monitor, id: &str, states: &[JobStatus]) -> Result<()> {
     let mut events = monitor.events();
-    while find(monitor).await?.is_some_and(|job| job.status != JobStatus::Concluded && !states.contains(&job.status)) {
+    while find(monitor, id)
+        .await?
+        .is_some_and(|job| job.status != JobStatus::Concluded && !states.contains(&job.status))
+    {
         let changed =
             async { while !matches!(events.recv().await, Ok(QmpEvent::JobChanged) | Err(RecvError::Lagged(_))) {} };
         tokio::select! {
@@ -145,9 +151,9 @@ async fn wait_for(monitor: &Monitor, states: &[JobStatus]) -> Result<()> {
     Ok(())
 }
 
-async fn find(monitor: &Monitor) -> Result<Option<Job>> {
+async fn find(monitor: &Monitor, id: &str) -> Result<Option<Job>> {
     let jobs = monitor.execute(qmp::QueryJobs {}).await?;
-    Ok(jobs.into_iter().find(|job| job.id == JOB))
+    Ok(jobs.into_iter().find(|job| job.id == id))
 }
 
 /// QMP cannot flush a single node, nor reopen one without being given all of its options.
@@ -158,6 +164,11 @@ async fn qemu_io(monitor: &Monitor, node: &str, command: &str) -> Result<()> {
         "" => Ok(()),
         error => Err(transient(format!("QEMU cannot {command} the disk: {error}"))),
     }
+}
+
+/// A disk has one such job at a time. An older release may have started that of the first disk.
+fn job_id(device: &str) -> String {
+    if device == ROOT_DISK { "merge".to_owned() } else { format!("merge-{device}") }
 }
 
 fn transient(error: impl ToString) -> HypervisorError {

@@ -55,6 +55,7 @@ pub(super) const CHANNEL: &str = "channel";
 pub(super) const EXEC_SOCKET: &str = "visit";
 /// The NBD server of an incoming migration. The name exists only until the daemon has connected.
 pub(super) const NBD: &str = "nbd";
+pub(super) const SCREENSHOT: &str = "screen.png";
 pub(super) const STDERR: &str = "errors";
 
 /// A VM's writable files are beside its run directories. A path through `..` needs no rights on the directories above.

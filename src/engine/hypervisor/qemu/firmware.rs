@@ -2,42 +2,68 @@
 
 use crate::HypervisorError;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::Path;
 
-/// The firmware, without Secure Boot.
-pub(super) const OVMF_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
-/// An empty variable store for it.
-const OVMF_VARS: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
+/// The end of the GUID of UEFI's global variables, and the name `PK`, as they stand in a variable store.
+const PLATFORM_KEY: &[u8] = b"\xaa\x0d\x00\xe0\x98\x03\x2b\x8cP\0K\0\0\0";
+/// The VM's user can make the file any size.
+const VARS_BYTES_MAX: u64 = 1 << 20;
+
+/// The firmware and its initial variable store. For Secure Boot, that has Microsoft's and the distribution's keys.
+pub(super) fn ovmf_files(has_secure_boot: bool) -> [&'static str; 2] {
+    match has_secure_boot {
+        true => ["/usr/share/OVMF/OVMF_CODE_4M.secboot.fd", "/usr/share/OVMF/OVMF_VARS_4M.ms.fd"],
+        false => ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"],
+    }
+}
 
 /// The first of the firmware's files that is not installed.
-pub fn missing_firmware() -> Option<&'static str> {
-    [OVMF_CODE, OVMF_VARS].into_iter().find(|file| !Path::new(file).exists())
+pub fn missing_firmware(has_secure_boot: bool) -> Option<&'static str> {
+    ovmf_files(has_secure_boot).into_iter().find(|file| !Path::new(file).exists())
 }
 
 /// Checks that OVMF is installed, creates the variable store if there is none, and gives it to `owner`.
-pub(super) fn prepare_uefi(vars: &Path, owner: Option<(u32, u32)>) -> Result<(), HypervisorError> {
-    if let Some(missing) = missing_firmware() {
+pub(super) fn prepare_uefi(
+    vars: &Path,
+    has_secure_boot: bool,
+    owner: Option<(u32, u32)>,
+) -> Result<(), HypervisorError> {
+    if let Some(missing) = missing_firmware(has_secure_boot) {
         return Err(HypervisorError::Permanent(format!(
             "firmware=uefi needs {missing}, which was not found: apt-get install ovmf, then start the VM"
         )));
     }
+    let [_, template] = ovmf_files(has_secure_boot);
     let (uid, gid) = owner.unzip();
-    let prepared = open_or_create(vars).and_then(|file| fchown(file, uid, gid));
-    prepared.map_err(|error| {
+    let failed = |error| {
         HypervisorError::Transient(format!("cannot create the UEFI variable store {}: {error}", vars.display()))
-    })
+    };
+    open_or_create(vars, template).and_then(|file| fchown(file, uid, gid)).map_err(failed)?;
+    // Without that key, the firmware would start any program.
+    if has_secure_boot && !has_platform_key(vars).map_err(failed)? {
+        return Err(HypervisorError::Permanent(format!(
+            "secure-boot=yes needs keys, and its UEFI variables have none: copy {template} to its efivars"
+        )));
+    }
+    Ok(())
 }
 
-fn open_or_create(vars: &Path) -> io::Result<File> {
+fn has_platform_key(vars: &Path) -> io::Result<bool> {
+    let mut store = Vec::new();
+    File::open(vars)?.take(VARS_BYTES_MAX).read_to_end(&mut store)?;
+    Ok(store.windows(PLATFORM_KEY.len()).any(|bytes| bytes == PLATFORM_KEY))
+}
+
+fn open_or_create(vars: &Path, template: &str) -> io::Result<File> {
     match File::open(vars) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }
     let partial = vars.with_extension("partial");
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    io::copy(&mut File::open(OVMF_VARS)?, &mut file)?;
+    io::copy(&mut File::open(template)?, &mut file)?;
     file.sync_all()?;
     std::fs::rename(partial, vars)?;
     Ok(file)

@@ -1,9 +1,9 @@
-//! Notices the changes that outdate a probe: KVM's module is loaded, udev opens its device to the group, or QEMU is
-//! upgraded.
+//! Notices the changes that outdate a probe: KVM's module is loaded, udev opens its device to the group, QEMU is
+//! upgraded, or swtpm is installed.
 
 use super::file_watch::FileWatcher;
 use super::kvm::KVM;
-use super::probe::HARDWARE_KVM_MODULES;
+use super::probe::{HARDWARE_KVM_MODULES, SWTPM, locate};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +18,7 @@ pub(super) struct Fingerprint(Vec<Option<(u64, u32, u32)>>);
 impl Fingerprint {
     pub(super) fn take(binary: &str) -> Fingerprint {
         let files = HARDWARE_KVM_MODULES.into_iter().chain([KVM]).map(PathBuf::from).chain(locate(binary));
+        let files = files.chain(locate(SWTPM));
         Fingerprint(files.map(|path| path.metadata().ok().map(|file| (file.ino(), file.mode(), file.gid()))).collect())
     }
 
@@ -40,8 +41,4 @@ impl Fingerprint {
         }
         Ok(())
     }
-}
-
-fn locate(binary: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join(binary)).find(|file| file.is_file())
 }

@@ -4,25 +4,28 @@ use super::boot_failure::BootWatch;
 use super::console::SerialConsole;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
+use super::hot_plug::LiveDevices;
 use super::migration;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
+use super::screen::QemuScreen;
 use super::stderr;
 use super::{disk_chain, disk_merge, stats, write_fault};
 use crate::migration::incomplete_error;
 use crate::{
-    BlockControl, Console, Devices, GuestLink, HypervisorError, Instance, LayerMerge, Migratable, MigrationChannels,
-    Power, ProgressCallback, Qcow2Chain, VcpuState, VmExit, VmProcessId, VmStats, WriteFault,
+    BlockControl, Console, DeviceKind, GuestLink, HotPlug, HypervisorError, Instance, LaunchSpec, LayerMerge,
+    Migratable, MigrationChannels, Power, ProgressCallback, Screen, VcpuState, VmExit, VmProcessId, VmStats,
+    WriteFault,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
 use blixard_engine_host::process::Process;
 use blixard_guest::client::GuestClient;
 use blixard_util::task::{LinkedTask, TaskKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, broadcast, watch};
+use tokio::sync::{Mutex, Notify, broadcast, watch};
 
 static EXIT_WATCH: TaskKind = TaskKind::new("exit-watch");
 
@@ -34,13 +37,7 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The processes and connections of a VM that was just launched or adopted.
 pub(super) struct InstanceParts {
     pub(super) record: VmProcessId,
-    pub(super) run_dir: PathBuf,
-    pub(super) cgroups: Vec<PathBuf>,
-    /// True if firmware boots it from its disks.
-    pub(super) has_firmware: bool,
-    /// True if the process was launched as the target of a migration.
-    pub(super) is_incoming: bool,
-    pub(super) devices: Devices,
+    pub(super) spec: LaunchSpec,
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
@@ -56,7 +53,10 @@ pub(super) struct QemuInstance {
     record: VmProcessId,
     run_dir: PathBuf,
     is_incoming: bool,
-    devices: Devices,
+    devices: LiveDevices,
+    screen: Option<QemuScreen>,
+    /// Held while a merge may have stopped the guest, and while the guest is being paused or resumed.
+    vcpu_lock: Mutex<()>,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -69,25 +69,10 @@ pub(super) struct QemuInstance {
 }
 
 impl QemuInstance {
-    fn disk(&self, device: &str) -> Result<&Qcow2Chain, HypervisorError> {
-        self.devices.disk(device).ok_or_else(|| HypervisorError::Permanent(format!("the VM has no disk '{device}'")))
-    }
-
     pub(super) async fn new(parts: InstanceParts) -> Result<QemuInstance, HypervisorError> {
-        let InstanceParts {
-            record,
-            run_dir,
-            cgroups,
-            has_firmware,
-            is_incoming,
-            devices,
-            process,
-            fence,
-            monitor,
-            console,
-            stderr_trimmer,
-            channel,
-        } = parts;
+        let InstanceParts { record, spec, process, fence, monitor, console, stderr_trimmer, channel } = parts;
+        let LaunchSpec { run_dir, cgroups, is_incoming, .. } = spec.clone();
+        let has_firmware = spec.boot.firmware().is_some();
         // Subscribe before querying, so that a shutdown in between is not missed.
         let events = monitor.events();
         let run_state = monitor.run_state().await?;
@@ -124,11 +109,14 @@ impl QemuInstance {
             start_channel.notify_one();
             Ok(())
         });
+        let has_display = spec.devices.list.iter().any(|device| device.kind == DeviceKind::Display);
         Ok(QemuInstance {
+            screen: has_display.then(|| QemuScreen { monitor: monitor.clone(), run_dir: run_dir.clone().into() }),
+            devices: LiveDevices::new(monitor.clone(), spec),
+            vcpu_lock: Mutex::new(()),
             record,
             run_dir,
             is_incoming,
-            devices,
             process,
             fence,
             monitor,
@@ -206,7 +194,7 @@ async fn watch_exit(
                     blixard_util::info!(run_dir = %run_dir.display(), "the guest has reset itself");
                     reset.notify_waiters();
                 }
-                Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged) => {}
+                Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged| QmpEvent::DeviceDeleted) => {}
                 // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
                     if let Some(exit) = monitor.run_state().await.ok().and_then(terminal_exit) {
@@ -247,24 +235,24 @@ impl BlockControl for QemuInstance {
     }
 
     async fn await_space(&self) {
-        write_fault::await_space(&self.devices).await;
+        write_fault::await_space(&self.devices.current()).await;
     }
 
     async fn grow(&self, device: &str, bytes: u64) -> Result<(), HypervisorError> {
         disk_chain::grow(&self.monitor, device, bytes).await
     }
 
-    async fn add_layer(&self, device: &str, id: u64, overlay: &Path) -> Result<(), HypervisorError> {
-        disk_chain::add_layer(&self.monitor, device, &self.run_dir, self.disk(device)?, id, overlay).await
+    async fn add_layers(&self, id: u64, overlays: &[(&str, PathBuf)]) -> Result<(), HypervisorError> {
+        disk_chain::add_layers(&self.monitor, &self.devices.current(), &self.run_dir, id, overlays).await
     }
 
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError> {
+        let _turn = self.vcpu_lock.lock().await;
         disk_merge::advance(&self.monitor, device, merge).await
     }
 
     async fn await_merge(&self, device: &str) -> Result<(), HypervisorError> {
-        self.disk(device)?;
-        disk_merge::wait(&self.monitor).await
+        disk_merge::wait(&self.monitor, device).await
     }
 
     async fn end_merge(&self, device: &str) -> Result<(), HypervisorError> {
@@ -308,6 +296,14 @@ impl Instance for QemuInstance {
         Some(self)
     }
 
+    fn hot_plug(&self) -> Option<&dyn HotPlug> {
+        Some(&self.devices)
+    }
+
+    fn screen(&self) -> Option<&dyn Screen> {
+        Some(self.screen.as_ref()?)
+    }
+
     async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {
         super::network::forward_ports(&self.monitor, ports).await
     }
@@ -317,7 +313,7 @@ impl Instance for QemuInstance {
     }
 
     async fn stats(&self) -> Result<VmStats, HypervisorError> {
-        stats::query(&self.monitor, &self.devices).await
+        stats::query(&self.monitor, &self.devices.current()).await
     }
 
     fn host_pid(&self) -> Option<u32> {
@@ -337,6 +333,7 @@ impl Power for QemuInstance {
     }
 
     async fn pause(&self) -> Result<(), HypervisorError> {
+        let _turn = self.vcpu_lock.lock().await;
         self.monitor.execute(qmp::Stop {}).await.map(drop)
     }
 
@@ -346,6 +343,7 @@ impl Power for QemuInstance {
             return Err(incomplete_error());
         }
         self.channel.start().notify_one();
+        let _turn = self.vcpu_lock.lock().await;
         self.monitor.execute(qmp::Cont {}).await?;
         // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
         if self.is_incoming {
@@ -424,7 +422,7 @@ impl Migratable for QemuInstance {
         bandwidth: Option<u64>,
         progress: ProgressCallback<'_>,
     ) -> Result<(), HypervisorError> {
-        migration::send(&self.monitor, self.devices.root_file(), channels, bandwidth, progress).await
+        migration::send(&self.monitor, &self.devices.current(), channels, bandwidth, progress).await
     }
 
     async fn abort_migration(&self) -> Result<(), HypervisorError> {
@@ -432,8 +430,7 @@ impl Migratable for QemuInstance {
     }
 
     async fn receive_migration(&self, channels: MigrationChannels) -> Result<(), HypervisorError> {
-        migration::receive(&self.monitor, self.fence.as_deref(), &self.run_dir, self.devices.root_file(), channels)
-            .await
+        migration::receive(&self.monitor, self.fence.as_deref(), &self.run_dir, &self.devices.current(), channels).await
     }
 }
 
@@ -464,11 +461,7 @@ mod tests {
         let start_ticks = process::start_ticks(pid).unwrap().unwrap();
         let parts = InstanceParts {
             record: VmProcessId { pid, start_ticks, boot_id: String::new() },
-            run_dir: run_dir.to_owned(),
-            cgroups: Vec::new(),
-            has_firmware: false,
-            is_incoming: false,
-            devices: Devices::default(),
+            spec: LaunchSpec { run_dir: run_dir.to_owned(), ..LaunchSpec::default() },
             process: Process::open(pid, start_ticks).unwrap().unwrap(),
             fence: None,
             monitor: Monitor::connect(ours).await.unwrap(),

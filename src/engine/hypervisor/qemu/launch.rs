@@ -8,7 +8,7 @@
 
 use super::arguments::arguments;
 use super::console::{self, SerialConsole};
-use super::devices::{self, CHANNEL_FD, inherited_files};
+use super::devices::{self, CHANNEL_FD, TPM_FD, inherited_files};
 use super::fence::{self, FenceProcess, FenceReportPipe};
 use super::file_watch::FileWatcher;
 use super::firmware::prepare_uefi;
@@ -17,7 +17,7 @@ use super::instance::{InstanceParts, QemuInstance};
 use super::processes::{open_process, record_of};
 use super::qmp::{self, Monitor};
 use super::sockets::{connect, listen, open_run_dir};
-use super::{Accelerator, disk_links, files, setpriv_prefix, stderr};
+use super::{Accelerator, disk_links, files, setpriv_prefix, stderr, tpm};
 use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error};
 use blixard_engine_host::command::package;
 use blixard_engine_host::process::{RESET_OOM_SCORE, boot_id};
@@ -53,10 +53,19 @@ pub(super) async fn launch(
             devices::check(&spec)?;
             prepare_boot(&spec)?;
             let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
-            command(&launcher, &spec, pipe.as_ref()).map(|command| (command, pipe))
+            let as_user = spec.run_as.map(|ids| setpriv_prefix(ids, Accelerator::Tcg)).unwrap_or_default();
+            let tpm =
+                spec.devices.tpm().map(|state| tpm::command(&spec, state, as_user)).transpose().map_err(tpm_error)?;
+            command(&launcher, &spec, pipe.as_ref()).map(|command| (command, pipe, tpm))
         }
     };
-    let (mut command, pipe) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
+    let (mut command, pipe, tpm) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
+    if let Some((tpm, connection)) = tpm {
+        // The runtime reaps it.
+        let pid = tokio::process::Command::from(tpm).spawn().map_err(tpm_error)?.id();
+        pid.map_or(Ok(()), |pid| join_cgroups(spec, pid))?;
+        command.stdout(connection);
+    }
     // On the pool, a cancelled launch could spawn its process after the caller has looked for it.
     let mut child = command.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
     let pid = child.id();
@@ -113,7 +122,11 @@ pub(super) async fn launch(
     }
 }
 
-/// Only for unfenced VMs. A fence joins the cgroups itself, before it starts the VM.
+fn tpm_error(error: io::Error) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot start its TPM: {error}"))
+}
+
+/// A fence joins the cgroups itself, before it starts the VM.
 fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
     for cgroup in &spec.cgroups {
         let file = cgroup.join("cgroup.procs");
@@ -165,15 +178,9 @@ pub(super) async fn attach(
     }
     let stderr_trimmer = stderr::spawn_trimmer(watcher, &spec.run_dir);
     let channel = GuestChannel::new(dir);
-    let (record, run_dir, cgroups) = (record.clone(), spec.run_dir.clone(), spec.cgroups.clone());
-    let has_firmware = spec.boot.firmware().is_some();
     let parts = InstanceParts {
-        record,
-        run_dir,
-        cgroups,
-        has_firmware,
-        is_incoming: spec.is_incoming,
-        devices: spec.devices.clone(),
+        record: record.clone(),
+        spec: spec.clone(),
         process,
         fence,
         monitor,
@@ -195,7 +202,7 @@ fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe
     let dir = open_run_dir(run_dir)?;
     let (monitor, channel) = (listen(&dir, run_dir, files::MONITOR)?, listen(&dir, run_dir, files::CHANNEL)?);
     console::create_files(run_dir, spec.run_as).map_err(|error| console_error(run_dir, &error))?;
-    disk_links::create_all(spec).map_err(|error| {
+    disk_links::create_all(spec, |_| true).map_err(|error| {
         HypervisorError::Transient(format!("cannot link the disk in {}: {error}", run_dir.display()))
     })?;
     let mut args = open_files(spec);
@@ -234,7 +241,8 @@ fn chown_run_dir(run_dir: &Path, uid: u32, gid: u32) -> Result<(), HypervisorErr
 fn open_files(spec: &LaunchSpec) -> Vec<OsString> {
     let inherited = inherited_files(spec);
     let opens: String = inherited.iter().map(|(fd, _)| format!("exec {fd}<\"$1\"; shift; ")).collect();
-    let script = format!("exec {CHANNEL_FD}<&2 2>{}; {RESET_OOM_SCORE}; {opens}exec \"$@\"", files::STDERR);
+    let tpm = spec.devices.tpm().map(|_| format!(" {TPM_FD}<&1 >/dev/null")).unwrap_or_default();
+    let script = format!("exec {CHANNEL_FD}<&2 2>{}{tpm}; {RESET_OOM_SCORE}; {opens}exec \"$@\"", files::STDERR);
     let shell = ["/bin/sh", "-c", script.as_str(), "sh"].map(OsString::from);
     shell.into_iter().chain(inherited.iter().map(|(_, path)| path.into())).collect()
 }
@@ -244,7 +252,7 @@ fn prepare_boot(spec: &LaunchSpec) -> Result<(), HypervisorError> {
     match &spec.boot {
         Boot::Kernel(boot) => check_kernel(&boot.kernel).and_then(|()| open_image_file(&boot.initrd).map(drop))?,
         Boot::Firmware { firmware } => {
-            firmware.uefi_vars.iter().try_for_each(|vars| prepare_uefi(vars, spec.run_as))?;
+            firmware.uefi_vars.iter().try_for_each(|vars| prepare_uefi(vars, firmware.has_secure_boot, spec.run_as))?;
         }
     }
     inherited_files(spec).into_iter().try_for_each(|(_, path)| match std::fs::File::open(path) {

@@ -3,6 +3,7 @@
 //! - `arguments`, `cpu`, `devices`, `disk_io`, `firmware`: the command line, its CPU and devices, and UEFI
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
 //! - `instance`, `stats`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
+//! - `hot_plug`, `screen`, `tpm`: its changing devices, its display, and its TPM emulator
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
@@ -25,6 +26,7 @@ mod files;
 mod firmware;
 mod guest_channel;
 mod host_watch;
+mod hot_plug;
 mod instance;
 mod kvm;
 mod launch;
@@ -33,9 +35,11 @@ mod network;
 mod probe;
 mod processes;
 mod qmp;
+mod screen;
 mod sockets;
 mod stats;
 mod stderr;
+mod tpm;
 mod write_fault;
 
 pub use arguments::TCG_CACHE_MIB;

@@ -2,13 +2,14 @@
 
 use super::arguments::{for_kvm_probe, for_queries};
 use super::catalog::Catalog;
+use super::firmware::missing_firmware;
 use super::kvm::KVM;
 use super::{Accelerator, qmp, setpriv_prefix};
 use crate::Capabilities;
 use blixard_engine_host::command::{package, run};
 use blixard_engine_host::parent_thread;
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -26,9 +27,15 @@ const STDERR_CHARS_MAX: usize = 400;
 pub(super) const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
 /// The host keeps 1/8 of its memory for itself.
 const HOST_MEMORY_DIVISOR: u64 = 8;
+pub(super) const SWTPM: &str = "swtpm";
 
 pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Option<Catalog>, Capabilities) {
-    let mut capabilities = Capabilities { memory_bytes: memory_for_guests(), ..Capabilities::default() };
+    let mut capabilities = Capabilities {
+        memory_bytes: memory_for_guests(),
+        lacks_tpm: locate(SWTPM).is_none(),
+        lacks_secure_boot: missing_firmware(true).is_some(),
+        ..Capabilities::default()
+    };
     let hardware = async {
         let kvm = kvm_works(binary, run_as).await;
         let accelerator = if kvm.is_ok() { Accelerator::Kvm } else { Accelerator::Tcg };
@@ -137,6 +144,10 @@ fn memory_for_guests() -> u64 {
     let total_bytes = total.unwrap_or(0).saturating_mul(1024);
     // Round down to whole MiB, the unit of VM memory.
     (total_bytes - total_bytes / HOST_MEMORY_DIVISOR) >> 20 << 20
+}
+
+pub(super) fn locate(binary: &str) -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join(binary)).find(|file| file.is_file())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Finds and opens the processes of VMs and their fences.
 
 use crate::{HypervisorError, VmProcessId};
-use blixard_engine_host::process::command_line::{is_fence, is_vm_or_fence};
+use blixard_engine_host::process::command_line::{is_fence, is_tpm, is_vm_or_fence};
 use blixard_engine_host::process::{Process, boot_id, processes_with_cwd_below, start_ticks};
 use std::path::{Path, PathBuf};
 
@@ -39,8 +39,10 @@ pub(super) fn vm_processes_in(run_dir: &Path) -> Result<Vec<(VmProcessId, Option
         vm_processes_below(run_dir.parent().unwrap_or(run_dir))?.into_iter().filter(|(_, dir)| dir == run_dir)
     {
         let Some(record) = record_of(pid)? else { continue };
-        let fence = is_fence(pid).map_err(|e| HypervisorError::Transient(format!("process {pid}: {e}")))?;
-        found.push((record, fence));
+        let failed = |error| HypervisorError::Transient(format!("process {pid}: {error}"));
+        if !is_tpm(pid).map_err(failed)? {
+            found.push((record, is_fence(pid).map_err(failed)?));
+        }
     }
     Ok(found)
 }

@@ -34,6 +34,16 @@ pub(super) fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<OwnedF
     Ok(listener.into())
 }
 
+/// The daemon's end and QEMU's.
+pub(super) fn socket_pair() -> Result<(UnixStream, OwnedFd), HypervisorError> {
+    let create = || {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, theirs.into()))
+    };
+    create().map_err(|error: io::Error| HypervisorError::Transient(format!("cannot create a socket: {error}")))
+}
+
 fn short_path(dir: &OwnedFd, file: &str) -> String {
     format!("/proc/self/fd/{}/{file}", dir.as_raw_fd())
 }

@@ -191,6 +191,8 @@ impl Hypervisor for Simulated {
 
     async fn probe(&self, _run_as: Option<(u32, u32)>) -> Capabilities {
         Capabilities {
+            lacks_tpm: false,
+            lacks_secure_boot: false,
             version: "simulated".to_owned(),
             accelerator: "simulated".to_owned(),
             warnings: vec!["VMs are simulated: there are no guests, and no job's command is run".to_owned()],

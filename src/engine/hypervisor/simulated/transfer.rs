@@ -21,10 +21,9 @@ pub(super) async fn send(
     stop_guest: impl Fn() -> Result<(), HypervisorError>,
 ) -> Result<(), HypervisorError> {
     let (step_bytes, step) = bandwidth.map_or((u64::MAX, UNLIMITED_STEP), |bytes| (bytes, Duration::from_secs(1)));
-    let disk = channels.disk.map(|channel| (channel, true, DISK_BYTES));
+    let disks = channels.disks.into_iter().map(|(_, channel)| (channel, true, DISK_BYTES));
     let mut sent_bytes = 0;
-    for (mut channel, is_disk, mut remaining_bytes) in disk.into_iter().chain([(channels.memory, false, memory_bytes)])
-    {
+    for (mut channel, is_disk, mut remaining_bytes) in disks.chain([(channels.memory, false, memory_bytes)]) {
         while remaining_bytes > 0 {
             progress(TransferProgress { is_disk, sent_bytes, remaining_bytes, throttle_percent: 0 });
             with_deadline(exchange(&mut channel, remaining_bytes)).await?;
@@ -41,7 +40,7 @@ pub(super) async fn send(
 }
 
 pub(super) async fn receive(channels: MigrationChannels) -> Result<(), HypervisorError> {
-    for mut channel in channels.disk.into_iter().chain([channels.memory]) {
+    for mut channel in channels.disks.into_iter().map(|(_, channel)| channel).chain([channels.memory]) {
         while with_deadline(echo(&mut channel)).await? > 0 {}
     }
     Ok(())

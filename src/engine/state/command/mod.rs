@@ -19,6 +19,8 @@ use super::{
     AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
     QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
+use crate::vm::device::DeviceVerb;
+use crate::{VolumeChanges, VolumeId, VolumeReport, VolumeSource, VolumeVerb};
 use blixard_ipam::PoolSettings;
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -68,7 +70,11 @@ pub enum Command {
         key: Option<String>,
     },
     /// Applies a ctl verb to a VM.
-    Vm { vm: VmId, verb: VmVerb, conditions: Conditions },
+    Vm {
+        vm: VmId,
+        verb: VmVerb,
+        conditions: Conditions,
+    },
     /// A report from the agent on the VM's node.
     VmReport {
         vm: VmId,
@@ -87,7 +93,9 @@ pub enum Command {
     },
     /// Deletes an image; rejected while a VM uses it. From an agent, it means that the agent's node no longer has the
     /// image.
-    ImageForget { name: String },
+    ImageForget {
+        name: String,
+    },
     /// Creates an address pool.
     PoolNew {
         /// Unique among pools.
@@ -103,7 +111,9 @@ pub enum Command {
         settings: PoolSettings,
     },
     /// Deletes a pool; rejected while it has leases.
-    PoolDelete { name: String },
+    PoolDelete {
+        name: String,
+    },
     /// Sets a user's role and uid, creating the user if necessary.
     UserSet {
         name: String,
@@ -137,7 +147,9 @@ pub enum Command {
         within: Vec<VmId>,
     },
     /// Deletes a user; rejected for the last admin. The user's objects keep the name as their owner.
-    UserDelete { name: String },
+    UserDelete {
+        name: String,
+    },
     /// Revokes one of a user's certificates.
     CertificateRevoke {
         /// The user's name.
@@ -184,7 +196,11 @@ pub enum Command {
         release: String,
     },
     /// Applies a ctl verb to a node.
-    Node { node: NodeId, verb: NodeVerb, conditions: Conditions },
+    Node {
+        node: NodeId,
+        verb: NodeVerb,
+        conditions: Conditions,
+    },
     /// Renews the submitting node's lease.
     LeaseRenew {
         /// One more than the counter of the previous renewal.
@@ -200,7 +216,11 @@ pub enum Command {
         counter: u64,
     },
     /// Changes a node's labels and overcommit ratios.
-    NodeSet { node: NodeId, changes: NodeChanges, conditions: Conditions },
+    NodeSet {
+        node: NodeId,
+        changes: NodeChanges,
+        conditions: Conditions,
+    },
     /// Creates a job.
     JobNew {
         #[serde(rename = "ask")]
@@ -209,7 +229,11 @@ pub enum Command {
         key: Option<String>,
     },
     /// Applies a ctl verb to a job.
-    Job { job: JobId, verb: JobVerb, conditions: Conditions },
+    Job {
+        job: JobId,
+        verb: JobVerb,
+        conditions: Conditions,
+    },
     /// Appends to a job's input.
     JobInput {
         job: JobId,
@@ -250,7 +274,10 @@ pub enum Command {
         next_ms: Option<u64>,
     },
     /// Applies a ctl verb to a job queue.
-    Queue { name: String, verb: QueueVerb },
+    Queue {
+        name: String,
+        verb: QueueVerb,
+    },
     /// Announces the submitting node's job adapters.
     NodeAdapters {
         /// The names of the usable adapters.
@@ -259,7 +286,10 @@ pub enum Command {
         broken: Vec<(String, String)>,
     },
     /// Applies a ctl verb to a job adapter.
-    Adapter { name: String, verb: AdapterVerb },
+    Adapter {
+        name: String,
+        verb: AdapterVerb,
+    },
     /// Records Raft's voter set. Submitted by the leader.
     Votes {
         /// The entry that last recorded the voters. The command has no effect if there is a newer one.
@@ -280,13 +310,24 @@ pub enum Command {
         quota: super::QuotaChanges,
     },
     /// Changes cluster settings.
-    SettingsSet { changes: SettingsChanges },
+    SettingsSet {
+        changes: SettingsChanges,
+    },
     /// Changes the network services of a pool.
-    PoolSet { name: String, changes: PoolSettings },
+    PoolSet {
+        name: String,
+        changes: PoolSettings,
+    },
     /// Starts the import of a disk image.
-    ImageImport { name: String, request: super::image::ImportRequest },
+    ImageImport {
+        name: String,
+        request: super::image::ImportRequest,
+    },
     /// Sets the expected size of an upload that was requested with `size=later`.
-    ImageSetSize { name: String, size_bytes: u64 },
+    ImageSetSize {
+        name: String,
+        size_bytes: u64,
+    },
     /// A node's report about an import.
     ImageReport {
         name: String,
@@ -305,13 +346,24 @@ pub enum Command {
         damaged: bool,
     },
     /// Changes the part of a job's input that is in the content store.
-    JobInputStore { job: JobId, step: InputStep },
+    JobInputStore {
+        job: JobId,
+        step: InputStep,
+    },
     /// Creates, changes or deletes a secret.
-    Secret { name: String, verb: SecretVerb },
+    Secret {
+        name: String,
+        verb: SecretVerb,
+    },
     /// Changes the record of the cluster keys.
-    ClusterKey { verb: KeyVerb },
+    ClusterKey {
+        verb: KeyVerb,
+    },
     /// Issues or revokes one of a user's tokens.
-    Token { user: String, verb: super::TokenVerb },
+    Token {
+        user: String,
+        verb: super::TokenVerb,
+    },
     /// Creates a webhook.
     HookNew {
         /// Unique among hooks.
@@ -322,29 +374,65 @@ pub enum Command {
         key: Option<String>,
     },
     /// Applies a ctl verb to a hook, or reports on its deliveries.
-    Hook { hook: HookId, verb: HookVerb },
+    Hook {
+        hook: HookId,
+        verb: HookVerb,
+    },
     /// Replaces the list of the submitting node's degraded and unhealthy parts.
-    NodeHealth { problems: Vec<super::NodeProblem> },
+    NodeHealth {
+        problems: Vec<super::NodeProblem>,
+    },
     /// Deletes the rows of the history that ended before this time.
-    HistoryPrune { before_ms: u64 },
+    HistoryPrune {
+        before_ms: u64,
+    },
     /// Creates, changes or removes the OpenTofu workspace with this name.
-    Tofu { name: String, verb: super::TofuVerb },
+    Tofu {
+        name: String,
+        verb: super::TofuVerb,
+    },
     /// Brings an evicted job back into the state, given its copy from the archive. It has no effect on any other job.
     RecallJob(Box<super::Job>),
     /// Like [`Command::RecallJob`], for members of a resident array. They are packed, so that all fit in one entry.
-    RecallMembers { array: JobId, members: Vec<serde_bytes::ByteBuf> },
+    RecallMembers {
+        array: JobId,
+        members: Vec<serde_bytes::ByteBuf>,
+    },
     /// Replaces the submitting node's platform.
     NodePlatform(super::Platform),
     /// Starts a backup or a restore.
     OperationNew(super::OperationRequest),
     /// Applies a ctl verb to an operation.
-    Operation { operation: super::OperationId, verb: super::OperationVerb },
+    Operation {
+        operation: super::OperationId,
+        verb: super::OperationVerb,
+    },
     /// Sets or removes an entry of the image catalogue.
-    Catalogue { name: String, entry: Option<super::image::CatalogueEntry> },
+    Catalogue {
+        name: String,
+        entry: Option<super::image::CatalogueEntry>,
+    },
     /// Sets who may boot an image.
-    ImageSetUsers { name: String, users: Vec<String> },
+    ImageSetUsers {
+        name: String,
+        users: Vec<String>,
+    },
     /// A part of a spec file.
     Declare(super::Declaration),
+    VolumeNew {
+        name: String,
+        source: VolumeSource,
+        changes: VolumeChanges,
+    },
+    Volume {
+        volume: VolumeId,
+        verb: VolumeVerb,
+        conditions: Conditions,
+    },
+    VolumeReport {
+        volume: VolumeId,
+        report: VolumeReport,
+    },
 }
 
 impl Command {
@@ -362,6 +450,8 @@ impl Command {
                 | Command::Adapter { verb: AdapterVerb::Disable { .. }, .. }
                 | Command::Secret { verb: SecretVerb::Abort { .. } | SecretVerb::Delete, .. }
                 | Command::Hook { verb: HookVerb::Pause | HookVerb::Purge | HookVerb::Delete, .. }
+                | Command::Volume { verb: VolumeVerb::Delete, .. }
+                | Command::Vm { verb: VmVerb::Device(DeviceVerb::Detach { .. }), .. }
                 | Command::Operation { .. }
                 | Command::ImageForget { .. }
                 | Command::PoolDelete { .. }
@@ -378,6 +468,7 @@ impl Command {
         match self {
             Command::VmNew { key, .. } | Command::JobNew { key, .. } | Command::HookNew { key, .. } => key.as_deref(),
             Command::Vm { conditions, .. }
+            | Command::Volume { conditions, .. }
             | Command::Job { conditions, .. }
             | Command::Node { conditions, .. }
             | Command::NodeSet { conditions, .. } => conditions.key.as_deref(),
@@ -385,6 +476,8 @@ impl Command {
             | Command::NodeUp { .. }
             | Command::NodeDown
             | Command::VmReport { .. }
+            | Command::VolumeNew { .. }
+            | Command::VolumeReport { .. }
             | Command::ImageRegister { .. }
             | Command::ImageForget { .. }
             | Command::PoolNew { .. }
@@ -445,9 +538,10 @@ impl Command {
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
+            Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
             Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
-                if settings.users.is_some() =>
+                if settings.users.is_some() || settings.vlan.is_some() =>
             {
                 RULES_VOLUMES
             }
@@ -473,7 +567,11 @@ impl Command {
             Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
             Command::Token { .. } => RULES_MONITORING,
             Command::OperationNew(_) | Command::Operation { .. } | Command::Catalogue { .. } => RULES_VOLUMES,
-            Command::NodePlatform(platform) if platform.shared_bytes.is_some() || platform.cpu_features.is_known() => {
+            Command::NodePlatform(platform)
+                if platform.shared_bytes.is_some()
+                    || platform.cpu_features.is_known()
+                    || !platform.lacks.is_empty() =>
+            {
                 RULES_VOLUMES
             }
             Command::NodePlatform(_) => RULES_MIGRATION,

@@ -30,6 +30,11 @@ impl fmt::Display for Command {
             }
             Command::OperationNew(request) => write!(f, "{request}"),
             Command::Operation { operation, verb } => write!(f, "operations/{operation} {verb}"),
+            Command::VolumeNew { name, source, changes } => {
+                write!(f, "volumes/new name={}{source}{changes}", quote(name))
+            }
+            Command::Volume { volume, verb, conditions } => write!(f, "volumes/{volume} {verb}{conditions}"),
+            Command::VolumeReport { volume, report } => write!(f, "volumes/{volume} report {report}"),
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
                 f.write_str("vms/new")?;
@@ -217,6 +222,7 @@ impl fmt::Display for VmVerb {
             }
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
+            VmVerb::Device(verb) => write!(f, "{verb}"),
             VmVerb::BlankDisk => f.write_str("blank-disk"),
             VmVerb::PlaceDisk => f.write_str("place-disk"),
             VmVerb::Clone { snapshot, name } => {
@@ -310,6 +316,10 @@ impl fmt::Display for VmReport {
         match self {
             VmReport::Started { pid } => write!(f, "started pid={pid}"),
             VmReport::SshKeys { round, error } => write!(f, "ssh-keys round={round} error={}", quote(error)),
+            VmReport::Device { change, error } => {
+                write!(f, "device {change}")?;
+                quoted_attr(f, "error", error.as_deref())
+            }
             VmReport::GuestReady => f.write_str("guest-ready"),
             VmReport::GuestReset => f.write_str("guest-reset"),
             VmReport::DiskLate { copy, reason } => write!(f, "disk-late copy={copy} why={}", quote(reason)),

@@ -3,6 +3,7 @@
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_VOLUMES,
 };
+use crate::vm::device::{DeviceChange, DeviceVerb};
 use crate::{
     CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, FoundSnapshot, FoundVolume, HealthState,
     MigrationReport, OperationId, Permission, SnapshotOrigin, SpecChanges, VirtualHardware,
@@ -87,6 +88,7 @@ pub enum VmVerb {
     CloneCurrent {
         name: Option<String>,
     },
+    Device(DeviceVerb),
 }
 
 impl VmVerb {
@@ -112,7 +114,7 @@ impl VmVerb {
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
-            VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
+            VmVerb::Device(_) | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -217,6 +219,8 @@ pub enum VmReport {
     SnapshotsFound { snapshots: Vec<FoundSnapshot> },
     /// The guest has got the keys of this round of `set ssh-key=`, unless there is an error.
     SshKeys { round: u32, error: String },
+    /// A change to the devices of the running VM has been made, unless there is an error.
+    Device { change: DeviceChange, error: Option<String> },
 }
 
 impl VmReport {
@@ -243,6 +247,7 @@ impl VmReport {
             | VmReport::Irreversible { .. }
             | VmReport::VolumeSearched { .. }
             | VmReport::VolumeMissing { .. }
+            | VmReport::Device { .. }
             | VmReport::SshKeys { .. }
             | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,

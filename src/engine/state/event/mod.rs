@@ -43,6 +43,7 @@ pub enum Subject {
     Secret(Arc<str>),
     Hook(HookId),
     Workspace(Arc<str>),
+    Volume(Arc<str>),
 }
 
 /// The type and details of an event. The order of variants is part of the stored format: only append.
@@ -156,6 +157,9 @@ pub enum EventKind {
     OperationDone(OperationKind),
     /// A backup or a restore has failed; carries the reason.
     OperationFailed(OperationKind, Arc<str>),
+    /// A volume was attached to this VM.
+    Attached(VmId),
+    Detached(VmId),
 }
 
 impl EventKind {
@@ -226,6 +230,8 @@ impl EventKind {
             | EventKind::Unassigned
             | EventKind::DiskMoved
             | EventKind::DiskFound(_)
+            | EventKind::Attached(_)
+            | EventKind::Detached(_)
             | EventKind::DiskBlank
             | EventKind::Restoring
             | EventKind::OperationDone(_)
@@ -277,6 +283,7 @@ impl Subject {
             Subject::Secret(_) => Some(ObjectKind::Secret),
             Subject::Hook(_) => Some(ObjectKind::Hook),
             Subject::Workspace(_) => Some(ObjectKind::Workspace),
+            Subject::Volume(_) => Some(ObjectKind::Volume),
         }
     }
 }
@@ -298,6 +305,7 @@ impl fmt::Display for Subject {
             Subject::Secret(name) => write!(f, "secrets/{name}"),
             Subject::Hook(id) => write!(f, "hooks/{id}"),
             Subject::Workspace(name) => write!(f, "tofu/{name}"),
+            Subject::Volume(name) => write!(f, "volumes/{name}"),
         }
     }
 }
@@ -339,6 +347,8 @@ impl fmt::Display for EventKind {
             EventKind::Unassigned => f.write_str("taken off its node"),
             EventKind::DiskMoved => f.write_str("disk moved"),
             EventKind::DiskFound(node) => write!(f, "disk found on {node}"),
+            EventKind::Attached(vm) => write!(f, "attached to vms/{vm}"),
+            EventKind::Detached(vm) => write!(f, "detached from vms/{vm}"),
             EventKind::DiskBlank => f.write_str("disk blank"),
             EventKind::Restoring => f.write_str("restoring"),
             EventKind::OperationDone(kind) => write!(f, "{kind}-done"),

@@ -22,6 +22,7 @@ pub enum ObjectKind {
     /// OpenTofu workspaces.
     Workspace,
     Operation,
+    Volume,
 }
 
 /// The entry that last changed something, and its time.

@@ -19,7 +19,7 @@ use crate::tofu::table::Workspaces;
 use crate::vm::affinity::AffinityGroup;
 use crate::{
     AdapterRecord, Allocation, ClusterSettings, DeletedVolumes, DirectoryTimes, Image, Invite, Job, JobId, JobInput,
-    Node, NodeId, ObjectKind, Operations, QueueRecord, Routes, State, User, UserAccess, UserId, Vm, VmId,
+    NamedVolumes, Node, NodeId, ObjectKind, Operations, QueueRecord, Routes, State, User, UserAccess, UserId, Vm, VmId,
 };
 use blixard_ipam::Ipam;
 use blixard_util::added;
@@ -83,6 +83,8 @@ pub(crate) struct StoredState {
     pub(crate) catalogue: OrdMap<String, CatalogueEntry>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     sets: OrdMap<crate::Subject, Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    volumes: NamedVolumes,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -166,6 +168,7 @@ impl From<StoredState> for State {
             secrets: stored.secrets,
             hooks: stored.hooks,
             sets: stored.sets,
+            volumes: stored.volumes,
             workspaces: stored.workspaces,
             operations: stored.operations,
             deleted_volumes: stored.deleted_volumes,
@@ -188,6 +191,7 @@ impl From<State> for StoredState {
             secrets: state.secrets,
             hooks: state.hooks,
             sets: state.sets,
+            volumes: state.volumes,
             workspaces: state.workspaces,
             operations: state.operations,
             deleted_volumes: state.deleted_volumes,

@@ -4,7 +4,7 @@
 //! An operation without a number was admitted under older rules, and is stored in the field that those had for it.
 
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
-use crate::vm::device::Devices;
+use crate::vm::device::{Devices, Plug};
 use crate::vm::ssh_keys::SshKeyChanges;
 use crate::vm::{Retries, Run, VmHealth};
 use crate::{
@@ -111,6 +111,14 @@ pub(crate) struct StoredVm {
     former_nodes: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     ssh_key_changes: Option<Arc<SshKeyChanges>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    plugs: Vec<Plug>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    device_round: Option<u64>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    cdrom_drives: u8,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    device_error: Option<Arc<str>>,
 }
 
 impl StoredVm {
@@ -128,6 +136,7 @@ impl StoredVm {
         });
         let last = LastOutcomes {
             disk_job_error: self.disk_job_error.take(),
+            device_error: self.device_error.take(),
             migration_error: self.migration_error.take(),
             disk_write: self.disk_write.take(),
         };
@@ -151,6 +160,7 @@ impl From<StoredVm> for Vm {
             placement_reason: stored.placement_reason,
             ip: stored.ip,
             devices: stored.devices,
+            plugs: stored.plugs,
             error: stored.error,
             created: stored.created,
             changed: stored.changed,
@@ -185,6 +195,8 @@ impl From<StoredVm> for Vm {
                 stop_grace_ms: stored.stop_grace_ms,
                 cloud_init: stored.cloud_init,
                 migration_epoch: stored.migration_epoch,
+                device_round: stored.device_round,
+                cdrom_drives: stored.cdrom_drives,
                 former_nodes: stored.former_nodes,
                 hardware: stored.hardware,
             },
@@ -222,6 +234,9 @@ impl From<Vm> for StoredVm {
             unfenced_before: vm.run.unfenced_before,
             ip: vm.ip,
             devices: vm.devices,
+            plugs: vm.plugs,
+            device_round: vm.run.device_round,
+            cdrom_drives: vm.run.cdrom_drives,
             pid: vm.run.pid,
             started: vm.run.started,
             guest_ready: vm.run.guest_ready,
@@ -262,6 +277,7 @@ impl From<Vm> for StoredVm {
             reserved: unnumbered.reserved(),
             disk_write: unnumbered.disk_write(),
             disk_job_error: unnumbered.last.disk_job_error,
+            device_error: unnumbered.last.device_error,
             migration_error: unnumbered.last.migration_error,
         }
     }

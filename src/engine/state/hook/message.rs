@@ -43,6 +43,7 @@ impl Content {
         let (name, owner) = match event.subject {
             Subject::Vm(id) => state.vms.get(id).map(|vm| (vm.name.clone(), vm.owner.clone())).unzip(),
             Subject::Job(id) => state.jobs.get(id).map(|job| (None, job.owner.clone())).unzip(),
+            Subject::Volume(ref name) => (None, state.volumes.named(name).map(|found| found.owner.clone())),
             Subject::Workspace(ref name) => (None, state.workspaces.named(name).map(|found| found.owner.clone())),
             _ => (None, None),
         };

@@ -13,7 +13,8 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
          paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
          reverting reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank \
-         backup-done backup-failed restoring restore-done restore-failed health-unknown deleting removed",
+         backup-done backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown \
+         deleting removed",
     ),
     (
         "job",
@@ -25,6 +26,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
         "created set up down lost back healthy degraded unhealthy cordoned draining drained undrained leaving \
          new-store removed",
     ),
+    ("volume", "created set ready attached detached moving disk-moved disk-write disk-found restoring trouble removed"),
     ("image", "created set ready failed removed"),
     ("pool", "created set removed"),
     ("user", "created set removed"),
@@ -103,6 +105,7 @@ fn object_word(subject: &Subject) -> &'static str {
         Subject::Secret(_) => "secret",
         Subject::Hook(_) => "hook",
         Subject::Workspace(_) => "tofu",
+        Subject::Volume(_) => "volume",
     }
 }
 
@@ -142,6 +145,10 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::Restoring => "restoring",
         EventKind::OperationDone(OperationKind::Backup) => "backup-done",
         EventKind::OperationFailed(OperationKind::Backup, _) => "backup-failed",
+        EventKind::OperationDone(OperationKind::Devices) => "devices-done",
+        EventKind::OperationFailed(OperationKind::Devices, _) => "devices-failed",
+        EventKind::Attached(_) => "attached",
+        EventKind::Detached(_) => "detached",
         EventKind::OperationDone(_) => "restore-done",
         EventKind::OperationFailed(..) => "restore-failed",
         EventKind::Unassigned => "unassigned",

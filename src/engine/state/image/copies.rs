@@ -86,6 +86,10 @@ impl State {
         missing.find(|image| vm.needs_image(&image.name) || can_fetch(image))
     }
 
+    pub fn is_fetching_image(&self, vm: &Vm, node: NodeId) -> bool {
+        self.image_missing_on(vm, node).is_some_and(|image| image.failure().is_none())
+    }
+
     /// The node that must fetch the image, so that two nodes that stay have it.
     pub fn image_handover_target(&self, image: &Image) -> Option<NodeId> {
         self.first_copy_target(image).or_else(|| self.second_copy_target(image))

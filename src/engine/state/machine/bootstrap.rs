@@ -49,6 +49,9 @@ pub(crate) fn bootstrap(
     if tx.state.rules() >= RULES_HISTORY {
         tx.cx.touch_members(ObjectKind::Workspace);
     }
+    if tx.moment().has_volumes {
+        tx.cx.touch_members(ObjectKind::Volume);
+    }
     tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
     tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;
     let network =

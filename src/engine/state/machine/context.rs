@@ -1,10 +1,12 @@
 //! The part of a transaction that every handler gets: the entry's position, time and submitter, and an event sink.
 
 use crate::archive::EventRow;
-use crate::{ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject};
+use crate::{
+    ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject, VmId, VolumeId,
+};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A handler that touches one entity takes only that entity's sub-state and this.
@@ -19,6 +21,9 @@ pub(crate) struct Context {
     pub(crate) boot: u64,
     /// Whether the entry emits the archive's public rows.
     pub(crate) keeps_history: bool,
+    /// The volumes that may have to follow a change, and the VMs whose volumes have changed.
+    pub(crate) unsettled_volumes: BTreeSet<VolumeId>,
+    pub(crate) unsettled_vms: BTreeSet<VmId>,
     events: Vec<Event>,
     archive: Vec<ArchiveRecord>,
     /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
@@ -33,6 +38,8 @@ impl Context {
             node: entry.node,
             boot: entry.boot,
             keeps_history: false,
+            unsettled_volumes: BTreeSet::new(),
+            unsettled_vms: BTreeSet::new(),
             events: Vec::new(),
             archive: Vec::new(),
             touched: BTreeMap::new(),

@@ -39,6 +39,7 @@ use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
 use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
+use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
 use crate::{AccessTarget, Command, Entry, JobId, Permission, Principal, Reply, State};
 use blixard_text::Refusal;
@@ -67,9 +68,11 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
             _ => refusal.with_index(index),
         })?;
         replies.push(reply);
+        settle_volumes(tx);
     }
     remove_unused_snapshots(tx)?;
     settle_vms(tx)?;
+    settle_volumes(tx);
     settle_jobs(tx);
     leave_sets(tx);
     if tx.state.jobs.stored_input_count() < stored_inputs {
@@ -115,6 +118,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::Init { .. } => Ok(()),
         // The handler checks, once it has found the object.
         Command::Vm { .. }
+        | Command::Volume { .. }
         | Command::OperationNew(_)
         | Command::Operation { .. }
         | Command::Job { .. }
@@ -129,6 +133,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         // They change nothing that a user can see, and the verb that follows is checked.
         Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
         Command::VmNew { .. } => create("vms/new"),
+        Command::VolumeNew { .. } => create("volumes/new"),
         Command::JobNew { .. } => create("jobs/new"),
         Command::ImageImport { .. } => create("images/new"),
         Command::HookNew { .. } => create("hooks/new"),
@@ -165,6 +170,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::LeaseExpire { .. }
         | Command::Votes { .. }
         | Command::VmReport { .. }
+        | Command::VolumeReport { .. }
         | Command::JobReport { .. }
         | Command::JobRuns { .. }
         | Command::JobsDue
@@ -188,6 +194,9 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, user),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
         Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),
+        Command::VolumeNew { name, source, changes } => create_volume(tx, name, source, changes),
+        Command::Volume { volume, verb, conditions } => volume_verb(tx, *volume, verb, conditions),
+        Command::VolumeReport { volume, report } => volume_report(tx, *volume, report),
         Command::OperationNew(request) => create_operation(tx, request),
         Command::Operation { operation, verb } => operation_verb(tx, *operation, *verb),
 

@@ -11,6 +11,7 @@ use crate::support::check::check_all;
 use crate::tofu::invariants::check_workspaces;
 use crate::user::invariants::{check_user_indexes, check_users};
 use crate::vm::invariants::{check_address_leases, check_operations, check_vm_indexes, check_vms};
+use crate::volume::named::invariants::check_volumes;
 use crate::{Role, State};
 
 /// Checks that scan the whole state run only once per this many entries. A wrong index stays wrong, so it is still
@@ -52,6 +53,7 @@ impl State {
         check_vm_indexes(&self.vms)?;
         check_secrets(&self.secrets)?;
         check_hooks(self)?;
+        check_volumes(self)?;
         check_operations(self)?;
         check_workspaces(self)?;
         check_scheduler(self)?;

@@ -41,16 +41,7 @@ impl FromStr for AllowRule {
         let (port, further_ports) = port_range::parse(port).ok_or_else(|| {
             invalid("the form is PORT[/udp][@NETWORK], with a port or a range from 1 to 65535, as in 22@192.0.2.0/24")
         })?;
-        let network = |text: &str| {
-            let malformed = |_| invalid("the network must look like 192.0.2.0/24, 192.0.2.7 or 2001:db8::/32");
-            let network = text.parse::<IpNetwork>().map_err(malformed)?;
-            // Guessing could open the port to a whole network where one address was meant.
-            if network.ip() != network.network() {
-                let (address, first, prefix) = (network.ip(), network.network(), network.prefix());
-                return Err(invalid(&format!("write {first}/{prefix} for the network, or {address} for one address")));
-            }
-            Ok(network)
-        };
+        let network = |text| parse_network(text).map_err(|reason| invalid(&reason));
         Ok(AllowRule {
             port,
             further_ports,
@@ -58,6 +49,22 @@ impl FromStr for AllowRule {
             source: source.map(network).transpose()?,
         })
     }
+}
+
+/// Fails with the reason.
+pub(super) fn parse_network(text: &str) -> Result<IpNetwork, String> {
+    let malformed = |_| "the network must look like 192.0.2.0/24, 192.0.2.7 or 2001:db8::/32";
+    let network = text.parse::<IpNetwork>().map_err(malformed)?;
+    // Guessing could open a whole network where one address was meant.
+    if network.ip() != network.network() {
+        return Err(format!(
+            "write {}/{} for the network, or {} for one address",
+            network.network(),
+            network.prefix(),
+            network.ip()
+        ));
+    }
+    Ok(network)
 }
 
 impl fmt::Display for AllowRule {

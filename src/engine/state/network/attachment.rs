@@ -42,7 +42,7 @@ pub(super) fn is_overlay_by_default(state: &State, pool: &Pool) -> bool {
 /// Refuses a change from `old` to `new` that the pool's VMs cannot follow.
 pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), Refusal> {
     if let Attachment::Bridge(bridge) = new.attachment()
-        && let Some(vm) = state.vms.in_pool(new).find(|vm| !vm.spec.publish.is_empty())
+        && let Some(vm) = state.vms.in_pool(new).find(|vm| !vm.spec.publish.is_empty() && vm.spec.pool() == new.name())
     {
         return Err(Refusal::invalid(format!(
             "invalid bridge={bridge}: vm {} publishes ports, which guests on a host's bridge cannot; clear its \
@@ -51,8 +51,8 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
         )));
     }
     let [old_mtu, new_mtu] = [old, new].map(|pool| pool.mtu().unwrap_or(ETHERNET_MTU));
-    let reason = if old.settings().bridge() != new.settings().bridge() {
-        "cannot move to another bridge; stop the pool's VMs first".to_owned()
+    let reason = if old.settings().bridge() != new.settings().bridge() || old.settings().vlan != new.settings().vlan {
+        "cannot move to another bridge or VLAN; stop the pool's VMs first".to_owned()
     } else if old_mtu != new_mtu {
         format!(
             "cannot change its MTU from {old_mtu} to {new_mtu}; stop the pool's VMs first, or keep mtu={old_mtu} if \

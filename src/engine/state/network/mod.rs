@@ -3,10 +3,12 @@
 mod allow_rule;
 pub(super) mod apply;
 pub(super) mod attachment;
+mod egress_rule;
 mod port_forward;
 mod port_range;
 
 pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};
+pub use egress_rule::EgressRule;
 pub use port_forward::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward, Protocol};
 
 use super::{AccessTarget, Permission, State};

@@ -150,6 +150,7 @@ fn set_schedule_state(
     if schedule.is_draining() && !node.schedule.is_draining() {
         prepare_drain(tx, node.id);
     }
+    tx.cx.unsettled_volumes.extend(tx.state.volumes.on_node(node.id).map(|volume| volume.id));
     // A move that is in progress completes without being tracked.
     let moving = node.moving.filter(|_| schedule.is_draining() || injected(Mutant::DrainGoesOn));
     change_node(tx, node.id, event, |node| (node.schedule, node.moving) = (schedule, moving))
@@ -195,6 +196,12 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     }
     if let Some(vm) = tx.state.vms.migrating_to(node.id).next() {
         return Err(Refusal::busy(format!("node '{}' is busy: vm {} is migrating to it; drain it", node.name, vm.id)));
+    }
+    if let Some(volume) = tx.state.volumes.on_node(node.id).next() {
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: it has volume '{}'; drain it first",
+            node.name, volume.name
+        )));
     }
     if !tx.state.is_node_empty(node.id) {
         return Err(Refusal::busy(format!(

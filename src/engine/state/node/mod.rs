@@ -254,6 +254,7 @@ impl State {
         self.vms.on_node(id).next().is_none()
             && self.vms.outgoing_disks(id).next().is_none()
             && self.vms.migrating_to(id).next().is_none()
+            && self.volumes.on_node(id).next().is_none()
             && self.jobs.on_node(id).next().is_none()
     }
 }

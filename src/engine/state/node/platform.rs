@@ -2,6 +2,7 @@
 
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::support::keyword_enum::words;
 use crate::{Nodes, ObjectKind, Reply};
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -12,6 +13,18 @@ use std::sync::Arc;
 /// The most machine types, and the most CPU models, of one node.
 const NAMES_MAX: usize = 512;
 const NAME_BYTES_MAX: usize = 64;
+
+words!(
+    /// Something that only some VMs need from their host.
+    Feature: "feature" {
+        Tpm = "tpm",
+        SecureBoot = "secure-boot",
+        /// A plain `allow=`, which user-mode networking can enforce too.
+        PortFilter = "port-filter",
+        /// Taps with nftables.
+        Firewall = "firewall",
+    }
+);
 
 /// A node's abilities, as its daemon last found them. Empty until it has reported them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +42,8 @@ pub struct Platform {
     /// Those of its own CPU.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub cpu_features: CpuFeatures,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub lacks: Vec<Feature>,
 }
 
 /// The hardware that a VM was started with. A live migration must not change it.

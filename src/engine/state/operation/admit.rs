@@ -12,7 +12,7 @@ use blixard_text::{Code, Refusal};
 enum Part {
     /// The node of the VM and its volume. Every operation shares it.
     Location,
-    /// The volume's size and its chain of snapshots.
+    /// Its set of disks, their sizes and their chains of snapshots.
     Layers,
     /// The transfer to or from a backup.
     Transfer,
@@ -21,7 +21,7 @@ enum Part {
 /// The parts that a kind needs exclusively.
 fn claims(kind: OperationKind) -> &'static [Part] {
     match kind {
-        Snapshot | RemoveSnapshot | Revert | Clone | WriteDisk | GrowDisk => &[Part::Layers],
+        Snapshot | RemoveSnapshot | Revert | Clone | WriteDisk | GrowDisk | Devices => &[Part::Layers],
         MoveDisk | Relocate | Migrate => &[Part::Location],
         Backup => &[Part::Transfer],
         Restore => &[Part::Layers, Part::Transfer],
@@ -39,6 +39,8 @@ fn may_follow(requested: OperationKind, held: OperationKind, rules: u8) -> bool 
         (_, GrowDisk) => requested != Migrate,
         (GrowDisk | MoveDisk | Relocate, WriteDisk) => true,
         (MoveDisk | Relocate, MoveDisk | Relocate) => true,
+        (Devices, Devices | RemoveSnapshot | Clone | WriteDisk | MoveDisk) => true,
+        (RemoveSnapshot | WriteDisk | GrowDisk | MoveDisk, Devices) => true,
         (WriteDisk, Restore) => true,
         (GrowDisk, Relocate) => rules < RULES_VOLUMES,
         _ => false,
@@ -64,7 +66,7 @@ pub fn admit(state: &State, vm: &Vm, kind: OperationKind) -> Result<(), Refusal>
     match kind {
         Snapshot | Revert | Backup | Restore => check_node_up(state, vm),
         // They wait for the node, or check both of their nodes themselves.
-        RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate => Ok(()),
+        RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate | Devices => Ok(()),
     }
 }
 
@@ -85,6 +87,11 @@ pub(crate) fn holder(state: &State, vm: &Vm, kind: OperationKind) -> Option<Stri
     // Older rules have no record of this one.
     if vm.disk_to_grow().is_some() && conflicts(kind, GrowDisk, state.rules()) {
         return Some(format!("it is {}", Work::GrowDisk.describe(vm)));
+    }
+    if kind == Migrate
+        && let Some(volume) = state.volumes.attached_to(vm).find(|volume| state.volumes.is_read(volume.id))
+    {
+        return Some(format!("volumes/{} is being copied", volume.name));
     }
     if moves(kind) { snapshot_reader(state, vm, None) } else { None }
 }
@@ -107,6 +114,10 @@ fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Opti
     if vm.volume.snapshots.is_empty() {
         return None;
     }
+    let mut copies = state.volumes.related_to(vm.id);
+    if let Some(copy) = copies.find(|copy| copy.source().is_some_and(|(from, id, _)| is_wanted((from, id)))) {
+        return Some(format!("volumes/{} is copying its snapshot", copy.name));
+    }
     let is_read = |(from, name): (VmId, &str)| vm.snapshot_named(name).is_ok_and(|read| is_wanted((from, read.id)));
     let image = state.images.iter().find(|image| image.snapshot_being_imported().is_some_and(is_read))?;
     Some(format!("images/{} is copying its snapshot", image.name))
@@ -124,6 +135,8 @@ pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -
         && vm.volume.snapshots.iter().any(|snapshot| snapshot.id == id && snapshot.is_temporary)
     {
         "a backup's snapshot cannot be kept; wait for its removal".to_owned()
+    } else if operation.work == Work::Devices {
+        "a change of devices cannot be cancelled; undo it with its opposite verb".to_owned()
     } else if source.is_some_and(|node| state.nodes.is_draining(node)) {
         "the drain of its node would move it again; undrain or cordon the node first".to_owned()
     } else {

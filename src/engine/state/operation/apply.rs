@@ -82,7 +82,7 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
             return Ok(Reply::Done);
         }
         (OperationVerb::Finish, Work::Backup(_)) => backup::end(&mut vm, Ok(())),
-        (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx.state, &mut vm, restore)?,
+        (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx, &mut vm, restore)?,
         (OperationVerb::Abandon, work @ (Work::Backup(_) | Work::Restore(_))) => {
             fail(tx, &mut vm, work, "its client did not finish it")
         }
@@ -99,7 +99,7 @@ fn running(state: &State, id: OperationId) -> Option<(Vm, Operation)> {
 }
 
 /// Ends an operation without its node, and undoes its records.
-fn fail(tx: &Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTransition {
+fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTransition {
     match work {
         Work::Disk(job) => disk_job::reported(tx, vm, *job, &DiskJobOutcome::Failed(reason.to_owned())),
         Work::WriteDisk => {
@@ -109,9 +109,9 @@ fn fail(tx: &Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTrans
         Work::MoveDisk(_) => vm.abort_disk_move(reason),
         Work::Migrate(_) => VmTransition::Changed(migration::fail(vm, reason)),
         Work::Backup(_) => backup::end(vm, Err(reason)),
-        Work::Restore(restore) => restore::fail(vm, restore, reason),
+        Work::Restore(restore) => restore::fail(tx, vm, restore, reason),
         // They end with the VM's process.
-        Work::GrowDisk | Work::Relocate(_) => VmTransition::Unchanged,
+        Work::GrowDisk | Work::Relocate(_) | Work::Devices => VmTransition::Unchanged,
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) mod write;
 
 pub use admit::admit;
 pub use apply::{OperationRequest, OperationVerb};
-pub use restore::{Restore, SavedVm};
+pub use restore::{Restore, SavedVm, SavedVolume};
 pub use table::{CLIENT_TIMEOUT_MS, OperationRecord, OperationState, Operations};
 pub use write::check_replaceable;
 
@@ -49,6 +49,8 @@ words!(
         Migrate = "migrate",
         Backup = "backup",
         Restore = "restore",
+        /// Devices are being plugged or changed, or the VM's volumes have work.
+        Devices = "devices",
     }
 );
 
@@ -64,6 +66,7 @@ pub enum Work {
     /// A client reads this temporary snapshot.
     Backup(SnapshotId),
     Restore(Restore),
+    Devices,
 }
 
 /// The capacity that is reserved for a VM that is stopping in order to move.
@@ -88,6 +91,7 @@ impl Work {
             Work::Migrate(_) => OperationKind::Migrate,
             Work::Backup(_) => OperationKind::Backup,
             Work::Restore(_) => OperationKind::Restore,
+            Work::Devices => OperationKind::Devices,
         }
     }
 
@@ -106,6 +110,7 @@ impl Work {
             Work::Migrate(_) => "migrating".to_owned(),
             Work::Backup(_) => "being backed up".to_owned(),
             Work::Restore(_) => "being restored".to_owned(),
+            Work::Devices => "changing its devices or volumes".to_owned(),
         }
     }
 }
@@ -137,6 +142,7 @@ pub struct VmOperations {
 pub struct LastOutcomes {
     pub disk_job_error: Option<Arc<str>>,
     pub migration_error: Option<Arc<str>>,
+    pub device_error: Option<Arc<str>>,
     pub(crate) disk_write: Option<DiskWrite>,
 }
 
@@ -182,6 +188,11 @@ impl VmOperations {
 
     pub fn migration(&self) -> Option<Migration> {
         self.iter().find_map(|operation| if let Work::Migrate(live) = operation.work { Some(live) } else { None })
+    }
+
+    pub fn restore(&self) -> Option<&Restore> {
+        self.iter()
+            .find_map(|operation| if let Work::Restore(restore) = &operation.work { Some(restore) } else { None })
     }
 
     pub fn relocation(&self) -> Option<Relocation> {

@@ -9,10 +9,12 @@ use crate::vm::VmTransition;
 use crate::vm::create::admit_vm;
 use crate::vm::lifecycle::store_vm;
 use crate::vm::spec::UNIT_BYTES;
+use crate::volume::named::{self, VolumeOrigin, create};
 use crate::{
     AccessTarget, ActualState, DiskWriteStatus, EventKind, Operation, OperationKind, Permission, State, Vm, VmId,
     VmIdentity, VmSpec, Work,
 };
+use crate::{Contents, VolumeChanges, VolumeId};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -26,6 +28,29 @@ pub struct SavedVm {
     pub identity: Option<VmIdentity>,
     pub owner: Option<String>,
     pub instance_id: Option<String>,
+    #[serde(default)]
+    pub volumes: Vec<SavedVolume>,
+}
+
+/// What a backup records of a volume. Its JSON is part of the backup format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedVolume {
+    pub name: String,
+    pub serial: String,
+    pub size: u64,
+    pub iops: u32,
+    pub bandwidth: u64,
+}
+
+impl SavedVolume {
+    fn settings(&self) -> VolumeChanges {
+        VolumeChanges {
+            bytes: Some(self.size),
+            iops: Some(self.iops),
+            bandwidth: Some(self.bandwidth),
+            ..VolumeChanges::default()
+        }
+    }
 }
 
 impl SavedVm {
@@ -46,6 +71,12 @@ pub struct Restore {
     pub saved: SavedVm,
     /// True if the restore has created the VM.
     pub is_new: bool,
+    /// The volumes that the client has to write, after the disk.
+    #[serde(default)]
+    pub volumes: Vec<VolumeId>,
+    /// The entry that started it.
+    #[serde(default)]
+    pub since: u64,
 }
 
 pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
@@ -53,7 +84,7 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
     saved.check()?;
     let owner = saved.owner.as_deref().filter(|_| tx.is_by_admin()).unwrap_or(tx.user());
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
-    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: true }));
+    begin(tx, &mut vm, saved, true, false)?;
     let id = vm.id;
     store_vm(tx, vm, EventKind::Created);
     Ok(id)
@@ -93,10 +124,52 @@ pub(super) fn begin_in_place(
     tx.state.check_user_quota(&vm.owner, vm.usage().minus(charged))?;
 
     vm.operations.last.disk_write = None;
-    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new: false }));
-    place_disk(tx, &mut vm)?;
+    begin(tx, &mut vm, saved, false, replace)?;
     store_vm(tx, vm, EventKind::Restoring);
     Ok(id)
+}
+
+fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, saved: &SavedVm, is_new: bool, replace: bool) -> Result<(), Refusal> {
+    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new, volumes: Vec::new(), since: tx.cx.seq }));
+    if !is_new || !saved.volumes.is_empty() {
+        place_disk(tx, vm)?;
+    }
+    for volume in &saved.volumes {
+        let id = reserve_volume(tx, vm, volume, replace)?;
+        if let Some(Operation { work: Work::Restore(restore), .. }) = vm.operations.get_mut(OperationKind::Restore) {
+            restore.volumes.extend(id);
+        }
+    }
+    Ok(())
+}
+
+/// The volume to write a saved one to: the attached one with its serial, or a new one. Without `replace`, a volume that
+/// still has its data keeps it.
+fn reserve_volume(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    saved: &SavedVolume,
+    replace: bool,
+) -> Result<Option<VolumeId>, Refusal> {
+    let attached = vm.plugs.iter().filter(|plug| plug.name() == saved.serial).find_map(|plug| plug.volume());
+    let (mut volume, changes) = match attached.and_then(|id| tx.state.volumes.get(id)) {
+        Some(volume) => {
+            let bytes = Some(saved.size.max(volume.settings.bytes));
+            (volume.clone(), VolumeChanges { bytes, ..VolumeChanges::default() })
+        }
+        None => (create::draft_for(tx, vm, &saved.name, &saved.serial)?, saved.settings()),
+    };
+    if volume.contents == Contents::Present {
+        if replace && !tx.is_by_admin() {
+            tx.state.check_volume_replaceable(&volume)?;
+        }
+        return replace.then(|| named::apply::set(tx, &volume, &changes).map(|_| volume.id)).transpose();
+    }
+    changes.apply(tx, &mut volume)?;
+    named::attach::check_volume_failover(&vm.spec, &volume)?;
+    volume.contents = Contents::Blank;
+    volume.layers.clear();
+    create::start(tx, volume, VolumeOrigin::Empty, vm.volume_node()?).map(Some)
 }
 
 /// The VM that was saved. A name can pass to another VM, so it selects one only for an explicit replacement.
@@ -129,7 +202,7 @@ pub(super) fn commit(vm: &mut Vm) {
     }
 }
 
-pub(super) fn finish(state: &State, vm: &mut Vm, restore: &Restore) -> Result<VmTransition, Refusal> {
+pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -> Result<VmTransition, Refusal> {
     vm.check_not_in(OperationKind::WriteDisk)?;
     match vm.operations.disk_write() {
         Some(write) if write.status == DiskWriteStatus::Done => {}
@@ -137,11 +210,17 @@ pub(super) fn finish(state: &State, vm: &mut Vm, restore: &Restore) -> Result<Vm
         None if restore.is_new => {}
         write => {
             let reason = write.map_or("no data came".into(), |write| write.error);
-            return Ok(fail(vm, restore, &format!("the disk was not written: {reason}")));
+            return Ok(fail(tx, vm, restore, &format!("the disk was not written: {reason}")));
         }
     }
+    let mut volumes = restore.volumes.iter().filter_map(|id| tx.state.volumes.get(*id));
+    if let Some(volume) = volumes.find(|volume| volume.written_seq < restore.since) {
+        let reason =
+            format!("volume '{}' was not written: {}", volume.name, volume.error.as_deref().unwrap_or("no data came"));
+        return Ok(fail(tx, vm, restore, &reason));
+    }
     if let Some(name) = restore.saved.name.as_deref().filter(|_| restore.is_new) {
-        state.vms.check_name(name, Some(vm.id))?;
+        tx.state.vms.check_name(name, Some(vm.id))?;
         vm.name = Some(name.into());
     }
     vm.volume_is_back("restored");
@@ -149,7 +228,7 @@ pub(super) fn finish(state: &State, vm: &mut Vm, restore: &Restore) -> Result<Vm
     Ok(VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Ok(()))))
 }
 
-pub(super) fn fail(vm: &mut Vm, restore: &Restore, reason: &str) -> VmTransition {
+pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore, reason: &str) -> VmTransition {
     let ended = vm.operations.end(OperationKind::Restore, Err(reason));
     if vm.operations.get(OperationKind::WriteDisk).is_some_and(|write| !write.is_irreversible) {
         vm.operations.fail_write(reason);
@@ -157,10 +236,14 @@ pub(super) fn fail(vm: &mut Vm, restore: &Restore, reason: &str) -> VmTransition
     if restore.is_new
         && let Ok(change) = vm.delete()
     {
+        for id in &restore.volumes {
+            tx.state.volumes.existing(*id).iter().for_each(|volume| named::settle::remove_volume(tx, volume));
+        }
         return change;
     }
     if ended.is_some_and(|operation| operation.is_irreversible) {
-        vm.error = Some("a restore was interrupted, and may lack its UEFI variables; repeat it with --replace".into());
+        vm.error =
+            Some("a restore was interrupted, and may lack volumes or firmware state; repeat it with --replace".into());
     }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Err(reason)))
 }

@@ -20,7 +20,7 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
     if tx.state.operations.follow(vm, at) {
         // A write that ended without a volume leaves a start to the search.
         if vm.operations.is_empty() {
-            vm.repeat_search(at.seq);
+            vm.volume.contents.repeat_search(at.seq);
         }
         tx.cx.touch_members(ObjectKind::Operation);
         // A drain, or a start on another node, may have been waiting.

@@ -1,13 +1,17 @@
 //! The filters that compare a VM's virtual hardware and storage with a node's platform.
 
 use super::filter_reason::FilterReason;
-use crate::{Node, Platform, Vm};
+use crate::{Feature, Node, Platform, State, Vm, VmSpec};
+use blixard_text::Refusal;
 
 /// Why the VM cannot boot on the node.
-pub(super) fn boot_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
+pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
     let Platform { machine_types, cpu_models, shared_storage, .. } = &*node.platform;
     if vm.volume.shared_storage.is_some() && vm.volume.shared_storage != *shared_storage {
         return Some(FilterReason::SharedStorage);
+    }
+    if let Some(feature) = node.platform.lacks.iter().find(|feature| needs(state, &vm.spec, **feature)) {
+        return Some(FilterReason::Feature(*feature));
     }
     if let Some(model) = vm.spec.cpu_model.as_ref().filter(|model| !cpu_models.contains(model)) {
         return Some(FilterReason::CpuModel(model));
@@ -35,4 +39,45 @@ pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterRe
     } else {
         None
     }
+}
+
+/// Refuses a spec that takes effect at once, and that a node of the running VM cannot provide.
+pub(crate) fn check_live_features(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
+    let is_new = |feature: &&Feature| {
+        matches!(feature, Feature::PortFilter | Feature::Firewall)
+            && needs(state, spec, **feature)
+            && !needs(state, &vm.spec, **feature)
+    };
+    let nodes = vm.node.filter(|_| vm.is_active()).into_iter().chain(vm.migration_target());
+    let lack =
+        |node: &Node| Some(FilterReason::Feature(*node.platform.lacks.iter().find(is_new)?).describe(&node.name));
+    let reason = nodes.filter_map(|id| state.nodes.get(id)).find_map(lack);
+    reason.map_or(Ok(()), |reason| Err(Refusal::no_space(format!("no capacity: {reason}"))))
+}
+
+/// True if some node lacks a feature that the VM needs.
+pub(super) fn is_limited_by_features(state: &State, vm: &Vm) -> bool {
+    state.nodes.iter().flat_map(|node| &node.platform.lacks).any(|feature| needs(state, &vm.spec, *feature))
+}
+
+fn needs(state: &State, spec: &VmSpec, feature: Feature) -> bool {
+    match feature {
+        Feature::Tpm => spec.has_tpm(),
+        Feature::SecureBoot => spec.has_secure_boot(),
+        Feature::PortFilter => !spec.allow.is_empty(),
+        Feature::Firewall => {
+            let services = state.ipam.pool(spec.pool()).map(|pool| state.pool_services(pool)).unwrap_or_default();
+            let has_rules = !spec.egress.is_empty() || spec.nic_bandwidth > Some(0) || limits_clients(spec);
+            has_rules || !spec.nics.is_empty() || services.isolate_pools || services.isolate_host
+        }
+    }
+}
+
+/// True if a published port is open only to some networks.
+fn limits_clients(spec: &VmSpec) -> bool {
+    let mut ports = spec.publish.iter().flat_map(|forward| forward.guest_ports().map(|port| (forward.protocol, port)));
+    ports.any(|(protocol, port)| {
+        let rules = spec.allow.iter().filter(|rule| rule.protocol == protocol && rule.ports().contains(&port));
+        rules.map(|rule| rule.source.is_some()).min() == Some(true)
+    })
 }

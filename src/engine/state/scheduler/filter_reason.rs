@@ -2,7 +2,7 @@
 //! just counted.
 
 use crate::node::Unschedulable;
-use crate::{Isolation, JobId, VmId};
+use crate::{Feature, Isolation, JobId, VmId};
 use blixard_text::size;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,7 @@ pub(super) enum FilterReason<'a> {
     CpuModel(&'a str),
     /// The node lacks the shared directory that holds the VM's disk.
     SharedStorage,
+    Feature(Feature),
     Image(&'a str),
     Label(&'a str),
     Affinity(&'a str),
@@ -80,6 +81,13 @@ impl FilterReason<'_> {
                 format!("{node} cannot run the CPU model {name} (choose a cpu-model= from nodes/{node}/status)")
             }
             FilterReason::SharedStorage => format!("{node} does not have the shared storage that holds its disk"),
+            FilterReason::Feature(Feature::Tpm) => format!("{node} cannot provide tpm=yes (apt-get install swtpm)"),
+            FilterReason::Feature(Feature::SecureBoot) => {
+                format!("{node} has no firmware for secure-boot=yes (apt-get install ovmf)")
+            }
+            FilterReason::Feature(Feature::PortFilter | Feature::Firewall) => {
+                format!("{node} cannot enforce its firewall rules or connect its NICs (that needs root and nftables)")
+            }
             FilterReason::Image(image) => format!("{node} does not have the image {image}"),
             FilterReason::Label(label) => format!("{node} has no label {label}"),
             FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),

@@ -5,7 +5,7 @@
 
 pub(super) mod backfill;
 pub(super) mod capacity;
-mod compatibility;
+pub(crate) mod compatibility;
 pub(super) mod filter_reason;
 pub(super) mod invariants;
 pub(super) mod job_dispatch;

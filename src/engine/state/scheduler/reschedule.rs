@@ -8,6 +8,7 @@
 //! follows only when this one is running or has failed.
 
 use super::capacity::capacity_freed;
+use super::compatibility::is_limited_by_features;
 use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
 use super::vm_placement::{VmPlacement, place};
@@ -18,6 +19,7 @@ use crate::operation::admit::holder;
 use crate::rules::RULES_VOLUMES;
 use crate::vm::WaitKey;
 use crate::vm::lifecycle::{start_vm_on, store_vm};
+use crate::volume::named::settle::settle_volumes_on;
 use crate::{
     ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId, Work,
 };
@@ -125,7 +127,8 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
         if can_reserve && unplaced.len() < RESERVATION_CANDIDATES_MAX && lacks_only_capacity(tx.state, &vm) {
             unplaced.push(vm.clone());
         }
-        if vm.is_diskless() && vm.spec.constraints == Default::default() && vm.spec.cpu_model.is_none() {
+        let is_special = vm.has_volumes() || is_limited_by_features(tx.state, &vm);
+        if vm.is_diskless() && vm.spec.constraints == Default::default() && vm.spec.cpu_model.is_none() && !is_special {
             no_fit = Some(vm);
         }
     }
@@ -172,6 +175,7 @@ fn advance_drain(
     };
     unplaced.extend(no_fit);
     let has_more = unassign_stopped_vms(tx, id);
+    settle_volumes_on(tx, id);
     finish_drain(tx, id)?;
     Ok(has_more)
 }

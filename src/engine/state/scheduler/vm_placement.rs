@@ -11,6 +11,7 @@ use crate::node::{NO_HYPERVISOR, Unschedulable};
 use crate::rules::{RULES_DISK_IMAGES, RULES_VOLUMES};
 use crate::vm::affinity::AffinityGroup;
 use crate::vm::spec::UNIT_BYTES;
+use crate::volume::named::placement::{bytes_to_bring, free_local_bytes, volume_bytes_on};
 use crate::{ActualState, Allocation, HealthState, Node, NodeId, NodePart, PlacementPolicy, State, Vm};
 use blixard_text::{Refusal, size};
 use blixard_util::mutants::{Mutant, injected};
@@ -185,7 +186,7 @@ pub(super) fn vm_shortage<'v>(
     if node.hypervisor == NO_HYPERVISOR {
         return Some(FilterReason::Hypervisor);
     }
-    if let Some(mismatch) = boot_mismatch(node, vm) {
+    if let Some(mismatch) = boot_mismatch(state, node, vm) {
         return Some(mismatch);
     }
     let is_available = |name: &str| state.images.named(name).is_some_and(|image| image.is_available_on(node.id));
@@ -211,7 +212,13 @@ pub(super) fn vm_shortage<'v>(
     if needs_space && disk_bytes < requested_disk {
         return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
     }
-    None
+    if !state.volumes.attached_to(vm).all(|volume| volume.is_reachable_from(node)) {
+        return Some(FilterReason::SharedStorage);
+    }
+    let volumes = Some(bytes_to_bring(state, vm, node.id)).filter(|bytes| *bytes > 0)?;
+    let requested = volumes.saturating_add(if needs_space && vm.has_local_disk() { requested_disk } else { 0 });
+    let remaining = if vm.has_local_disk() && needs_space { disk_bytes } else { free_local_bytes(state, node) };
+    (remaining < requested).then_some(FilterReason::Disk { requested, remaining })
 }
 
 /// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
@@ -224,14 +231,17 @@ fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u6
     let disk_bytes = match &vm.volume.shared_storage {
         Some(storage) => free_shared_space(state, node, vm, storage),
         None if state.rules() < RULES_VOLUMES => disk_bytes,
-        None => disk_bytes.saturating_sub(state.vms.snapshot_bytes_on(node.id)),
+        None => disk_bytes
+            .saturating_sub(state.vms.snapshot_bytes_on(node.id))
+            .saturating_sub(volume_bytes_on(state, node.id)),
     };
     (bytes.saturating_sub(overhead), cpus, disk_bytes)
 }
 
 fn free_shared_space(state: &State, node: &Node, vm: &Vm, storage: &Arc<str>) -> u64 {
     let own = vm.node.and(vm.spec.disk_bytes).unwrap_or_default();
-    let others = state.vms.bytes_on_shared(storage).saturating_sub(own);
+    let others =
+        state.vms.bytes_on_shared(storage).saturating_sub(own).saturating_add(state.volumes.bytes_on_shared(storage));
     node.shared_disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others))
 }
 
@@ -297,6 +307,7 @@ impl Vm {
     /// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
     pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
         (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
+            && self.plugs == other.plugs
             && (&self.run.hardware, &self.volume.shared_storage) == (&other.run.hardware, &other.volume.shared_storage)
     }
 }

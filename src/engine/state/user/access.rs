@@ -1,6 +1,6 @@
 //! Access restrictions of users: confinement to a set of VMs, and revoked certificates.
 
-use crate::{HookId, ImageId, JobId, OperationId, SecretId, Users, VmId, WorkspaceId};
+use crate::{HookId, ImageId, JobId, OperationId, SecretId, Users, VmId, VolumeId, WorkspaceId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use blixard_util::clock::HybridTime;
@@ -40,6 +40,7 @@ pub enum AccessTarget {
     Secret(SecretId),
     Hook(HookId),
     Workspace(WorkspaceId),
+    Volume(VolumeId),
     /// It belongs to the owner of its VM.
     Operation(OperationId),
 }
@@ -61,7 +62,7 @@ impl Users {
             (None, _) => true,
             (Some(within), AccessTarget::Vm(id)) => within.contains(&id),
             (Some(_), AccessTarget::Cluster | AccessTarget::Job(_) | AccessTarget::Image(_)) => false,
-            (Some(_), AccessTarget::Operation(_)) => false,
+            (Some(_), AccessTarget::Operation(_) | AccessTarget::Volume(_)) => false,
             (Some(_), AccessTarget::Secret(_) | AccessTarget::Hook(_) | AccessTarget::Workspace(_)) => false,
         }
     }

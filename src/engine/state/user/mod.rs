@@ -89,6 +89,7 @@ impl State {
             AccessTarget::Image(id) => Some(&self.images.get(id)?.import.as_ref()?.owner),
             AccessTarget::Secret(id) => Some(&self.secrets.get(id)?.owner),
             AccessTarget::Hook(id) => Some(&self.hooks.get(id)?.owner),
+            AccessTarget::Volume(id) => Some(&self.volumes.get(id)?.owner),
             AccessTarget::Workspace(id) => Some(&self.workspaces.get(id)?.owner),
             AccessTarget::Operation(id) => self.owner_of(AccessTarget::Vm(self.operations.get(id)?.vm)),
             AccessTarget::Cluster => None,

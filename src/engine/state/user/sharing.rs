@@ -14,14 +14,16 @@ impl Transaction<'_> {
     /// Checks the submitter's right to everything that a VM's new spec adds to its old one.
     pub(crate) fn check_spec_rights(&self, old: Option<&VmSpec>, new: &VmSpec) -> Result<(), Refusal> {
         self.state.users.check_known(&new.users)?;
-        let had_image = |name: &&String| old.is_some_and(|old| old.image == **name || old.cdrom.as_ref() == Some(name));
-        let images = std::iter::once(&new.image).chain(&new.cdrom);
+        let had_image = |name: &&String| {
+            old.is_some_and(|old| old.image == **name && !old.is_ejected() || old.cdrom.as_ref() == Some(name))
+        };
+        let images = (!new.is_ejected()).then_some(&new.image).into_iter().chain(&new.cdrom);
         images.filter(|name| !had_image(name)).try_for_each(|name| self.check_may_boot(name))?;
 
         let Some(pool) = self.state.ipam.pool(new.pool()) else { return Ok(()) };
         let enters_pool = old.is_none_or(|old| old.pool() != new.pool());
         if enters_pool {
-            self.check_named(pool.settings().users(), "pool", pool.name())?;
+            self.check_may_enter(pool.name())?;
         }
         // The cluster does not know the LAN's machines, so the guest could pose as one of them.
         let has_new_mac = new.mac.is_some() && (enters_pool || old.is_some_and(|old| old.mac != new.mac));
@@ -29,6 +31,10 @@ impl Transaction<'_> {
             self.check_permission(AccessTarget::Cluster, Permission::Administer, "mac= on a host's bridge")?;
         }
         Ok(())
+    }
+
+    pub(crate) fn check_may_enter(&self, pool: &str) -> Result<(), Refusal> {
+        self.state.ipam.pool(pool).map_or(Ok(()), |found| self.check_named(found.settings().users(), "pool", pool))
     }
 
     pub(crate) fn check_may_boot(&self, image: &str) -> Result<(), Refusal> {

@@ -119,7 +119,11 @@ impl UsageByOwner {
 impl State {
     /// The usage of all objects that belong to this user name.
     pub fn usage_of(&self, user: &str) -> Usage {
-        self.vms.usage_by(user).plus(self.jobs.usage_by(user)).plus(self.images.usage_by(user))
+        self.vms
+            .usage_by(user)
+            .plus(self.jobs.usage_by(user))
+            .plus(self.images.usage_by(user))
+            .plus(self.volumes.usage_by(user))
     }
 }
 

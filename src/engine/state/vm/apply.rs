@@ -1,6 +1,7 @@
 //! Applies the verbs and reports of VMs.
 
 use super::change::{change_address, check_quota, set_vm};
+use super::device;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::{FAILURES_MAX, VmTransition};
 use crate::machine::transaction::Transaction;
@@ -55,6 +56,7 @@ pub(crate) fn vm_verb(
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
         VmVerb::Userdata { text } => vm.set_userdata(text),
         VmVerb::PlaceDisk => write::place_disk(tx, &mut vm),
+        VmVerb::Device(verb) => device::verb::apply(tx, &mut vm, verb),
         VmVerb::BlankDisk => search::give_up(&mut vm),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
@@ -120,6 +122,7 @@ pub(crate) fn vm_report(
             tx.state.vms.annotate(tx.cx, vm);
             return Ok(Reply::Done);
         }
+        VmReport::Device { change, error } => device::plug::reported(tx, &mut vm, *change, error.as_deref()),
         VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
         VmReport::Failed { .. }

@@ -13,14 +13,20 @@ const UEFI_MEMORY_BYTES_MIN: u64 = 128 << 20;
 
 /// The disk image that a new VM boots from, if it is one, and the spec with the defaults of that image.
 pub(super) fn resolve_boot(images: &Images, spec: &VmSpec) -> Result<(VmSpec, Option<DiskImage>), Refusal> {
-    let Some(image) = images.disk_image(&spec.image) else { return Ok((spec.clone(), None)) };
+    let stand_in = spec.is_ejected().then(ejected_iso);
+    let Some(image) = images.disk_image(&spec.image).or(stand_in.as_ref()) else { return Ok((spec.clone(), None)) };
     let default_bytes = if image.format == DiskFormat::Iso { ISO_DISK_BYTES } else { smallest_disk(image) };
     let spec = VmSpec {
         disk_bytes: spec.disk_bytes.or(Some(default_bytes)),
-        firmware: spec.firmware.or(Some(image.firmware)),
+        firmware: spec.firmware.or(Some(if spec.has_secure_boot() { Firmware::Uefi } else { image.firmware })),
         ..spec.clone()
     };
     Ok((spec, Some(image.clone())))
+}
+
+/// Stands for an ISO that has been deleted.
+fn ejected_iso() -> DiskImage {
+    DiskImage { format: DiskFormat::Iso, firmware: Firmware::Bios, sha256: String::new(), virtual_bytes: 0 }
 }
 
 /// Checks the attributes of a spec that depend on its images. `boot` is the disk image that the VM is pinned to.
@@ -32,7 +38,14 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
     }
     let name = &spec.image;
     let Some(image) = boot else {
-        let attributes = [("firmware", spec.firmware.is_some()), ("ssh-key", !spec.ssh_keys.is_empty())];
+        let attributes = [
+            ("firmware", spec.firmware.is_some()),
+            ("ssh-key", !spec.ssh_keys.is_empty()),
+            ("tpm", spec.has_tpm()),
+            ("secure-boot", spec.has_secure_boot()),
+            ("ejected", spec.is_ejected()),
+            ("boot-order", spec.boot_order.is_some()),
+        ];
         return match attributes.iter().find(|(_, is_given)| *is_given) {
             Some((key, _)) => Err(Refusal::invalid(format!(
                 "invalid {key}=: it needs a disk image, and '{name}' is a kernel image; leave it out"
@@ -40,6 +53,12 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
             None => Ok(()),
         };
     };
+    if spec.has_secure_boot() && spec.firmware != Some(Firmware::Uefi) {
+        return Err(Refusal::invalid("invalid secure-boot=yes: it needs firmware=uefi"));
+    }
+    if spec.is_ejected() && image.format != DiskFormat::Iso {
+        return Err(Refusal::invalid(format!("invalid ejected=yes: the image '{name}' is not an ISO")));
+    }
     if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
         let (given, minimum) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
         return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {minimum}")));
@@ -67,15 +86,25 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
 impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
-        let image = Some(self.spec.image.as_str()).filter(|_| self.boot.is_none() || !self.volume.is_self_contained);
+        let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !self.spec.is_ejected();
+        let image = is_needed.then_some(self.spec.image.as_str());
         image.into_iter().chain(self.spec.cdrom.as_deref())
     }
 
     /// The names of the images that it needs, and of the ISOs that it is given if a node has them.
     pub fn wanted_images(&self) -> impl Iterator<Item = &str> {
-        let iso = self.boot.as_ref().filter(|image| image.format == DiskFormat::Iso).map(|_| self.spec.image.as_str());
+        let iso = self.own_iso(self.effective_spec());
         let cdroms = iso.into_iter().chain(self.effective_spec().cdrom.as_deref());
         self.images().chain(cdroms.filter(|name| !self.needs_image(name)))
+    }
+
+    pub(super) fn has_iso_image(&self) -> bool {
+        self.boot.as_ref().is_some_and(|image| image.format == DiskFormat::Iso)
+    }
+
+    /// The name of its image, if this spec of it has that in a CD-ROM drive.
+    pub(super) fn own_iso<'s>(&self, spec: &'s VmSpec) -> Option<&'s str> {
+        (self.has_iso_image() && !spec.is_ejected()).then_some(&spec.image)
     }
 
     pub fn needs_image(&self, name: &str) -> bool {
@@ -98,7 +127,7 @@ impl Vm {
 
     /// True if its spec names the image, or it runs with it.
     pub fn uses_image(&self, name: &str) -> bool {
-        self.spec.image == name || self.wanted_images().any(|image| image == name)
+        self.spec.image == name && !self.spec.is_ejected() || self.wanted_images().any(|image| image == name)
     }
 }
 

@@ -2,13 +2,16 @@
 
 use super::VmTransition;
 use super::boot::{check_boot, check_image_change};
+use super::device::nic::set_nics;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
 use crate::operation::admit::admit;
+use crate::scheduler::compatibility::check_live_features;
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::volume::location::check_failover;
+use crate::volume::named::attach::check_volume_failover;
 use crate::volume::snapshot;
 use crate::{
     AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
@@ -19,7 +22,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(super) fn set_vm(
-    tx: &Transaction<'_>,
+    tx: &mut Transaction<'_>,
     vm: &mut Vm,
     vm_name: Option<&str>,
     changes: &SpecChanges,
@@ -63,6 +66,7 @@ pub(crate) fn redefine(
         disk_bytes: given.disk_bytes.or(kept.disk_bytes),
         firmware: given.firmware.or(kept.firmware),
         hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
+        ejected: given.ejected.or(kept.ejected),
         mac: given.mac.or(kept.mac),
         protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
         ..given.clone()
@@ -86,7 +90,12 @@ fn change_owner(tx: &Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Re
 }
 
 /// Checks that the VM can take the spec, and prepares its volume for it.
-fn prepare_spec(tx: &Transaction<'_>, vm: &mut Vm, spec: &VmSpec, new_ports: &[PortForward]) -> Result<(), Refusal> {
+fn prepare_spec(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    spec: &VmSpec,
+    new_ports: &[PortForward],
+) -> Result<(), Refusal> {
     check_boot(&tx.state.images, spec, vm.boot.as_deref())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
@@ -104,6 +113,7 @@ fn prepare_spec(tx: &Transaction<'_>, vm: &mut Vm, spec: &VmSpec, new_ports: &[P
         tx.state.images.check_ready(&spec.image)?;
         check_image_change(&tx.state.images, vm, &spec.image)?;
     }
+    prepare_devices(tx, vm, spec)?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;
     tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
     check_service_ports(tx.state, new_ports)?;
@@ -120,6 +130,19 @@ fn prepare_spec(tx: &Transaction<'_>, vm: &mut Vm, spec: &VmSpec, new_ports: &[P
         }
     }
     Ok(())
+}
+
+fn prepare_devices(tx: &mut Transaction<'_>, vm: &mut Vm, spec: &VmSpec) -> Result<(), Refusal> {
+    tx.state.volumes.attached_to(vm).try_for_each(|volume| check_volume_failover(spec, volume))?;
+    check_live_features(tx.state, vm, spec)?;
+    // The name may have passed to another image.
+    if vm.spec.is_ejected() && !spec.is_ejected() {
+        return Err(Refusal::invalid("invalid ejected=no: an ISO goes back into a drive with cdrom= or 'insert'"));
+    }
+    if (spec.iops, spec.bandwidth) != (vm.spec.iops, vm.spec.bandwidth) {
+        vm.request_device_settings(tx.cx.seq)?;
+    }
+    if spec.nics == vm.spec.nics { Ok(()) } else { set_nics(tx, vm, &spec.nics) }
 }
 
 pub(super) fn change_address(
@@ -140,10 +163,11 @@ pub(super) fn change_address(
     vm.check_not_active("its address can be changed")?;
     let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
     let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
+    spec.check_nics()?;
     tx.check_spec_rights(Some(&vm.spec), &spec)?;
     check_publishable(tx.state, &spec)?;
     // The old address is quarantined, so it is not allocated again here.
-    tx.state.ipam.release_holder(vm.id.0, tx.cx.now, tx.cx.seq);
+    tx.state.ipam.release(vm.spec.pool(), vm.id.0, tx.cx.now, tx.cx.seq);
     vm.ip = Some(tx.state.ipam.allocate(spec.pool(), vm.id.0, ip, tx.cx.now, tx.cx.seq)?);
     vm.spec = Arc::new(spec);
     tx.cx.touch(ObjectKind::Pool);

@@ -1,6 +1,7 @@
 //! Creates VMs.
 
 use super::boot::{check_boot, resolve_boot};
+use super::device::nic::set_nics;
 use super::device::{LAYOUT_LATEST, Mac};
 use super::lifecycle::store_vm;
 use crate::machine::transaction::Transaction;
@@ -39,7 +40,9 @@ pub(crate) fn admit_vm(
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
     }
-    tx.state.images.check_ready(&spec.image)?;
+    if !spec.is_ejected() {
+        tx.state.images.check_ready(&spec.image)?;
+    }
     let (spec, boot) = resolve_boot(&tx.state.images, spec)?;
     check_boot(&tx.state.images, &spec, boot.as_ref())?;
     // The defaults taken from the image must be within bounds too.
@@ -63,6 +66,7 @@ pub(crate) fn admit_vm(
     if tx.moment().has_volumes {
         vm.store_devices(Mac::for_new(tx.state, &vm));
     }
+    set_nics(tx, &mut vm, &spec.nics)?;
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
     Ok(vm)
 }

@@ -118,7 +118,10 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
         (vm.ip.is_some(), "it has an address until it is removed"),
         (named.is_none_or(|n| name::check(n).is_ok()), "its name is legal"),
         (named.is_none() || vm.actual != ActualState::Deleting, "its name is released when deletion starts"),
-        (vm.spec.check().is_ok() && state.images.named(&vm.spec.image).is_some(), "its spec is within bounds"),
+        (
+            vm.spec.check().is_ok() && (vm.spec.is_ejected() || state.images.named(&vm.spec.image).is_some()),
+            "its spec is within bounds",
+        ),
         (vm.error.as_ref().is_none_or(|e| e.len() <= ERROR_BYTES_MAX), "its error is bounded"),
         (vm.version > 0 && vm.history.is_well_formed(state.seq), "its history is well-formed"),
         (
@@ -132,12 +135,18 @@ pub(crate) fn check_address_leases(state: &State) -> Result<(), String> {
     let mut leased = 0;
     for (address, lease) in state.ipam.pools().flat_map(|p| p.leases()) {
         let holder = state.vms.get(VmId(lease.holder));
-        check_all(&[(holder.is_some_and(|vm| vm.ip == Some(address)), "the lease's holder has this address")], || {
-            format!("{address}")
-        })?;
+        check_all(
+            &[(
+                holder.is_some_and(|vm| vm.nics().any(|(_, nic)| nic.ip == address)),
+                "the lease's holder has this address",
+            )],
+            || format!("{address}"),
+        )?;
         leased += 1;
     }
-    check_all(&[(leased == state.vms.iter().len(), "each VM has one lease")], || "leases".to_owned())
+    check_all(&[(leased == state.vms.iter().flat_map(|vm| vm.nics()).count(), "each NIC has one lease")], || {
+        "leases".to_owned()
+    })
 }
 
 pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {

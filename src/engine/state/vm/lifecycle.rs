@@ -1,11 +1,13 @@
 //! Carries out VM transitions: places and starts VMs, stores and removes them, and informs the scheduler.
 
 use super::VmTransition;
+use super::device::plug;
 use crate::archive::emit::archive_vm_change;
 use crate::machine::transaction::Transaction;
 use crate::operation::{self, migration};
 use crate::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
+use crate::volume::named;
 use crate::{
     ActualState, Contents, EventKind, HealthState, Node, NodeId, ObjectKind, OperationKind, Reply, Vm, VmSpec,
 };
@@ -52,7 +54,7 @@ pub(crate) fn store_vm(tx: &mut Transaction<'_>, mut vm: Vm, event: EventKind) {
 }
 
 /// Updates the records that follow from a VM's transition.
-pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
+pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
     if !tx.moment().has_volumes {
         return;
     }
@@ -62,11 +64,13 @@ pub(super) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.found_as = None;
     }
     vm.store_devices(vm.mac());
+    plug::track(tx, vm);
     operation::track::track(tx, vm);
 }
 
 fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
     vm.operations.fail_all("the VM was deleted");
+    vm.plugs.clear();
     vm.volume.snapshots.clear();
     track(tx, &mut vm);
     if tx.moment().has_volumes && vm.actual == ActualState::Deleting && !vm.is_diskless() {
@@ -85,8 +89,9 @@ fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
 /// Places a VM and starts its next generation.
 fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
     vm.reset_failures_if_stable(tx.cx.now);
+    named::attach::repeat_searches(tx, &vm);
     if vm.volume.is_missing() {
-        vm.repeat_search(tx.cx.seq);
+        vm.volume.contents.repeat_search(tx.cx.seq);
         vm.generation = vm.generation.max(1);
         let event = vm.enter_waiting("the nodes are looking for its disk");
         store_vm(tx, vm, event);
@@ -173,6 +178,7 @@ pub(crate) fn forget_health_on(tx: &mut Transaction<'_>, id: NodeId) {
 
 /// Marks the disks that were being copied from a forgotten node as lost.
 pub(crate) fn lose_disks_of(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+    named::report::node_forgotten(tx, node.id, &node.name);
     let lost: Vec<Arc<Vm>> = tx.state.vms.outgoing_disks(node.id).cloned().collect();
     for vm in lost {
         let mut vm = Vm::clone(&vm);

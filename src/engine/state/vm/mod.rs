@@ -137,6 +137,8 @@ pub struct Vm {
     /// None under older rules; see [`Vm::devices()`].
     pub devices: Option<Arc<device::Devices>>,
 
+    /// Ordered by slot.
+    pub plugs: Vec<device::Plug>,
     pub desired: DesiredState,
     pub actual: ActualState,
     /// The number of starts so far.
@@ -193,6 +195,7 @@ impl Vm {
             ip: Some(ip),
             volume: Volume::default(),
             devices: None,
+            plugs: Vec::new(),
             desired: DesiredState::Stopped,
             actual: ActualState::Defined,
             generation: 0,
@@ -214,7 +217,7 @@ impl Vm {
     /// True if it is in its desired state, or has failed with no retry pending. Reading `wait` blocks until then.
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
-            _ if self.is_disk_being_written() => false,
+            _ if self.is_disk_being_written() || self.operations.has(OperationKind::Devices) => false,
             _ if self.operations.disk_job().is_some() && self.node.is_some() => false,
             (_, ActualState::Running) if self.operations.migration().is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,
@@ -317,6 +320,7 @@ impl Vm {
     pub(super) fn start_generation(&mut self, node: NodeId, reason: &str, is_restart: bool, seq: u64) -> EventKind {
         self.assign_node(node, seq);
         self.generation += 1;
+        self.complete_additions();
         self.actual = ActualState::Starting;
         self.operations.end(OperationKind::Relocate, Ok(()));
         self.placement_reason = Some(truncate_message(reason, ERROR_BYTES_MAX));

@@ -108,6 +108,7 @@ impl Vm {
                 | VmReport::DiskJob { .. }
                 | VmReport::SnapshotDue { .. }
                 | VmReport::Hardware(_)
+                | VmReport::Device { .. }
                 | VmReport::Irreversible { .. }
                 | VmReport::VolumeSearched { .. }
                 | VmReport::VolumeMissing { .. }

@@ -32,6 +32,10 @@ pub struct Run {
     pub migration_epoch: u64,
     /// The last nodes that it has migrated from, newest first. Connections to its published ports may still pass there.
     pub former_nodes: Vec<NodeId>,
+    /// The entry that last changed the sizes, limits or media of its devices, until its node has applied them.
+    pub device_round: Option<u64>,
+    /// The CD-ROM drives that it was started with, once their media have changed.
+    pub cdrom_drives: u8,
 }
 
 impl Run {

@@ -67,7 +67,10 @@ impl VmCounts {
         let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
         self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
-        self.by_mac.update(old.map(Vm::mac), new.map(Vm::mac));
+        if !old.into_iter().flat_map(Vm::macs).eq(new.into_iter().flat_map(Vm::macs)) {
+            old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
+            new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
+        }
         let temporary = |vm: &Vm| vm.volume.snapshots.iter().any(|snapshot| snapshot.is_temporary).then_some(vm.id);
         update_index(&mut self.with_temporary_snapshot, old.and_then(temporary), new.and_then(temporary));
         let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
@@ -170,7 +173,7 @@ impl Vms {
     }
 
     pub(super) fn check_mac_free(&self, mac: Mac) -> Result<(), Refusal> {
-        match self.has_mac(mac).then(|| self.iter().find(|vm| vm.mac() == mac)).flatten() {
+        match self.has_mac(mac).then(|| self.iter().find(|vm| vm.macs().any(|own| own == mac))).flatten() {
             Some(other) => Err(Refusal::exists(format!("mac={mac} exists already on {}", other.display_name()))),
             None => Ok(()),
         }

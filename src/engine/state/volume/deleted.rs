@@ -5,7 +5,7 @@ use imbl::Vector;
 use serde::{Deserialize, Serialize};
 
 /// A node that was away for more deletions than this keeps its stale copies, and lists them as leaks.
-const TOMBSTONES_MAX: usize = 10_000;
+pub(super) const TOMBSTONES_MAX: usize = 10_000;
 
 /// The VM and the [`DiskId::since`] of the last deleted volumes, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,9 +36,16 @@ pub(crate) fn check_failover(spec: &VmSpec, shared_storage: Option<&Arc<str>>) -
 }
 
 impl Vm {
-    /// The node that its disk ties it to. A disk that is not in use can leave a node that is being emptied, and a
-    /// shared one any node.
+    /// The node that its disk ties it to, or else its first local volume.
     pub(crate) fn pinned_node(&self, state: &State) -> Option<NodeId> {
+        let local = state.volumes.attached_to(self).filter(|volume| volume.is_local() && !self.has_local_disk());
+        let staying = local.filter_map(|volume| volume.node).find(|node| !state.nodes.is_evacuating_disks(*node));
+        self.disk_pin(state).or(staying)
+    }
+
+    /// A disk that is not in use can leave a node that is being emptied, and a
+    /// shared one any node.
+    fn disk_pin(&self, state: &State) -> Option<NodeId> {
         let at = self.disk_node()?;
         let may_leave =
             if self.has_local_disk() { state.nodes.is_evacuating_disks(at) } else { !self.is_disk_being_written() };

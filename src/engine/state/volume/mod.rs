@@ -1,6 +1,6 @@
 //! Volumes: the data of disks, with their identity, location and snapshots.
 //!
-//! A VM holds its volume, so a volume has one writer by construction, and one transition changes both.
+//! A VM holds the volume of its first disk, so one transition changes both. Its further disks are [`named`] volumes.
 //!
 //! ```text
 //!   unconfirmed, blank ──started, written──▶ present
@@ -12,6 +12,7 @@
 
 mod deleted;
 pub(crate) mod location;
+pub mod named;
 pub(crate) mod search;
 pub mod snapshot;
 
@@ -80,10 +81,7 @@ pub enum Contents {
 impl Volume {
     /// The search for it, if no node is known to have it.
     pub fn search(&self) -> Option<&Search> {
-        match &self.contents {
-            Contents::Missing(search) => Some(search),
-            Contents::Unconfirmed | Contents::Blank | Contents::Present => None,
-        }
+        self.contents.search()
     }
 
     pub fn is_missing(&self) -> bool {

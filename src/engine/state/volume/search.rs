@@ -5,6 +5,7 @@
 
 use super::snapshot::FoundSnapshot;
 use super::{Contents, DiskId};
+use crate::Node;
 use crate::machine::transaction::{Moment, Transaction};
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::VmTransition;
@@ -45,15 +46,65 @@ impl Search {
         !self.answered.contains(&node)
     }
 
-    fn is_current(&self, found: &FoundVolume) -> bool {
+    pub(super) fn begin(wanted: DiskId, may_be_blank: bool, round: u64) -> Contents {
+        Contents::Missing(Arc::new(Search { round, wanted, may_be_blank, answered: Vec::new(), newest: None }))
+    }
+
+    /// True until all live nodes have answered.
+    pub(super) fn is_open(&self, state: &State) -> bool {
+        state.nodes.iter().any(|node| node.is_live() && self.awaits(node.id))
+    }
+
+    pub(super) fn newest<'s>(&self, state: &'s State) -> Option<(&'s Node, &FoundVolume)> {
+        self.newest.as_ref().and_then(|(node, found)| Some((state.nodes.get(*node)?, found)))
+    }
+
+    pub(super) fn is_current(&self, found: &FoundVolume) -> bool {
         found.id.is_none_or(|id| id >= self.wanted)
     }
 }
 
-fn search_of(vm: &mut Vm) -> Option<&mut Search> {
-    match &mut vm.volume.contents {
-        Contents::Missing(search) => Some(Arc::make_mut(search)),
-        Contents::Unconfirmed | Contents::Blank | Contents::Present => None,
+impl Contents {
+    pub fn search(&self) -> Option<&Search> {
+        if let Contents::Missing(search) = self { Some(search) } else { None }
+    }
+
+    fn search_mut(&mut self) -> Option<&mut Search> {
+        if let Contents::Missing(search) = self { Some(Arc::make_mut(search)) } else { None }
+    }
+
+    /// Returns false if no such answer is awaited.
+    pub(super) fn record_answer(
+        &mut self,
+        node: NodeId,
+        round: u64,
+        found: Option<&FoundVolume>,
+    ) -> Result<bool, Refusal> {
+        let Some(search) = self.search_mut().filter(|search| search.round == round && search.awaits(node)) else {
+            return Ok(false);
+        };
+        search.answered.push(node);
+        if let Some(found) = found {
+            FoundSnapshot::check_all(&found.snapshots)?;
+            let rank = |copy: &FoundVolume| (search.is_current(copy), copy.id);
+            if search.newest.as_ref().is_none_or(|(_, newest)| rank(found) > rank(newest)) {
+                search.newest = Some((node, found.clone()));
+            }
+        }
+        Ok(true)
+    }
+
+    pub(super) fn forget_answer(&mut self, node: NodeId) {
+        if let Some(search) = self.search_mut() {
+            search.answered.retain(|answered| *answered != node);
+        }
+    }
+
+    /// Asks all nodes again.
+    pub(crate) fn repeat_search(&mut self, seq: u64) {
+        if let Some(search) = self.search() {
+            *self = Search::begin(search.wanted, search.may_be_blank, seq);
+        }
     }
 }
 
@@ -64,17 +115,8 @@ pub(crate) fn answered(
     round: u64,
     found: Option<&FoundVolume>,
 ) -> Result<Reply, Refusal> {
-    let node = tx.cx.node;
-    let Some(search) = search_of(&mut vm).filter(|search| search.round == round && search.awaits(node)) else {
+    if !vm.volume.contents.record_answer(tx.cx.node, round, found)? {
         return Ok(Reply::Unchanged);
-    };
-    search.answered.push(node);
-    if let Some(found) = found {
-        FoundSnapshot::check_all(&found.snapshots)?;
-        let rank = |copy: &FoundVolume| (search.is_current(copy), copy.id);
-        if search.newest.as_ref().is_none_or(|(_, newest)| rank(found) > rank(newest)) {
-            search.newest = Some((node, found.clone()));
-        }
     }
     tx.state.vms.annotate(tx.cx, vm.clone());
     conclude(tx, vm);
@@ -83,10 +125,9 @@ pub(crate) fn answered(
 
 /// Follows a node that has come up or gone down: its answers no longer count.
 pub(crate) fn node_changed(tx: &mut Transaction<'_>, node: NodeId) {
+    super::named::report::node_changed(tx, node);
     for mut vm in tx.state.vms.with_missing_volume().cloned().collect::<Vec<Vm>>() {
-        if let Some(search) = search_of(&mut vm) {
-            search.answered.retain(|answered| *answered != node);
-        }
+        vm.volume.contents.forget_answer(node);
         tx.state.vms.replace(tx.cx, vm.clone());
         conclude(tx, vm);
     }
@@ -95,11 +136,10 @@ pub(crate) fn node_changed(tx: &mut Transaction<'_>, node: NodeId) {
 /// Once all live nodes have answered, adopts the newest copy, or ends the wait of a start.
 fn conclude(tx: &mut Transaction<'_>, mut vm: Vm) {
     let Some(search) = vm.volume.search().cloned() else { return };
-    if !vm.operations.is_empty() || tx.state.nodes.iter().any(|node| node.is_live() && search.awaits(node.id)) {
+    if !vm.operations.is_empty() || search.is_open(tx.state) {
         return;
     }
-    let newest = search.newest.as_ref().and_then(|(node, found)| Some((tx.state.nodes.get(*node)?, found)));
-    let event = match newest {
+    let event = match search.newest(tx.state) {
         Some((node, found)) if search.is_current(found) => {
             adopt(&mut vm, node.id, found, tx.moment());
             EventKind::DiskFound(node.name.as_str().into())
@@ -159,22 +199,14 @@ impl Vm {
             Some(search) => (search.wanted, search.may_be_blank),
             None => (volume.found_as.take().unwrap_or(volume.id), may_be_blank || volume.contents == Contents::Blank),
         };
-        let search = Search { round: at.seq, wanted, may_be_blank, answered: Vec::new(), newest: None };
-        volume.contents = Contents::Missing(Arc::new(search));
+        volume.contents = Search::begin(wanted, may_be_blank, at.seq);
         volume.id = volume.id.successor(at.now);
     }
 
     /// Records that a missing volume had data, so that a start does not create a blank one.
     pub(crate) fn require_data(&mut self) {
-        if let Some(search) = search_of(self) {
+        if let Some(search) = self.volume.contents.search_mut() {
             search.may_be_blank = false;
-        }
-    }
-
-    /// Asks all nodes again.
-    pub(crate) fn repeat_search(&mut self, seq: u64) {
-        if let Some(search) = search_of(self) {
-            *search = Search { round: seq, answered: Vec::new(), newest: None, ..*search };
         }
     }
 

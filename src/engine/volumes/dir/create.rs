@@ -1,6 +1,6 @@
 //! Creating and growing a volume.
 
-use super::chain::{Backing, flush};
+use super::chain::{Backing, Chain, flush};
 use super::files::{Files, virtual_bytes};
 use super::owner::set_owner;
 use crate::directory::{read_small, sync};
@@ -22,12 +22,26 @@ pub(super) async fn from_image(files: &Files, bytes: u64) -> Result<()> {
     empty_layer(files, files.active(), bytes, files.image().map(|(_, backing)| backing)).await
 }
 
-/// Copies a snapshot to one file, which is an overlay of the image if the source is one.
+pub(super) async fn copy_image(files: &Files) -> Result<()> {
+    let (image, _) = files.volume.image.as_ref().ok_or(VolumeError::NoImage)?;
+    let chain = Chain {
+        image: files.image(),
+        layers: Vec::new(),
+        disk_bytes: image.virtual_bytes,
+        volume: files.volume.clone(),
+    };
+    chain.convert(&files.partial()).await?;
+    publish(files, files.active()).await
+}
+
+/// Copies a snapshot to one file. That is an overlay if the source is one, and the new volume has its image.
 pub(super) async fn from_snapshot(files: &Files, source: Files, id: SnapshotId) -> Result<()> {
     let chain = source.run(move |source| source.chain(Some(id))).await?;
-    let uefi_vars = source.run(move |source| read_small(&source.uefi_vars(id))).await?;
-    files.volume.set_companion(Companion::UefiVars, uefi_vars).await?;
-    match chain.image {
+    for (companion, extension) in Companion::IN_SNAPSHOTS.into_iter().filter(|_| files.volume.named.is_none()) {
+        let saved = source.run(move |source| read_small(&source.saved(id, extension))).await?;
+        files.volume.set_companion(companion, saved).await?;
+    }
+    match chain.image.as_ref().and(files.image()) {
         Some(_) => chain.write_difference(chain.layers.len(), 0, &files.partial()).await?,
         None => chain.convert(&files.partial()).await?,
     }

@@ -21,7 +21,7 @@ pub(super) async fn flatten(files: &Files, at: Option<SnapshotId>) -> Result<(Re
     if at.is_none() && chain.image.is_none() && chain.layers.len() == 1 {
         return files.run(|files| with_length(File::open(files.active())?)).await;
     }
-    let mut copy = ScratchFile(files.volume.vm_dir().join(files.volume.io(scratch_name).await?));
+    let mut copy = ScratchFile(files.volume.scratch_dir().join(files.volume.io(scratch_name).await?));
     chain.convert(&copy.0).await?;
     let open = move |_: &Files| {
         let file = File::open(&copy.0)?;
@@ -41,7 +41,7 @@ pub(super) async fn serve(files: &Files, at: SnapshotId) -> Result<NbdReader> {
 /// A listening socket that has one client and can get no other. qemu-nbd does not take a connected socket.
 fn connect_privately(volume: &VolumeRef, name: &str) -> io::Result<(OwnedFd, UnixStream)> {
     // The full path may be too long for a socket address.
-    let directory = File::open(volume.vm_dir())?;
+    let directory = File::open(volume.scratch_dir())?;
     let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
     let listener = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     rustix::net::bind(&listener, &SocketAddrUnix::new(&*path)?)?;
@@ -60,7 +60,7 @@ fn with_length(file: File) -> Result<(Reader, u64)> {
 /// An unused name in the VM's local directory, which this node can clean up even after the VM has left.
 fn scratch_name(volume: &VolumeRef) -> Result<String> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    create_searchable(&volume.vm_dir())?;
+    create_searchable(&volume.scratch_dir())?;
     Ok(format!("{SCRATCH}{}", NEXT.fetch_add(1, Ordering::Relaxed)))
 }
 

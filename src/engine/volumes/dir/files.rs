@@ -3,7 +3,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | `disk.qcow2` | the active layer |
-//! | `layer-ID.qcow2`, `layer-ID.efivars` | the frozen layer and the UEFI variables of a snapshot |
+//! | `layer-ID.qcow2`, `.efivars`, `.tpm` | the frozen layer, the UEFI variables and the TPM state of a snapshot |
 //! | `layer-ID.damaged` | marks a layer into which newer data was merged. The layers above it read as before |
 //! | `disk.after-ID` | the next active layer, while a snapshot is being taken. The guest may already write to it |
 
@@ -13,7 +13,7 @@ use super::owner::set_owner;
 use super::qcow2::{self, Header};
 use super::space::stored_bytes;
 use crate::directory::{PARTIAL, PREPARED, holds_data, names_in, remove_matching, sync};
-use crate::{Data, Layout, Result, VolumeError, VolumeRef};
+use crate::{Companion, Data, Layout, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::qemu::disk_links::{self, LINKS_DIR};
 use blixard_engine_hypervisor::{BackingImage, BlockSource, ImageFormat, Qcow2Chain};
@@ -57,9 +57,13 @@ impl Files {
         self.directory.join(layer_name(Some(id)))
     }
 
-    /// It exists only if the VM had any.
-    pub(super) fn uefi_vars(&self, id: SnapshotId) -> PathBuf {
-        self.layer(id).with_extension("efivars")
+    /// A snapshot's copy of a companion. It exists only if the VM had one.
+    pub(super) fn saved(&self, id: SnapshotId, extension: &str) -> PathBuf {
+        self.layer(id).with_extension(extension)
+    }
+
+    pub(super) fn remove_saved(&self, id: SnapshotId) -> io::Result<()> {
+        Companion::IN_SNAPSHOTS.iter().try_for_each(|(_, extension)| remove_if_exists(&self.saved(id, extension)))
     }
 
     pub(super) fn damage_mark(&self, id: SnapshotId) -> PathBuf {

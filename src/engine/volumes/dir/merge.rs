@@ -145,7 +145,7 @@ pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'
     let clean_up = move |files: &Files| {
         // The mark must outlast the layer's name.
         files.sync()?;
-        remove_if_exists(&files.uefi_vars(id))?;
+        files.remove_saved(id)?;
         remove_if_exists(&files.damage_mark(id))?;
         remove_if_exists(&downward_mark(files, id))?;
         files.remove_unused_links()?;

@@ -25,11 +25,11 @@ pub use files::{bases, is_layer, layer_name};
 
 use crate::directory::{is_temporary, remove_matching};
 use crate::{
-    Access, Change, Chunks, Data, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Transfer, VolumeDriver,
-    VolumeRef,
+    Access, Change, Chunks, Data, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken, Transfer,
+    VolumeDriver, VolumeRef,
 };
 use async_trait::async_trait;
-use blixard_engine_hypervisor::BlockSource;
+use blixard_engine_hypervisor::{BlockSource, Instance};
 use blixard_engine_state::{OperationId, SnapshotId};
 use files::Files;
 
@@ -60,6 +60,7 @@ impl VolumeDriver for DirDriver {
         volume.io(VolumeRef::create_directory).await?;
         match from {
             Origin::Image { bytes } => create::from_image(&Files::of(volume), bytes).await,
+            Origin::ImageCopy => create::copy_image(&Files::of(volume)).await,
             Origin::Snapshot(source, id) => create::from_snapshot(&Files::of(volume), Files::of(source), id).await,
         }
     }
@@ -91,11 +92,25 @@ impl VolumeDriver for DirDriver {
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress> {
         let files = Files::of(volume);
         match change {
-            Change::Snapshot(id) => snapshot::apply(&files, id, live).await,
+            Change::Snapshot(id) => {
+                let disks = [(volume, live.map_or("", |live| live.device))];
+                let taken = self.take_snapshot(&disks, id, live.map(|live| live.instance)).await?;
+                Ok(Progress::Done { stored_bytes: taken.stored_bytes.iter().sum(), was_frozen: taken.was_frozen })
+            }
             Change::Remove { id, .. } => merge::apply(&files, id, live).await,
             Change::Revert(id) => revert::apply(&files, id).await,
             Change::Replace { id, keeps_old } => files.run(move |files| upload::apply(files, id, keeps_old)).await,
         }
+    }
+
+    async fn take_snapshot(
+        &self,
+        disks: &[(&VolumeRef, &str)],
+        id: SnapshotId,
+        live: Option<&dyn Instance>,
+    ) -> Result<Taken> {
+        let disks = Vec::from_iter(disks.iter().map(|(volume, device)| (Files::of(volume), *device)));
+        snapshot::take(&disks, id, live).await
     }
 
     async fn copy(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<()> {

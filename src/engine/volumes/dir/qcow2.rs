@@ -96,7 +96,7 @@ pub fn check_upload_header(header: Option<Header>, disk_bytes: u64) -> Result<()
         Some(header) if header.virtual_bytes > disk_bytes => {
             let (has, allowed) = (size::print(header.virtual_bytes), size::print(disk_bytes));
             return Err(Refusal::invalid(format!(
-                "invalid disk: its virtual size is {has} and the VM has disk={allowed}; set disk= first"
+                "invalid disk: its virtual size is {has} and its destination has {allowed}; set disk= or size= first"
             )));
         }
         Some(_) => return Ok(()),

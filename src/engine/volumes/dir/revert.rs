@@ -12,10 +12,6 @@ fn new_layer(files: &Files, id: SnapshotId) -> PathBuf {
     files.prepared("revert", id.0)
 }
 
-fn new_uefi_vars(files: &Files, id: SnapshotId) -> PathBuf {
-    files.prepared("efivars", id.0)
-}
-
 /// Reads only frozen layers, so the guest may run.
 pub(super) async fn prepare(files: &Files, id: SnapshotId) -> Result<()> {
     let view = files.run(move |files| files.chain(Some(id))).await?.layers.len();
@@ -24,7 +20,9 @@ pub(super) async fn prepare(files: &Files, id: SnapshotId) -> Result<()> {
     chain.write_difference(view, chain.layers.len().saturating_sub(1), &reverted).await?;
     flush(reverted.clone()).await?;
     let complete = move |files: &Files| {
-        write_small(&new_uefi_vars(files, id), &read_small(&files.uefi_vars(id))?)?;
+        for (_, extension) in Companion::IN_SNAPSHOTS {
+            write_small(&files.prepared(extension, id.0), &read_small(&files.saved(id, extension))?)?;
+        }
         files.rename(&reverted, &new_layer(files, id))
     };
     files.run(complete).await
@@ -36,10 +34,12 @@ pub(super) async fn apply(files: &Files, id: SnapshotId) -> Result<Progress> {
         if !new_layer(files, id).try_exists()? {
             return Ok(Progress::Copying);
         }
-        let uefi_vars = files.volume.companion_path(Companion::UefiVars);
-        match new_uefi_vars(files, id) {
-            saved if saved.try_exists()? => files.install(&saved, &uefi_vars)?,
-            _ => remove_if_exists(&uefi_vars)?,
+        for (companion, extension) in Companion::IN_SNAPSHOTS {
+            let path = files.volume.companion_path(companion);
+            match files.prepared(extension, id.0) {
+                saved if saved.try_exists()? => files.install(&saved, &path)?,
+                _ => remove_if_exists(&path)?,
+            }
         }
         files.install(&new_layer(files, id), &files.active()).map(|()| Progress::done(0))
     };

@@ -4,13 +4,15 @@ use super::chain::Backing;
 use super::create::empty_layer;
 use super::files::{Files, virtual_bytes};
 use super::space::stored_bytes;
-use crate::directory::{read_small, write_small};
-use crate::{Companion, LiveDisk, Progress, Result, VolumeError};
+use crate::directory::{read_settled, write_small};
+use crate::live::{block_control, while_frozen};
+use crate::{Companion, Result, Taken, VolumeError};
 use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_hypervisor::Instance;
 use blixard_engine_state::SnapshotId;
 use std::path::PathBuf;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     New,
     Prepared,
@@ -49,36 +51,54 @@ pub(super) async fn prepare(files: &Files, id: SnapshotId) -> Result<()> {
     empty_layer(files, overlay(files, id), bytes, Some(Backing::layer(&files.layer(id)))).await
 }
 
-pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'_>>) -> Result<Progress> {
-    // An older release has prepared nothing.
-    prepare(files, id).await?;
-    let stage = stage(files, id).await?;
-    let was_frozen = match switch(files, id, stage, live).await {
-        // The switch may have happened before this freeze.
-        Ok(was_frozen) => was_frozen && stage == Stage::Prepared,
-        Err(error) if error.is_unfinished() => return Err(error),
-        Err(error) => {
+/// `disks` has the name of each in the VM. No disk enters a stage before all have reached the one before it.
+pub(super) async fn take(disks: &[(Files, &str)], id: SnapshotId, live: Option<&dyn Instance>) -> Result<Taken> {
+    let was_frozen = match switch(disks, id, live).await {
+        Err(error) if !error.is_unfinished() => {
             let undo = move |files: &Files| {
                 remove_if_exists(&files.successor(id))?;
-                remove_if_exists(&files.uefi_vars(id))?;
+                files.remove_saved(id)?;
                 files.sync()
             };
-            return files.run(undo).await.map_err(VolumeError::unfinished).and(Err(error));
+            for (files, _) in disks {
+                files.run(undo).await.map_err(VolumeError::unfinished)?;
+            }
+            return Err(error);
         }
+        switched => switched?,
     };
     let promote = move |files: &Files| files.promote_successors(|_| true).map(|()| stored_bytes(&files.layer(id)));
-    Ok(Progress::Done { stored_bytes: files.run(promote).await.map_err(VolumeError::unfinished)?, was_frozen })
+    let mut taken = Taken { was_frozen, ..Taken::default() };
+    for (files, _) in disks {
+        taken.stored_bytes.push(files.run(promote).await.map_err(VolumeError::unfinished)?);
+    }
+    Ok(taken)
 }
 
-/// Directs the guest's writes to the successor. Returns whether its file systems were frozen meanwhile.
-async fn switch(files: &Files, id: SnapshotId, stage: Stage, live: Option<LiveDisk<'_>>) -> Result<bool> {
-    if stage < Stage::Switching {
-        let begin = move |files: &Files| {
-            write_small(&files.uefi_vars(id), &read_small(&files.volume.companion_path(Companion::UefiVars))?)?;
-            files.rename(&overlay(files, id), &files.successor(id))
-        };
-        files.run(begin).await?;
+/// Directs the guest's writes to the successors. Returns whether its file systems were frozen meanwhile. If that has
+/// happened before, or may have, every error is unfinished.
+async fn switch(disks: &[(Files, &str)], id: SnapshotId, live: Option<&dyn Instance>) -> Result<bool> {
+    let mut is_first_attempt = false;
+    for (files, _) in disks {
+        // An older release has prepared nothing.
+        prepare(files, id).await?;
+        match stage(files, id).await? {
+            Stage::Taken => return Ok(false),
+            Stage::Switching => {}
+            Stage::New | Stage::Prepared => {
+                files.run(move |files| begin(files, id)).await?;
+                is_first_attempt = true;
+            }
+        }
     }
-    let Some(live) = live.filter(|_| stage < Stage::Taken) else { return Ok(false) };
-    Ok(live.while_frozen(live.block()?.add_layer(live.device, id.0, &files.successor(id))).await?)
+    let Some(instance) = live else { return Ok(false) };
+    let overlays = Vec::from_iter(disks.iter().map(|(files, device)| (*device, files.successor(id))));
+    Ok(while_frozen(instance, block_control(instance)?.add_layers(id.0, &overlays)).await? && is_first_attempt)
+}
+
+fn begin(files: &Files, id: SnapshotId) -> Result<()> {
+    for (companion, extension) in Companion::IN_SNAPSHOTS {
+        write_small(&files.saved(id, extension), &read_settled(&files.volume.companion_path(companion))?)?;
+    }
+    files.rename(&overlay(files, id), &files.successor(id))
 }

@@ -2,6 +2,8 @@
 //!
 //! A frozen layer is [`MARKER`], its id, its length, its UEFI variables as a companion, and the qcow2 file. The active
 //! layer is the rest of a move's stream.
+//!
+//! The states of a TPM come before the layers, each as [`TPM_MARKER`], the id of its snapshot or 0, and a companion.
 
 use super::chain::Backing;
 use super::create::{empty_layer, publish};
@@ -10,13 +12,15 @@ use super::owner::create_private;
 use super::space::{RESERVE_BYTES, check_space, stored_bytes, write_sparse};
 use crate::directory::write_small;
 use crate::transfer::{Decoder, Summary, encode_small};
-use crate::{Chunks, Reader, Result, Transfer, VolumeRef};
+use crate::{Chunks, Companion, Reader, Result, Transfer, VolumeRef};
 use blixard_engine_state::SnapshotId;
 use std::fs::File;
 use std::io::{Cursor, Read};
+use std::path::PathBuf;
 
 /// Neither the start of a qcow2 file nor the length of a companion file.
 const MARKER: &[u8] = b"LAYR";
+const TPM_MARKER: &[u8] = b"TPMS";
 
 /// It blocks. The state allows no disk job during a transfer.
 pub(super) fn send(files: &Files, transfer: Transfer) -> Result<Reader> {
@@ -25,12 +29,18 @@ pub(super) fn send(files: &Files, transfer: Transfer) -> Result<Reader> {
         disk_bytes: virtual_bytes(&files.active())?,
         uses_image: files.uses_image()?,
     };
-    let mut encoded: Reader = Box::new(Cursor::new(summary.encode(transfer)));
+    let mut start = summary.encode(transfer);
+    for id in files.ids()?.into_iter().map(|id| id.0).chain([0]) {
+        if tpm_state(files, id).try_exists()? {
+            start.extend([TPM_MARKER, &id.to_be_bytes(), &encode_small(&tpm_state(files, id))?].concat());
+        }
+    }
+    let mut encoded: Reader = Box::new(Cursor::new(start));
     for id in files.ids()? {
         let layer = File::open(files.layer(id))?;
         let length = layer.metadata()?.len();
         let header =
-            [MARKER, &id.0.to_be_bytes(), &length.to_be_bytes(), &encode_small(&files.uefi_vars(id))?].concat();
+            [MARKER, &id.0.to_be_bytes(), &length.to_be_bytes(), &encode_small(&files.saved(id, "efivars"))?].concat();
         encoded = Box::new(encoded.chain(Cursor::new(header)).chain(layer.take(length)));
     }
     let encoded = encoded.chain(Cursor::new(transfer.encode_companions(&files.volume)?));
@@ -46,6 +56,12 @@ pub(super) async fn receive(files: &Files, transfer: Transfer, damaged: &[Snapsh
     files.volume.io(VolumeRef::create_directory).await?;
     if let Some(summary) = summary {
         files.run(move |files| check_space(&files.directory, summary.stored_bytes, RESERVE_BYTES)).await?;
+    }
+    while decoder.peek(TPM_MARKER.len()).await?.starts_with(TPM_MARKER) {
+        decoder.take(TPM_MARKER.len()).await?;
+        let path = tpm_state(files, decoder.number().await?);
+        let state = decoder.small_file().await?;
+        files.run(move |_| write_small(&path, &state)).await?;
     }
     let mut newest = None;
     while decoder.peek(MARKER.len()).await?.starts_with(MARKER) {
@@ -70,7 +86,7 @@ async fn receive_layer(files: &Files, damaged: &[SnapshotId], decoder: &mut Deco
     let uefi_vars = decoder.small_file().await?;
     let is_damaged = damaged.contains(&id);
     let create = move |files: &Files| {
-        write_small(&files.uefi_vars(id), &uefi_vars)?;
+        write_small(&files.saved(id, "efivars"), &uefi_vars)?;
         if is_damaged {
             files.mark(&files.damage_mark(id))?;
         }
@@ -78,4 +94,8 @@ async fn receive_layer(files: &Files, damaged: &[SnapshotId], decoder: &mut Deco
     };
     write_sparse(files.run(create).await?, decoder.part(length)).await?;
     Ok(Backing::layer(&files.layer(id)))
+}
+
+fn tpm_state(files: &Files, snapshot: u64) -> PathBuf {
+    if snapshot == 0 { files.volume.companion_path(Companion::Tpm) } else { files.saved(SnapshotId(snapshot), "tpm") }
 }

@@ -8,12 +8,12 @@ pub use storage::{BLOCK_BYTES, Blocks, MemoryStorage, MemoryVolume};
 use crate::directory::{PARTIAL, UPLOAD, read_small};
 use crate::transfer::{Decoder, Summary};
 use crate::{
-    Access, Change, Chunks, Data, LABEL_FILE, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Transfer,
-    VolumeDriver, VolumeRef,
+    Access, Change, Chunks, Data, LABEL_FILE, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken,
+    Transfer, VolumeDriver, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_host::files::remove_if_exists;
-use blixard_engine_hypervisor::{BlockSource, Qcow2Chain};
+use blixard_engine_hypervisor::{BlockSource, Instance, Qcow2Chain};
 use blixard_engine_state::{DiskFormat, OperationId, SnapshotId};
 use blixard_text::{Code, Refusal};
 use futures::TryStreamExt;
@@ -39,7 +39,7 @@ pub enum MemoryDriver {
 impl MemoryDriver {
     fn storage(&self, volume: &VolumeRef) -> Option<&MemoryStorage> {
         let MemoryDriver::Resident { local, shared, .. } = self else { return None };
-        Some(if volume.shared.is_some() { shared } else { local })
+        volume.named.is_none().then_some(if volume.shared.is_some() { shared } else { local })
     }
 
     async fn update<T: Send + 'static>(
@@ -128,10 +128,14 @@ impl VolumeDriver for MemoryDriver {
                 let uses_image = volume.image.as_ref().is_some_and(|(image, _)| image.format != DiskFormat::Iso);
                 (uses_image, Layer::new(bytes, Blocks::new()))
             }
+            Origin::ImageCopy => (false, Layer::default()),
             Origin::Snapshot(source, id) => {
                 self.pause().await;
                 let source = self.get(source).await?;
-                (source.uses_image, Layer::new(source.snapshot(id)?.disk_bytes, source.view(Some(id))?))
+                (
+                    source.uses_image && volume.image.is_some(),
+                    Layer::new(source.snapshot(id)?.disk_bytes, source.view(Some(id))?),
+                )
             }
         };
         let created = MemoryVolume { uses_image, active, ..MemoryVolume::default() };
@@ -170,6 +174,21 @@ impl VolumeDriver for MemoryDriver {
             self.set_aside(volume).await?;
         }
         self.update(volume, move |slot| change::apply(slot, change)).await
+    }
+
+    async fn take_snapshot(
+        &self,
+        disks: &[(&VolumeRef, &str)],
+        id: SnapshotId,
+        _: Option<&dyn Instance>,
+    ) -> Result<Taken> {
+        let mut taken = Taken::default();
+        for (volume, _) in disks {
+            if let Progress::Done { stored_bytes, .. } = self.apply(volume, Change::Snapshot(id), None).await? {
+                taken.stored_bytes.push(stored_bytes);
+            }
+        }
+        Ok(taken)
     }
 
     async fn copy(&self, volume: &VolumeRef, change: Change, _live: Option<LiveDisk<'_>>) -> Result<()> {

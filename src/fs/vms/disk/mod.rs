@@ -1,5 +1,5 @@
-//! `vms/ID/disk`: the disk of a stopped VM as a qcow2 file. Users who may control the VM read a self-contained file and
-//! can write one back. The node that the VM moves to reads the transfer form.
+//! `vms/ID/disk` and `volumes/NAME/data`: a disk that no guest uses, as a qcow2 file. Users who may control it read a
+//! self-contained file and can write one back. The node that it moves to reads the transfer form.
 
 pub(super) mod snapshot;
 pub(crate) mod write;
@@ -9,7 +9,8 @@ use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine::ChunkReader;
-use blixard_engine_state::{DiskId, Vm, VmId};
+use blixard_engine::local::vm_disks::DiskKey;
+use blixard_engine_state::{DiskId, State, Vm};
 use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest, gone};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use tokio::sync::Mutex;
 
 struct DiskReadHandle {
     open: OpenContext,
+    disk: DiskKey,
     /// The file on another node, if the disk is there.
     forwarded: Option<Arc<dyn Handle>>,
     /// Created at the first read, so that an open alone costs nothing.
@@ -36,11 +38,30 @@ struct DiskVersion {
     disk: DiskId,
     /// `None` while the disk is being moved to the VM's node: no generation can start without it.
     generation: Option<u64>,
+    /// Counts the other changes that a named volume may have had.
+    version: u64,
 }
 
 impl DiskVersion {
     /// Fails if the disk may be being written.
-    fn of(vm: &Vm) -> Result<DiskVersion, Refusal> {
+    fn of(state: &State, disk: DiskKey, is_for_move: bool) -> Result<DiskVersion, Refusal> {
+        let volume = match disk {
+            DiskKey::Root(id) => return DiskVersion::of_root(state.vms.get(id).ok_or_else(gone)?),
+            DiskKey::Named(id) => state.volumes.get(id).ok_or_else(gone)?,
+        };
+        if is_for_move {
+            return Ok(DiskVersion {
+                disk: volume.copy,
+                generation: None,
+                version: volume.work.as_ref().map_or(0, |work| work.id),
+            });
+        }
+        volume.check_usable().and(volume.check_idle()).and(state.check_volume_unused(volume))?;
+        let generation = volume.vm.and_then(|vm| state.vms.get(vm)).map(|vm| vm.generation);
+        Ok(DiskVersion { disk: volume.copy, generation, version: volume.version })
+    }
+
+    fn of_root(vm: &Vm) -> Result<DiskVersion, Refusal> {
         let generation = Some(vm.generation).filter(|_| vm.operations.disk_move().is_none());
         if generation.is_some() && vm.is_active() {
             let (id, actual) = (vm.id, vm.actual);
@@ -54,53 +75,56 @@ impl DiskVersion {
                 vm.id
             )));
         }
-        Ok(DiskVersion { disk: vm.volume.id, generation })
+        Ok(DiskVersion { disk: vm.volume.id, generation, version: 0 })
     }
 }
 
-pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+pub(crate) fn open(request: &RequestContext<'_>, disk: DiskKey, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if mode.write {
-        return Ok(write::open(request, mode));
+        return Ok(write::open(request, disk, mode));
     }
-    let forwarded = forward::open_disk(request, mode)?;
-    Ok(Arc::new(DiskReadHandle { open: OpenContext::of(request), forwarded, reading: Arc::default() }))
+    let forwarded = forward::open_disk(request, disk, mode)?;
+    Ok(Arc::new(DiskReadHandle { open: OpenContext::of(request), disk, forwarded, reading: Arc::default() }))
 }
 
 /// An upper bound on the file's size. The exact size is known only after the disk has been merged with its image.
-fn size_bound(vm: &Vm) -> u64 {
+fn size_bound(state: &State, disk: DiskKey) -> Option<u64> {
     /// qcow2's tables take far less than 1/N of the data, beyond a fixed part.
     const TABLES_RATIO: u64 = 256;
     const TABLES_BYTES_MIN: u64 = 1 << 20;
-    let bytes = vm.spec.disk_bytes.filter(|_| vm.disk_node().is_some());
-    bytes.map_or(0, |bytes| bytes + bytes / TABLES_RATIO + TABLES_BYTES_MIN)
+    let bytes = match disk {
+        DiskKey::Root(id) => state.vms.get(id).map(|vm| vm.disk_node().and(vm.spec.disk_bytes))?,
+        DiskKey::Named(id) => Some(state.volumes.get(id)?.settings.bytes),
+    };
+    Some(bytes.map_or(0, |bytes| bytes + bytes / TABLES_RATIO + TABLES_BYTES_MIN))
 }
 
-async fn reader(open: &OpenContext, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
+async fn reader(open: &OpenContext, disk: DiskKey) -> Result<Option<ChunkReader>, Refusal> {
     match open.server.host().disks() {
-        Some(disks) if !is_node(&open.caller) => disks.export(id).await,
-        Some(disks) => disks.read_for_move(id).await,
+        Some(disks) if !is_node(&open.caller) => disks.export(disk).await,
+        Some(disks) => disks.read_for_move(disk).await,
         None => Ok(None),
     }
 }
 
 async fn read(
     open: &OpenContext,
+    disk: DiskKey,
     reading: &mut Option<DiskRead>,
     request: StreamRequest,
     count: usize,
 ) -> Result<Bytes, Refusal> {
-    let id = VmId(open.object);
-    let current_version = || DiskVersion::of(open.server.state().vms.get(id).ok_or_else(gone)?);
+    let current_version = || DiskVersion::of(&open.server.state(), disk, is_node(&open.caller));
     let version = current_version()?;
     let reading = match reading {
         Some(reading) => reading,
-        none => none.insert(DiskRead { reader: reader(open, id).await?, version }),
+        none => none.insert(DiskRead { reader: reader(open, disk).await?, version }),
     };
     let bytes = read_export(reading.reader.as_mut(), request, count).await?;
     // Compare with the version at the first read, because read-ahead data may be that old.
     if current_version()? != reading.version {
         return Err(Refusal::again(
-            "interrupted: the vm was started during the read, so the data is incomplete; read it again",
+            "interrupted: the disk was used or changed during the read, so the data is incomplete; read it again",
         ));
     }
     Ok(bytes)
@@ -123,16 +147,17 @@ impl Handle for DiskReadHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let request = StreamRequest::decode(offset);
         if request == StreamRequest::SizeEstimate {
-            let bound = self.open.server.state().vms.get(VmId(self.open.object)).map(|vm| size_bound(vm));
+            let bound = size_bound(&self.open.server.state(), self.disk);
             return Completion::Now(bound.map(StreamRequest::size_reply).ok_or_else(gone));
         }
         if let Some(forwarded) = &self.forwarded {
             return forwarded.read(offset, count);
         }
+        let disk = self.disk;
         let (open, reading) = (self.open.clone(), self.reading.clone());
         Completion::Later(Box::pin(async move {
             let mut reading = reading.lock().await;
-            let read = read(&open, &mut reading, request, count).await;
+            let read = read(&open, disk, &mut reading, request, count).await;
             open.record_read_error(request, read)
         }))
     }

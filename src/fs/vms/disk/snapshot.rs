@@ -6,6 +6,7 @@ use crate::core::table::RequestContext;
 use crate::forward;
 use crate::vms::render;
 use blixard_engine::ChunkReader;
+use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_state::{SnapshotId, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest};
 use blixard_text::Refusal;
@@ -28,7 +29,7 @@ pub(in crate::vms) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Resu
     Ok(Arc::new(SnapshotReadHandle {
         open: OpenContext::of(request),
         snapshot: vm.ready_snapshot(&snapshot.name)?.id,
-        size_bound: size_bound(vm),
+        size_bound: size_bound(request.state, DiskKey::Root(vm.id)).unwrap_or_default(),
         forwarded: forward::open_at_disk(request, &format!("snapshots/{}/disk", snapshot.name), mode)?,
         reader: Arc::default(),
     }))

@@ -1,13 +1,15 @@
-//! Writing `vms/ID/disk`: the data replaces the disk when the file is closed.
+//! Writing `vms/ID/disk` or `volumes/NAME/data`: the data replaces the disk when the file is closed.
 
 use crate::core::commit::{self, End, Offsets, Progress, Sink, WriteError};
 use crate::core::handles::{OpenContext, submit};
+use crate::core::qid::kind;
 use crate::core::server::Extension;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_engine::local::vm_disks::{DiskKey, DiskUpload};
 use blixard_engine_state::operation::check_replaceable;
-use blixard_engine_state::{Command, Conditions, DiskWriteStatus, VmId, VmVerb};
+use blixard_engine_state::volume::named::VolumeState;
+use blixard_engine_state::{Command, Conditions, DiskWriteStatus, State, VmId, VmVerb, VolumeId};
 use blixard_engine_volumes::dir::qcow2::{HEADER_BYTES, Header, check_upload_header};
 use blixard_fs_tree::{ABORT_OFFSET, Handle, OpenMode, gone};
 use blixard_text::Refusal;
@@ -25,6 +27,7 @@ const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 struct DiskSink {
     open: OpenContext,
+    disk: DiskKey,
     is_append: bool,
     /// None until the first write. A close before that changes nothing.
     upload: Option<Upload>,
@@ -39,22 +42,27 @@ struct Upload {
     finish: oneshot::Sender<u64>,
 }
 
-/// The size that each VM's upload was given after its last write, which is how cp(1) ends a file with a hole.
+/// The size that each upload was given after its last write, which is how cp(1) ends a file with a hole.
 #[derive(Default)]
-pub(crate) struct FinalSizes(Mutex<HashMap<u64, Weak<AtomicU64>>>);
+pub(crate) struct FinalSizes(Mutex<HashMap<DiskKey, Weak<AtomicU64>>>);
 
 impl FinalSizes {
-    fn watch(&self, vm: u64, size: &Arc<AtomicU64>) {
+    fn watch(&self, disk: DiskKey, size: &Arc<AtomicU64>) {
         let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         sizes.retain(|_, size| size.strong_count() > 0);
-        sizes.insert(vm, Arc::downgrade(size));
+        sizes.insert(disk, Arc::downgrade(size));
     }
 }
 
 impl Extension for FinalSizes {
-    fn truncated(&self, vm: u64, file: &str, bytes: u64) {
+    fn truncated(&self, kind: u8, object: u64, file: &str, bytes: u64) {
+        let disk = match (kind, file) {
+            (kind::VMS, "disk") => DiskKey::Root(VmId(object)),
+            (kind::VOLUMES, "data") => DiskKey::Named(VolumeId(object)),
+            _ => return,
+        };
         let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(size) = sizes.get(&vm).filter(|_| file == "disk").and_then(Weak::upgrade) {
+        if let Some(size) = sizes.get(&disk).and_then(Weak::upgrade) {
             size.fetch_max(bytes, Ordering::SeqCst);
         }
     }
@@ -67,8 +75,8 @@ enum Target {
 }
 
 /// Opens the file for writing.
-pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Arc<dyn Handle> {
-    let sink = DiskSink { open: OpenContext::of(request), is_append: mode.append, upload: None };
+pub(super) fn open(request: &RequestContext<'_>, disk: DiskKey, mode: OpenMode) -> Arc<dyn Handle> {
+    let sink = DiskSink { open: OpenContext::of(request), disk, is_append: mode.append, upload: None };
     commit::open(OpenContext::of(request), sink, commit::write_only)
 }
 
@@ -82,7 +90,7 @@ impl Sink for DiskSink {
         }
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
-            None => Upload::start(&self.open, &data).await?,
+            None => Upload::start(&self.open, self.disk, &data).await?,
         };
         upload.target.write_zeros(offset.saturating_sub(upload.written_bytes)).await?;
         upload.written_bytes = offset.saturating_add(data.len() as u64);
@@ -90,8 +98,8 @@ impl Sink for DiskSink {
         // A size that was set in advance must not pad a file that is cut short.
         upload.final_size.store(0, Ordering::SeqCst);
         if offset == 0 {
-            self.open.server.extension::<FinalSizes>()?.watch(self.open.object, &upload.final_size);
-            OUTCOME.spawn(record_outcome(self.open.clone())).detach();
+            self.open.server.extension::<FinalSizes>()?.watch(self.disk, &upload.final_size);
+            OUTCOME.spawn(record_outcome(self.open.clone(), self.disk)).detach();
         }
         self.upload = Some(upload);
         Ok(Progress::Accepted)
@@ -113,8 +121,8 @@ impl Sink for DiskSink {
 }
 
 impl Upload {
-    async fn start(open: &OpenContext, first: &[u8]) -> Result<Upload, Refusal> {
-        let target = Arc::new(Target::open(open, first).await?);
+    async fn start(open: &OpenContext, disk: DiskKey, first: &[u8]) -> Result<Upload, Refusal> {
+        let target = Arc::new(Target::open(open, disk, first).await?);
         let (finish, finished) = oneshot::channel();
         OUTCOME.spawn(target.clone().end(finished)).detach();
         Ok(Upload { target, written_bytes: 0, final_size: Arc::default(), finish })
@@ -123,25 +131,23 @@ impl Upload {
 
 impl Target {
     /// Starts an upload on the node that has the disk. `first` is the first data.
-    async fn open(open: &OpenContext, first: &[u8]) -> Result<Target, Refusal> {
-        let id = VmId(open.object);
+    async fn open(open: &OpenContext, disk: DiskKey, first: &[u8]) -> Result<Target, Refusal> {
         // Another node may have forwarded this write right after it changed the VM.
         open.server.engine().sync().await?;
-        let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
-        check_replaceable(&open.server.state(), &vm)?;
+        let (bytes, unplaced) = admit(&open.server.state(), disk)?;
         // Most bad input can be refused here, where the writer sees the error. It is checked again at the close.
         if first.len() >= HEADER_BYTES {
-            check_upload_header(Header::parse(first), vm.spec.disk_bytes.unwrap_or_default())?;
+            check_upload_header(Header::parse(first), bytes)?;
         }
-        if vm.disk_node().is_none() {
-            let place_disk = Command::Vm { vm: id, verb: VmVerb::PlaceDisk, conditions: Conditions::default() };
+        if let Some(vm) = unplaced {
+            let place_disk = Command::Vm { vm, verb: VmVerb::PlaceDisk, conditions: Conditions::default() };
             submit(open, vec![(1, place_disk)]).await?;
         }
         let mode = OpenMode { write: true, ..OpenMode::default() };
-        let forwarded = forward::open_disk(&open.request(&open.server.state()), mode)?;
+        let forwarded = forward::open_disk(&open.request(&open.server.state()), disk, mode)?;
         match (forwarded, open.server.host().disks()) {
             (Some(file), _) => Ok(Target::Forwarded(file)),
-            (None, Some(disks)) => disks.start_write(id).await.map(Target::Local),
+            (None, Some(disks)) => disks.start_write(disk).await.map(Target::Local),
             (None, None) => Err(Refusal::fault("this node stores no disks")),
         }
     }
@@ -183,22 +189,51 @@ impl Target {
     }
 }
 
-/// Puts a failure into the writer's `err` on this node. It ends with the write, and a VM has one write at a time.
-async fn record_outcome(open: OpenContext) {
+/// The size of a disk that may be written, and its VM if that has to get a node first.
+fn admit(state: &State, disk: DiskKey) -> Result<(u64, Option<VmId>), Refusal> {
+    match disk {
+        DiskKey::Root(id) => {
+            let vm = state.vms.get(id).ok_or_else(gone)?;
+            check_replaceable(state, vm)?;
+            Ok((vm.spec.disk_bytes.unwrap_or_default(), vm.disk_node().is_none().then_some(id)))
+        }
+        DiskKey::Named(id) => {
+            let volume = state.volumes.existing(id)?;
+            state.check_volume_replaceable(&volume).map(|()| (volume.settings.bytes, None))
+        }
+    }
+}
+
+/// Whether the disk is being written, or why its last write has failed.
+fn is_being_written(state: &State, disk: DiskKey) -> Result<bool, String> {
+    match disk {
+        DiskKey::Root(id) => match state.vms.get(id).and_then(|vm| vm.operations.disk_write()) {
+            Some(write) if write.status == DiskWriteStatus::Failed => {
+                Err(format!("the disk of vm {id} was not replaced: {}", write.error))
+            }
+            write => Ok(write.is_some_and(|write| write.status == DiskWriteStatus::Writing)),
+        },
+        DiskKey::Named(id) => match state.volumes.get(id).map(|volume| (volume.state(), &volume.name, &volume.error)) {
+            Some((VolumeState::Writing, ..)) => Ok(true),
+            Some((_, name, Some(error))) => Err(format!("volume '{name}' was not replaced: {error}")),
+            _ => Ok(false),
+        },
+    }
+}
+
+/// Puts a failure into the writer's `err` on this node. It ends with the write, and a disk has one write at a time.
+async fn record_outcome(open: OpenContext, disk: DiskKey) {
     let mut changes = open.server.engine().changes();
     if open.server.engine().sync().await.is_err() {
         return;
     }
     loop {
         changes.borrow_and_update();
-        let write = open.server.state().vms.get(VmId(open.object)).and_then(|vm| vm.operations.disk_write().clone());
-        match write {
-            Some(write) if write.status == DiskWriteStatus::Failed => {
-                let message = format!("the disk of vm {} was not replaced: {}", open.object, write.error);
-                return open.server.record_error_for(&open.caller, &Refusal::invalid(message));
-            }
-            Some(write) if write.status == DiskWriteStatus::Writing && changes.changed().await.is_ok() => {}
-            _ => return,
+        let is_running = is_being_written(&open.server.state(), disk);
+        match is_running {
+            Err(message) => return open.server.record_error_for(&open.caller, &Refusal::invalid(message)),
+            Ok(true) if changes.changed().await.is_ok() => {}
+            Ok(_) => return,
         }
     }
 }

@@ -17,6 +17,7 @@ mod no_quorum;
 mod recovery;
 mod root_disks;
 mod shared_storage;
+mod transcripts;
 mod vm_backup;
 
 #[test]

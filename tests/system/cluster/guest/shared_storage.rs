@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The nodes, which have the image `counter`, and their shared directory.
-fn cluster(lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {
+pub(super) fn cluster(lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {
     let shared = lab.dir().join("shared");
     fs::create_dir(&shared).unwrap();
     for dir in [lab.dir(), &shared] {

@@ -36,7 +36,11 @@ pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format
     let image = format.map(|format| BackingImage { path: image.to_owned(), format });
     let disk = Some(Qcow2Chain { active: disk, image, ..Qcow2Chain::default() });
     let devices = FirstLayout { disk, cdroms, ..FirstLayout::default() }.into();
-    LaunchSpec { boot: Boot::Firmware { firmware: FirmwareBoot { uefi_vars } }, devices, ..machine }
+    LaunchSpec {
+        boot: Boot::Firmware { firmware: FirmwareBoot { uefi_vars, ..FirmwareBoot::default() } },
+        devices,
+        ..machine
+    }
 }
 
 /// Adds a CD-ROM and a seed. Both are bootable, and neither may boot before the disk.

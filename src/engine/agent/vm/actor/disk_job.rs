@@ -1,7 +1,7 @@
 //! An actor's step for a disk job.
 
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, or_pending};
-use crate::operations::disk_job::JobRun;
+use crate::operations::disk_job::{JobRun, members};
 use crate::vm::decide::VmStep;
 use blixard_engine_hypervisor::ROOT_DISK;
 use blixard_engine_state::{ActualState, DiskJob, Operation, Vm, VmReport};
@@ -18,7 +18,8 @@ impl VmActor {
         let instance = self.owned.as_ref().map(|owned| owned.instance.clone());
         let live = instance.as_deref().map(|instance| LiveDisk { instance, device: ROOT_DISK });
         let interrupt = CancellationToken::new();
-        let run = JobRun { volumes: &volumes, vm, job, operation, live, interrupt: &interrupt };
+        let members = &members(&volumes.engine.state(), vm, job);
+        let run = JobRun { volumes: &volumes, vm, job, members, operation, live, interrupt: &interrupt };
         let mut running = run.run().boxed();
         let mut result = None;
         while result.is_none() {
@@ -37,6 +38,9 @@ impl VmActor {
             None => {}
         }
         volumes.tidy(self.id).await;
+        for id in members {
+            volumes.tidy_named(*id).await;
+        }
         Ok(())
     }
 

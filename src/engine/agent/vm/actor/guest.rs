@@ -2,7 +2,9 @@
 
 use super::{VmActor, sleep_until, with_timeout};
 use crate::vm::decide::grace_ms;
+use crate::vm::hot_plug::LiveVm;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::vm::device::PlugPhase;
 use blixard_engine_state::{Vm, VmReport};
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ impl VmActor {
         }
     }
 
-    pub(super) async fn on_guest_ready(&mut self, ready: Result<(), HypervisorError>) -> Result<(), String> {
+    pub(super) async fn on_guest_ready(&mut self, vm: &Vm, ready: Result<(), HypervisorError>) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
         if ready.is_err() {
             // Either the VM is exiting or the guest broke its channel. In both cases, stop reading it.
@@ -30,6 +32,14 @@ impl VmActor {
         let (deadline, grace) = (owned.deadline, owned.grace_ms);
         let needs_resend = owned.needs_power_down_resend();
         owned.power_down_received |= needs_resend;
+        if !vm.plugs.is_empty() {
+            let live = LiveVm { shared: &self.shared, vm, instance: &*instance };
+            tokio::select! {
+                biased;
+                () = self.wait_until(|_| !self.should_keep_running(generation)) => {}
+                () = live.configure_guest(|plug| plug.phase == PlugPhase::Present) => {}
+            }
+        }
         self.report(generation, VmReport::GuestReady).await?;
         if !needs_resend {
             return Ok(());

@@ -75,6 +75,10 @@ impl VmActor {
             let process = self.shared.records.read(self.id.0).ok().flatten().and_then(|record| record.process);
             if self.ensure_terminated(process.as_ref(), SearchScope::Everywhere, stop).await? {
                 release(&self.shared, self.id.0).await;
+                for volume in self.shared.engine.state().volumes.clone().attached_to(vm) {
+                    let disposed = self.shared.volumes.dispose_named(volume.id, &volume.directory_name()).await;
+                    disposed.map_err(|error| format!("cannot remove the copy of volume '{}': {error}", volume.name))?;
+                }
             }
         }
         Ok(())

@@ -7,6 +7,7 @@
 mod adopt;
 mod cleanup;
 mod cloud_init;
+mod devices;
 mod disk;
 mod disk_job;
 mod guest;
@@ -18,7 +19,9 @@ mod power;
 mod report;
 mod write_fault;
 
-use super::decide::{ObservedVm, StopPhase, VmStep, decide, grace_ms, replaces_lost_tap, stop_step};
+use super::decide::{
+    ObservedVm, StopPhase, VmStep, decide, grace_ms, next_device_change, replaces_lost_tap, stop_step,
+};
 use crate::{AgentShared, network};
 use blixard_engine_hypervisor::{HypervisorError, VmExit};
 use blixard_engine_state::{ActualState, Vm, VmId, VmReport};
@@ -90,6 +93,10 @@ impl VmActor {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }
+                VmStep::Start if !self.has_volumes(&state, &vm) => {
+                    drop(state);
+                    Box::pin(self.await_volumes(&vm, &stop)).await?;
+                }
                 VmStep::Start if Box::pin(self.verify_images(&state, &vm)).await => {}
                 VmStep::Start => Box::pin(self.start(state, &vm, lease_epoch, &stop)).await?,
                 step => {
@@ -141,13 +148,18 @@ impl VmActor {
             owned.tap = TapState::Replacing;
             return stop_step(owned.stop_phase, false);
         }
-        decide(
-            vm,
-            &ObservedVm::Alive { generation, running: owned.running, stop_phase: owned.stop_phase },
-            pid,
-            is_local,
-            has_lease,
-        )
+        let alive = ObservedVm::Alive { generation, running: owned.running, stop_phase: owned.stop_phase };
+        let step = decide(vm, &alive, pid, is_local, has_lease);
+        let is_steady = matches!(step, VmStep::Wait | VmStep::DiskJob(_) | VmStep::Send(_))
+            && owned.stop_phase == StopPhase::NotRequested
+            && generation == vm.generation;
+        let state = self.shared.engine.state();
+        owned.awaits_image = vm.run.device_round.is_some() && state.is_fetching_image(vm, self.shared.options.node);
+        match next_device_change(&state, vm, owned.awaits_image) {
+            _ if !is_steady || owned.device_retry.is_some() => step,
+            None if owned.has_devices => step,
+            change => VmStep::Devices(change),
+        }
     }
 
     async fn act(&mut self, step: VmStep, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
@@ -161,6 +173,7 @@ impl VmActor {
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
             VmStep::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
             VmStep::DiskJob(job) => self.run_disk_job(vm, job, stop).await,
+            VmStep::Devices(change) => self.change_devices(vm, change, stop).await,
             VmStep::Send(migration) => self.send(vm, migration, stop).await,
             VmStep::Receive(migration) => self.receive(vm, migration, stop).await,
             VmStep::Start | VmStep::Wait | VmStep::AwaitLease | VmStep::Retry | VmStep::Finish | VmStep::Abandon => {
@@ -231,8 +244,15 @@ impl VmActor {
                 self.owned.iter_mut().for_each(|owned| owned.tap = TapState::Lost);
                 Ok(())
             }
+            () = self.devices_disturbed(vm) => {
+                if let Some(owned) = &mut self.owned {
+                    owned.has_devices = false;
+                    owned.device_retry = None;
+                }
+                Ok(())
+            }
             event = self.next_write_event() => Box::pin(self.on_write_event(event)).await,
-            ready = or_pending(ready) => Box::pin(self.on_guest_ready(ready)).await,
+            ready = or_pending(ready) => Box::pin(self.on_guest_ready(vm, ready)).await,
             resets = reset => Box::pin(self.on_guest_reset(vm, resets?)).await,
             () = sleep_until(deadline.or(retry)) => match retry {
                 Some(_) => Box::pin(self.report(vm.generation, VmReport::RetryDue)).await,

@@ -45,6 +45,12 @@ pub(super) struct OwnedVm {
     pub(super) cloud_init: Option<Arc<LinkedTask>>,
     /// The round of `set ssh-key=` that this task applies afterwards; 0 for none.
     pub(super) ssh_key_round: u32,
+    /// It is known to have all its plugged devices and their limits.
+    pub(super) has_devices: bool,
+    /// No device is changed before this time, because an attempt has failed.
+    pub(super) device_retry: Option<Box<Instant>>,
+    /// A change of its media waits for the image.
+    pub(super) awaits_image: bool,
     pub(super) exit: Option<Box<VmExit>>,
 }
 
@@ -74,6 +80,9 @@ impl OwnedVm {
             tap: TapState::Intact,
             cloud_init: None,
             ssh_key_round: 0,
+            has_devices: false,
+            device_retry: None,
+            awaits_image: false,
             exit: None,
         }
     }

@@ -1,6 +1,8 @@
 //! The target's side of a migration.
 
-use super::wire::{ChannelKind, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message};
+use super::wire::{
+    ChannelKind, CopiedDisk, FRAME_TIMEOUT, Header, Offer, SendOutcome, read_frame, read_message, write_message,
+};
 use crate::AgentShared;
 use crate::operations::transfer::receive_frozen;
 use crate::vm::devices::Backend;
@@ -116,23 +118,29 @@ impl Receiver<'_> {
     }
 
     async fn transfer(&self, offer: Offer, seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
-        if self.vm.has_local_disk() {
-            self.receive_files().await?;
+        let copied = CopiedDisk::all(&self.shared.engine.state(), &self.vm);
+        for disk in &copied {
+            self.receive_files(*disk).await?;
         }
         let (machine, instance) = self.launch(offer, seed).await?;
         failpoint::reach(&self.shared.options.data_dir, "migration-launched").await;
-        let disk = if self.vm.has_local_disk() { Some(self.connect(ChannelKind::Disk).await?) } else { None };
-        let channels = MigrationChannels { memory: self.connect(ChannelKind::Memory).await?, disk };
+        let mut disks = Vec::new();
+        for disk in copied {
+            disks.push((disk.name(), self.connect(disk.mirror()).await?));
+        }
+        let channels = MigrationChannels { memory: self.connect(ChannelKind::Memory).await?, disks };
         instance.receive_migration(channels).await.map_err(|error| error.to_string())?;
         Ok((machine, instance))
     }
 
-    async fn receive_files(&self) -> Result<(), String> {
-        let chunks = stream::try_unfold(self.connect(ChannelKind::Files).await?, |mut channel| async move {
+    async fn receive_files(&self, disk: CopiedDisk) -> Result<(), String> {
+        let chunks = stream::try_unfold(self.connect(disk.files()).await?, |mut channel| async move {
             let frame = read_frame(&mut channel, FRAME_TIMEOUT).await.map_err(HostError)?;
             Ok((!frame.is_empty()).then(|| (Bytes::from(frame), channel)))
         });
-        receive_frozen(&self.shared.volumes, &self.vm, self.id, chunks.boxed()).await.map_err(|error| error.to_string())
+        receive_frozen(&self.shared.volumes, &self.vm, disk.0, self.id, chunks.boxed())
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn launch(&self, offer: Offer, mut seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
@@ -145,14 +153,14 @@ impl Receiver<'_> {
         plan.machine =
             LaunchSpec { cpus, memory_bytes, machine_type, cpu, is_incoming: true, migration_epoch, ..plan.machine };
         plan.devices.retain(|device| !absent_devices.contains(&device.name));
-        if plan.devices.len() + absent_devices.len() != self.vm.devices().list.len() {
+        if plan.devices.len() + absent_devices.len() != self.vm.devices().list.len() + self.vm.plugs.len() {
             return Err("no node has a good copy of the ISO in its drive; restart the VM".to_owned());
         }
         for device in &mut plan.devices {
             match &mut device.backend {
-                Backend::Tap(nic, _) => nic.mtu = mtu,
+                Backend::Tap(nic, _, card) if *card == self.vm.id.0 => nic.mtu = mtu,
                 Backend::Seed(planned) => *planned = Seed::Copied(std::mem::take(&mut seed)),
-                Backend::Volume | Backend::Iso(_) => {}
+                _ => {}
             }
         }
         let started = start(self.shared, plan, std::future::pending()).await.map_err(|error| error.to_string())?;

@@ -1,7 +1,7 @@
 //! The source's side of a migration.
 
 use super::registry::Inbox;
-use super::wire::{ChannelKind, Offer, SendOutcome, write_frame, write_message};
+use super::wire::{ChannelKind, CopiedDisk, Offer, SendOutcome, write_frame, write_message};
 use crate::AgentShared;
 use crate::operations::transfer::send_frozen;
 use crate::vm::seed::Seed;
@@ -112,13 +112,20 @@ impl Sender<'_> {
     }
 
     async fn transfer(&mut self) -> SendOutcome {
-        let mut disk = None;
-        if self.vm.has_local_disk() {
-            let mut files = self.accept(ChannelKind::Files, CONNECT_TIMEOUT).await?;
-            self.send_files(&mut files).await?;
-            disk = Some(self.accept(ChannelKind::Disk, CONNECT_TIMEOUT).await?);
+        let copied = CopiedDisk::all(&self.shared.engine.state(), self.vm);
+        // Each stays open until the target has read it to the end.
+        let mut files = Vec::new();
+        for disk in &copied {
+            let mut channel = self.accept(disk.files(), CONNECT_TIMEOUT).await?;
+            self.send_files(*disk, &mut channel).await?;
+            files.push(channel);
         }
-        let channels = MigrationChannels { memory: self.accept(ChannelKind::Memory, CONNECT_TIMEOUT).await?, disk };
+        let mut disks = Vec::new();
+        for disk in copied {
+            disks.push((disk.name(), self.accept(disk.mirror(), CONNECT_TIMEOUT).await?));
+        }
+        drop(files);
+        let channels = MigrationChannels { memory: self.accept(ChannelKind::Memory, CONNECT_TIMEOUT).await?, disks };
         failpoint::reach(&self.shared.options.data_dir, "migration-send").await;
         let progress = &self.progress;
         let on_progress = |TransferProgress { is_disk, sent_bytes, remaining_bytes, throttle_percent }| {
@@ -131,10 +138,13 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn send_files(&mut self, channel: &mut Channel) -> Result<(), String> {
-        let total_bytes: u64 = self.vm.volume.snapshots.iter().map(|snapshot| snapshot.stored_bytes).sum();
+    async fn send_files(&mut self, disk: CopiedDisk, channel: &mut Channel) -> Result<(), String> {
+        let total_bytes: u64 = match disk.0.and_then(|id| self.shared.volumes.named(id).ok()) {
+            Some(volume) => volume.layers.iter().filter_map(|layer| layer.stored_bytes).sum(),
+            None => self.vm.volume.stored_snapshot_bytes(),
+        };
         let unreadable = |error| format!("its disk cannot be read: {error}");
-        let mut chunks = send_frozen(&self.shared.volumes, self.vm).await.map_err(unreadable)?;
+        let mut chunks = send_frozen(&self.shared.volumes, self.vm, disk.0).await.map_err(unreadable)?;
         let (started, mut sent_bytes) = (Instant::now(), 0_u64);
         while let Some(chunk) = chunks.try_next().await.map_err(unreadable)? {
             if !chunk.is_empty() {

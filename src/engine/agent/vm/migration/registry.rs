@@ -2,12 +2,13 @@
 
 use super::wire::{ChannelKind, FRAME_TIMEOUT, Header};
 use blixard_engine_hypervisor::Channel;
+use blixard_engine_state::vm::device::ATTACHED_VOLUMES_MAX;
 use blixard_engine_state::{Migration, NodeId, VmId};
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, watch};
 
 /// One for each [`ChannelKind`].
-const CHANNELS_MAX: usize = 4;
+const CHANNELS_MAX: usize = 4 + 2 * ATTACHED_VOLUMES_MAX;
 
 /// An entry outlives an actor that fails, so that its successor knows of the unfinished migration.
 #[derive(Default)]

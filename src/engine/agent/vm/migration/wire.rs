@@ -1,8 +1,9 @@
 //! The messages between the daemons. A frame is a big-endian 32-bit length and that many bytes; a message is a frame of
 //! JSON. Nodes of different releases exchange them, so fields are only added.
 
-use blixard_engine_hypervisor::{Channel, CpuSpec};
-use blixard_engine_state::VmId;
+use crate::volumes::named::device_name;
+use blixard_engine_hypervisor::{Channel, CpuSpec, ROOT_DISK};
+use blixard_engine_state::{State, Vm, VmId, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -22,6 +23,33 @@ pub(super) enum ChannelKind {
     Memory,
     /// The disk's active layer.
     Disk,
+    /// The same two for a named volume.
+    VolumeFiles(VolumeId),
+    Volume(VolumeId),
+}
+
+/// A disk that a migration copies: a named volume, or with None the first disk.
+#[derive(Clone, Copy)]
+pub(super) struct CopiedDisk(pub(super) Option<VolumeId>);
+
+impl CopiedDisk {
+    /// The same on both nodes, because no device changes during a migration.
+    pub(super) fn all(state: &State, vm: &Vm) -> Vec<CopiedDisk> {
+        let named = state.volumes.attached_to(vm).filter(|volume| volume.is_local()).map(|volume| Some(volume.id));
+        vm.has_local_disk().then_some(None).into_iter().chain(named).map(CopiedDisk).collect()
+    }
+
+    pub(super) fn name(self) -> String {
+        self.0.map_or_else(|| ROOT_DISK.to_owned(), device_name)
+    }
+
+    pub(super) fn files(self) -> ChannelKind {
+        self.0.map_or(ChannelKind::Files, ChannelKind::VolumeFiles)
+    }
+
+    pub(super) fn mirror(self) -> ChannelKind {
+        self.0.map_or(ChannelKind::Disk, ChannelKind::Volume)
+    }
 }
 
 /// The target's first message on each connection.

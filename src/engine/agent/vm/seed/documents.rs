@@ -45,20 +45,32 @@ pub(super) fn restricted_keys(ssh_keys: &[String]) -> String {
 
 /// A version 2 network configuration. With a tap, the addresses are static. QEMU's user-mode network serves IPv4 by
 /// DHCP, and has no way to assign a given IPv6 address.
-pub(super) fn network_config(nic: Option<&Nic>) -> String {
-    let Some(nic) = nic else { return yaml(&json!({ "config": "disabled" })) };
+pub(super) fn network_config<'n>(nics: impl IntoIterator<Item = &'n Nic>) -> String {
+    let ethernets = Value::from_iter(
+        nics.into_iter().zip(0..).map(|(nic, index)| (format!("eth{index}"), ethernet(nic, index > 0))),
+    );
+    yaml(&if ethernets == json!({}) {
+        json!({ "config": "disabled" })
+    } else {
+        json!({ "version": 2, "ethernets": ethernets })
+    })
+}
+
+/// A further card may be gone by the next boot, and must not bring a default route.
+fn ethernet(nic: &Nic, is_further: bool) -> Value {
     let is_static = |address: &IpAddr| nic.tap.is_some() || address.is_ipv6();
     let addresses = nic.addresses.iter().filter(|(address, _)| is_static(address));
     let route = |via: &IpAddr| json!({ "to": if via.is_ipv4() { "0.0.0.0/0" } else { "::/0" }, "via": via });
-    let ethernet = without_empty([
+    without_empty([
         ("match", json!({ "macaddress": nic.mac })),
         ("dhcp4", json!(nic.tap.is_none())),
+        ("optional", json!(is_further.then_some(true))),
+        ("accept-ra", json!(is_further.then_some(false))),
         ("mtu", json!(nic.mtu)),
         ("addresses", addresses.map(|(address, prefix)| format!("{address}/{prefix}")).collect()),
         ("routes", nic.gateways.iter().filter(|gateway| is_static(gateway)).map(route).collect()),
         ("nameservers", without_empty([("addresses", json!(nic.dns)), ("search", json!(nic.search))])),
-    ]);
-    yaml(&json!({ "version": 2, "ethernets": { "eth0": ethernet } }))
+    ])
 }
 
 /// For guests whose network scripts ignore the name servers in the network configuration.

@@ -85,7 +85,7 @@ impl SeedInputs {
         let nic = machine.devices.nic();
         let mut files: Vec<(&str, Vec<u8>)> = vec![
             ("meta-data", documents::meta_data(&self.instance_id, &self.hostname, &self.ssh_keys).into()),
-            ("network-config", documents::network_config(nic).into()),
+            ("network-config", documents::network_config(machine.devices.nics()).into()),
             ("user-data", self.userdata.as_deref().unwrap_or(documents::NO_USER_DATA).into()),
             ("vendor-data", documents::VENDOR_DATA.into()),
             ("restricted-keys", documents::restricted_keys(&self.ssh_keys).into()),

@@ -1,5 +1,6 @@
 //! dnsmasq's arguments and files (dnsmasq(8)). Pure.
 
+use crate::net::vm_of_card;
 use crate::net::{Guest, HostNames, Names, Pool};
 use ipnetwork::{IpNetwork, Ipv6Network};
 use std::net::{IpAddr, SocketAddr};
@@ -32,6 +33,8 @@ const DHCP: &[&str] = &[
     "--dhcp-ignore-names",
     // The default is 1,000. Only listed guests get a lease anyway.
     "--dhcp-lease-max=1000000",
+    // Only a VM's first card has the default route.
+    "--dhcp-option=tag:further,option:router",
 ];
 
 pub(super) fn hosts_file(names: &Names) -> PathBuf {
@@ -46,12 +49,13 @@ pub(super) fn hosts(names: &HostNames) -> String {
     names.addresses.iter().map(|(name, address)| format!("{address} {name}.{DOMAIN}\n")).collect()
 }
 
-pub(super) fn dhcp_hosts(guests: &[&Guest]) -> String {
-    let line = |guest: &&Guest| match guest.address {
+pub(super) fn dhcp_hosts<'t>(cards: impl Iterator<Item = (&'t u64, &'t Guest)>) -> String {
+    let line = |(card, guest): (&u64, &Guest)| match guest.address {
+        IpAddr::V4(address) if *card != vm_of_card(*card) => format!("{},set:further,{address}\n", guest.mac),
         IpAddr::V4(address) => format!("{},{address}\n", guest.mac),
         IpAddr::V6(address) => format!("{},[{address}]\n", guest.mac),
     };
-    guests.iter().map(line).collect()
+    cards.map(line).collect()
 }
 
 /// The capabilities without which dnsmasq refuses to start, in setpriv's syntax.

@@ -116,7 +116,7 @@ impl Servers {
                 return Ok(());
             }
         }
-        let dhcp_hosts = config::dhcp_hosts(&guests);
+        let dhcp_hosts = config::dhcp_hosts(members());
         let names_version = pool.dns.then(|| self.write_names(hosts)).transpose()?;
         let hosts_changed = self.running.get(&id).is_none_or(|server| server.dhcp_hosts != dhcp_hosts);
         if hosts_changed {

@@ -25,6 +25,11 @@ pub(super) fn arguments(devices: &Devices) -> Vec<(Address, Vec<Argument>)> {
         // Nothing would wake a guest that suspends to RAM.
         list.push((CHIPSET_ADDRESS, vec![("-global", "ICH9-LPC.disable_s3=1".to_owned())]));
     }
+    // One bridge with ACPI hot-plug gives 31 slots. Each PCIe root port would give one, and slow down every boot.
+    if devices.layout > 0 || devices.list.iter().any(|device| matches!(device.address, Address::Bridge(_))) {
+        // Without the reservations, the firmware leaves no addresses for the devices that are plugged later.
+        list.push(device(16, "pci-bridge,id=bridge,chassis_nr=1,shpc=off,io-reserve=4K,mem-reserve=4M,pref64-reserve=2M"));
+    }
     if devices.list.iter().any(|device| matches!(device.address, Address::Scsi(_))) {
         list.push(device(8, "virtio-scsi-pci,id=scsi"));
     }

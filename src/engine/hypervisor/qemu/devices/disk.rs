@@ -4,7 +4,7 @@
 //! format and never opens a file that an image header names.
 
 use super::{Argument, plug};
-use crate::{Device, ImageFormat, LaunchSpec, Qcow2Chain, ROOT_DISK};
+use crate::{Address, Device, DeviceKind, ImageFormat, LaunchSpec, Qcow2Chain};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -17,13 +17,20 @@ const ERROR_POLICY: &str = "werror=stop,rerror=enospc";
 
 pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, spec: &LaunchSpec) -> Vec<Argument> {
     let name = &device.name;
-    let boot_order = if spec.boot.firmware().is_some() && name == ROOT_DISK { ",bootindex=1" } else { "" };
-    let mut drive = format!("virtio-blk-pci,drive={name},{ERROR_POLICY}{boot_order}");
+    let is_virtio = !matches!(device.address, Address::Sata(_));
+    let role = match (&device.kind, spec.boot.firmware()) {
+        (DeviceKind::Volume { serial, .. }, _) => format!(",serial={serial}"),
+        // The CD-ROMs have 2 and 3.
+        (_, Some(firmware)) => format!(",bootindex={}", if firmware.prefers_cdrom { 4 } else { 1 }),
+        (_, None) => String::new(),
+    };
+    let mut drive =
+        format!("{},drive={name},{ERROR_POLICY}{role}", if is_virtio { "virtio-blk-pci" } else { "ide-hd" });
     let mut arguments = vec![("-blockdev", top_node(name, chain, image_fd).to_string())];
-    if spec.cpu.as_ref().is_some_and(|cpu| cpu.lacks_write_zeroes) {
+    if is_virtio && spec.cpu.as_ref().is_some_and(|cpu| cpu.lacks_write_zeroes) {
         drive += ",write-zeroes=off";
     }
-    if chain.io.has_iothread {
+    if chain.io.has_iothread && matches!(device.address, Address::Pci(_)) {
         arguments.push(("-object", format!("iothread,id=io-{name}")));
         drive += &format!(",iothread=io-{name}");
     }

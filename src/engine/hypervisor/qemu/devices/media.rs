@@ -5,12 +5,13 @@ use super::{Argument, plug};
 use crate::{Address, Device};
 use serde_json::json;
 
-/// CD-ROMs boot after the disk, so an installer runs only until it has made the disk bootable.
-pub(super) fn cdrom(device: &Device, fd: u32) -> Vec<Argument> {
-    let (Address::Sata(port) | Address::Scsi(port) | Address::Pci(port)) = device.address;
+/// By default CD-ROMs boot after the disk, so an installer runs only until it has made the disk bootable.
+pub(super) fn cdrom(device: &Device, fd: Option<u32>) -> Vec<Argument> {
+    let port = if let Address::Sata(port) | Address::Scsi(port) = device.address { port } else { 0 };
     let model = if matches!(device.address, Address::Sata(_)) { "ide-cd" } else { "scsi-cd" };
-    let drive = format!("{model},drive={},bootindex={}", device.name, u32::from(port) + 2);
-    vec![raw_node(&device.name, fd), plug(&drive, device.address)]
+    let medium = fd.map(|_| format!(",drive={}", device.name)).unwrap_or_default();
+    let drive = format!("{model}{medium},bootindex={}", u32::from(port) + 2);
+    fd.map(|fd| raw_node(&device.name, fd)).into_iter().chain([plug(&drive, device.address)]).collect()
 }
 
 pub(super) fn seed(device: &Device, fd: u32) -> Vec<Argument> {

@@ -11,13 +11,16 @@ use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, Lau
 use std::path::Path;
 
 const LAYOUT_MAX: u8 = 1;
+const USB_ADDRESS: Address = Address::Pci(10);
 
 pub(super) const KERNEL_FD: u32 = 3;
 pub(super) const INITRD_FD: u32 = 4;
 /// The listening socket of the guest agent's channel.
 pub(super) const CHANNEL_FD: u32 = 5;
 /// The descriptors for devices' read-only files. A POSIX shell opens them, and knows only single digits.
-const DEVICE_FDS: std::ops::Range<u32> = 6..10;
+const DEVICE_FDS: std::ops::Range<u32> = 6..9;
+/// The connection to the TPM emulator.
+pub(super) const TPM_FD: u32 = 9;
 
 /// A QEMU option and its value.
 type Argument = (&'static str, String);
@@ -35,16 +38,40 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argu
     let mut devices = builtin::arguments(&spec.devices);
     for (device, fd) in with_fds(spec) {
         let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
-        arguments.extend(match &device.kind {
-            DeviceKind::Disk(BlockSource::Qcow2(chain)) => disk::arguments(device, chain, fd, spec),
-            DeviceKind::Nic(card) => nic::arguments(device, card, accelerator, spec),
-            DeviceKind::Seed(_) => media::seed(device, fd),
-            DeviceKind::Cdrom(_) => media::cdrom(device, fd),
-        });
+        arguments.extend(of_device(device, fd, accelerator, spec));
         devices.push((device.address, arguments));
     }
     devices.sort_by_key(|(address, _)| *address);
     devices.into_iter().flat_map(|(_, arguments)| arguments).collect()
+}
+
+/// `fd` has its read-only file, if it has one.
+pub(super) fn of_device(device: &Device, fd: u32, accelerator: Accelerator, spec: &LaunchSpec) -> Vec<Argument> {
+    match &device.kind {
+        DeviceKind::Disk(BlockSource::Qcow2(chain)) | DeviceKind::Volume { source: BlockSource::Qcow2(chain), .. } => {
+            disk::arguments(device, chain, fd, spec)
+        }
+        DeviceKind::Nic(card) => nic::arguments(device, card, accelerator, spec),
+        DeviceKind::Seed(_) => media::seed(device, fd),
+        DeviceKind::Cdrom(iso) => media::cdrom(device, iso.as_ref().map(|_| fd)),
+        // The board's PS/2 keyboard and mouse stay, for kernels without USB. Viewers arrive through the monitor.
+        DeviceKind::Display => vec![
+            plug("VGA", device.address),
+            plug("qemu-xhci", USB_ADDRESS),
+            plug("usb-tablet", Address::Board),
+            ("-vnc", "none,share=force-shared".to_owned()),
+        ],
+        DeviceKind::Tpm(_) => vec![
+            ("-chardev", format!("socket,id=tpm,fd={TPM_FD}")),
+            ("-tpmdev", "emulator,id=tpm,chardev=tpm".to_owned()),
+            plug("tpm-crb,tpmdev=tpm", device.address),
+        ],
+    }
+}
+
+/// QEMU's id of the device in a slot of the bridge.
+pub(super) fn slot_id(slot: u8) -> String {
+    format!("slot{slot}")
 }
 
 /// The `-machine` properties that the devices need.
@@ -76,14 +103,20 @@ fn with_fds(spec: &LaunchSpec) -> impl Iterator<Item = (&Device, u32)> {
 fn read_only_file(device: &Device) -> Option<&Path> {
     match &device.kind {
         DeviceKind::Disk(BlockSource::Qcow2(chain)) => Some(&chain.image.as_ref()?.path),
-        DeviceKind::Seed(path) | DeviceKind::Cdrom(path) => Some(path),
-        DeviceKind::Nic(_) => None,
+        DeviceKind::Seed(path) | DeviceKind::Cdrom(Some(path)) => Some(path),
+        DeviceKind::Cdrom(None)
+        | DeviceKind::Nic(_)
+        | DeviceKind::Volume { .. }
+        | DeviceKind::Display
+        | DeviceKind::Tpm(_) => None,
     }
 }
 
 fn plug(device: &str, address: Address) -> Argument {
     match address {
         Address::Pci(slot) => ("-device", format!("{device},addr={slot:#x}")),
+        Address::Bridge(slot) => ("-device", format!("{device},id={},bus=bridge,addr={slot:#x}", slot_id(slot))),
+        Address::Board => ("-device", device.to_owned()),
         Address::Sata(port) => ("-device", format!("{device},bus=ide.{port}")),
         Address::Scsi(target) => ("-device", format!("{device},bus=scsi.0,scsi-id={target}")),
     }

@@ -14,7 +14,15 @@ const TUNNEL_OFFLOAD_SINCE: (u32, u32) = (10, 2);
 
 pub(super) fn arguments(device: &Device, nic: &Nic, accelerator: Accelerator, spec: &LaunchSpec) -> Vec<Argument> {
     let id = &device.name;
+    // vhost serves only virtio.
+    let accelerator = if nic.is_e1000e { Accelerator::Tcg } else { accelerator };
     let mut backend = nic.tap.as_ref().map_or_else(|| user_network(id, nic), |name| tap(id, name, accelerator));
+    if nic.is_e1000e {
+        return vec![
+            ("-netdev", backend),
+            plug(&format!("e1000e,netdev={id},mac={},romfile=", nic.mac), device.address),
+        ];
+    }
     let mtu = nic.mtu.map(|mtu| format!(",host_mtu={mtu}")).unwrap_or_default();
     // No option ROM: network boot is not used.
     let mut card = format!("virtio-net-pci,netdev={id},mac={}{mtu},romfile=", nic.mac);

@@ -9,8 +9,6 @@ use tokio::sync::broadcast;
 /// The names under which QEMU holds the sockets until a command takes them.
 pub(super) const MEMORY_FD: &str = "migration-memory";
 pub(super) const DISK_FD: &str = "migration-disk";
-/// The name of the target's NBD export.
-pub(super) const EXPORT: &str = "disk";
 /// How often byte counts are sampled. QEMU has events only for changes of state.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

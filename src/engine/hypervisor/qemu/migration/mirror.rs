@@ -1,15 +1,16 @@
-//! The block job that copies the disk's active layer to the target, and then repeats each guest write there.
+//! The block job that copies a disk's active layer to the target, and then repeats each guest write there.
 
-use super::control::{Control, DISK_FD, EXPORT};
+use super::control::{Control, DISK_FD};
+use crate::HypervisorError;
 use crate::qemu::devices::disk::is_layer_of;
 use crate::qemu::qmp::{self, Job, JobStatus};
-use crate::{HypervisorError, ROOT_DISK};
 use serde_json::json;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+/// The prefixes of the names of a disk's job and NBD client.
 const JOB: &str = "migration";
-/// The NBD client. Its name must not start like those of the disk's layers.
+
 const TARGET_NODE: &str = "migration-target";
 /// The bounds of the data in flight. A guest write queues behind it.
 const BUFFER_BYTES_MIN: u64 = 128 << 10;
@@ -35,25 +36,29 @@ impl MirrorStatus {
     }
 }
 
-/// The guest may be left stopped if this fails.
-pub(super) async fn start(control: &Control<'_>, socket: OwnedFd, bandwidth: u64) -> Result<(), HypervisorError> {
-    // Each live snapshot gives the active layer a new name.
-    let devices = control.execute(qmp::QueryBlockstats {}).await?;
-    let active = devices.iter().map(|device| &device.node_name).find(|name| is_layer_of(ROOT_DISK, name));
-    let active = active.ok_or_else(|| failure("QEMU reports no writable disk"))?;
+/// Opens the target's export, which has the disk's name.
+pub(super) async fn connect(control: &Control<'_>, disk: &str, socket: OwnedFd) -> Result<(), HypervisorError> {
     control.monitor.pass_fd(DISK_FD, socket).await?;
     let target = json!({
-        "driver": "nbd", "node-name": TARGET_NODE, "server": {"type": "fd", "str": DISK_FD}, "export": EXPORT,
+        "driver": "nbd", "node-name": target_node(disk), "server": {"type": "fd", "str": DISK_FD}, "export": disk,
         "discard": "unmap",
     });
-    control.execute(qmp::BlockdevAdd { options: target }).await?;
+    control.execute(qmp::BlockdevAdd { options: target }).await.map(drop)
+}
+
+/// The guest may be left stopped if this fails.
+pub(super) async fn start(control: &Control<'_>, disk: &str, bandwidth: u64) -> Result<(), HypervisorError> {
+    // Each live snapshot gives the active layer a new name.
+    let devices = control.execute(qmp::QueryBlockstats {}).await?;
+    let active = devices.iter().map(|device| &device.node_name).find(|name| is_layer_of(disk, name));
+    let active = active.ok_or_else(|| failure("QEMU reports no writable disk"))?;
     // QEMU limits the rate by sleeping after each buffer, and a long sleep would look like a stall.
     let buffer_bytes = (bandwidth / 8).clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
     // With write-blocking, the copy converges however fast the guest writes.
     let job = qmp::BlockdevMirror {
-        job_id: JOB,
+        job_id: &job_id(disk),
         device: active,
-        target: TARGET_NODE,
+        target: &target_node(disk),
         sync: "top",
         copy_mode: "write-blocking",
         speed: bandwidth,
@@ -66,15 +71,15 @@ pub(super) async fn start(control: &Control<'_>, socket: OwnedFd, bandwidth: u64
     }
     control.execute(job).await?;
     if must_stop {
-        wait_for_scan(control).await?;
+        wait_for_scan(control, disk).await?;
         control.execute(qmp::Cont {}).await?;
     }
     Ok(())
 }
 
-async fn wait_for_scan(control: &Control<'_>) -> Result<(), HypervisorError> {
+async fn wait_for_scan(control: &Control<'_>, disk: &str) -> Result<(), HypervisorError> {
     let started = tokio::time::Instant::now();
-    while status(control).await?.is_scanning() {
+    while status(control, disk).await?.is_scanning() {
         if started.elapsed() > SCAN_TIMEOUT {
             let seconds = SCAN_TIMEOUT.as_secs();
             return Err(failure(&format!(
@@ -87,8 +92,8 @@ async fn wait_for_scan(control: &Control<'_>) -> Result<(), HypervisorError> {
 }
 
 /// Fails if the job has ended.
-pub(super) async fn status(control: &Control<'_>) -> Result<MirrorStatus, HypervisorError> {
-    let job = find_job(control).await?.ok_or_else(job_missing)?;
+pub(super) async fn status(control: &Control<'_>, disk: &str) -> Result<MirrorStatus, HypervisorError> {
+    let job = find_job(control, &job_id(disk)).await?;
     if job.status == JobStatus::Concluded {
         return Err(failure(&job.error.unwrap_or_default()));
     }
@@ -98,55 +103,55 @@ pub(super) async fn status(control: &Control<'_>) -> Result<MirrorStatus, Hyperv
 }
 
 /// Ends a ready job while the guest is stopped. The target's copy is then complete, and QEMU has flushed it.
-pub(super) async fn finish(control: &mut Control<'_>) -> Result<(), HypervisorError> {
+pub(super) async fn finish(control: &mut Control<'_>, disk: &str) -> Result<(), HypervisorError> {
     // Cancelling a ready mirror completes it, without switching the guest to the copy.
-    let cancelled = control.execute(qmp::BlockJobCancel { device: JOB, force: false }).await;
+    let cancelled = control.execute(qmp::BlockJobCancel { device: &job_id(disk), force: false }).await;
     if cancelled.is_err() {
-        return status(control).await.and(cancelled).map(drop);
+        return status(control, disk).await.and(cancelled).map(drop);
     }
-    match dismiss(control).await?.error {
-        None => close_target(control).await,
+    match dismiss(control, &job_id(disk)).await?.error {
+        None => control.execute(qmp::BlockdevDel { node_name: &target_node(disk) }).await.map(drop),
         Some(error) => Err(failure(&error)),
     }
 }
 
-/// Removes the job and the NBD client, if they exist. Their socket must be closed, or QEMU could hang.
+/// Removes all jobs and NBD clients. Their sockets must be closed, or QEMU could hang.
 pub(super) async fn remove(control: &mut Control<'_>) -> Result<(), HypervisorError> {
-    if find_job(control).await?.is_some() {
+    for job in control.execute(qmp::QueryJobs {}).await?.iter().filter(|job| job.id.starts_with(JOB)) {
         // QEMU refuses this if the job has already failed.
-        let _ = control.execute(qmp::BlockJobCancel { device: JOB, force: true }).await;
-        dismiss(control).await?;
+        let _ = control.execute(qmp::BlockJobCancel { device: &job.id, force: true }).await;
+        dismiss(control, &job.id).await?;
     }
     let nodes = control.execute(qmp::QueryNamedBlockNodes { flat: true }).await?;
-    if nodes.iter().any(|node| node.node_name == TARGET_NODE) {
-        close_target(control).await?;
+    for node in nodes.iter().filter(|node| node.node_name.starts_with(TARGET_NODE)) {
+        control.execute(qmp::BlockdevDel { node_name: &node.node_name }).await?;
     }
     Ok(())
 }
 
 /// Waits for the job to end, and returns its last state.
-async fn dismiss(control: &mut Control<'_>) -> Result<Job, HypervisorError> {
+async fn dismiss(control: &mut Control<'_>, id: &str) -> Result<Job, HypervisorError> {
     loop {
-        let job = find_job(control).await?.ok_or_else(job_missing)?;
+        let job = find_job(control, id).await?;
         if job.status == JobStatus::Concluded {
-            control.execute(qmp::JobDismiss { id: JOB }).await?;
+            control.execute(qmp::JobDismiss { id }).await?;
             return Ok(job);
         }
         control.changed().await;
     }
 }
 
-async fn close_target(control: &Control<'_>) -> Result<(), HypervisorError> {
-    control.execute(qmp::BlockdevDel { node_name: TARGET_NODE }).await.map(drop)
-}
-
-async fn find_job(control: &Control<'_>) -> Result<Option<Job>, HypervisorError> {
+async fn find_job(control: &Control<'_>, id: &str) -> Result<Job, HypervisorError> {
     let jobs = control.execute(qmp::QueryJobs {}).await?;
-    Ok(jobs.into_iter().find(|job| job.id == JOB))
+    jobs.into_iter().find(|job| job.id == id).ok_or_else(|| failure("QEMU has no such job"))
 }
 
-fn job_missing() -> HypervisorError {
-    failure("QEMU has no such job")
+fn job_id(disk: &str) -> String {
+    format!("{JOB}-{disk}")
+}
+
+fn target_node(disk: &str) -> String {
+    format!("{TARGET_NODE}-{disk}")
 }
 
 fn failure(reason: &str) -> HypervisorError {

@@ -7,24 +7,12 @@ use crate::migration::channel_error;
 use futures::FutureExt;
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::OwnedFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::task::yield_now;
 
 /// More than a Unix socket holds by default, so that one read empties it. A relay yields after each buffer, because
 /// on a slow host it would otherwise delay the renewals of the lease.
 const BUFFER_BYTES: usize = 256 << 10;
-
-/// The daemon's end and QEMU's.
-pub(super) fn socket_pair() -> Result<(UnixStream, OwnedFd), HypervisorError> {
-    let create = || {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        Ok((UnixStream::from_std(ours)?, theirs.into()))
-    };
-    create().map_err(|error: io::Error| HypervisorError::Transient(format!("cannot create a socket: {error}")))
-}
 
 /// Returns when QEMU has closed the socket. Calls `on_data` before each write, so before any response to it.
 pub(super) async fn from_qemu(

@@ -9,9 +9,10 @@ use super::watchdog::Watchdog;
 use super::{relay, writeback};
 use crate::migration::{STALL_TIMEOUT, stall_error};
 use crate::qemu::qmp::{self, MigrationInfo, MigrationStatus, Monitor, RunState};
-use crate::{Channel, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
+use crate::qemu::sockets::socket_pair;
+use crate::{Channel, Devices, HypervisorError, MigrationChannels, ProgressCallback, TransferProgress};
+use futures::future::try_join_all;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncRead, BufReader};
 use tokio::net::UnixStream;
@@ -34,49 +35,53 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(5);
 struct Watchdogs {
     /// The bulk copy: first the disk, then memory.
     copy: Watchdog,
-    /// Armed while an NBD request, and so possibly the guest, waits for a response.
-    request: Watchdog,
+    /// One per disk, armed while an NBD request, and so possibly the guest, waits for a response.
+    requests: Vec<Watchdog>,
 }
 
 impl Watchdogs {
     fn reset(&self) {
         self.copy.reset();
-        self.request.reset();
+        self.requests.iter().for_each(Watchdog::reset);
     }
 }
 
-/// `disk` is the file of the active layer, whether it is copied or shared.
 pub(crate) async fn send(
     monitor: &Monitor,
-    disk: Option<&Path>,
+    devices: &Devices,
     channels: MigrationChannels,
     bandwidth: Option<u64>,
     progress: ProgressCallback<'_>,
 ) -> Result<(), HypervisorError> {
-    let (memory_socket, memory_fd) = relay::socket_pair()?;
-    let (disk_socket, disk_fd) = channels.disk.is_some().then(relay::socket_pair).transpose()?.unzip();
+    let files = Vec::from_iter(devices.disks().map(|(_, chain)| &*chain.active));
+    let (memory_socket, memory_fd) = socket_pair()?;
     let (replies, mut memory_channel) = tokio::io::split(channels.memory);
-    let watchdogs = Watchdogs { copy: Watchdog::armed(), request: Watchdog::default() };
+    let requests = channels.disks.iter().map(|_| Watchdog::default()).collect();
+    let watchdogs = Watchdogs { copy: Watchdog::armed(), requests };
+    let mut disks = Vec::new();
+    let mut relays = Vec::new();
+    for ((name, channel), watchdog) in channels.disks.into_iter().zip(&watchdogs.requests) {
+        let (socket, fd) = socket_pair()?;
+        disks.push((name, fd));
+        relays.push(relay_disk(socket, channel, watchdog));
+    }
     let target_ready = Notify::new();
     let steps = async {
-        writeback::flush_once(disk, || watchdogs.reset()).await?;
+        writeback::flush_once(&files, || watchdogs.reset()).await?;
         // QEMU blocks the guest during the NBD handshake, so the server must be there first.
         target_ready.notified().await;
         let bandwidth = bandwidth.unwrap_or(u64::MAX).min(UNLIMITED_BANDWIDTH);
-        let mut sender = Sender { control: Control::new(monitor), bandwidth, progress, mirror: None };
-        if let Some(disk_fd) = disk_fd {
-            sender.copy_disk(disk_fd, &watchdogs.copy).await?;
-        }
+        let mut sender = Sender { control: Control::new(monitor), bandwidth, progress, mirrors: Vec::new() };
+        sender.copy_disks(disks, &watchdogs.copy).await?;
         sender.start_memory(memory_fd).await?;
         sender.follow_memory().await
     };
     tokio::select! {
         sent = futures::future::try_join(read_replies(replies, &target_ready, &watchdogs), steps) => sent.map(drop),
         Err(error) = relay::from_qemu(memory_socket, &mut memory_channel, || watchdogs.copy.reset()) => Err(error),
-        Err(error) = relay_disk(disk_socket.zip(channels.disk), &watchdogs.request) => Err(error),
-        Err(error) = writeback::run(disk, || watchdogs.reset()) => Err(error),
+        Err(error) = try_join_all(relays) => Err(error),
+        Err(error) = writeback::run(&files, || watchdogs.reset()) => Err(error),
         () = watchdogs.copy.expired(STALL_TIMEOUT) => Err(stall_error()),
-        () = watchdogs.request.expired(STALL_TIMEOUT) => Err(stall_error()),
     }
 }
 
@@ -98,8 +103,7 @@ async fn read_replies(
     }
 }
 
-async fn relay_disk(ends: Option<(UnixStream, Channel)>, watchdog: &Watchdog) -> Result<(), HypervisorError> {
-    let Some((mut socket, channel)) = ends else { return Ok(()) };
+async fn relay_disk(mut socket: UnixStream, channel: Channel, watchdog: &Watchdog) -> Result<(), HypervisorError> {
     let ((from_qemu, to_qemu), (from_target, mut to_target)) = (socket.split(), tokio::io::split(channel));
     let requests = async {
         relay::from_qemu(from_qemu, &mut to_target, || watchdog.set_armed(true)).await?;
@@ -107,7 +111,11 @@ async fn relay_disk(ends: Option<(UnixStream, Channel)>, watchdog: &Watchdog) ->
         watchdog.set_armed(false);
         Ok(())
     };
-    tokio::try_join!(requests, relay::to_qemu(from_target, to_qemu, || watchdog.set_armed(false))).map(drop)
+    tokio::select! {
+        Err(error) = requests => Err(error),
+        Err(error) = relay::to_qemu(from_target, to_qemu, || watchdog.set_armed(false)) => Err(error),
+        () = watchdog.expired(STALL_TIMEOUT) => Err(stall_error()),
+    }
 }
 
 /// Drives the source's QEMU.
@@ -115,21 +123,46 @@ struct Sender<'a> {
     control: Control<'a>,
     bandwidth: u64,
     progress: ProgressCallback<'a>,
-    /// The last sample of the mirror. None if the disk is not copied.
-    mirror: Option<MirrorStatus>,
+    /// The disks whose copies follow the guest's writes.
+    mirrors: Vec<String>,
 }
 
 impl Sender<'_> {
-    async fn copy_disk(&mut self, socket: OwnedFd, watchdog: &Watchdog) -> Result<(), HypervisorError> {
-        mirror::start(&self.control, socket, self.bandwidth).await?;
+    /// They are copied one after another, to keep to the bandwidth. The server gives each handshake only ten seconds.
+    async fn copy_disks(&mut self, disks: Vec<(String, OwnedFd)>, watchdog: &Watchdog) -> Result<(), HypervisorError> {
+        let mut connected = Vec::new();
+        for (disk, socket) in disks {
+            mirror::connect(&self.control, &disk, socket).await?;
+            connected.push(disk);
+        }
+        for disk in connected {
+            self.copy_disk(&disk, watchdog).await?;
+            self.mirrors.push(disk);
+        }
+        Ok(())
+    }
+
+    /// Fails if a mirror has.
+    async fn mirrored_bytes(&self) -> Result<u64, HypervisorError> {
+        let mut bytes: u64 = 0;
+        for disk in &self.mirrors {
+            bytes = bytes.saturating_add(mirror::status(&self.control, disk).await?.sent_bytes);
+        }
+        Ok(bytes)
+    }
+
+    async fn copy_disk(&mut self, disk: &str, watchdog: &Watchdog) -> Result<(), HypervisorError> {
+        mirror::start(&self.control, disk, self.bandwidth).await?;
         let started = tokio::time::Instant::now();
+        let mut last = None;
         loop {
-            let status = mirror::status(&self.control).await?;
+            let status = mirror::status(&self.control, disk).await?;
             let is_scanning = status.is_scanning() && started.elapsed() < writeback::FLUSH_TIMEOUT;
-            if self.mirror.replace(status) != Some(status) || is_scanning {
+            if last.replace(status) != Some(status) || is_scanning {
                 watchdog.reset();
             }
             let MirrorStatus { is_ready, sent_bytes, remaining_bytes } = status;
+            let sent_bytes = sent_bytes.saturating_add(self.mirrored_bytes().await?);
             (self.progress)(TransferProgress { is_disk: true, sent_bytes, remaining_bytes, throttle_percent: 0 });
             if is_ready {
                 return Ok(());
@@ -140,7 +173,7 @@ impl Sender<'_> {
 
     async fn start_memory(&self, socket: OwnedFd) -> Result<(), HypervisorError> {
         // The mirror must end after the guest has stopped, and before QEMU deactivates the disk.
-        let pause = ("pause-before-switchover", self.mirror.is_some());
+        let pause = ("pause-before-switchover", !self.mirrors.is_empty());
         self.control.set_capabilities(&[("events", true), ("auto-converge", true), pause]).await?;
         let parameters = qmp::MigrateSetParameters {
             max_bandwidth: Some(self.bandwidth),
@@ -166,9 +199,10 @@ impl Sender<'_> {
                     return Err(HypervisorError::Transient(format!("QEMU cannot send the guest: {reason}")));
                 }
                 // QEMU may still report this state just after `migrate-continue`.
-                Some(MigrationStatus::PreSwitchover) if self.mirror.is_some() => {
-                    self.mirror = None;
-                    mirror::finish(&mut self.control).await?;
+                Some(MigrationStatus::PreSwitchover) if !self.mirrors.is_empty() => {
+                    for disk in std::mem::take(&mut self.mirrors) {
+                        mirror::finish(&mut self.control, &disk).await?;
+                    }
                     self.control.execute(qmp::MigrateContinue { state: "pre-switchover" }).await?;
                 }
                 Some(MigrationStatus::Active) => self.sample_memory(&info, &mut convergence).await?,
@@ -183,10 +217,7 @@ impl Sender<'_> {
         info: &MigrationInfo,
         convergence: &mut Convergence,
     ) -> Result<(), HypervisorError> {
-        if let Some(status) = &mut self.mirror {
-            *status = mirror::status(&self.control).await?;
-        }
-        let sent_bytes = info.ram.transferred.saturating_add(self.mirror.unwrap_or_default().sent_bytes);
+        let sent_bytes = info.ram.transferred.saturating_add(self.mirrored_bytes().await?);
         let remaining_bytes = info.ram.remaining;
         let throttle_percent = info.cpu_throttle_percentage;
         (self.progress)(TransferProgress { is_disk: false, sent_bytes, remaining_bytes, throttle_percent });

@@ -1,6 +1,6 @@
 //! The target of a migration: exports the empty active layer over NBD, and loads the guest without running it.
 
-use super::control::{Control, DISK_FD, EXPORT, MEMORY_FD};
+use super::control::{Control, DISK_FD, MEMORY_FD};
 use super::reply::Reply;
 use super::watchdog::Watchdog;
 use super::{relay, writeback};
@@ -8,7 +8,8 @@ use crate::migration::STALL_TIMEOUT;
 use crate::qemu::fence::FenceProcess;
 use crate::qemu::qmp::{self, Monitor, RunState};
 use crate::qemu::{files, sockets, stderr};
-use crate::{Channel, HypervisorError, MigrationChannels, ROOT_DISK};
+use crate::{Channel, Devices, HypervisorError, MigrationChannels};
+use futures::future::try_join_all;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
@@ -18,16 +19,15 @@ use tokio::sync::Notify;
 /// A last resort. The source enforces the deadline on progress, since only it knows whether its own disk is flushing.
 const IDLE_TIMEOUT: Duration = writeback::FLUSH_TIMEOUT.saturating_add(STALL_TIMEOUT);
 
-/// `disk` is the file of the active layer.
 pub(in crate::qemu) async fn receive(
     monitor: &Monitor,
     fence: Option<&FenceProcess>,
     run_dir: &Path,
-    disk: Option<&Path>,
+    devices: &Devices,
     mut channels: MigrationChannels,
 ) -> Result<(), HypervisorError> {
-    let copied_disk = disk.filter(|_| channels.disk.is_some());
-    let received = match transfer(monitor, run_dir, copied_disk, &mut channels).await {
+    let copied = Vec::from_iter(channels.disks.iter().filter_map(|(name, _)| Some(&*devices.disk(name)?.active)));
+    let received = match transfer(monitor, run_dir, &copied, &mut channels).await {
         Err(HypervisorError::Gone) => Err(HypervisorError::Transient(explain_exit(fence, run_dir).await)),
         received => received,
     };
@@ -56,17 +56,20 @@ async fn explain_exit(fence: Option<&FenceProcess>, run_dir: &Path) -> String {
 async fn transfer(
     monitor: &Monitor,
     run_dir: &Path,
-    copied_disk: Option<&Path>,
+    copied: &[&Path],
     channels: &mut MigrationChannels,
 ) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
-    let disk_socket = if channels.disk.is_some() { Some(export_disk(&control, run_dir).await?) } else { None };
-    let (memory_socket, memory_fd) = relay::socket_pair()?;
+    let names = Vec::from_iter(channels.disks.iter().map(|(name, _)| name.clone()));
+    let disk_sockets = if names.is_empty() { Vec::new() } else { export_disks(&control, run_dir, &names).await? };
+    let (memory_socket, memory_fd) = sockets::socket_pair()?;
     start_incoming(&control, memory_fd).await?;
     Reply::Ready.write(&mut channels.memory).await?;
 
     let (memory_channel, mut replies) = tokio::io::split(&mut channels.memory);
     let (watchdog, slow_flush) = (Watchdog::armed(), Notify::new());
+    let ends = disk_sockets.into_iter().zip(&mut channels.disks);
+    let relays = try_join_all(ends.map(|(socket, (_, channel))| relay_disk(socket, channel, &watchdog)));
     let report_slow_flushes = async {
         loop {
             slow_flush.notified().await;
@@ -78,35 +81,41 @@ async fn transfer(
     tokio::select! {
         loaded = wait_until_loaded(&mut control) => loaded,
         Err(error) = relay::to_qemu(memory_channel, memory_socket, || watchdog.reset()) => Err(error),
-        Err(error) = relay_disk(disk_socket.zip(channels.disk.as_mut()), &watchdog) => Err(error),
-        Err(error) = writeback::run(copied_disk, || slow_flush.notify_one()) => Err(error),
+        Err(error) = relays => Err(error),
+        Err(error) = writeback::run(copied, || slow_flush.notify_one()) => Err(error),
         error = report_slow_flushes => Err(error),
         () = watchdog.expired(IDLE_TIMEOUT) => {
             Err(HypervisorError::Transient(format!("the source sent nothing for {}s", IDLE_TIMEOUT.as_secs())))
         }
     }?;
     // The source had completed and flushed the disk before it sent the end of the memory.
-    if channels.disk.is_some() {
+    if !names.is_empty() {
         control.execute(qmp::NbdServerStop {}).await?;
     }
     Ok(())
 }
 
-/// Starts the NBD server, and returns the only connection that it will ever have.
-async fn export_disk(control: &Control<'_>, run_dir: &Path) -> Result<UnixStream, HypervisorError> {
+/// Starts the NBD server, and returns the only connections that it will ever have.
+async fn export_disks(
+    control: &Control<'_>,
+    run_dir: &Path,
+    disks: &[String],
+) -> Result<Vec<UnixStream>, HypervisorError> {
     let dir = sockets::open_run_dir(run_dir)?;
     let listener = sockets::listen(&dir, run_dir, files::NBD)?;
-    let connection = sockets::connect(&dir, files::NBD).await?;
+    let connections = try_join_all(disks.iter().map(|_| sockets::connect(&dir, files::NBD))).await?;
     let path = run_dir.join(files::NBD);
     std::fs::remove_file(&path).map_err(|error| HypervisorError::Transient(format!("{}: {error}", path.display())))?;
     control.monitor.pass_fd(DISK_FD, listener).await?;
-    let server =
-        qmp::NbdServerStart { addr: qmp::FdAddress { data: qmp::FdName { str: DISK_FD } }, max_connections: 1 };
+    let server = qmp::NbdServerStart {
+        addr: qmp::FdAddress { data: qmp::FdName { str: DISK_FD } },
+        max_connections: disks.len(),
+    };
     control.execute(server).await?;
-    let export =
-        qmp::BlockExportAdd { r#type: "nbd", id: "migration", node_name: ROOT_DISK, name: EXPORT, writable: true };
-    control.execute(export).await?;
-    Ok(connection)
+    for name in disks {
+        control.execute(qmp::BlockExportAdd { r#type: "nbd", id: name, node_name: name, name, writable: true }).await?;
+    }
+    Ok(connections)
 }
 
 async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
@@ -128,8 +137,7 @@ async fn wait_until_loaded(control: &mut Control<'_>) -> Result<(), HypervisorEr
     }
 }
 
-async fn relay_disk(ends: Option<(UnixStream, &mut Channel)>, watchdog: &Watchdog) -> Result<(), HypervisorError> {
-    let Some((mut socket, channel)) = ends else { return Ok(()) };
+async fn relay_disk(mut socket: UnixStream, channel: &mut Channel, watchdog: &Watchdog) -> Result<(), HypervisorError> {
     let ((from_qemu, to_qemu), (from_source, to_source)) = (socket.split(), tokio::io::split(channel));
     let requests = relay::to_qemu(from_source, to_qemu, || watchdog.reset());
     tokio::try_join!(requests, relay::from_qemu(from_qemu, to_source, || ())).map(drop)

@@ -17,33 +17,32 @@ pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 const SLOW_FLUSH: Duration = Duration::from_secs(1);
 
-/// Flushes the file repeatedly. Calls `on_slow` every second during a slow flush: QEMU's own flush waits for the same
+/// Flushes the files repeatedly. Calls `on_slow` every second during a slow flush: QEMU's own flush waits for the same
 /// pages, so an idle link is no stall then.
-pub(super) async fn run(disk: Option<&Path>, on_slow: impl Fn()) -> Result<Infallible, HypervisorError> {
-    let Some(disk) = disk else { return std::future::pending().await };
-    // The file stays open, so that it also reports the errors of writeback between two flushes.
-    let file = open(disk).await?;
+pub(super) async fn run(disks: &[&Path], on_slow: impl Fn()) -> Result<Infallible, HypervisorError> {
+    // The files stay open, so that they also report the errors of writeback between two flushes.
+    let files = open(disks).await?;
     loop {
         sleep(FLUSH_INTERVAL).await;
-        flush(file.clone(), &on_slow).await?;
+        flush(files.clone(), &on_slow).await?;
     }
 }
 
 /// Writes back the pages that the guest dirtied before the migration.
-pub(super) async fn flush_once(disk: Option<&Path>, on_slow: impl Fn()) -> Result<(), HypervisorError> {
-    let Some(disk) = disk else { return Ok(()) };
-    flush(open(disk).await?, on_slow).await
+pub(super) async fn flush_once(disks: &[&Path], on_slow: impl Fn()) -> Result<(), HypervisorError> {
+    flush(open(disks).await?, on_slow).await
 }
 
-async fn open(disk: &Path) -> Result<Arc<File>, HypervisorError> {
-    let (path, flags) = (disk.to_owned(), OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC);
-    let opened = blocking::run(move || rustix::fs::open(path, flags, Mode::empty())).await;
-    Ok(Arc::new(opened.map_err(failure)?.map_err(failure)?.into()))
+async fn open(disks: &[&Path]) -> Result<Arc<[File]>, HypervisorError> {
+    let paths = Vec::from_iter(disks.iter().map(|disk| disk.to_path_buf()));
+    let open = |path| rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+    let open_all = move || paths.into_iter().map(|path| open(path).map(File::from).map_err(failure)).collect();
+    blocking::run(open_all).await.map_err(failure)?
 }
 
-async fn flush(file: Arc<File>, on_slow: impl Fn()) -> Result<(), HypervisorError> {
+async fn flush(files: Arc<[File]>, on_slow: impl Fn()) -> Result<(), HypervisorError> {
     let started = Instant::now();
-    let mut flushing = std::pin::pin!(blocking::run(move || file.sync_data()));
+    let mut flushing = std::pin::pin!(blocking::run(move || files.iter().try_for_each(File::sync_data)));
     loop {
         match timeout(SLOW_FLUSH, &mut flushing).await {
             Ok(flushed) => return flushed.map_err(failure)?.map_err(failure),

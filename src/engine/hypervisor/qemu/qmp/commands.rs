@@ -1,8 +1,8 @@
 //! The QMP commands that the daemon sends, with the names of QEMU's schema.
 
 use super::replies::{
-    BlockInfo, BlockNode, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, StatusInfo,
-    UuidInfo, VersionInfo,
+    BlockInfo, BlockNode, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, Property,
+    StatusInfo, UuidInfo, VersionInfo,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -40,6 +40,9 @@ commands! {
     "query-cpu-definitions" QueryCpuDefinitions {} -> Vec<CpuDefinition>;
     "query-cpu-model-expansion" QueryCpuModelExpansion<'a> { r#type: &'a str, model: CpuModel<'a> } -> CpuExpansion;
     "qom-get" QomGet<'a> { path: &'a str, property: &'a str } -> Value;
+    "qom-list" QomList<'a> { path: &'a str } -> Vec<Property>;
+    "add-fd" AddFd {} -> Done;
+    "remove-fd" RemoveFd { fdset_id: u64 } -> Done;
     "getfd" GetFd<'a> { fdname: &'a str } -> Done;
     "closefd" CloseFd<'a> { fdname: &'a str } -> Done;
     "human-monitor-command" HumanMonitorCommand<'a> { command_line: &'a str } -> String;
@@ -50,6 +53,10 @@ commands! {
     "system_powerdown" SystemPowerdown {} -> Done;
     "quit" Quit {} -> Done;
 
+    "device_del" DeviceDel<'a> { id: &'a str } -> Done;
+    "netdev_del" NetdevDel<'a> { id: &'a str } -> Done;
+    "screendump" Screendump<'a> { filename: &'a str, format: &'a str } -> Done;
+    "add_client" AddClient<'a> { protocol: &'a str, fdname: &'a str } -> Done;
     "set_link" SetLink<'a> { name: &'a str, up: bool } -> Done;
     "announce-self" AnnounceSelf { initial: u32, step: u32, max: u32, rounds: u32 } -> Done;
 
@@ -59,7 +66,13 @@ commands! {
     // The options are those of `-blockdev`, and depend on the driver.
     "blockdev-add" BlockdevAdd { #[serde(flatten)] options: Value } -> Done;
     "blockdev-del" BlockdevDel<'a> { node_name: &'a str } -> Done;
-    "blockdev-snapshot" BlockdevSnapshot<'a> { node: &'a str, overlay: &'a str } -> Done;
+    "transaction" Transaction { actions: Vec<Value> } -> Done;
+    // Its arguments have underscores.
+    "block_set_io_throttle" BlockSetIoThrottle { #[serde(flatten)] options: Value } -> Done;
+    "eject" Eject<'a> { id: &'a str, force: bool } -> Done;
+    "blockdev-change-medium" BlockdevChangeMedium<'a> {
+        id: &'a str, filename: &'a str, format: &'a str, read_only_mode: &'a str
+    } -> Done;
     "block_resize" BlockResize<'a> { node_name: &'a str, size: u64 } -> Done;
 
     "block-stream" BlockStream<'a> {
@@ -79,7 +92,7 @@ commands! {
     "job-finalize" JobFinalize<'a> { id: &'a str } -> Done;
     "job-dismiss" JobDismiss<'a> { id: &'a str } -> Done;
 
-    "nbd-server-start" NbdServerStart<'a> { addr: FdAddress<'a>, max_connections: u32 } -> Done;
+    "nbd-server-start" NbdServerStart<'a> { addr: FdAddress<'a>, max_connections: usize } -> Done;
     "nbd-server-stop" NbdServerStop {} -> Done;
     "block-export-add" BlockExportAdd<'a> {
         r#type: &'a str, id: &'a str, node_name: &'a str, name: &'a str, writable: bool

@@ -68,6 +68,7 @@ pub(super) enum QmpEvent {
     JobChanged,
     /// A migration has a new status.
     MigrationChanged,
+    DeviceDeleted,
 }
 
 impl Monitor {
@@ -108,6 +109,13 @@ impl Monitor {
     /// Gives QEMU a descriptor, which a later command takes by this name.
     pub(super) async fn pass_fd(&self, fdname: &str, fd: OwnedFd) -> Result<(), HypervisorError> {
         self.call(RESPONSE_TIMEOUT, GetFd::NAME, arguments(GetFd { fdname })?, Some(fd)).await.map(drop)
+    }
+
+    /// Gives QEMU a descriptor, which a later command opens as `/dev/fdset/ID`.
+    pub(super) async fn add_fd(&self, fd: OwnedFd) -> Result<u64, HypervisorError> {
+        let reply = self.call(RESPONSE_TIMEOUT, AddFd::NAME, arguments(AddFd {})?, Some(fd)).await?;
+        let id = reply.get("fdset-id").and_then(Value::as_u64);
+        id.ok_or_else(|| HypervisorError::Transient("QEMU's reply to add-fd is invalid".to_owned()))
     }
 
     pub(super) async fn run_state(&self) -> Result<RunState, HypervisorError> {
@@ -261,6 +269,7 @@ fn dispatch(
             Event::Stop => QmpEvent::Stopped,
             Event::JobStatusChange => QmpEvent::JobChanged,
             Event::Migration => QmpEvent::MigrationChanged,
+            Event::DeviceDeleted => QmpEvent::DeviceDeleted,
             Event::Shutdown { .. } | Event::Reset { .. } => return,
         };
         // Sending fails only if there are no subscribers.

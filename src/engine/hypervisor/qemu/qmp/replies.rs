@@ -26,6 +26,7 @@ pub(crate) enum Event {
     GuestPanicked,
     Stop,
     JobStatusChange,
+    DeviceDeleted,
     Migration,
 }
 
@@ -36,6 +37,11 @@ pub(crate) struct Cause {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Done {}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Property {
+    pub(crate) name: String,
+}
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct VersionInfo {
@@ -98,6 +104,13 @@ pub(crate) enum RunState {
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct BlockInfo {
     pub(crate) io_status: Option<IoStatus>,
+    /// The id or the path of its device.
+    #[serde(default)]
+    pub(crate) qdev: String,
+    /// None unless it is a CD-ROM drive.
+    #[serde(rename = "tray_open")]
+    pub(crate) tray_open: Option<bool>,
+    pub(crate) inserted: Option<BlockNode>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -133,6 +146,9 @@ pub(crate) struct Counters {
 pub(crate) struct BlockNode {
     pub(crate) node_name: String,
     pub(crate) image: ImageInfo,
+    pub(crate) file: String,
+    #[serde(rename = "backing_file_depth")]
+    pub(crate) depth: u32,
 }
 
 #[derive(Debug, Deserialize)]

@@ -6,6 +6,7 @@ use crate::operation::admit::{check_cancellable, check_present};
 use crate::scheduler::vm_placement::{place_migration, place_stopped};
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::store_vm;
+use crate::volume::named::attach::migrated;
 use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
     OperationKind, Reply, State, Vm, Work,
@@ -146,6 +147,7 @@ pub(crate) fn reported(
             if let Some(source) = vm.node.filter(|_| tx.moment().has_volumes && !vm.spec.publish.is_empty()) {
                 vm.run.record_move(source, from);
             }
+            migrated(tx, &vm, from, id);
             let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
             store_vm(tx, vm, event);
         }

@@ -77,9 +77,21 @@ impl Vm {
     /// A stand-in for placing and launching the running VM elsewhere: it lacks the changes that await the next start.
     #[must_use]
     pub fn as_running(&self) -> Vm {
-        let VmSpec { constraints, place, disk_bytes, .. } = VmSpec::clone(&self.spec);
+        let VmSpec { constraints, place, disk_bytes, allow, egress, nics, nic_bandwidth, iops, bandwidth, .. } =
+            VmSpec::clone(&self.spec);
         Vm {
-            spec: Arc::new(VmSpec { constraints, place, disk_bytes, ..self.effective_spec().clone() }),
+            spec: Arc::new(VmSpec {
+                constraints,
+                place,
+                disk_bytes,
+                allow,
+                egress,
+                nics,
+                nic_bandwidth,
+                iops,
+                bandwidth,
+                ..self.effective_spec().clone()
+            }),
             ..self.clone()
         }
     }

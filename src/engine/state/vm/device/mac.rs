@@ -29,13 +29,19 @@ impl Mac {
             .filter(|newest| newest.spec.mac.is_none() && newest.mac().0 & !SUFFIX_MASK == PREFIX)
         {
             Some(newest) => newest.mac().0.wrapping_sub(newest.id.0),
-            None => {
-                let hash = Sha256::digest(format!("{} {}", state.cluster().unwrap_or_default(), vm.identity()));
-                hash.iter().fold(0, |base, byte| base << 8 | u64::from(*byte))
-            }
+            None => hash(&format!("{} {}", state.cluster().unwrap_or_default(), vm.identity())),
         };
-        let mut mac = Mac(PREFIX | base.wrapping_add(vm.id.0) & SUFFIX_MASK);
-        while state.vms.has_mac(mac) {
+        Mac::first_free(state, vm, base.wrapping_add(vm.id.0))
+    }
+
+    /// The address of a further NIC. It is the same if the NIC is removed and added again.
+    pub(super) fn for_further(state: &State, vm: &Vm, name: &str) -> Mac {
+        Mac::first_free(state, vm, hash(&format!("{} {name}", vm.mac())))
+    }
+
+    fn first_free(state: &State, vm: &Vm, suffix: u64) -> Mac {
+        let mut mac = Mac(PREFIX | suffix & SUFFIX_MASK);
+        while state.vms.has_mac(mac) || vm.macs().any(|own| own == mac) {
             mac = Mac(PREFIX | (mac.0 + 1) & SUFFIX_MASK);
         }
         mac
@@ -56,6 +62,10 @@ impl Mac {
         let [_, _, octets @ ..] = self.0.to_be_bytes();
         octets
     }
+}
+
+fn hash(text: &str) -> u64 {
+    Sha256::digest(text).iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
 
 impl fmt::Display for Mac {

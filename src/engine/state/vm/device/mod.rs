@@ -1,17 +1,52 @@
 //! The devices of a VM, at the addresses where its guest finds them.
 
 mod mac;
+pub(super) mod nic;
+pub(super) mod plug;
+pub(super) mod verb;
 
 pub use mac::Mac;
+pub use nic::{FIRST_NIC, FURTHER_NICS_MAX, NicSpec, VmNic};
+pub use plug::{ATTACHED_VOLUMES_MAX, DeviceChange, Plug, PlugPhase, Plugged};
+pub use verb::DeviceVerb;
 
-use crate::{DiskFormat, Vm};
+use crate::Vm;
+use crate::support::keyword_enum::words;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The layout of new VMs. `apply` uses it, so a higher one needs new rules.
 pub const LAYOUT_LATEST: u8 = 1;
 
-/// The devices that a VM runs with, or will next start with if it is not running.
+words!(
+    Display: "display" {
+        None = "none",
+        Vnc = "vnc",
+    }
+);
+
+words!(
+    DiskBus: "disk bus" {
+        Virtio = "virtio",
+        Sata = "sata",
+    }
+);
+
+words!(
+    NicModel: "NIC model" {
+        Virtio = "virtio",
+        E1000e = "e1000e",
+    }
+);
+
+words!(
+    BootOrder: "boot order" {
+        DiskFirst = "disk,cdrom",
+        CdromFirst = "cdrom,disk",
+    }
+);
+
+/// The devices that a VM runs with, or will next start with if it is not running, apart from its [`Plug`]s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Devices {
     /// The version of the hardware that the guest sees. Each change that a guest could notice takes a new number.
@@ -33,6 +68,8 @@ pub enum Address {
     Sata(u8),
     /// A target of the virtio-scsi controller.
     Scsi(u8),
+    /// A fixed place on the board.
+    Board,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,18 +81,24 @@ pub enum DeviceKind {
     },
     /// The cloud-init seed.
     Seed,
+    /// None is an empty drive.
     Cdrom {
-        image: Arc<str>,
+        image: Option<Arc<str>>,
     },
+    /// A VGA card and a tablet.
+    Display,
+    Tpm,
 }
 
 impl Device {
     /// Unique within the VM.
     pub fn name(&self) -> String {
-        let (Address::Pci(number) | Address::Sata(number) | Address::Scsi(number)) = self.address;
+        let number = if let Address::Sata(number) | Address::Scsi(number) = self.address { number } else { 0 };
         match self.kind {
             DeviceKind::Disk => "disk".to_owned(),
-            DeviceKind::Nic { .. } => "net".to_owned(),
+            DeviceKind::Nic { .. } => FIRST_NIC.to_owned(),
+            DeviceKind::Display => "display".to_owned(),
+            DeviceKind::Tpm => "tpm".to_owned(),
             DeviceKind::Seed => "seed".to_owned(),
             DeviceKind::Cdrom { .. } => format!("cdrom{number}"),
         }
@@ -69,18 +112,25 @@ impl Devices {
         let layout = spec.hardware.unwrap_or_default();
         let nic_slot = if layout == 0 && vm.is_diskless() { 2 } else { 3 };
         let pci = |slot, kind| Device { address: Address::Pci(slot), kind };
-        let iso = vm.boot.as_ref().filter(|image| image.format == DiskFormat::Iso).map(|_| spec.image.as_str());
+        let is_sata = spec.disk_bus == Some(DiskBus::Sata);
+        let iso = vm.own_iso(spec);
+        let media = u8::from(iso.is_some()) + u8::from(spec.cdrom.is_some());
+        let drives = media.max(vm.has_iso_image().into()).max(if vm.is_active() { vm.run.cdrom_drives } else { 0 });
         // Cloud kernels have no SATA driver, and an installer may have none for virtio.
-        let cdrom_address = if layout == 0 || iso.is_some() { Address::Sata } else { Address::Scsi };
-        let cdrom = |(image, port): (&str, u8)| Device {
-            address: cdrom_address(port),
-            kind: DeviceKind::Cdrom { image: image.into() },
+        let cdrom_address = if layout == 0 || vm.has_iso_image() || is_sata { Address::Sata } else { Address::Scsi };
+        let cdrom = |port: u8| {
+            let image = iso.filter(|_| port == 0).or(spec.cdrom.as_deref().filter(|_| port + 1 == drives));
+            Device { address: cdrom_address(port), kind: DeviceKind::Cdrom { image: image.map(Arc::from) } }
         };
+        let disk_address = if is_sata { Address::Sata(2) } else { Address::Pci(2) };
         let mut list = Vec::new();
-        list.extend(spec.disk_bytes.map(|_| pci(2, DeviceKind::Disk)));
+        list.extend(spec.disk_bytes.map(|_| Device { address: disk_address, kind: DeviceKind::Disk }));
         list.push(pci(nic_slot, DeviceKind::Nic { mac }));
         list.extend(vm.boot.as_ref().map(|_| pci(nic_slot + 3, DeviceKind::Seed)));
-        list.extend(iso.into_iter().chain(spec.cdrom.as_deref()).zip(0..).map(cdrom));
+        list.extend((0..drives).map(cdrom));
+        // In System Management Mode, which Secure Boot needs, Debian 13's GRUB hangs without a VGA card.
+        list.extend((spec.has_display() || spec.has_secure_boot()).then(|| pci(9, DeviceKind::Display)));
+        list.extend(spec.has_tpm().then_some(Device { address: Address::Board, kind: DeviceKind::Tpm }));
         Devices { layout, list: list.into() }
     }
 }

@@ -6,9 +6,10 @@ mod table;
 mod tests;
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
-use super::device::Mac;
-use crate::attr_table::syntax::check_range;
+use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec};
+use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
+use crate::network::EgressRule;
 use crate::rules::RULES_VOLUMES;
 use crate::support::keyword_enum::words;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
@@ -22,7 +23,10 @@ use std::ops::RangeInclusive;
 
 const CPUS: RangeInclusive<u32> = 1..=64;
 const MEMORY_BYTES: RangeInclusive<u64> = 32 << 20..=1 << 40;
-const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 40;
+pub(crate) const DISK_SIZE: Size = Size { range: 1 << 20..=16 << 40, unit: UNIT_BYTES };
+pub(crate) const IOPS: Number<u32> = Number(0..=10_000_000);
+/// Bytes per second.
+pub(crate) const BANDWIDTH: Size = Size { range: 0..=1 << 40, unit: 1 << 10 };
 /// How long a stop may wait for the guest to power off.
 pub const GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
 const CHECK_EVERY_MS: RangeInclusive<u64> = 1_000..=3_600_000;
@@ -123,6 +127,35 @@ spec_and_changes! {
         pub users: Vec<String> = Vec::new() => Option<Vec<String>>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub note: Option<String> = None => Option<String>,
+        /// The limits of the first disk; 0 is none.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub iops: Option<u32> = None => Option<u32>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub bandwidth: Option<u64> = None => Option<u64>,
+        /// The limit of the first NIC; 0 is none.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub nic_bandwidth: Option<u64> = None => Option<u64>,
+        /// The NICs after the first.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub nics: Vec<NicSpec> = Vec::new() => Option<Vec<NicSpec>>,
+        /// The guest's allowed destinations. Without a rule, all are.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub egress: Vec<EgressRule> = Vec::new() => Option<Vec<EgressRule>>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub display: Option<Display> = None => Option<Display>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub tpm: Option<bool> = None => Option<bool>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub secure_boot: Option<bool> = None => Option<bool>,
+        /// Its image is an ISO that is in no drive, and may have been deleted.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub ejected: Option<bool> = None => Option<bool>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub boot_order: Option<BootOrder> = None => Option<BootOrder>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub disk_bus: Option<DiskBus> = None => Option<DiskBus>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub nic_model: Option<NicModel> = None => Option<NicModel>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -145,7 +178,8 @@ impl VmSpec {
 
     /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
-        VmSpec::ATTRIBUTES.check(self)
+        VmSpec::ATTRIBUTES.check(self)?;
+        self.check_nics()
     }
 
     /// Checks that a grace period is within [`GRACE_MS`] (EINVAL).
@@ -165,6 +199,22 @@ impl VmSpec {
 
     pub fn is_protected(&self) -> bool {
         self.protect == Some(true)
+    }
+
+    pub fn has_display(&self) -> bool {
+        self.display == Some(Display::Vnc)
+    }
+
+    pub fn has_tpm(&self) -> bool {
+        self.tpm == Some(true)
+    }
+
+    pub fn has_secure_boot(&self) -> bool {
+        self.secure_boot == Some(true)
+    }
+
+    pub fn is_ejected(&self) -> bool {
+        self.ejected == Some(true)
     }
 
     pub fn pool(&self) -> &str {

@@ -1,12 +1,13 @@
 //! The kinds of value that only VM attributes have.
 
 use crate::attr_table::syntax::{Form, Number, Printer, Syntax, Word};
-use crate::network::{ALLOW_RULES_MAX, AllowRule, PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
+use crate::network::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
 use crate::vm::device::{LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
 use blixard_text::{Refusal, attrs::shown, ssh_key};
 use serde_json::Value;
 use std::fmt;
+use std::str::FromStr;
 
 /// The most SSH keys of one VM.
 const SSH_KEYS_MAX: usize = 32;
@@ -200,32 +201,35 @@ impl Syntax<Vec<PortForward>> for PortForwards {
     }
 }
 
-/// Open ports, one per value. An empty value adds none, so `set allow=` removes the filter.
-pub(super) struct AllowRules;
+/// A list with one item per value. An empty value adds none, so `set allow=` clears its list.
+pub(super) struct Repeated {
+    pub(super) form: &'static str,
+    pub(super) limit: usize,
+}
 
-impl Syntax<Vec<AllowRule>> for AllowRules {
+impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
     fn form(&self) -> Form {
-        Form { is_repeatable: true, ..Form::list("PORT[/udp][@NETWORK]", ALLOW_RULES_MAX) }
+        Form { is_repeatable: true, ..Form::list(self.form, self.limit) }
     }
 
-    fn parse(&self, word: Word<'_>) -> Result<Vec<AllowRule>, Refusal> {
+    fn parse(&self, word: Word<'_>) -> Result<Vec<T>, Refusal> {
         Ok(if word.text.is_empty() { Vec::new() } else { vec![word.parse_with(str::parse)?] })
     }
 
-    fn merge(&self, rules: &mut Vec<AllowRule>, more: Vec<AllowRule>) {
-        rules.extend(more);
+    fn merge(&self, items: &mut Vec<T>, more: Vec<T>) {
+        items.extend(more);
     }
 
-    fn check(&self, name: &str, rules: &Vec<AllowRule>) -> Result<(), Refusal> {
-        check_count(name, rules.len(), ALLOW_RULES_MAX)
+    fn check(&self, name: &str, items: &Vec<T>) -> Result<(), Refusal> {
+        check_count(name, items.len(), self.limit)
     }
 
-    fn print(&self, rules: &Vec<AllowRule>, line: &mut Printer<'_>) -> fmt::Result {
-        rules.iter().try_for_each(|rule| line.value(rule))
+    fn print(&self, items: &Vec<T>, line: &mut Printer<'_>) -> fmt::Result {
+        items.iter().try_for_each(|item| line.value(item))
     }
 
-    fn json(&self, rules: &Vec<AllowRule>) -> Value {
-        rules.iter().map(ToString::to_string).collect()
+    fn json(&self, items: &Vec<T>) -> Value {
+        items.iter().map(ToString::to_string).collect()
     }
 }
 

@@ -1,17 +1,19 @@
 //! The table of VM attributes.
 
-use super::syntax::{AllowRules, CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, SshKeys};
+use super::syntax::{CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys};
 use super::{
-    CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES,
-    RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
+    BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
+    IOPS, MEMORY_BYTES, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUMES,
 };
 use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
+use crate::vm::device::{BootOrder, DiskBus, Display, FURTHER_NICS_MAX, NicModel};
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
 /// A field that only `new` takes.
@@ -60,7 +62,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .at_next_start(),
     row(
         "disk",
-        settable!(disk_bytes, Optional(Size { range: DISK_BYTES, unit: UNIT_BYTES })),
+        settable!(disk_bytes, Optional(DISK_SIZE)),
         "the root disk of a disk image, or a data disk for a kernel image; it can only grow, as with set disk=+5G",
     )
     .default_text("the size of a disk image, else none")
@@ -107,7 +109,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .json_key("ssh_keys"),
     row(
         "allow",
-        settable!(allow, AllowRules),
+        settable!(allow, Repeated { form: "PORT[/udp][@NETWORK]", limit: ALLOW_RULES_MAX }),
         "keep an incoming port or range open, and close all that are not listed",
     )
     .since(RULES_SHARING),
@@ -194,6 +196,73 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .since(RULES_VOLUMES),
     row("note", settable!(note, Clearable(Note)), "a description of up to 1K, which every user can read")
         .since(RULES_VOLUMES),
+    row("iops", settable!(iops, Optional(IOPS)), "the first disk's limit of operations per second, or 0 for none")
+        .since(RULES_VOLUMES)
+        .default_text("0"),
+    row(
+        "bandwidth",
+        settable!(bandwidth, Optional(BANDWIDTH)),
+        "the first disk's limit of bytes per second, or 0 for none",
+    )
+    .since(RULES_VOLUMES)
+    .default_text("0"),
+    row(
+        "nic-bandwidth",
+        settable!(nic_bandwidth, Optional(BANDWIDTH)),
+        "the first NIC's limit of bytes per second each way, or 0 for none",
+    )
+    .since(RULES_VOLUMES)
+    .default_text("0")
+    .json_key("nic_bandwidth"),
+    row(
+        "nic",
+        settable!(nics, Repeated { form: "NAME,pool=POOL", limit: FURTHER_NICS_MAX }),
+        "a further NIC; it also takes ,ip= and ,bandwidth=",
+    )
+    .since(RULES_VOLUMES)
+    .json_key("nics"),
+    row(
+        "egress",
+        settable!(egress, Repeated { form: "none|NETWORK[:PORT]", limit: ALLOW_RULES_MAX }),
+        "allow outgoing traffic to a network, and block all that is not listed",
+    )
+    .since(RULES_VOLUMES),
+    row("display", settable!(display, Optional(Keyword(Display::WORDS))), "a screen, keyboard and pointer")
+        .since(RULES_VOLUMES)
+        .default_text("none")
+        .at_next_start(),
+    row("tpm", settable!(tpm, Optional(YesNo)), "whether it has a TPM 2.0")
+        .since(RULES_VOLUMES)
+        .default_text("no")
+        .at_next_start(),
+    row("secure-boot", settable!(secure_boot, Optional(YesNo)), "whether UEFI starts only signed programs")
+        .since(RULES_VOLUMES)
+        .default_text("no")
+        .json_key("secure_boot")
+        .at_next_start(),
+    row("ejected", settable!(ejected, Optional(YesNo)), "whether image= is an ISO that it no longer needs")
+        .since(RULES_VOLUMES)
+        .default_text("no")
+        .at_next_start(),
+    row(
+        "boot-order",
+        settable!(boot_order, Optional(Keyword(BootOrder::WORDS))),
+        "the order in which firmware tries its drives",
+    )
+    .since(RULES_VOLUMES)
+    .default_text("disk,cdrom")
+    .json_key("boot_order")
+    .at_next_start(),
+    row("disk-bus", settable!(disk_bus, Optional(Keyword(DiskBus::WORDS))), "the bus of its first disk")
+        .since(RULES_VOLUMES)
+        .default_text("virtio")
+        .json_key("disk_bus")
+        .at_next_start(),
+    row("nic-model", settable!(nic_model, Optional(Keyword(NicModel::WORDS))), "the model of its NICs")
+        .since(RULES_VOLUMES)
+        .default_text("virtio")
+        .json_key("nic_model")
+        .at_next_start(),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

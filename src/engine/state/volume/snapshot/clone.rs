@@ -5,7 +5,10 @@ use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
 use crate::vm::create::admit_vm;
+use crate::vm::device::NicSpec;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::volume::named::create::clone_volumes;
+use crate::volume::named::settle::settle_volumes;
 use crate::{
     AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, EventKind, NodeId, OperationKind, Permission, Reply,
     SnapshotId, State, Vm, VmSpec, Work,
@@ -30,12 +33,14 @@ pub(crate) fn clone_current(tx: &mut Transaction<'_>, mut source: Vm, name: Opti
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let is_unused =
         source.actual == ActualState::Defined && !source.volume.is_missing() && source.operations.is_empty();
-    if source.is_diskless() || is_unused {
+    if (source.is_diskless() || is_unused) && !source.has_volumes() {
         return create(tx, &source, name, None);
     }
     let (snapshot, change) = take_temporary(tx, &mut source, "clone")?;
-    let reply = create(tx, &source, name, Some((source.volume_node()?, snapshot)))?;
-    apply_vm_change(tx, source, change, OnNoCapacity::Refuse).map(|_| reply)
+    apply_vm_change(tx, source.clone(), change, OnNoCapacity::Refuse)?;
+    // This records the snapshot in the VM's volumes.
+    settle_volumes(tx);
+    create(tx, &source, name, Some((source.volume_node()?, snapshot)))
 }
 
 /// Removes the temporary snapshots whose clones have ended.
@@ -62,6 +67,7 @@ fn create(
         publish: Vec::new(),
         protect: None,
         users: Vec::new(),
+        nics: source.spec.nics.iter().map(|nic| NicSpec { ip: None, ..nic.clone() }).collect(),
         ..VmSpec::clone(&source.spec)
     };
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
@@ -78,6 +84,8 @@ fn create(
     clone.volume.is_unfinished_clone = true;
     check_disk_fits(tx.state, &clone, node)?;
     clone.place_stopped(node, "its disk was cloned there");
+    clone_volumes(tx, &mut clone, source, snapshot)?;
+    tx.state.check_user_quota(&clone.owner, clone.usage())?;
     clone.operations.begin(Work::Disk(DiskJob::CloneFrom { vm: source.id, snapshot }));
     store_vm(tx, clone, EventKind::Created);
     Ok(reply)
@@ -101,7 +109,7 @@ impl Vm {
         Ok((self.volume_node()?, id))
     }
 
-    fn volume_node(&self) -> Result<NodeId, Refusal> {
+    pub(crate) fn volume_node(&self) -> Result<NodeId, Refusal> {
         self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))
     }
 

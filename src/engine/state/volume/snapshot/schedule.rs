@@ -8,7 +8,7 @@ use super::{SnapshotOrigin, SnapshotPhase};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
 use crate::vm::VmTransition;
-use crate::{ActualState, SnapshotId, State, Vm, VmSpec};
+use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec};
 use blixard_text::{Refusal, duration};
 
 /// The default of `snapshot-keep=`.
@@ -28,7 +28,9 @@ impl Vm {
     pub fn next_snapshot_ms(&self) -> Option<u64> {
         let every_ms = self.spec.snapshot_interval_ms()?;
         let previous_ms = self.volume.last_scheduled_ms.max(self.created.millis());
-        let is_idle = self.operations.disk_job().is_none() && self.operations.migration().is_none();
+        let is_idle = self.operations.disk_job().is_none()
+            && self.operations.migration().is_none()
+            && !self.operations.has(OperationKind::Devices);
         (self.actual == ActualState::Running && is_idle).then(|| previous_ms.saturating_add(every_ms))
     }
 }

@@ -4,6 +4,7 @@ use super::{CHAIN_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::{admit, check_not_read};
 use crate::vm::VmTransition;
+use crate::volume::named::attach::prepare_snapshot;
 use crate::{ActualState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, Work};
 use blixard_text::{Refusal, name};
 
@@ -22,6 +23,10 @@ pub(crate) fn take(
                 vm.display_name()
             )));
         }
+    }
+    // Only the backup command of older releases asks for this.
+    if origin == SnapshotOrigin::Backup && (vm.has_volumes() || vm.spec.has_tpm()) {
+        return Err(Refusal::invalid("invalid origin=backup: this client would save no volume and no TPM; upgrade it"));
     }
     let prefix = match origin {
         SnapshotOrigin::User => "snap",
@@ -59,6 +64,7 @@ fn begin(
             vm.display_name()
         )));
     }
+    prepare_snapshot(tx, vm, is_temporary)?;
     let id = vm.volume.next_snapshot_id(tx.cx.seq);
     let (number, default_name) = vm.volume.next_snapshot_number(prefix);
     let name = name.unwrap_or(&default_name);
@@ -73,6 +79,7 @@ fn begin(
 pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
     let id = vm.lasting_snapshot(name)?;
     admit(tx.state, vm, OperationKind::Revert)?;
+    tx.state.volumes.attached_to(vm).try_for_each(|volume| volume.check_usable())?;
     if vm.is_active() && !tx.moment().has_volumes {
         vm.kill_for_revert();
     }

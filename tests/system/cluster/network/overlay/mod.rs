@@ -102,6 +102,7 @@ impl Fixture {
         let (host, guest) = (&self.hosts[node as usize - 1], Namespace::of(&self.lab, NODES - 1 + vm as usize));
         let (gateway, length) = (self.address(1), pool.network.prefix());
         let network = Network {
+            vlan: None,
             is_multiqueue: false,
             pool: POOL,
             gateway: Some((gateway, length)),
@@ -115,7 +116,16 @@ impl Fixture {
         host.namespace.sh(&format!("ip link delete {tap}"));
         plug(&host.namespace, (&host.device("p1"), &tap), &guest, &mac, &format!("{address}/{length}"));
         guest.sh(&format!("ip route add default via {gateway}"));
-        let card = Guest { pool: POOL, mac, address, ports: vec![], allowed: vec![], checked: vec![] };
+        let card = Guest {
+            egress: None,
+            bandwidth: 0,
+            pool: POOL,
+            mac,
+            address,
+            ports: vec![],
+            allowed: vec![],
+            checked: vec![],
+        };
         self.cluster.guests.insert(vm, card);
         let endpoint = Endpoint { node, mac: [0x52, 0x54, 0, 0, 0, vm as u8], address };
         self.cluster.overlay.endpoints.entry(POOL).or_default().insert(vm, endpoint);

@@ -104,9 +104,19 @@ impl Fixture {
         if pool.network.is_ipv4() {
             guest.sh(&format!("ip route add default via {}", pool.gateway.unwrap()));
         }
-        self.topology
-            .guests
-            .insert(vm, Guest { pool: id, mac, address: ip(address), ports: vec![], allowed: vec![], checked: vec![] });
+        self.topology.guests.insert(
+            vm,
+            Guest {
+                egress: None,
+                bandwidth: 0,
+                pool: id,
+                mac,
+                address: ip(address),
+                ports: vec![],
+                allowed: vec![],
+                checked: vec![],
+            },
+        );
         guest
     }
 

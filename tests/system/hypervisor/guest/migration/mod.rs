@@ -97,7 +97,7 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
     let (machine, source) = launch_linux(&fixture, &qemu).await;
     sh(&*source, &format!("echo remembered > /note; blkdiscard -l 131072 /dev/vda && {}", write_block(100))).await;
     let block = source.block().unwrap();
-    block.add_layer(ROOT_DISK, 1, &overlay(&machine, "newer", "8M")).await.unwrap();
+    block.add_layers(1, &[(ROOT_DISK, overlay(&machine, "newer", "8M"))]).await.unwrap();
     let merge =
         LayerMerge { index: 1, frozen_layers: 2, backing_name: Some("base".into()), direction: MergeDirection::Up };
     while !block.advance_merge(ROOT_DISK, &merge).await.unwrap() {
@@ -142,7 +142,7 @@ async fn no_write_to_a_self_contained_disk_is_lost_while_the_mirror_starts() {
     let script = "qemu-img convert -O qcow2 raw active; qemu-img resize active 32G; qemu-img create -f qcow2 copy 32G
         seq -f 'write %gG 4k' 31 | qemu-io -t unsafe active; chmod 666 active copy";
     host_sh(&machine, script);
-    let boot = Boot::Firmware { firmware: FirmwareBoot { uefi_vars: None } };
+    let boot = Boot::Firmware { firmware: FirmwareBoot::default() };
     let [active, copy] =
         ["active", "copy"].map(|name| with_disk(&LaunchSpec::default(), machine.run_dir.with_file_name(name)));
     let machine = LaunchSpec { boot, devices: active, cpu: qemu.cpu(None), ..machine };

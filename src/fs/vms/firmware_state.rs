@@ -1,4 +1,4 @@
-//! `vms/ID/efivars`: the UEFI variable store, which is empty until the VM has started with `firmware=uefi`.
+//! `vms/ID/efivars` and `vms/ID/tpm`: the UEFI variable store and the TPM's state. Each is empty until the VM has one.
 //!
 //! A store's header has its length. The write that completes it replaces the file, and so can report a failure.
 
@@ -7,7 +7,7 @@ use crate::core::commit::{self, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_engine::local::vm_disks::UEFI_VARS_BYTES_MAX;
+use blixard_engine::local::vm_disks::{FIRMWARE_STATE_BYTES_MAX, FirmwareState};
 use blixard_engine_state::VmId;
 use blixard_engine_state::operation::check_replaceable;
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
@@ -20,35 +20,53 @@ use tokio::sync::Mutex;
 const HEADER_BYTES: usize = 44;
 const LENGTH_OFFSET: usize = 32;
 const SIGNATURE: &[u8] = b"_FVH";
+/// swtpm's file has no length, so it gets a header of the same form.
+const TPM_SIGNATURE: &[u8] = b"_TPM";
 
-struct EfivarsSink {
+struct StateSink {
     open: OpenContext,
+    kind: FirmwareState,
     written: Vec<u8>,
 }
 
-pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+pub(super) fn open(
+    request: &RequestContext<'_>,
+    kind: FirmwareState,
+    mode: OpenMode,
+) -> Result<Arc<dyn Handle>, Refusal> {
     render::vm(request)?;
-    if let Some(forwarded) = forward::open_at_disk(request, "efivars", mode)? {
+    if let Some(forwarded) = forward::open_at_disk(request, format_of(kind).0, mode)? {
         return Ok(forwarded);
     }
     let open = OpenContext::of(request);
-    let sink = EfivarsSink { open: open.clone(), written: Vec::new() };
+    let sink = StateSink { open: open.clone(), kind, written: Vec::new() };
     let unread = Arc::default();
     Ok(commit::open(open.clone(), sink, move |_, count| {
-        Completion::Later(Box::pin(read(open.clone(), Arc::clone(&unread), count)))
+        Completion::Later(Box::pin(read(open.clone(), kind, Arc::clone(&unread), count)))
     }))
 }
 
+/// The file's name, the signature in its header, and what it holds.
+fn format_of(kind: FirmwareState) -> (&'static str, &'static [u8], &'static str) {
+    match kind {
+        FirmwareState::UefiVars => ("efivars", SIGNATURE, "UEFI variables"),
+        FirmwareState::Tpm => ("tpm", TPM_SIGNATURE, "TPM state"),
+    }
+}
+
 /// Whether these bytes are a whole store. Fails if they cannot become one.
-fn is_complete(bytes: &[u8]) -> Result<bool, Refusal> {
+fn is_complete(kind: FirmwareState, bytes: &[u8]) -> Result<bool, Refusal> {
+    let (file, expected, contents) = format_of(kind);
     let Some(header) = bytes.get(LENGTH_OFFSET..HEADER_BYTES) else { return Ok(false) };
     match header.split_first_chunk().map(|(length, signature)| (u64::from_le_bytes(*length), signature)) {
-        Some((length, SIGNATURE)) if (bytes.len() as u64..=UEFI_VARS_BYTES_MAX).contains(&length) => {
+        Some((length, signature))
+            if signature == expected && (bytes.len() as u64..=FIRMWARE_STATE_BYTES_MAX).contains(&length) =>
+        {
             Ok(length == bytes.len() as u64)
         }
         _ => Err(Refusal::invalid(format!(
-            "invalid UEFI variables: expected one firmware volume of at most {}, as read from a VM's efivars",
-            size::print(UEFI_VARS_BYTES_MAX)
+            "invalid {contents}: expected one whole file of at most {}, as read from a VM's {file}",
+            size::print(FIRMWARE_STATE_BYTES_MAX)
         ))),
     }
 }
@@ -56,14 +74,16 @@ fn is_complete(bytes: &[u8]) -> Result<bool, Refusal> {
 /// Refuses a write to a VM of a kernel image at once, however short the write is.
 fn check_has_firmware(open: &OpenContext) -> Result<(), Refusal> {
     match open.server.state().vms.get(VmId(open.object)) {
-        Some(vm) if vm.boot.is_none() => {
-            Err(Refusal::invalid(format!("invalid write: vm {} has a kernel image, and so no UEFI variables", vm.id)))
-        }
+        Some(vm) if vm.boot.is_none() => Err(Refusal::invalid(format!(
+            "invalid write: vm {} has a kernel image, and so no UEFI variables or TPM",
+            vm.id
+        ))),
         _ => Ok(()),
     }
 }
 
-async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
+async fn replace(open: &OpenContext, kind: FirmwareState, store: &[u8]) -> Result<(), Refusal> {
+    let store = if kind == FirmwareState::Tpm { store.get(HEADER_BYTES..).unwrap_or_default() } else { store };
     let id = VmId(open.object);
     // Another node may have forwarded this write right after it changed the VM.
     open.server.engine().sync().await?;
@@ -71,7 +91,7 @@ async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
     check_replaceable(&open.server.state(), &vm)?;
     let disks = open.server.host().disks();
     match disks.filter(|_| vm.boot.is_some() && vm.disk_node() == Some(open.server.node())) {
-        Some(disks) => disks.replace_uefi_vars(id, store).await,
+        Some(disks) => disks.replace_firmware_state(id, kind, store).await,
         None => Err(Refusal::invalid(format!(
             "invalid write: vm {id} needs a disk image, and a disk on a node; start it or write its disk first"
         ))),
@@ -79,27 +99,37 @@ async fn replace(open: &OpenContext, store: &[u8]) -> Result<(), Refusal> {
 }
 
 /// `unread` is the rest of the store, once a read has loaded it.
-async fn read(open: OpenContext, unread: Arc<Mutex<Option<Bytes>>>, count: usize) -> Result<Bytes, Refusal> {
+async fn read(
+    open: OpenContext,
+    kind: FirmwareState,
+    unread: Arc<Mutex<Option<Bytes>>>,
+    count: usize,
+) -> Result<Bytes, Refusal> {
     let mut unread = unread.lock().await;
     if unread.is_none()
         && let Some(disks) = open.server.host().disks()
     {
-        *unread = Some(open.record_error(disks.uefi_vars(VmId(open.object)).await)?.into());
+        let mut store = open.record_error(disks.firmware_state(VmId(open.object), kind).await)?;
+        if kind == FirmwareState::Tpm && !store.is_empty() {
+            let length = (HEADER_BYTES + store.len()) as u64;
+            store = [&[0; LENGTH_OFFSET][..], &length.to_le_bytes(), TPM_SIGNATURE, &store].concat();
+        }
+        *unread = Some(store.into());
     }
     Ok(unread.as_mut().map(|rest| rest.split_to(count.min(rest.len()))).unwrap_or_default())
 }
 
 /// After an error the writer can start again, because only a header passes for the start of a store.
-impl Sink for EfivarsSink {
+impl Sink for StateSink {
     async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
         check_has_firmware(&self.open)?;
         self.written.extend_from_slice(&data);
-        let checked = is_complete(&self.written).inspect_err(|_| self.written.clear());
+        let checked = is_complete(self.kind, &self.written).inspect_err(|_| self.written.clear());
         Ok(if checked.map_err(WriteError::Resumable)? { Progress::Complete } else { Progress::Accepted })
     }
 
     async fn commit(&mut self) -> Result<(), WriteError> {
-        replace(&self.open, &std::mem::take(&mut self.written)).await.map_err(WriteError::Resumable)
+        replace(&self.open, self.kind, &std::mem::take(&mut self.written)).await.map_err(WriteError::Resumable)
     }
 
     fn cancelled(&self) -> Option<Refusal> {
@@ -114,11 +144,11 @@ mod tests {
     #[test]
     fn a_store_is_complete_at_the_length_in_its_header() {
         let store = |length: u64| [&[0; 32][..], &length.to_le_bytes(), SIGNATURE, &[0; 56]].concat();
-        assert_eq!(is_complete(&store(100)), Ok(true));
-        assert_eq!(is_complete(&store(100)[..10]), Ok(false));
-        assert_eq!(is_complete(&store(101)), Ok(false));
-        for invalid in [store(99), store(UEFI_VARS_BYTES_MAX + 1), vec![b'x'; 100]] {
-            assert!(is_complete(&invalid).is_err());
+        assert_eq!(is_complete(FirmwareState::UefiVars, &store(100)), Ok(true));
+        assert_eq!(is_complete(FirmwareState::UefiVars, &store(100)[..10]), Ok(false));
+        assert_eq!(is_complete(FirmwareState::UefiVars, &store(101)), Ok(false));
+        for invalid in [store(99), store(FIRMWARE_STATE_BYTES_MAX + 1), vec![b'x'; 100]] {
+            assert!(is_complete(FirmwareState::UefiVars, &invalid).is_err());
         }
     }
 }

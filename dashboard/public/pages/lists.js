@@ -1,8 +1,8 @@
-// The users and the address pools.
+// The pages that are one table: volumes, users and address pools.
 
 import { CreateButton } from "../actions/create.js";
 import { Verbs } from "../actions/verbs.js";
-import { pools, users } from "../live/cluster.js";
+import { pools, users, volumes } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { el } from "../ui/element.js";
 import { pageHeader, whenLoaded } from "../ui/layout.js";
@@ -10,6 +10,11 @@ import { table } from "../ui/table.js";
 import { h } from "../vendor/preact.js";
 
 const PAGES = {
+  volumes: {
+    heading: { title: "Volumes", subtitle: "Disks that outlive a VM. Attach one from the VM's More menu" },
+    list: volumes,
+    titles: { state: "State", size: "Size", vm: "VM", node: "Node", owner: "Owner" },
+  },
   users: {
     heading: { title: "Users", subtitle: "A new user logs in with a token from 'blixard token issue NAME'" },
     list: users,
@@ -23,7 +28,7 @@ const PAGES = {
 };
 
 /** @param {{kind: keyof PAGES}} props */
-export function AdminPage({ kind }) {
+export function ListPage({ kind }) {
   const { heading, list, titles } = PAGES[kind];
   /** @param {Fields} status */
   const verbs = (status) =>

@@ -1,0 +1,187 @@
+//! Changes the devices of a running VM. A device is in the VM's record for as long as its process may have it.
+//!
+//! `Permanent` means that a change was not made. After any other error it must be repeated.
+
+use super::devices::{DevicePlan, iso, plan_plug, plug_name};
+use super::start::prepare_device;
+use crate::record::VmRecord;
+use crate::volumes::named::device_name;
+use crate::{AgentShared, network};
+use blixard_engine_host::net::card_id;
+use blixard_engine_hypervisor::{Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, ROOT_DISK};
+use blixard_engine_state::vm::device::{self, DeviceChange, Plug, PlugPhase};
+use blixard_engine_state::{ActualState, Vm};
+use blixard_guest::script;
+use blixard_text::Code;
+use std::time::Duration;
+use tokio::time::timeout;
+
+type Result<T> = std::result::Result<T, HypervisorError>;
+
+/// How long the guest's agent may take to check or configure devices.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct LiveVm<'a> {
+    pub(super) shared: &'a AgentShared,
+    pub(super) vm: &'a Vm,
+    pub(super) instance: &'a dyn Instance,
+}
+
+impl LiveVm<'_> {
+    pub(super) async fn change(&self, change: DeviceChange) -> Result<()> {
+        let Some(plug) = self.vm.plugs.iter().find(|plug| plug.pending_change() == Some(change)) else {
+            return self.apply_settings().await;
+        };
+        let (action, changed) = match plug.phase {
+            PlugPhase::Removing { force } => ("remove", self.remove(plug, force).await),
+            PlugPhase::Adding | PlugPhase::Present => ("add", self.add(plug).await),
+        };
+        if changed.is_ok() && self.vm.run.guest_ready && self.vm.actual == ActualState::Running {
+            self.configure_guest(|other| other == plug && plug.phase == PlugPhase::Adding).await;
+        }
+        changed.map_err(|error| match error {
+            HypervisorError::Permanent(reason) => refused(format!("cannot {action} '{}': {reason}", plug.name())),
+            other => other,
+        })
+    }
+
+    /// Plugs the devices again that the guest has ejected, and sets the limits, which a new process lacks.
+    pub(super) async fn restore(&self) -> Result<()> {
+        let Some(hot_plug) = self.instance.hot_plug() else { return Ok(()) };
+        for plug in self.vm.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present) {
+            self.plug(plug).await?;
+        }
+        for (name, iops, bandwidth) in self.limits().into_iter().filter(|(_, iops, bytes)| *iops > 0 || *bytes > 0) {
+            hot_plug.limit(&name, iops, bandwidth).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the selected NICs their addresses, and the volumes their links if the guest has no udev.
+    pub(super) async fn configure_guest(&self, is_selected: impl Fn(&Plug) -> bool) {
+        let state = self.shared.engine.state();
+        let line = |plug: &Plug| {
+            let Some(nic) = plug.nic() else { return Some(format!("disk {}\n", plug.name())) };
+            let pool = state.ipam.pool(&nic.spec.pool)?;
+            let mtu = pool.mtu().unwrap_or(blixard_ipam::ETHERNET_MTU);
+            Some(format!("nic {} {}/{} {mtu}\n", nic.mac, nic.ip, pool.network().prefix()))
+        };
+        let input: String = self.vm.plugs.iter().filter(|plug| is_selected(plug)).filter_map(line).collect();
+        let Ok(Ok(guest)) = timeout(AGENT_TIMEOUT, self.instance.guest()).await else { return };
+        let argv = ["/bin/sh", "-c", include_str!("configure-devices.sh")];
+        if let Err(error) = script::run(&guest, &argv, &input, AGENT_TIMEOUT).await {
+            blixard_util::warn!(vm = %self.vm.id, %error, "the guest has to configure its devices itself");
+        }
+    }
+
+    async fn add(&self, plug: &Plug) -> Result<()> {
+        let plugged = self.plug(plug).await;
+        if matches!(plugged, Err(HypervisorError::Permanent(_))) {
+            self.remove(plug, true).await.map_err(unfinished)?;
+        }
+        plugged
+    }
+
+    async fn plug(&self, plug: &Plug) -> Result<()> {
+        let mut record = self.record()?;
+        let name = plug_name(plug);
+        if record.machine.devices.get(&name).is_none() {
+            let prepared = self.prepare(&record.machine, plug).await.map_err(refused)?;
+            record.machine.devices.list.extend(prepared);
+            self.shared.records.write(&record).map_err(refused)?;
+        }
+        match self.instance.hot_plug().zip(record.machine.devices.get(&name)) {
+            Some((hot_plug, device)) => hot_plug.plug(device).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn prepare(&self, machine: &LaunchSpec, plug: &Plug) -> Result<Vec<Device>> {
+        let LiveVm { shared, vm, .. } = *self;
+        let state = shared.engine.state();
+        let plan = plan_plug(&state, vm, plug, |pool| network::link_settings(&shared.network, &state, pool));
+        let DevicePlan { name, address, backend } = plan.ok_or_else(|| refused("its pool is gone"))?;
+        let kind = prepare_device(shared, vm, &LaunchSpec { is_incoming: false, ..machine.clone() }, backend).await?;
+        if plug.nic().is_some() {
+            network::prepare(&shared.network, vm.id.0).await?;
+        }
+        let devices = Devices { layout: machine.devices.layout, list: vec![Device { name, address, kind }] };
+        Ok(shared.hypervisor.tune(devices).await?.list)
+    }
+
+    async fn remove(&self, plug: &Plug, force: bool) -> Result<()> {
+        let mut record = self.record()?;
+        let name = plug_name(plug);
+        if let Some(hot_plug) = self.instance.hot_plug().filter(|_| record.machine.devices.get(&name).is_some()) {
+            if !force && plug.volume().is_some() && self.vm.run.guest_ready {
+                self.check_unused(plug.name()).await?;
+            }
+            hot_plug.unplug(&name).await?;
+        }
+        record.machine.devices.list.retain(|device| device.name != name);
+        self.shared.records.write(&record).map_err(unfinished)?;
+        if plug.nic().is_some() {
+            self.shared.host.net.remove_tap(card_id(self.vm.id.0, plug.slot)).await.map_err(unfinished)?;
+        }
+        Ok(())
+    }
+
+    async fn check_unused(&self, serial: &str) -> Result<()> {
+        let check = async { Some(self.instance.guest().await.ok()?.write_ctl(&format!("unused {serial}")).await) };
+        let problem = match timeout(AGENT_TIMEOUT, check).await {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(error))) if error.is_refused_with(Code::Busy) => "the guest has it mounted or in use",
+            _ => "the guest's agent cannot tell whether it is mounted",
+        };
+        Err(refused(format!("{problem}; unmount it, or add force=yes")))
+    }
+
+    async fn apply_settings(&self) -> Result<()> {
+        let Some((hot_plug, block)) = self.instance.hot_plug().zip(self.instance.block()) else { return Ok(()) };
+        let state = self.shared.engine.state();
+        let mut record = self.record()?;
+        for drive in &self.vm.devices().list {
+            let device::DeviceKind::Cdrom { image } = &drive.kind else { continue };
+            let wanted =
+                image.as_ref().map(|name| iso(&state, self.vm, name, &self.shared.options)).transpose()?.flatten();
+            match record.machine.devices.list.iter_mut().find(|device| device.name == drive.name()) {
+                Some(Device { name, kind: DeviceKind::Cdrom(current), .. }) if *current != wanted => {
+                    hot_plug.change_medium(name, wanted.as_deref()).await?;
+                    *current = wanted;
+                    self.shared.records.write(&record).map_err(unfinished)?;
+                }
+                None if wanted.is_some() => return Err(refused("it was started without that drive; restart it")),
+                Some(_) | None => {}
+            }
+        }
+        for (name, iops, bandwidth) in self.limits() {
+            hot_plug.limit(&name, iops, bandwidth).await?;
+        }
+        for volume in state.volumes.plugged_into(self.vm) {
+            block.grow(&device_name(volume.id), volume.settings.bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// The name, `iops=` and `bandwidth=` of each disk.
+    fn limits(&self) -> Vec<(String, u32, u64)> {
+        let state = self.shared.engine.state();
+        let spec = &self.vm.spec;
+        let root = (ROOT_DISK.to_owned(), spec.iops.unwrap_or_default(), spec.bandwidth.unwrap_or_default());
+        let volumes = state.volumes.plugged_into(self.vm);
+        let named = volumes.map(|volume| (device_name(volume.id), volume.settings.iops, volume.settings.bandwidth));
+        spec.disk_bytes.map(|_| root).into_iter().chain(named).collect()
+    }
+
+    fn record(&self) -> Result<VmRecord> {
+        self.shared.records.read(self.vm.id.0).map_err(unfinished)?.ok_or_else(|| unfinished("its record is missing"))
+    }
+}
+
+fn refused(error: impl ToString) -> HypervisorError {
+    HypervisorError::Permanent(error.to_string())
+}
+
+fn unfinished(error: impl ToString) -> HypervisorError {
+    HypervisorError::Transient(error.to_string())
+}

@@ -1,0 +1,26 @@
+//! The TPM emulator. QEMU's sandbox forbids it to start one, so the launch does. swtpm exits when QEMU closes their
+//! connection, and its state travels in the migration stream.
+
+use super::files::from_run_dir;
+use super::probe::SWTPM;
+use crate::LaunchSpec;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The command, and QEMU's end of the connection. `as_user` is the prefix that drops the daemon's privileges.
+pub(super) fn command(spec: &LaunchSpec, state: &Path, as_user: Vec<String>) -> io::Result<(Command, OwnedFd)> {
+    let (uid, gid) = spec.run_as.unzip();
+    fchown(File::options().append(true).create(true).mode(0o600).open(state)?, uid, gid)?;
+    state.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())?;
+    let (own_end, qemu_end) = UnixStream::pair()?;
+    let mut command = Command::new("setsid");
+    command.args(as_user).args([SWTPM, "socket", "--tpm2", "--terminate", "--ctrl", "type=unixio,clientfd=0"]);
+    command.arg("--tpmstate").arg(format!("backend-uri=file://{}", from_run_dir(state, &spec.run_dir)));
+    command.current_dir(&spec.run_dir).stdin(OwnedFd::from(own_end)).stdout(Stdio::null()).stderr(Stdio::null());
+    Ok((command, qemu_end.into()))
+}

@@ -1,0 +1,131 @@
+//! The verbs of named volumes.
+
+use super::NamedVolume;
+use super::placement::check_fits;
+use super::settle::{remove_volume, store_volume};
+use crate::attr_table::syntax::Syntax;
+use crate::machine::transaction::Transaction;
+use crate::vm::lifecycle::store_vm;
+use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS};
+use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, VolumeId};
+use blixard_text::attrs::quote;
+use blixard_text::{Refusal, size, yes_no};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeVerb {
+    Set(VolumeChanges),
+    Delete,
+    /// Asks the nodes again for a missing volume.
+    Search,
+}
+
+/// The attributes of `new` and `set`. None keeps a value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeChanges {
+    pub bytes: Option<u64>,
+    /// `size=+SIZE`.
+    pub added_bytes: Option<u64>,
+    pub iops: Option<u32>,
+    pub bandwidth: Option<u64>,
+    pub backup: Option<bool>,
+    pub owner: Option<String>,
+}
+
+impl VolumeChanges {
+    pub(crate) fn apply(&self, tx: &Transaction<'_>, volume: &mut NamedVolume) -> Result<(), Refusal> {
+        if let Some(owner) = self.owner.as_deref().filter(|owner| **owner != *volume.owner) {
+            tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
+            tx.state.users.existing(owner)?;
+            volume.check_detached()?;
+            volume.owner = owner.into();
+        }
+        let settings = &mut volume.settings;
+        let bytes = self.bytes.unwrap_or(settings.bytes).saturating_add(self.added_bytes.unwrap_or_default());
+        if bytes < settings.bytes {
+            let current = size::print(settings.bytes);
+            return Err(Refusal::invalid(format!("invalid size=: the volume is already {current} and cannot shrink")));
+        }
+        settings.bytes = bytes;
+        settings.iops = self.iops.unwrap_or(settings.iops);
+        settings.bandwidth = self.bandwidth.unwrap_or(settings.bandwidth);
+        settings.skips_backups = self.backup.map_or(settings.skips_backups, |backup| !backup);
+        DISK_SIZE.check("size", &settings.bytes)?;
+        IOPS.check("iops", &settings.iops)?;
+        BANDWIDTH.check("bandwidth", &settings.bandwidth)
+    }
+}
+
+pub(crate) fn volume_verb(
+    tx: &mut Transaction<'_>,
+    id: VolumeId,
+    verb: &VolumeVerb,
+    conditions: &Conditions,
+) -> Result<Reply, Refusal> {
+    let mut volume = tx.state.volumes.existing(id)?;
+    tx.check_permission(AccessTarget::Volume(id), Permission::Control, format_args!("volume '{}'", volume.name))?;
+    conditions.check_version(format_args!("volume '{}'", volume.name), volume.version)?;
+    match verb {
+        VolumeVerb::Set(changes) => return set(tx, &volume, changes),
+        VolumeVerb::Delete if tx.state.volumes.is_read(id) => {
+            return Err(volume.busy("it is being copied; wait for that"));
+        }
+        VolumeVerb::Delete => volume.check_detached().map(|()| remove_volume(tx, &volume))?,
+        VolumeVerb::Search if volume.contents.search().is_none() => return Ok(Reply::Unchanged),
+        VolumeVerb::Search => {
+            volume.contents.repeat_search(tx.cx.seq);
+            store_volume(tx, volume, None);
+        }
+    }
+    Ok(Reply::Done)
+}
+
+pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeChanges) -> Result<Reply, Refusal> {
+    let mut volume = old.clone();
+    changes.apply(tx, &mut volume)?;
+    if volume == *old {
+        return Ok(Reply::Unchanged);
+    }
+    let growth = volume.settings.bytes.saturating_sub(old.settings.bytes);
+    volume.nodes().try_for_each(|node| check_fits(tx.state, node, &volume, growth))?;
+    let needed = if volume.owner == old.owner { volume.usage().minus(old.usage()) } else { volume.usage() };
+    tx.state.check_user_quota(&volume.owner, needed)?;
+    if let Some(mut vm) = volume.vm.and_then(|id| tx.state.vms.existing(id).ok()).filter(|vm| vm.is_active()) {
+        vm.request_device_settings(tx.cx.seq)?;
+        store_vm(tx, vm, EventKind::Set);
+    }
+    store_volume(tx, volume, Some(EventKind::Set));
+    Ok(Reply::Done)
+}
+
+impl NamedVolume {
+    pub(super) fn check_detached(&self) -> Result<(), Refusal> {
+        self.vm.map_or(Ok(()), |vm| Err(self.busy(&format!("it is attached to vm {vm}; detach it first"))))
+    }
+}
+
+/// Each attribute after a space.
+impl fmt::Display for VolumeChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let attributes = [
+            ("size=", self.bytes.map(size::print)),
+            ("size=+", self.added_bytes.map(size::print)),
+            ("iops=", self.iops.map(|iops| iops.to_string())),
+            ("bandwidth=", self.bandwidth.map(size::print)),
+            ("backup=", self.backup.map(|backup| yes_no::print(backup).to_owned())),
+            ("owner=", self.owner.as_deref().map(|owner| quote(owner).into_owned())),
+        ];
+        attributes.iter().try_for_each(|(key, value)| value.iter().try_for_each(|value| write!(f, " {key}{value}")))
+    }
+}
+
+impl fmt::Display for VolumeVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            VolumeVerb::Set(changes) => write!(f, "set{changes}"),
+            VolumeVerb::Delete => f.write_str("delete"),
+            VolumeVerb::Search => f.write_str("search"),
+        }
+    }
+}

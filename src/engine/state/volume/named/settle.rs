@@ -1,0 +1,176 @@
+//! Makes named volumes follow their VMs and the nodes. It runs after each command, for the volumes that the command may
+//! have affected.
+
+use super::placement::{free_local_bytes, roomiest};
+use super::{Layer, NamedVolume, VolumeState, VolumeTask};
+use crate::machine::transaction::Transaction;
+use crate::scheduler::capacity::capacity_freed;
+use crate::vm::device::PlugPhase;
+use crate::vm::lifecycle::{store_vm, track};
+use crate::{
+    ActualState, Contents, DiskJob, EventKind, Node, NodeId, ObjectKind, OperationKind, State, Subject, Vm, VmId,
+};
+
+/// The most volumes that a drain copies from a node at once, apart from those that follow a VM.
+const DRAIN_MOVES_MAX: usize = 2;
+
+pub(super) fn store_volume(tx: &mut Transaction<'_>, volume: NamedVolume, event: Option<EventKind>) {
+    announce(tx, &volume, event);
+    let at = tx.moment();
+    if let Some(old) = tx.state.volumes.insert(volume, at) {
+        announce(tx, &old, None);
+    }
+}
+
+pub(crate) fn remove_volume(tx: &mut Transaction<'_>, volume: &NamedVolume) {
+    announce(tx, volume, Some(EventKind::Removed));
+    tx.state.volumes.remove(volume.id);
+}
+
+fn announce(tx: &mut Transaction<'_>, volume: &NamedVolume, event: Option<EventKind>) {
+    match event {
+        Some(event) => tx.cx.owned_event(Subject::Volume(volume.name.clone()), event, Some(volume.owner.clone()), None),
+        None => tx.cx.touch(ObjectKind::Volume),
+    }
+    tx.cx.unsettled_volumes.insert(volume.id);
+    // Its siblings and its source may have been waiting for it.
+    let related = volume.related_vms().flat_map(|vm| tx.state.volumes.related_to(vm));
+    tx.cx.unsettled_volumes.extend(related.map(|other| other.id));
+    tx.cx.unsettled_vms.extend(volume.related_vms());
+    capacity_freed(tx);
+}
+
+pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
+    loop {
+        if let Some(id) = tx.cx.unsettled_volumes.pop_first() {
+            let Ok(mut volume) = tx.state.volumes.existing(id) else { continue };
+            let event = step(tx, &mut volume);
+            if tx.state.volumes.get(id) != Some(&volume) {
+                store_volume(tx, volume, event);
+            }
+        } else if let Some(id) = tx.cx.unsettled_vms.pop_first() {
+            let Ok(mut vm) = tx.state.vms.existing(id) else { continue };
+            let was_waiting = vm.operations.has(OperationKind::Devices);
+            track(tx, &mut vm);
+
+            if was_waiting && !vm.operations.has(OperationKind::Devices) {
+                store_vm(tx, vm, EventKind::OperationDone(OperationKind::Devices));
+            } else {
+                tx.state.vms.annotate(tx.cx, vm);
+            }
+        } else {
+            return;
+        }
+    }
+}
+
+/// Examines the volumes of a node whose drain can go on.
+pub(crate) fn settle_volumes_on(tx: &mut Transaction<'_>, node: NodeId) {
+    tx.cx.unsettled_volumes.extend(tx.state.volumes.on_node(node).map(|volume| volume.id));
+    settle_volumes(tx);
+}
+
+/// Makes the next change, and returns its event if it has one.
+fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
+    let state = &*tx.state;
+    let vm = volume.vm.and_then(|id| state.vms.get(id)).filter(|vm| vm.plug_of(volume.id).is_some()).map(AsRef::as_ref);
+    if let Some(former) = volume.vm.take_if(|_| vm.is_none()) {
+        volume.layers.iter_mut().for_each(|layer| layer.was_detached = true);
+        return Some(EventKind::Detached(former));
+    }
+    if let Some(vm) = vm {
+        volume.owner = vm.owner.clone();
+        volume.layers.extend(new_layer(vm, volume));
+    }
+    release_layers(state, volume);
+    if volume.state() == VolumeState::Missing {
+        return volume.conclude_search(state, tx.moment());
+    }
+    if !volume.is_local() {
+        volume.node = writer(state, volume, vm);
+    } else if let Some(event) = follow(state, volume, vm, tx.cx.seq) {
+        return Some(event);
+    }
+    let unused = volume.layers.iter().find(|layer| layer.vm.is_none() && !layer.is_stuck)?;
+    if volume.state() == VolumeState::Ready
+        && !state.volumes.is_read(volume.id)
+        && vm.is_none_or(|vm| allows_merge(state, vm, volume))
+    {
+        volume.begin(VolumeTask::Merge { layer: unused.id, is_prepared: false }, tx.cx.seq);
+    }
+    None
+}
+
+/// The layer for a snapshot that the VM has just begun.
+fn new_layer(vm: &Vm, volume: &NamedVolume) -> Option<Layer> {
+    let DiskJob::Take(id) = vm.operations.disk_job()? else { return None };
+    let layer = Layer::new(id, Some(vm.id), vm.plug_of(volume.id)?.name().into(), volume.settings.bytes);
+    let is_temporary = vm.volume.snapshot(id)?.is_temporary;
+    volume.layers.last().is_none_or(|last| last.id < id).then_some(Layer { is_temporary, ..layer })
+}
+
+fn release_layers(state: &State, volume: &mut NamedVolume) {
+    let mut has_released = false;
+    for layer in &mut volume.layers {
+        // The snapshots of a missing disk are known only once it is found.
+        let is_gone = |vm: &mut VmId| {
+            state.vms.get(*vm).is_none_or(|vm| vm.volume.snapshot(layer.id).is_none() && !vm.volume.is_missing())
+        };
+        has_released |= layer.vm.take_if(is_gone).is_some();
+    }
+    volume.layers.iter_mut().for_each(|layer| layer.is_stuck &= !has_released);
+}
+
+/// A merge runs in the VM's process or without one, so it must not begin while that may be opening the volume.
+fn allows_merge(state: &State, vm: &Vm, volume: &NamedVolume) -> bool {
+    !matches!(vm.actual, ActualState::Starting | ActualState::Stopping)
+        && vm.operations.iter().all(|operation| operation.work.kind() == OperationKind::Devices)
+        && vm.plug_of(volume.id).is_some_and(|plug| plug.phase == PlugPhase::Present)
+        && state.volumes.attached_to(vm).all(|other| other.state() != VolumeState::Merging)
+}
+
+/// The node for a shared volume. Work stays with its node until that has lost its lease.
+fn writer(state: &State, volume: &NamedVolume, vm: Option<&Vm>) -> Option<NodeId> {
+    let current = volume.node.and_then(|id| state.nodes.get(id));
+    if volume.work.is_some() && current.is_some_and(|node| !node.lease.expired) {
+        return volume.node;
+    }
+    let staying = current.filter(|node| node.is_live() && !state.nodes.is_evacuating_disks(node.id));
+    let wanted = vm.and_then(|vm| vm.node).or(staying.map(|node| node.id));
+    wanted.or_else(|| roomiest(state, volume, |_| true)).or(volume.node)
+}
+
+/// Starts, redirects or cancels the move of a local volume.
+fn follow(state: &State, volume: &mut NamedVolume, vm: Option<&Vm>, seq: u64) -> Option<EventKind> {
+    let from = volume.node?;
+    let is_evacuated = state.nodes.is_evacuating_disks(from);
+    if volume.state() == VolumeState::Failed && is_evacuated && vm.is_none_or(|vm| vm.operations.restore().is_none()) {
+        // It has no data to move.
+        volume.node = None;
+    }
+    let has_other_work = volume.work.is_some() && volume.target().is_none();
+    if has_other_work || volume.contents != Contents::Present || state.volumes.is_read(volume.id) {
+        return None;
+    }
+    let target = match vm.and_then(|vm| vm.node) {
+        Some(node) => Some(node).filter(|node| *node != from),
+        None => is_evacuated.then(|| drain_target(state, volume, from)).flatten(),
+    };
+    if target == volume.target() {
+        return None;
+    }
+    volume.work = None;
+    volume.error = None;
+    let to = state.nodes.get(target?)?;
+    volume.begin(VolumeTask::Move { to: to.id }, seq);
+    Some(EventKind::Moving(to.name.as_str().into()))
+}
+
+fn drain_target(state: &State, volume: &NamedVolume, from: NodeId) -> Option<NodeId> {
+    if let Some(target) = volume.target() {
+        return state.nodes.get(target)?.check_schedulable().is_ok().then_some(target);
+    }
+    let mut moving = state.volumes.on_node(from).filter(|other| other.target().is_some() && other.error.is_none());
+    let fits = |node: &Node| free_local_bytes(state, node) >= volume.space_bytes();
+    moving.nth(DRAIN_MOVES_MAX - 1).is_none().then(|| roomiest(state, volume, fits))?
+}

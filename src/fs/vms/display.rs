@@ -1,0 +1,117 @@
+//! `vms/ID/vnc` and `vms/ID/screen`: the display as a VNC connection, and as a PNG file.
+//!
+//! A VNC session has state in the VM's process, so it ends with a migration, and the viewer connects again.
+
+use super::render;
+use crate::core::handles::OpenContext;
+use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
+use crate::core::table::RequestContext;
+use crate::forward;
+use blixard_engine_hypervisor::{HypervisorError, Screen};
+use blixard_engine_state::VmId;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::{Mutex, OnceCell};
+
+/// How long a write waits for QEMU to consume earlier input.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_BYTES_MAX: usize = 256 << 10;
+
+pub(super) fn open_screen(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(forwarded) = forward::open_vm_file(request, "screen", mode, None)? {
+        return Ok(forwarded);
+    }
+    let open = OpenContext::of(request);
+    let source = move |position: StreamPosition| {
+        let open = open.clone();
+        let shot = async move {
+            let png = with_screen(&open, |screen| screen.screenshot()).await?;
+            Ok(StreamChunk { text: png.into(), upto: position.after, part: 0, end: true })
+        };
+        shot.boxed()
+    };
+    Ok(Arc::new(StreamHandle::new(request, mode, 0, Box::new(source))))
+}
+
+/// The viewer is connected at the first read or write.
+pub(super) fn open_vnc(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let viewer = Viewer { open: OpenContext::of(request), mode, socket: OnceCell::new() };
+    Ok(forward::open_vm_file(request, "vnc", mode, None)?.unwrap_or_else(|| Arc::new(VncHandle(Arc::new(viewer)))))
+}
+
+async fn with_screen<T>(
+    open: &OpenContext,
+    request: fn(&dyn Screen) -> BoxFuture<'_, Result<T, HypervisorError>>,
+) -> Result<T, Refusal> {
+    let id = VmId(open.object);
+    let has_display = render::vm(&open.request(&open.server.state()))?.effective_spec().has_display();
+    let instance = open.server.host().instance(id);
+    let result = match instance.as_deref().and_then(|instance| instance.screen()) {
+        _ if !has_display => {
+            Err(Refusal::busy(format!("vm {id} has no display (busy): set display=vnc and restart it")))
+        }
+        Some(screen) => request(screen).await.map_err(|error| Refusal::fault(error.to_string())),
+        None => Err(Refusal::busy(format!("the display of vm {id} is busy: no real guest is running; start it"))),
+    };
+    open.record_error(result)
+}
+
+struct VncHandle(Arc<Viewer>);
+
+struct Viewer { open: OpenContext, mode: OpenMode,
+    socket: OnceCell<(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>)>,
+}
+
+impl Viewer {
+    async fn socket(&self) -> Result<&(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>), Refusal> {
+        let connect = || async {
+// Otherwise `grep -r` would wait forever after the server's greeting.
+if !(self.mode.read && self.mode.write) {
+let refusal = Refusal::invalid("invalid mode: open vnc for reading and writing, as 'console --vnc' does");
+return self.open.record_error(Err(refusal));
+}
+            let (output, input) = with_screen(&self.open, |screen| screen.viewer()).await?.into_split();
+            Ok((Mutex::new(output), Mutex::new(input)))
+        };
+        self.socket.get_or_try_init(connect).await
+    }
+
+    /// Any end of the connection is the end of the file.
+    async fn read(self: Arc<Self>, count: usize) -> Result<Bytes, Refusal> {
+        let mut data = vec![0; count.min(READ_BYTES_MAX)];
+        let length = self.socket().await?.0.lock().await.read(&mut data).await.unwrap_or_default();
+        data.truncate(length);
+        Ok(data.into())
+    }
+
+    async fn write(self: Arc<Self>, data: Bytes) -> Result<usize, Refusal> {
+        let mut input = self.socket().await?.1.lock().await;
+        if let Ok(Ok(())) = tokio::time::timeout(INPUT_TIMEOUT, input.write_all(&data)).await {
+            return Ok(data.len());
+        }
+        // A part of the message may have been sent.
+        let _closed = input.shutdown().await;
+        self.open.record_error(Err(Refusal::busy("busy: the connection to the display has ended; open it again")))
+    }
+}
+
+impl Handle for VncHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        if count == 0 {
+            Completion::Now(Ok(Bytes::new()))
+        } else {
+            Completion::Later(self.0.clone().read(count).boxed())
+        }
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        Completion::Later(self.0.clone().write(data).boxed())
+    }
+}

@@ -1,0 +1,140 @@
+//! `/volumes`: disks that exist apart from any VM.
+
+mod attrs;
+mod render;
+
+pub(crate) use attrs::attribute_docs;
+
+use super::access::privacy::Readers;
+use super::core::qid::kind;
+use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::verbs::{Attributes, Verb, VerbAction};
+use super::core::{events, json, streams};
+use super::vms::disk;
+use blixard_engine::local::vm_disks::DiskKey;
+use blixard_engine_state::{Command, Conditions, ObjectKind, Permission, VolumeId, VolumeVerb};
+use blixard_text::Refusal;
+
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "new",
+        content: FileContent::New(&CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage }),
+        readers: Readers::ANYONE,
+        help: "write attributes to create a volume",
+    },
+    FileDef {
+        number: 2,
+        name: "list",
+        content: FileContent::Text(render::list),
+        readers: Readers::USERS,
+        help: "one line per volume",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Text(|request| json::array(request, &KIND, render::json)),
+        readers: Readers::USERS,
+        help: "all volumes as a JSON array",
+    },
+    FileDef {
+        number: 4,
+        name: "events",
+        content: FileContent::Stream(events::open_all_volumes, Some(Permission::Read)),
+        readers: Readers::USERS,
+        help: "live events of all volumes; write from=SEQ to resume",
+    },
+];
+
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "ctl",
+        content: FileContent::Ctl(VERBS),
+        readers: Readers::ANYONE,
+        help: "control verbs; read it to list them",
+    },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Text(render::status),
+        readers: Readers::USERS,
+        help: "its state, size, VM and node, as `key value` lines",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Text(render::json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
+    },
+    FileDef {
+        number: 4,
+        name: "wait",
+        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        readers: Readers::USERS,
+        help: "blocks until it has no work, then gives its state",
+    },
+    FileDef {
+        number: 5,
+        name: "data",
+        content: FileContent::Restricted(|request, mode| {
+            disk::open(request, DiskKey::Named(VolumeId(request.object)), mode)
+        }),
+        readers: Readers::OWNER,
+        help: "its contents as a qcow2 file, to read or replace while no guest uses it",
+    },
+];
+
+pub(super) static KIND: KindTable = KindTable {
+    number: kind::VOLUMES,
+    name: "volumes",
+    parent: None,
+    files: FILES,
+    object_files: OBJECT_FILES,
+    subdirectories: &[],
+    numbered: false,
+    find: |state, name| state.volumes.named(name).map(|volume| volume.id.0),
+    object: |state, id| {
+        let volume = state.volumes.get(VolumeId(id))?;
+        Some(ObjectMeta {
+            name: Some(volume.name.to_string()),
+            owner: Some(volume.owner.to_string()),
+            changed: volume.changed,
+            changed_seq: volume.changed_seq,
+        })
+    },
+    after: |state, after| {
+        Box::new(state.volumes.after(VolumeId(after)).map(|volume| (volume.id.0, Some(&*volume.name))))
+    },
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    entity: ObjectKind::Volume,
+    delete: |_, id| {
+        Some(Command::Volume { volume: VolumeId(id), verb: VolumeVerb::Delete, conditions: Conditions::default() })
+    },
+};
+
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "set",
+        attributes: &["size", "iops", "bandwidth", "backup", "owner", "version", "id"],
+        help: "change attributes, also while it is in use; size=+5G adds to it; owner= is for admins",
+        action: VerbAction::Command(|request, line| verb(request, line, attrs::set(line)?)),
+    },
+    Verb {
+        name: "search",
+        attributes: &["version", "id"],
+        help: "look for its files on all nodes again, if it is missing",
+        action: VerbAction::Command(|request, line| verb(request, line, VolumeVerb::Search)),
+    },
+    Verb {
+        name: "delete",
+        attributes: &["version", "id"],
+        help: "remove the volume and its data; fails while it is attached",
+        action: VerbAction::Command(|request, line| verb(request, line, VolumeVerb::Delete)),
+    },
+];
+
+fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VolumeVerb) -> Result<Command, Refusal> {
+    Ok(Command::Volume { volume: VolumeId(request.object), verb, conditions: attributes.conditions()? })
+}

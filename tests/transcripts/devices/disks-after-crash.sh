@@ -1,0 +1,39 @@
+# Beta's daemon has been killed and started again.
+$ eventually guest db true; stamps db
+: three
+cold: cold three
+hot: hot three
+$ blixard backup db $SCRATCH/backups >/dev/null; cat vms/db/wait
+running
+$ ctl db 'revert name=one'; ctl db start; stamps db
+: one
+cold: cold one
+hot: hot one
+
+# A mounted volume stays.
+$ guest db 'mkswap /dev/disk/by-id/virtio-cold >/dev/null; swapon /dev/disk/by-id/virtio-cold'
+$ ctl db 'detach volume=cold'; value volumes/cold vm
+device-error ...force=yes...
+1
+$ guest db 'swapoff /dev/disk/by-id/virtio-cold'; stamp db four; ctl db 'detach volume=cold'
+
+# After a migration, the disk behind the empty slot is still itself. The revert spares the detached volume.
+$ ctl db 'migrate node=alpha'; stamps db
+: four
+hot: hot four
+$ ctl db 'revert name=one'; ctl db start; guest db true; ctl db 'attach volume=cold'; stamps db
+: one
+cold: cold four
+hot: hot one
+$ ctl db 'remove-snapshot name=one'; blixard clone db twin >/dev/null; ctl twin start; stamps twin
+: one
+cold: cold four
+hot: hot one
+
+$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl db start; stamps db
+: three
+cold: cold three
+hot: hot three
+$ value volumes/hot iops
+500
+$ clean_up

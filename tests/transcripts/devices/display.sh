@@ -1,0 +1,24 @@
+# The display and the CD-ROM of guests on the other node.
+$ launch desk display=vnc node=beta
+$ guest desk 'setsid head -n 1 </dev/tty1 >/typed 2>&1 &'; vnc desk type hello key enter capture $SCRATCH/vnc.png
+$ eventually guest desk 'grep -x hello /typed'
+$ cp vms/desk/screen $SCRATCH/screen.png; head -c 4 $SCRATCH/screen.png | tail -c 3; echo
+PNG
+
+$ blixard image import rescue /usr/lib/grub-rescue/grub-rescue-cdrom.iso >/dev/null
+$ blixard image import ipxe /usr/lib/ipxe/ipxe.iso >/dev/null
+$ blixard launch rescue old memory=128M disk=8M disk-bus=sata nic-model=e1000e node=beta --no-wait; cat vms/old/wait
+2
+running
+$ value vms/old display
+vnc
+$ holds() { ls -l /proc/$(value vms/old pid)/fd | grep -q $(value images/$1 sha256); }
+$ holds rescue && blixard write images/rescue/ctl delete
+...busy...
+$ ctl old eject; ! holds rescue && blixard write images/rescue/ctl delete && echo deleted
+deleted
+$ ctl old 'insert image=ipxe'; ctl old 'set node='; ctl old 'migrate node=alpha'; holds ipxe && value vms/old node
+alpha
+$ ctl old kill; ctl old eject; ctl old start; holds ipxe || cat vms/old/state
+running
+$ clean_up

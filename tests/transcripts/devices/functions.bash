@@ -1,0 +1,68 @@
+# Functions for the transcripts beside this file. They run in the tree of alpha; the other node is beta.
+# shellcheck shell=bash
+
+# ctl VM LINE: writes the line, waits for its work, and prints any error.
+ctl() {
+    blixard write "vms/$1/ctl" "$2" && cat "vms/$1/wait" >/dev/null && ! grep '^[a-z-]*error ' "vms/$1/status"
+}
+
+# value OBJECT KEY
+value() { sed -n "s/^$2 //p" "$1/status"; }
+
+# guest VM SCRIPT
+guest() { timeout 120 cat "vms/$1/ready" >/dev/null && blixard exec -n "$1" -- sh -ec "$2"; }
+
+# eventually COMMAND...
+eventually() {
+    local deadline=$((SECONDS + ${PATIENCE:-120}))
+    until "$@" >/dev/null 2>&1; do
+        [ $SECONDS -lt $deadline ] || { echo "never true: $*"; return 1; }
+        sleep 0.3
+    done
+}
+
+has() { [ "$(value "$1" "$2")" = "$3" ]; }
+
+launch() { blixard launch tiny "$1" memory=128M "${@:2}" >/dev/null 2>"$SCRATCH/launch" || cat "$SCRATCH/launch"; }
+
+# stamp VM TEXT: writes each disk's serial and the text to that disk.
+stamp() {
+    guest "$1" "cd /sys/block; for d in vd*; do
+        echo \$(cat \$d/serial) $2 | dd of=/dev/\$d conv=sync,fsync 2>/dev/null; done"
+}
+
+# stamps VM: prints each disk's serial and what is on the disk.
+stamps() {
+    guest "$1" "cd /sys/block; for d in vd*; do
+        echo \$(cat \$d/serial): \$(dd if=/dev/\$d count=1 iflag=direct 2>/dev/null | tr -d '\\0'); done | sort"
+}
+
+# tpm VM HEX: sends a command to the guest's TPM, and prints the response code and what follows it.
+tpm() {
+    guest "$1" "echo $2 | xxd -r -p >/command; exec 3<>/dev/tpm0; dd if=/command >&3 2>/dev/null
+        dd count=1 <&3 2>/dev/null | xxd -p -c 64" | cut -c 13-
+}
+EMPTY_PASSWORD=00000009400000090000000000
+tpm_define() { tpm "$1" "80020000002d0000012a40000001${EMPTY_PASSWORD}0000000e01500016000b0002000200000004"; }
+tpm_write() { tpm "$1" "800200000027000001374000000101500016${EMPTY_PASSWORD}0004${2}0000"; }
+tpm_read() { tpm "$1" "8002000000230000014e4000000101500016${EMPTY_PASSWORD}00040000" | cut -c 21-28; }
+
+# vnc VM ARGUMENT...: runs vncdotool through `blixard console --vnc`.
+vnc() {
+    blixard console "$1" --vnc=5999 >/dev/null 2>&1 &
+    eventually grep -q ':176F 00000000:0000 0A' /proc/net/tcp
+    "${PYTHON%/*}/vncdo" --timeout 120 --delay 50 --server 127.0.0.1::5999 "${@:2}"
+    kill $! && wait $! 2>/dev/null
+}
+
+has_no_leaks() { [ -z "$(cat nodes/{alpha,beta}/leaks)" ]; }
+
+# Deletes every VM and volume, and prints what is left of them.
+clean_up() {
+    local path
+    for path in vms/[0-9]*; do
+        blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" && eventually test ! -e "$path/status"
+    done
+    for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path"; done
+    eventually has_no_leaks || cat nodes/{alpha,beta}/leaks
+}

@@ -1,0 +1,26 @@
+# A value in the TPM's non-volatile memory follows the disk.
+$ mkdir -p $SCRATCH/root/boot/grub; cp $BLIXARD_IMAGES/tiny/initrd $SCRATCH/root
+$ package=$(ls -v $BLIXARD_IMAGES/.cache/linux-image-*-cloud-*.deb | tail -n 1)
+$ dpkg-deb --fsys-tarfile $package | tar -xO --wildcards './boot/vmlinuz-*' >$SCRATCH/root/kernel
+$ echo 'linux /kernel console=ttyS0 quiet; initrd /initrd; boot' >$SCRATCH/root/boot/grub/grub.cfg
+$ grub-mkrescue -o $SCRATCH/live.iso $SCRATCH/root 2>/dev/null; blixard image import live $SCRATCH/live.iso >/dev/null
+$ blixard launch live vault memory=192M disk=8M tpm=yes node=alpha --no-wait
+1
+$ tpm_define vault; tpm_write vault 11111111; ctl vault 'snapshot name=one'; tpm_write vault 22222222
+00000000...
+00000000...
+00000000...
+$ ctl vault 'set node='; ctl vault 'migrate node=beta'; value vms/vault node; tpm_read vault
+beta
+22222222
+$ tpm_write vault 33333333; ctl vault kill; ctl vault 'migrate node=alpha'; ctl vault start; tpm_read vault
+00000000...
+33333333
+$ blixard backup vault $SCRATCH/backups >/dev/null; cat vms/vault/wait
+running
+$ ctl vault 'revert name=one'; ctl vault start; tpm_read vault
+11111111
+$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl vault start; tpm_read vault
+33333333
+$ emulators() { pgrep --ns $$ --nslist net -x swtpm; }; is_gone() { ! emulators; }
+$ clean_up; eventually is_gone
