@@ -199,13 +199,13 @@ async function attachVolumeAndUseTheScreen(page) {
   await page.getByRole("dialog").waitFor({ state: "detached" });
   assert.match(blixard("cat", "vms/desk/status"), /^volumes data$/m);
 
-  // The typed line becomes the colour of the screen: 42 is green.
-  const paint = `read colour; printf "\\e[%sm\\e[2J" $colour`;
+  // The guest fills the VGA text buffer with the typed character. As an attribute, a comma means a green background.
+  const paint = `read key; yes $key | tr -d "\\n" | head -c 4000 | dd of=/dev/mem bs=4096 seek=184 conv=notrunc`;
   blixard("exec", "-n", "desk", "--", "sh", "-c", `setsid sh -c '${paint}' </dev/tty1 >/dev/tty1 2>&1 &`);
   await page.locator(".screen canvas").click();
-  await page.keyboard.type("42\n", { delay: 50 });
+  await page.keyboard.type(",\n", { delay: 50 });
   await page.waitForFunction(() => {
-    const [red, green] = document.querySelector("canvas")?.getContext("2d")?.getImageData(300, 300, 1, 1).data ?? [];
+    const [red, green] = document.querySelector("canvas")?.getContext("2d")?.getImageData(0, 0, 1, 1).data ?? [];
     return red < 50 && green > 150;
   });
   await page.keyboard.press("Control+]");

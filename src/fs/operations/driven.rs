@@ -6,7 +6,8 @@
 use crate::core::handles::{OpenContext, submit};
 use crate::core::table::RequestContext;
 use crate::core::verbs::{ParsedLine, Verb, parse_verb, usage};
-use blixard_engine_state::operation::{CLIENT_TIMEOUT_MS, SavedVolume};
+use blixard_engine_state::operation::CLIENT_TIMEOUT_MS;
+use blixard_engine_state::volume::named::SavedVolume;
 use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, State, Work};
 use blixard_fs_tree::{Completion, Handle, gone};
 use blixard_text::{Refusal, attrs};
@@ -102,7 +103,10 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
         })
     };
     let volumes = Vec::from_iter(state.volumes.attached_to(vm).filter(is_included).filter_map(saved));
-    Some(json!({ "operation": id.0, "vm": vm.id.0, "snapshot": snapshot, "volumes": volumes }))
+    let keeps_disk = vm.operations.restore().is_some_and(|restore| restore.keeps_disk);
+    Some(
+        json!({ "operation": id.0, "vm": vm.id.0, "snapshot": snapshot, "volumes": volumes, "keeps_disk": keeps_disk }),
+    )
 }
 
 /// If the cancel fails, the operation expires.

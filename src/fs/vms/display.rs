@@ -28,11 +28,12 @@ pub(super) fn open_screen(request: &RequestContext<'_>, mode: OpenMode) -> Resul
     if let Some(forwarded) = forward::open_vm_file(request, "screen", mode, None)? {
         return Ok(forwarded);
     }
+    let has_display = render::vm(request)?.effective_spec().has_display();
     let open = OpenContext::of(request);
     let source = move |position: StreamPosition| {
         let open = open.clone();
         let shot = async move {
-            let png = with_screen(&open, |screen| screen.screenshot()).await?;
+            let png = if has_display { with_screen(&open, |screen| screen.screenshot()).await? } else { Vec::new() };
             Ok(StreamChunk { text: png.into(), upto: position.after, part: 0, end: true })
         };
         shot.boxed()
@@ -65,18 +66,15 @@ async fn with_screen<T>(
 
 struct VncHandle(Arc<Viewer>);
 
-struct Viewer { open: OpenContext, mode: OpenMode,
+struct Viewer {
+    open: OpenContext,
+    mode: OpenMode,
     socket: OnceCell<(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>)>,
 }
 
 impl Viewer {
     async fn socket(&self) -> Result<&(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>), Refusal> {
         let connect = || async {
-// Otherwise `grep -r` would wait forever after the server's greeting.
-if !(self.mode.read && self.mode.write) {
-let refusal = Refusal::invalid("invalid mode: open vnc for reading and writing, as 'console --vnc' does");
-return self.open.record_error(Err(refusal));
-}
             let (output, input) = with_screen(&self.open, |screen| screen.viewer()).await?.into_split();
             Ok((Mutex::new(output), Mutex::new(input)))
         };
@@ -85,6 +83,10 @@ return self.open.record_error(Err(refusal));
 
     /// Any end of the connection is the end of the file.
     async fn read(self: Arc<Self>, count: usize) -> Result<Bytes, Refusal> {
+        // A reader that cannot answer, such as `grep -r`, would wait forever after the server's greeting.
+        if !self.mode.write {
+            return Ok(Bytes::new());
+        }
         let mut data = vec![0; count.min(READ_BYTES_MAX)];
         let length = self.socket().await?.0.lock().await.read(&mut data).await.unwrap_or_default();
         data.truncate(length);

@@ -64,6 +64,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
         "platform",
         "reconciler",
         "volume-search",
+        "volumes",
     ]
     .map(|name| format!("{name} running restarts=0"));
     assert_eq!(tasks, vital);

@@ -10,7 +10,7 @@ $ blixard image import ipxe /usr/lib/ipxe/ipxe.iso >/dev/null
 $ blixard launch rescue old memory=128M disk=8M disk-bus=sata nic-model=e1000e node=beta --no-wait; cat vms/old/wait
 2
 running
-$ value vms/old display
+$ eventually grep -a 'GNU GRUB' vms/old/log; value vms/old display
 vnc
 $ holds() { ls -l /proc/$(value vms/old pid)/fd | grep -q $(value images/$1 sha256); }
 $ holds rescue && blixard write images/rescue/ctl delete
@@ -19,6 +19,5 @@ $ ctl old eject; ! holds rescue && blixard write images/rescue/ctl delete && ech
 deleted
 $ ctl old 'insert image=ipxe'; ctl old 'set node='; ctl old 'migrate node=alpha'; holds ipxe && value vms/old node
 alpha
-$ ctl old kill; ctl old eject; ctl old start; holds ipxe || cat vms/old/state
-running
+$ ctl old kill; ctl old eject; echo start >vms/old/ctl; eventually grep 'no bootable device' vms/old/status
 $ clean_up

@@ -5,7 +5,7 @@ $ printf X | dd of=$root/unsigned bs=1 seek=100000 conv=notrunc status=none
 $ cp $files/bootnetx64.efi $root/efi/boot/bootx64.efi; cp $files/grubx64.efi $root/efi/boot
 $ printf '%s\n' 'linux /unsigned' 'linux /linux console=ttyS0' boot >$root/debian-installer/amd64/grub/grub.cfg
 $ mformat -i $SCRATCH/disk -C -T 262144 -F; mcopy -s -i $SCRATCH/disk $root/* ::
-$ blixard image import signed $SCRATCH/disk >/dev/null
+$ truncate -s 130M $SCRATCH/disk; blixard image import signed $SCRATCH/disk >/dev/null
 $ blixard launch signed safe memory=512M secure-boot=yes tpm=yes node=beta --no-wait
 1
 $ for text in 'bad shim signature' 'Secure boot enabled' TPMEventLog=; do eventually grep -a "$text" vms/safe/log; done

@@ -2,7 +2,9 @@
 $ head -c 4M /dev/urandom >$SCRATCH/raw; blixard image import noise $SCRATCH/raw >/dev/null
 $ holds() { cp volumes/$1/data $SCRATCH/out && qemu-img compare -q $SCRATCH/out $SCRATCH/raw || echo differs; }
 $ blixard volume create first image=noise size=8M >/dev/null; holds first
-$ blixard volume create second size=8M >/dev/null; cp $SCRATCH/out volumes/second/data; holds second
+$ blixard volume create second size=8M >/dev/null; cp $SCRATCH/out volumes/second/data; cat volumes/second/wait
+ready
+$ holds second
 $ echo rubbish | cat 2>/dev/null >volumes/second/data; cat volumes/second/wait; holds second
 ready
 $ rm -rf volumes 2>/dev/null; holds first
@@ -20,7 +22,8 @@ $ grep -c $old volumes/list; holds first; holds second; echo undrain >nodes/$old
 0
 
 # A volume has one VM, of its own owner, and outlives it.
-$ for vm in a b; do blixard new vms name=$vm image=noise memory=32M node=$old >/dev/null; done
+$ blixard image import rescue /usr/lib/grub-rescue/grub-rescue-cdrom.iso >/dev/null
+$ for vm in a b; do blixard new vms name=$vm image=rescue memory=64M disk=8M node=$old >/dev/null; done
 $ ctl a 'attach volume=first'; ctl b 'attach volume=first'
 ...busy...
 $ blixard write volumes/first/ctl delete
@@ -37,7 +40,7 @@ $ echo delete >vms/a/ctl; eventually has volumes/first snapshots 0; holds first
 $ ctl b 'set hardware=0'; ctl b start; ctl b 'attach volume=first'
 ...hardware=latest...
 $ ctl b kill; ctl b 'set hardware=latest'
-$ for n in $(seq 17); do echo name=v$n size=1M >volumes/new; cat volumes/v$n/wait >/dev/null; ctl b "attach volume=v$n"; done
+$ for n in $(seq 17); do blixard volume create v$n size=1M >/dev/null; ctl b "attach volume=v$n"; done
 ...16...
 
 # No system runs in this guest, so nothing releases a device.
@@ -45,4 +48,30 @@ $ ctl b start; ctl b 'detach volume=v1'; cat vms/b/state; value volumes/v1 vm
 device-error ...release...
 running
 2
+
+# A backup in format 2, which is never regenerated.
+$ blixard restore-vm ${BASH_ENV%/*}/../../support/vm_backup_2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
+$ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 7 1M 4k' $SCRATCH/out; value volumes/saved iops; sha256sum <vms/old/tpm
+100
+9b49df1efa7dc85e...
+
+# A refused restore leaves a missing volume findable. A restore of it spares the other disks.
+$ backups=$SCRATCH/backups; ctl old 'attach volume=first'; blixard backup old $backups >/dev/null; ctl old snapshot
+$ files=$(find $SCRATCH -xdev -name $(value volumes/first directory))
+$ lose() { mv $files $SCRATCH/lost; cat volumes/first/data 2>/dev/null; eventually has volumes/first state missing; }
+$ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups memory=1G; eventually has volumes/first state missing
+...keeps its attributes...
+$ mv $SCRATCH/lost $files; echo search >volumes/first/ctl; cat volumes/first/wait; value volumes/first snapshots
+ready
+1
+$ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups --missing >/dev/null; holds first
+...'saved' is not missing...
+$ value vms/old snapshots
+1
+
+# Nor does it overwrite another volume, or leave an empty one behind.
+$ ctl old 'detach volume=first'; blixard restore-vm $backups --replace memory=1G; eventually has vms/old volumes saved
+...keeps its attributes...
+$ ctl old 'attach volume=third serial=first'; blixard restore-vm $backups --replace
+...'third'...detach it first...
 $ clean_up

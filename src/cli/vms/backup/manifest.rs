@@ -167,7 +167,7 @@ mod tests {
             changed[at] ^= 1;
             assert!(Manifest::decode(&changed).is_err() && Manifest::decode(&text.as_bytes()[..at]).is_err(), "{at}");
         }
-        assert!(Manifest::decode(text.replacen(" 1 ", " 2 ", 1).as_bytes()).unwrap_err().contains("newer release"));
+        assert!(Manifest::decode(text.replacen(" 1 ", " 3 ", 1).as_bytes()).unwrap_err().contains("newer release"));
     }
 
     #[test]

@@ -17,6 +17,8 @@ pub(super) struct Operation {
     path: String,
     /// The volumes to read or write.
     pub(super) volumes: Vec<SavedVolume>,
+    /// A restore writes only the volumes.
+    pub(super) keeps_disk: bool,
 }
 
 /// Where the data of an operation is.
@@ -26,6 +28,8 @@ pub(super) struct Subject {
     pub(super) snapshot: Option<String>,
     #[serde(default)]
     volumes: Vec<SavedVolume>,
+    #[serde(default)]
+    keeps_disk: bool,
 }
 
 /// False until every node has been upgraded to a release with operations.
@@ -52,7 +56,8 @@ impl Operation {
             let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
             file.write(0, line.as_bytes()).await.map_err(at(path))?;
             let mut subject: Subject = parse_json(path, &file.read(0).await.map_err(at(path))?)?;
-            Ok((Operation { file, path: path.to_owned(), volumes: std::mem::take(&mut subject.volumes) }, subject))
+            let volumes = std::mem::take(&mut subject.volumes);
+            Ok((Operation { file, path: path.to_owned(), volumes, keeps_disk: subject.keeps_disk }, subject))
         })
         .await
     }

@@ -19,6 +19,7 @@ use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_text::{Code, size};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -100,7 +101,7 @@ pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Resul
     if failed == 0 { Ok(()) } else { Err(Failure::Vm(format!("disks that are still missing: {failed}"))) }
 }
 
-/// Each VM whose disk is missing, with its newest backup that has a disk.
+/// Each VM whose disk or volume is missing, with its newest backup that has a disk.
 async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(u64, Option<String>)>, Failure> {
     let mut backups = Vec::new();
     for backup in store.backups()? {
@@ -116,9 +117,15 @@ async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(
         Some(backups.iter().filter(|(identity, ..)| vm.identity.as_ref() == Some(identity)).max()?.2.clone())
     };
     let vms: Vec<VmJson> = parse_json("vms/json", &read(client, "vms/json").await?)?;
+    let volumes = read_if_exists(client, "volumes/json").await?;
+    let volumes: Vec<Value> = volumes.map_or(Ok(Vec::new()), |json| parse_json("volumes/json", json.as_bytes()))?;
+    let lacks_volume = |vm: &VmJson| {
+        volumes.iter().any(|volume| volume["vm"] == vm.id && volume["state"] == "missing" && volume["backup"] == true)
+    };
     // A VM may have had its first start after the cluster's backup.
-    let is_wanted =
-        |(vm, backup): &(&VmJson, Option<String>)| vm.disk_missing || vm.state == "defined" && backup.is_some();
+    let is_wanted = |(vm, backup): &(&VmJson, Option<String>)| {
+        vm.disk_missing || lacks_volume(vm) || vm.state == "defined" && backup.is_some()
+    };
     Ok(vms.iter().map(|vm| (vm, newest(vm))).filter(is_wanted).map(|(vm, backup)| (vm.id, backup)).collect())
 }
 
@@ -188,7 +195,9 @@ impl Restore<'_> {
         self.verify()?;
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let filling = interruptible(self.client, &mut signals, async {
-            write_disk(self.client, &self.store, &self.manifest, id).await?;
+            if !operation.keeps_disk {
+                write_disk(self.client, &self.store, &self.manifest, id).await?;
+            }
             self.finish(operation).await
         });
         with_spinner(&format!("restoring {}", self.backup), filling).await

@@ -61,7 +61,7 @@ pub(super) async fn write_volumes(
 ) -> Result<(), Failure> {
     for Volume { settings: SavedVolume { name, serial, .. }, disk } in &manifest.volumes {
         let Some(target) = targets.iter().find(|target| target.serial == *serial) else {
-            note(&format!("volume '{name}' still has its data, and keeps it; --replace would overwrite it"));
+            note(&format!("volume '{name}' is not missing from the VM, so it is restored only with --replace"));
             continue;
         };
         if target.name != *name {

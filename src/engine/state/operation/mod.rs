@@ -21,7 +21,7 @@ pub(crate) mod write;
 
 pub use admit::admit;
 pub use apply::{OperationRequest, OperationVerb};
-pub use restore::{Restore, SavedVm, SavedVolume};
+pub use restore::{Restore, SavedVm};
 pub use table::{CLIENT_TIMEOUT_MS, OperationRecord, OperationState, Operations};
 pub use write::check_replaceable;
 

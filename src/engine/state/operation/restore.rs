@@ -9,12 +9,13 @@ use crate::vm::VmTransition;
 use crate::vm::create::admit_vm;
 use crate::vm::lifecycle::store_vm;
 use crate::vm::spec::UNIT_BYTES;
-use crate::volume::named::{self, VolumeOrigin, create};
+use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, undo_reservation};
+use crate::volume::named::settle::remove_volume;
 use crate::{
-    AccessTarget, ActualState, DiskWriteStatus, EventKind, Operation, OperationKind, Permission, State, Vm, VmId,
-    VmIdentity, VmSpec, Work,
+    AccessTarget, ActualState, DiskWriteStatus, EventKind, NamedVolume, Operation, OperationKind, Permission, State,
+    Vm, VmId, VmIdentity, VmSpec, VolumeId, Work,
 };
-use crate::{Contents, VolumeChanges, VolumeId};
+
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -32,27 +33,6 @@ pub struct SavedVm {
     pub volumes: Vec<SavedVolume>,
 }
 
-/// What a backup records of a volume. Its JSON is part of the backup format.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedVolume {
-    pub name: String,
-    pub serial: String,
-    pub size: u64,
-    pub iops: u32,
-    pub bandwidth: u64,
-}
-
-impl SavedVolume {
-    fn settings(&self) -> VolumeChanges {
-        VolumeChanges {
-            bytes: Some(self.size),
-            iops: Some(self.iops),
-            bandwidth: Some(self.bandwidth),
-            ..VolumeChanges::default()
-        }
-    }
-}
-
 impl SavedVm {
     fn check(&self) -> Result<(), Refusal> {
         let is_legal = |text: &String| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
@@ -66,7 +46,7 @@ impl SavedVm {
 }
 
 /// A restore in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     pub saved: SavedVm,
     /// True if the restore has created the VM.
@@ -77,6 +57,12 @@ pub struct Restore {
     /// The entry that started it.
     #[serde(default)]
     pub since: u64,
+    /// Only missing volumes are restored.
+    #[serde(default)]
+    pub keeps_disk: bool,
+    /// The missing volumes whose names have passed to new ones. They come back if the restore fails.
+    #[serde(default)]
+    pub displaced: Vec<NamedVolume>,
 }
 
 pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
@@ -84,7 +70,7 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
     saved.check()?;
     let owner = saved.owner.as_deref().filter(|_| tx.is_by_admin()).unwrap_or(tx.user());
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
-    begin(tx, &mut vm, saved, true, false)?;
+    begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     let id = vm.id;
     store_vm(tx, vm, EventKind::Created);
     Ok(id)
@@ -104,7 +90,19 @@ pub(super) fn begin_in_place(
         vm.node = None;
     }
     admit(tx.state, &vm, OperationKind::Restore)?;
-    check_not_read(tx.state, &vm, None)?;
+    let keeps_disk = !replace && !vm.volume.is_missing();
+    if keeps_disk {
+        vm.check_not_active("its volumes can be restored")?;
+    } else {
+        reserve_disk(tx, &mut vm, disk_bytes)?;
+    }
+    begin(tx, &mut vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
+    store_vm(tx, vm, EventKind::Restoring);
+    Ok(id)
+}
+
+fn reserve_disk(tx: &Transaction<'_>, vm: &mut Vm, disk_bytes: u64) -> Result<(), Refusal> {
+    check_not_read(tx.state, vm, None)?;
     let mut replaced = vm.clone();
     // A disk with snapshots is moved aside, where no quota counts it.
     if tx.is_by_admin() {
@@ -119,57 +117,29 @@ pub(super) fn begin_in_place(
         ..VmSpec::clone(&vm.spec)
     };
     spec.check()?;
-    check_disk_resize(tx.state, &vm, spec.disk_bytes)?;
+    check_disk_resize(tx.state, vm, spec.disk_bytes)?;
     vm.spec = Arc::new(spec);
     tx.state.check_user_quota(&vm.owner, vm.usage().minus(charged))?;
 
     vm.operations.last.disk_write = None;
-    begin(tx, &mut vm, saved, false, replace)?;
-    store_vm(tx, vm, EventKind::Restoring);
-    Ok(id)
-}
-
-fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, saved: &SavedVm, is_new: bool, replace: bool) -> Result<(), Refusal> {
-    vm.operations.begin(Work::Restore(Restore { saved: saved.clone(), is_new, volumes: Vec::new(), since: tx.cx.seq }));
-    if !is_new || !saved.volumes.is_empty() {
-        place_disk(tx, vm)?;
-    }
-    for volume in &saved.volumes {
-        let id = reserve_volume(tx, vm, volume, replace)?;
-        if let Some(Operation { work: Work::Restore(restore), .. }) = vm.operations.get_mut(OperationKind::Restore) {
-            restore.volumes.extend(id);
-        }
-    }
     Ok(())
 }
 
-/// The volume to write a saved one to: the attached one with its serial, or a new one. Without `replace`, a volume that
-/// still has its data keeps it.
-fn reserve_volume(
-    tx: &mut Transaction<'_>,
-    vm: &mut Vm,
-    saved: &SavedVolume,
-    replace: bool,
-) -> Result<Option<VolumeId>, Refusal> {
-    let attached = vm.plugs.iter().filter(|plug| plug.name() == saved.serial).find_map(|plug| plug.volume());
-    let (mut volume, changes) = match attached.and_then(|id| tx.state.volumes.get(id)) {
-        Some(volume) => {
-            let bytes = Some(saved.size.max(volume.settings.bytes));
-            (volume.clone(), VolumeChanges { bytes, ..VolumeChanges::default() })
-        }
-        None => (create::draft_for(tx, vm, &saved.name, &saved.serial)?, saved.settings()),
-    };
-    if volume.contents == Contents::Present {
-        if replace && !tx.is_by_admin() {
-            tx.state.check_volume_replaceable(&volume)?;
-        }
-        return replace.then(|| named::apply::set(tx, &volume, &changes).map(|_| volume.id)).transpose();
+fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, mut restore: Restore, replace: bool) -> Result<(), Refusal> {
+    restore.since = tx.cx.seq;
+    vm.operations.begin(Work::Restore(restore.clone()));
+    if vm.node.is_none() && !restore.saved.volumes.is_empty() || !restore.is_new && !restore.keeps_disk {
+        place_disk(tx, vm)?;
     }
-    changes.apply(tx, &mut volume)?;
-    named::attach::check_volume_failover(&vm.spec, &volume)?;
-    volume.contents = Contents::Blank;
-    volume.layers.clear();
-    create::start(tx, volume, VolumeOrigin::Empty, vm.volume_node()?).map(Some)
+    for volume in &restore.saved.volumes {
+        if !restore.keeps_disk || is_missing(tx.state, vm, volume) {
+            restore.volumes.extend(reserve_volume(tx, vm, volume, replace, &mut restore.displaced)?);
+        }
+    }
+    if let Some(operation) = vm.operations.get_mut(OperationKind::Restore) {
+        operation.work = Work::Restore(restore);
+    }
+    Ok(())
 }
 
 /// The VM that was saved. A name can pass to another VM, so it selects one only for an explicit replacement.
@@ -184,6 +154,7 @@ fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<Vm, Refusal> 
             named.id
         ))),
         (Some(vm), _) | (None, Some(vm)) if replace => Ok(Vm::clone(vm)),
+        (Some(vm), _) if saved.volumes.iter().any(|volume| is_missing(state, vm, volume)) => Ok(Vm::clone(vm)),
         (_, Some(vm)) => Err(Refusal::exists(format!(
             "{} already exists; restore a copy under another name (--name), or replace its disk (--replace)",
             vm.display_name()
@@ -205,6 +176,7 @@ pub(super) fn commit(vm: &mut Vm) {
 pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -> Result<VmTransition, Refusal> {
     vm.check_not_in(OperationKind::WriteDisk)?;
     match vm.operations.disk_write() {
+        _ if restore.keeps_disk => {}
         Some(write) if write.status == DiskWriteStatus::Done => {}
         // The backup has no disk.
         None if restore.is_new => {}
@@ -237,10 +209,11 @@ pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore, rea
         && let Ok(change) = vm.delete()
     {
         for id in &restore.volumes {
-            tx.state.volumes.existing(*id).iter().for_each(|volume| named::settle::remove_volume(tx, volume));
+            tx.state.volumes.existing(*id).iter().for_each(|volume| remove_volume(tx, volume));
         }
         return change;
     }
+    restore.volumes.iter().for_each(|id| undo_reservation(tx, vm, *id, &restore.displaced));
     if ended.is_some_and(|operation| operation.is_irreversible) {
         vm.error =
             Some("a restore was interrupted, and may lack volumes or firmware state; repeat it with --replace".into());

@@ -28,7 +28,10 @@ pub(super) fn arguments(devices: &Devices) -> Vec<(Address, Vec<Argument>)> {
     // One bridge with ACPI hot-plug gives 31 slots. Each PCIe root port would give one, and slow down every boot.
     if devices.layout > 0 || devices.list.iter().any(|device| matches!(device.address, Address::Bridge(_))) {
         // Without the reservations, the firmware leaves no addresses for the devices that are plugged later.
-        list.push(device(16, "pci-bridge,id=bridge,chassis_nr=1,shpc=off,io-reserve=4K,mem-reserve=4M,pref64-reserve=2M"));
+        list.push(device(
+            16,
+            "pci-bridge,id=bridge,chassis_nr=1,shpc=off,io-reserve=4K,mem-reserve=4M,pref64-reserve=2M",
+        ));
     }
     if devices.list.iter().any(|device| matches!(device.address, Address::Scsi(_))) {
         list.push(device(8, "virtio-scsi-pci,id=scsi"));

@@ -9,7 +9,7 @@ use crate::vm::VmTransition;
 use crate::vm::device::{PlugPhase, Plugged};
 use crate::volume::snapshot::CHAIN_MAX;
 use crate::{AccessTarget, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmSpec};
-use blixard_text::Refusal;
+use blixard_text::{Code, Refusal};
 
 pub(crate) fn attach(
     tx: &mut Transaction<'_>,
@@ -36,6 +36,14 @@ pub(crate) fn attach(
         )));
     }
     volume.check_usable()?;
+    if let Some(node) = volume.node.and_then(|id| tx.state.nodes.get(id))
+        && volume.is_local()
+        && !node.is_live()
+    {
+        let message =
+            format!("the host is down: volume '{name}' is on node '{}'; try again when it is back", node.name);
+        return Err(Refusal::new(Code::HostDown, message));
+    }
     check_volume_failover(&vm.spec, &volume).and(check_volume_failover(vm.effective_spec(), &volume))?;
     vm.admit_plugging(tx.state)?;
     if let Some(node) = vm.node.filter(|node| volume.nodes().all(|at| at != *node)) {

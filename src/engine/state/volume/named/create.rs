@@ -169,15 +169,12 @@ pub(crate) fn start(
     node: NodeId,
 ) -> Result<VolumeId, Refusal> {
     let id = volume.id;
-    let old = tx.state.volumes.get(id);
-    let counted = old.filter(|old| !old.is_local()).map_or(0, NamedVolume::space_bytes);
-    check_fits(tx.state, node, &volume, volume.settings.bytes.saturating_sub(counted))?;
-    tx.state.check_user_quota(&volume.owner, volume.usage().minus(old.map(NamedVolume::usage).unwrap_or_default()))?;
-    let event = if old.is_some() { EventKind::Restoring } else { EventKind::Created };
+    check_fits(tx.state, node, &volume, volume.settings.bytes)?;
+    tx.state.check_user_quota(&volume.owner, volume.usage())?;
     volume.node = Some(node);
-    volume.error = None;
+
     volume.begin(VolumeTask::Create(origin), tx.cx.seq);
-    store_volume(tx, volume, Some(event));
+    store_volume(tx, volume, Some(EventKind::Created));
     Ok(id)
 }
 

@@ -16,12 +16,14 @@ pub(crate) mod create;
 pub(crate) mod invariants;
 pub(crate) mod placement;
 pub(crate) mod report;
+pub(crate) mod restore;
 pub(crate) mod settle;
 mod table;
 
 pub use apply::{VolumeChanges, VolumeVerb};
 pub use create::VolumeSource;
 pub use report::VolumeReport;
+pub use restore::SavedVolume;
 pub use table::NamedVolumes;
 
 use crate::support::keyword_enum::words;

@@ -81,6 +81,10 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
     if let Some(vm) = vm {
         volume.owner = vm.owner.clone();
         volume.layers.extend(new_layer(vm, volume));
+        // A merge that has changed no file must not delay a start.
+        volume.work.take_if(|work| {
+            vm.actual == ActualState::Starting && matches!(work.task, VolumeTask::Merge { is_prepared: false, .. })
+        });
     }
     release_layers(state, volume);
     if volume.state() == VolumeState::Missing {

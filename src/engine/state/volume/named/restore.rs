@@ -1,0 +1,88 @@
+//! Chooses or creates the volumes that a restore writes. One that fails leaves the unwritten ones as they were.
+
+use super::attach::check_volume_failover;
+use super::settle::{remove_volume, store_volume};
+use super::{NamedVolume, VolumeChanges, VolumeOrigin, VolumeState, apply, create};
+use crate::machine::transaction::Transaction;
+use crate::vm::device::Plugged;
+use crate::{Contents, EventKind, State, Vm, VolumeId};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+
+/// What a backup records of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedVolume {
+    pub name: String,
+    pub serial: String,
+    pub size: u64,
+    pub iops: u32,
+    pub bandwidth: u64,
+}
+
+/// The VM's volume with the saved serial.
+fn attached<'a>(state: &'a State, vm: &Vm, saved: &SavedVolume) -> Option<&'a NamedVolume> {
+    state.volumes.get(vm.plugs.iter().filter(|plug| plug.name() == saved.serial).find_map(|plug| plug.volume())?)
+}
+
+pub(crate) fn is_missing(state: &State, vm: &Vm, saved: &SavedVolume) -> bool {
+    attached(state, vm, saved).is_some_and(|volume| volume.state() == VolumeState::Missing)
+}
+
+/// The volume to write a saved one to. Without `replace`, one that still has its data keeps it.
+///
+/// A missing volume gives way to a new one with another directory, so its own files are safe if they turn up.
+pub(crate) fn reserve_volume(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    saved: &SavedVolume,
+    replace: bool,
+    displaced: &mut Vec<NamedVolume>,
+) -> Result<Option<VolumeId>, Refusal> {
+    let old = attached(tx.state, vm, saved).cloned();
+    if let Some(old) = &old {
+        if old.contents == Contents::Present {
+            return replace.then(|| reserve_intact(tx, old, saved)).transpose();
+        }
+        vm.plugs.retain(|plug| plug.volume() != Some(old.id));
+        remove_volume(tx, old);
+    }
+    let name = old.as_ref().map_or(&*saved.name, |old| &old.name);
+    let mut volume = NamedVolume { contents: Contents::Blank, ..create::draft_for(tx, vm, name, &saved.serial)? };
+    displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
+    let settings = VolumeChanges {
+        bytes: Some(saved.size),
+        iops: Some(saved.iops),
+        bandwidth: Some(saved.bandwidth),
+        ..VolumeChanges::default()
+    };
+    settings.apply(tx, &mut volume)?;
+    check_volume_failover(&vm.spec, &volume)?;
+    create::start(tx, volume, VolumeOrigin::Empty, vm.volume_node()?).map(Some)
+}
+
+fn reserve_intact(tx: &mut Transaction<'_>, volume: &NamedVolume, saved: &SavedVolume) -> Result<VolumeId, Refusal> {
+    if *volume.name != saved.name || volume.settings.skips_backups {
+        return Err(volume.busy("it has the serial of a saved volume, but another name or backup=no; detach it first"));
+    }
+    if !tx.is_by_admin() {
+        tx.state.check_volume_replaceable(volume)?;
+    }
+    let bytes = Some(saved.size.max(volume.settings.bytes));
+    apply::set(tx, volume, &VolumeChanges { bytes, ..VolumeChanges::default() }).map(|_| volume.id)
+}
+
+/// Removes a new volume that was never written, and puts back the one that it displaced.
+pub(crate) fn undo_reservation(tx: &mut Transaction<'_>, vm: &mut Vm, id: VolumeId, displaced: &[NamedVolume]) {
+    let Some(blank) = tx.state.volumes.get(id).filter(|volume| volume.contents == Contents::Blank).cloned() else {
+        return;
+    };
+    remove_volume(tx, &blank);
+    let Some(mut old) = displaced.iter().find(|old| old.name == blank.name).cloned() else {
+        return vm.plugs.retain(|plug| plug.volume() != Some(id));
+    };
+    for plug in vm.plugs.iter_mut().filter(|plug| plug.volume() == Some(id)) {
+        plug.device = Plugged::Volume { id: old.id, serial: plug.name().into() };
+    }
+    old.contents.repeat_search(tx.cx.seq);
+    store_volume(tx, old, Some(EventKind::Created));
+}
