@@ -47,7 +47,7 @@ impl<'l> Attributes<'l> {
             if !known.contains(&attr.key.as_str()) {
                 let refusal = match known {
                     [] => Refusal::invalid(format!("invalid attribute '{}': {context} takes none", shown(&attr.key))),
-                    _ => unknown(&format!("attribute of {context}"), &attr.key, known),
+                    _ => unknown(&format!("attribute of {context}"), &attr.key, &abridged(known, &attr.key)),
                 };
                 return Err(refusal);
             }
@@ -169,4 +169,12 @@ fn print(verbs: &[Verb]) -> String {
         text.push_str(&format!("{}{}\n    # {}\n", verb.name, attributes.concat(), verb.help));
     }
     text
+}
+
+/// The attributes that a refusal lists. All of a VM's would not fit in an error message.
+fn abridged<'k>(known: &[&'k str], mistyped: &str) -> Vec<&'k str> {
+    const LISTED_MAX: usize = 32;
+    let (listed, omitted) = known.split_at_checked(LISTED_MAX).unwrap_or((known, &[]));
+    let more = omitted.first().map(|_| "and more that the file lists");
+    listed.iter().copied().chain(blixard_text::nearest(mistyped, omitted)).chain(more).collect()
 }

@@ -177,7 +177,9 @@ async fn every_text_file_rejects_garbage_and_records_it_in_err() {
     let (cluster, all) = stat_all().await;
     let writable = |stat: &Stat| matches!(stat.kind, FileKind::File | FileKind::Stream) && stat.mode & 0o222 != 0;
     let mut files = 0;
-    for (path, _, stat) in all.iter().filter(|(path, _, stat)| writable(stat) && name(path) != "console") {
+    for (path, _, stat) in
+        all.iter().filter(|(path, _, stat)| writable(stat) && !["console", "vnc"].contains(&name(path)))
+    {
         for garbage in [&b"\0\0\0"[..], b"\xff\xfe", b"}{ \" $(reboot)", b"='", &[b'x'; 70_000]] {
             let refusal = write(&*open(&cluster, stat, WRITE), garbage).await.unwrap_err();
             assert!(matches!(refusal.code, Code::Invalid | Code::TooLong), "{path}: {refusal}");

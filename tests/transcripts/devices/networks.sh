@@ -15,7 +15,8 @@ $ ctl router 'set node='; ctl router 'migrate node=beta'; eventually reaches a 1
 # egress= limits the connections that a guest opens, and not its replies.
 $ for vm in a b; do guest $vm 'for p in 80 81; do setsid nc -ll -p $p -e echo hello </dev/null >/dev/null 2>&1 & done'; done
 $ is_cut_off() { ! reaches a 10.72.0.5; }
-$ ctl a 'set egress=10.72.0.0/24:80'; eventually is_cut_off; connects a 10.72.0.5 80; connects a 10.72.0.5 81
+$ ctl a 'set egress=10.72.0.0/24:80 egress=10.72.0.5:81/udp'; eventually is_cut_off
+$ connects a 10.72.0.5 80; connects a 10.72.0.5 81
 hello
 blocked
 $ is_blocked() { [ "$(connects a 10.72.0.5 80)" = blocked ]; }

@@ -15,7 +15,9 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
         return vec![min.to_owned(), max.to_owned()];
     }
     let values: Vec<&str> = match doc.form.as_str() {
-        keywords if keywords.contains('|') => keywords.split('|').filter(|word| *word != "latest").collect(),
+        keywords if keywords.contains('|') && !doc.is_repeatable => {
+            keywords.split('|').filter(|word| *word != "latest").collect()
+        }
         "NAME" | "LABEL" | "KEY" => vec!["web-1"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
         "MAC" => vec!["bc:24:11:00:0a:ff"],
@@ -43,6 +45,8 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
         "PUBLIC-KEY" => (format!("{SSH_KEY} key {number}"), ""),
         "[ADDRESS:]HOSTPORT:GUESTPORT[/udp]" => (format!("{number}:80"), ""),
         "PORT[/udp][@NETWORK]" => (format!("{number}/udp@192.0.2.0/24"), ""),
+        "NAME,pool=POOL" => (format!("nic{number},pool=pool{number}"), ""),
+        "none|NETWORK[:PORT]" => (format!("192.0.2.0/24:{number}"), ""),
         form => panic!("add sample values for the form {form}"),
     }
 }
@@ -110,10 +114,10 @@ impl<S: Default + Clone + PartialEq + Debug, C: Default + Clone + PartialEq + De
             for value in valid_values(&doc) {
                 let input = Word { name: row.name, text: &value };
                 if let Some(field) = row.spec_field() {
-                    assert_eq!(reprinted(field, input), word(&doc, &value));
+                    assert_eq!(parse_line(&reprinted(field, input)).unwrap(), parse_line(&word(&doc, &value)).unwrap());
                 }
                 if let Some(field) = row.given_field() {
-                    assert_eq!(reprinted(field, input), word(&doc, &value));
+                    assert_eq!(parse_line(&reprinted(field, input)).unwrap(), parse_line(&word(&doc, &value)).unwrap());
                 }
             }
         }

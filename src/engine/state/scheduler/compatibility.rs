@@ -43,10 +43,10 @@ pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterRe
 
 /// Refuses a spec that takes effect at once, and that a node of the running VM cannot provide.
 pub(crate) fn check_live_features(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
-    let is_new = |feature: &&Feature| {
-        matches!(feature, Feature::PortFilter | Feature::Firewall)
-            && needs(state, spec, **feature)
-            && !needs(state, &vm.spec, **feature)
+    let is_new = |feature: &&Feature| match feature {
+        Feature::PortFilter => needs(state, spec, **feature) && !needs(state, &vm.spec, **feature),
+        Feature::Firewall => has_no_fallback(spec) && !has_no_fallback(&vm.spec),
+        Feature::Tpm | Feature::SecureBoot => false,
     };
     let nodes = vm.node.filter(|_| vm.is_active()).into_iter().chain(vm.migration_target());
     let lack =
@@ -67,10 +67,14 @@ fn needs(state: &State, spec: &VmSpec, feature: Feature) -> bool {
         Feature::PortFilter => !spec.allow.is_empty(),
         Feature::Firewall => {
             let services = state.ipam.pool(spec.pool()).map(|pool| state.pool_services(pool)).unwrap_or_default();
-            let has_rules = !spec.egress.is_empty() || spec.nic_bandwidth > Some(0) || limits_clients(spec);
-            has_rules || !spec.nics.is_empty() || services.isolate_pools || services.isolate_host
+            has_no_fallback(spec) || limits_clients(spec) || services.isolate_pools || services.isolate_host
         }
     }
+}
+
+/// True if it needs a firewall in a way that closing a running guest's published ports cannot replace.
+fn has_no_fallback(spec: &VmSpec) -> bool {
+    !spec.egress.is_empty() || spec.nic_bandwidth > Some(0) || !spec.nics.is_empty()
 }
 
 /// True if a published port is open only to some networks.

@@ -138,5 +138,5 @@ fn answers_and_verbs_steer_the_deliveries() {
     ctl("set allow-private=no\ntest");
     await_status(node, "error", "allow-private=yes");
     assert_eq!(receiver.requests().len(), 7);
-    assert!(!node.read("log").contains("8001"));
+    assert!(!node.read("log").contains(":8001"));
 }

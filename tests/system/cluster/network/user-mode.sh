@@ -68,6 +68,5 @@ is_closed 7008 > /dev/null
 echo set isolate-host=yes > ~/n/ipam/default/ctl
 retry warns 'has no network'
 echo name=isolated image=tiny memory=128M restart=never > ~/n/vms/new
-echo start > ~/n/vms/isolated/ctl
-retry grep -q 'cannot enforce isolate' ~/n/vms/isolated/status
-echo kill > ~/n/vms/isolated/ctl
+if echo start > ~/n/vms/isolated/ctl || echo set egress=none > ~/n/vms/web/ctl; then exit 1; fi
+[ "$(grep -c 'cannot enforce its firewall rules' ~/n/err)" = 2 ]
