@@ -1,11 +1,13 @@
 #!/bin/sh
 # Runs in a guest. Each line of its input is 'disk SERIAL' or 'nic MAC ADDRESS/PREFIX MTU'.
 PATH=$PATH:/usr/sbin:/sbin
+# Five seconds. A guest without udev has no event to wait for.
+TRIES_MAX=50
 
 # await_device DIRECTORY FILE VALUE: sets 'device' to the name of the one whose file has the value.
 await_device() {
     tries=0
-    while [ $((tries += 1)) -le 50 ]; do
+    while [ $((tries += 1)) -le $TRIES_MAX ]; do
         for device in "$1"/*; do
             value=
             [ ! -r "$device/$2" ] || read -r value < "$device/$2"
