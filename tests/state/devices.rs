@@ -3,7 +3,7 @@
 use crate::boot::add_images;
 use crate::cluster::{Cluster, spec};
 use blixard::engine::state::rules::RULES_MIGRATION;
-use blixard::engine::state::{SpecChanges, Vm, VmReport, VmSpec, VmVerb};
+use blixard::engine::state::{Command, Feature, Platform, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb};
 use std::collections::BTreeSet;
 
 fn addresses(vm: &Vm) -> String {
@@ -64,4 +64,15 @@ fn older_rules_store_no_devices_and_keep_their_macs() {
     assert_eq!(cluster.expect_vm(vm).devices, None);
     assert_eq!(cluster.expect_vm(vm).devices().layout, 0);
     assert_eq!(cluster.expect_vm(vm).mac().to_string(), "52:54:00:00:00:01");
+}
+
+#[test]
+fn a_vm_with_a_tpm_needs_a_node_with_swtpm() {
+    let mut cluster = add_images(Cluster::new());
+    let platform = Platform { lacks: vec![Feature::Tpm], ..Platform::default() };
+    cluster.submit(Principal::Agent, Command::NodePlatform(platform)).unwrap();
+    let vm = cluster.create_vm(VmSpec { image: "debian".into(), tpm: Some(true), ..spec() });
+    assert!(cluster.verb(vm, VmVerb::Start).unwrap_err().message.contains("apt-get install swtpm"));
+    cluster.submit(Principal::Agent, Command::NodePlatform(Platform::default())).unwrap();
+    cluster.verb(vm, VmVerb::Start).unwrap();
 }

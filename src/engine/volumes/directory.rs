@@ -39,10 +39,12 @@ pub enum Companion {
     MachineType,
     UefiVars,
     Tpm,
+    /// The log's records of a named volume's layers, as JSON. Each node writes its own.
+    Layers,
 }
 
 impl Companion {
-    const ALL: [Companion; 3] = [Companion::MachineType, Companion::UefiVars, Companion::Tpm];
+    const ALL: [Companion; 4] = [Companion::MachineType, Companion::UefiVars, Companion::Tpm, Companion::Layers];
     /// Those that a guest changes, each with the extension of its copy in a snapshot.
     pub(crate) const IN_SNAPSHOTS: [(Companion, &str); 2] = [(Companion::UefiVars, "efivars"), (Companion::Tpm, "tpm")];
 
@@ -51,6 +53,7 @@ impl Companion {
             Companion::MachineType => "machine-type",
             Companion::UefiVars => "efivars.fd",
             Companion::Tpm => "tpm.state",
+            Companion::Layers => "layers.json",
         }
     }
 }

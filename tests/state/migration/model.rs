@@ -111,7 +111,13 @@ fn answer_search(cluster: &mut Cluster, vm: u64) {
     let state = cluster.state.clone();
     let Some(round) = state.vms.get(VmId(vm)).and_then(|vm| Some(vm.volume.search()?.round)) else { return };
     for node in state.nodes.iter().filter(|node| node.is_live()) {
-        let found = FoundVolume { id: None, disk_bytes: 0, is_self_contained: false, snapshots: Vec::new() };
+        let found = FoundVolume {
+            id: None,
+            disk_bytes: 0,
+            is_self_contained: false,
+            snapshots: Vec::new(),
+            layers: Vec::new(),
+        };
         let found = (node.id.0 == DELTA && round % 2 == 0).then_some(found);
         report_as(cluster, node.id, vm, VmReport::VolumeSearched { round, found });
     }

@@ -6,6 +6,7 @@ fn found(id: DiskId, snapshots: &[u64]) -> FoundVolume {
     let snapshot =
         |id: &u64| FoundSnapshot { id: SnapshotId(*id), disk_bytes: MIB, stored_bytes: 1, is_damaged: false };
     FoundVolume {
+        layers: Vec::new(),
         id: Some(id),
         disk_bytes: MIB,
         is_self_contained: false,

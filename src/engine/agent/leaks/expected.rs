@@ -115,7 +115,7 @@ fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &Host
             expected.allow_owner(&[Kind::Disk], Owner::Volume(volume.id.0, volume.created.0));
         }
         let directory = match volume.directory_name() {
-            _ if !host.has_qemu || !volume.is_ready_on(node) => continue,
+            _ if !host.has_qemu || !volume.is_ready_on(node) || volume.work.is_some() => continue,
             name if volume.is_local() => format!("{NAMED_DIR}/{name}"),
             name => format!("{SHARED}/{NAMED_DIR}/{}", named::shared_name(state, &name)),
         };

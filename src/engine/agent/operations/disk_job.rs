@@ -72,7 +72,9 @@ impl JobRun<'_> {
         let layout = volumes.own_created(vm, volume).await.map_err(classify)?;
         let mut disks = vec![volume.clone()];
         for id in self.members {
-            disks.push(volumes.own_named(*id).await.map_err(classify)?.0);
+            let (place, _) = volumes.own_named(*id).await.map_err(classify)?;
+            volumes.record_layers(*id, &place).await.map_err(classify)?;
+            disks.push(place);
         }
         if !operation.is_irreversible {
             if matches!(change, Change::Revert(_)) {

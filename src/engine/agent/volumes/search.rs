@@ -2,7 +2,7 @@
 
 use super::{Volumes, damaged_snapshots};
 use blixard_engine_state::{DiskId, FoundSnapshot, FoundVolume, Vm, VmId, VmReport};
-use blixard_engine_volumes::{Data, Labelled, Layout, Result, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError, VolumeRef};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::StreamExt;
 use std::sync::Arc;
@@ -78,7 +78,8 @@ pub(super) async fn find(
     };
     volumes.driver.verify(&volume).await?;
     let Layout { disk_bytes, uses_image, snapshots } = layout;
-    Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots }))
+    let layers = serde_json::from_slice(&volume.companion(Companion::Layers).await?).unwrap_or_default();
+    Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots, layers }))
 }
 
 /// A snapshot is damaged if either the volume or the log says so.

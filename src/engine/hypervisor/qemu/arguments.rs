@@ -169,7 +169,7 @@ fn steady_tsc_khz() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Address, Devices, FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
+    use crate::{Address, BlockSource, Device, DeviceKind, Devices, FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
 
     fn visible_hardware(title: &str, spec: &LaunchSpec) -> String {
         let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
@@ -222,6 +222,16 @@ mod tests {
         spec.devices.list.retain(|device| device.name == "net");
         spec.machine_type = Some("pc-q35-10.2".into());
         text += &visible_hardware("no disk, a newer machine", &spec);
+        let source = BlockSource::Qcow2(Qcow2Chain::default());
+        let added = [
+            ("disk", Address::Sata(0), DeviceKind::Disk(source.clone())),
+            ("vol1", Address::Bridge(1), DeviceKind::Volume { serial: "data".into(), source }),
+            ("net2", Address::Bridge(2), DeviceKind::Nic(Nic { mac: "MAC".into(), is_e1000e: true, ..Nic::default() })),
+            ("display", Address::Pci(9), DeviceKind::Display),
+            ("tpm", Address::Board, DeviceKind::Tpm("tpm".into())),
+        ];
+        spec.devices.list = added.map(|(name, address, kind)| Device { name: name.into(), address, kind }).into();
+        text += &visible_hardware("optional devices", &spec);
         assert!(text == include_str!("devices/layout-1.txt"), "{text}");
     }
 

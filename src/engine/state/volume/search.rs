@@ -3,14 +3,14 @@
 //! A node answers once per run of its daemon, and again at each `start`, so files can be put in place at any time.
 //! The volume takes a new id when it goes missing, so that no copy that turns up later counts as obsolete.
 
+use super::named::Layer;
 use super::snapshot::FoundSnapshot;
 use super::{Contents, DiskId};
-use crate::Node;
 use crate::machine::transaction::{Moment, Transaction};
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::store_vm;
-use crate::{ActualState, EventKind, NodeId, Reply, State, Vm, VmSpec};
+use crate::{ActualState, EventKind, Node, NodeId, Reply, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -38,6 +38,8 @@ pub struct FoundVolume {
     pub is_self_contained: bool,
     /// Oldest first.
     pub snapshots: Vec<FoundSnapshot>,
+    /// The records that a named volume keeps beside its data. They may be newer than a restored log.
+    pub layers: Vec<Layer>,
 }
 
 impl Search {

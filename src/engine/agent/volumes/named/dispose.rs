@@ -19,8 +19,9 @@ impl Volumes {
         let state = self.engine.state();
         match state.volumes.get(id).filter(|volume| volume.directory_name() == directory_name) {
             Some(volume) if self.is_superseded(&state, volume, label) => self.delete(&place).await,
-            Some(volume) if label == Labelled::As(Label::of_named(volume).for_copy(volume.copy.copy)) => {
-                confirm_label(volume, &place, label).await
+            Some(volume) if matches!(label, Labelled::As(label) if label.disk == volume.copy) => {
+                confirm_label(volume, &place, label).await?;
+                self.record_layers(id, &place).await
             }
             None if state.volumes.was_deleted(directory_name) => {
                 self.delete(&place).await?;

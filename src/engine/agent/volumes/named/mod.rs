@@ -13,7 +13,9 @@ use blixard_engine::ChunkReader;
 use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_hypervisor::{BlockSource, HypervisorError};
 use blixard_engine_state::{Command, Contents, NamedVolume, SnapshotId, State, Vm, VmId, VolumeId, VolumeReport};
-use blixard_engine_volumes::{Access, Data, Label, Labelled, Layout, Result, Transfer, VolumeError, VolumeRef};
+use blixard_engine_volumes::{
+    Access, Companion, Data, Label, Labelled, Layout, Result, Transfer, VolumeError, VolumeRef,
+};
 use blixard_text::Refusal;
 use tokio::sync::OwnedMutexGuard;
 
@@ -136,10 +138,22 @@ impl Volumes {
             }
             let _writer = self.lock_named(id).await;
             let place = self.own_unused(id).await?;
-            self.discard(&place).await?;
+            self.record_layers(id, &place).await?;
+            if self.named(id)?.work.is_none() {
+                self.discard(&place).await?;
+            }
             self.driver.activate(&place, Access::Exclusive { bytes: volume.settings.bytes }).await
         };
         activate.await.map_err(start_error)
+    }
+
+    /// Keeps the records of the volume's layers beside its data, for a search. The caller holds the volume's lock.
+    pub(crate) async fn record_layers(&self, id: VolumeId, place: &VolumeRef) -> Result<()> {
+        let records = serde_json::to_vec(&self.named(id)?.layers).map_err(std::io::Error::from)?;
+        if place.companion(Companion::Layers).await? == records {
+            return Ok(());
+        }
+        place.set_companion(Companion::Layers, records).await
     }
 
     /// Streams a volume that no guest uses as an image file.

@@ -68,7 +68,7 @@ async fn visit(worker: &Worker, id: VolumeId, directory_name: String) {
         if let Some(work) = worker.work_of(id) {
             tokio::select! {
                 biased;
-                () = until_changed(worker, id, &work) => {}
+                () = worker.until(|| worker.work_of(id).as_ref() != Some(&work)) => {}
                 () = work_with_retry(worker, id, &work) => {}
             }
             volumes.tidy_named(id).await;
@@ -91,16 +91,6 @@ async fn answer_search(worker: &Worker, volume: &NamedVolume) -> Result<()> {
     volumes
         .report_named(volume.id, VolumeReport::Searched { round: search.round, found: found.unwrap_or_default() })
         .await
-}
-
-async fn until_changed(worker: &Worker, id: VolumeId, work: &VolumeWork) {
-    let mut changes = worker.volumes.engine.coalesced_changes();
-    loop {
-        changes.mark_seen();
-        if worker.work_of(id).as_ref() != Some(work) || changes.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 async fn work_with_retry(worker: &Worker, id: VolumeId, work: &VolumeWork) {

@@ -8,8 +8,8 @@ use crate::volumes::Volumes;
 use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine::storage::blobs;
 use blixard_engine_hypervisor::Instance;
-use blixard_engine_state::volume::named::{VolumeOrigin, VolumeTask, VolumeWork};
-use blixard_engine_state::{NamedVolume, OperationId, SnapshotId, VmId, VolumeId, VolumeReport};
+use blixard_engine_state::volume::named::{VolumeOrigin, VolumeState, VolumeTask, VolumeWork};
+use blixard_engine_state::{ActualState, NamedVolume, OperationId, SnapshotId, VmId, VolumeId, VolumeReport};
 use blixard_engine_volumes::{
     Change, Data, Label, Labelled, LiveDisk, Origin, Progress, Result, Transfer, VolumeError, VolumeRef,
 };
@@ -34,6 +34,38 @@ impl Worker {
 
     /// Takes the work to its next report. After an error it must run again.
     pub(super) async fn advance(&self, id: VolumeId, work: &VolumeWork) -> Result<()> {
+        loop {
+            self.until(|| !self.yields_to_start(id)).await;
+            tokio::select! {
+                biased;
+                () = self.until(|| self.yields_to_start(id)) => {}
+                advanced = self.try_advance(id, work) => return advanced,
+            }
+        }
+    }
+
+    /// True while a merge leaves the volume to a process that may be opening it. It then goes on in that process.
+    fn yields_to_start(&self, id: VolumeId) -> bool {
+        let state = self.volumes.engine.state();
+        let merging = state.volumes.get(id).filter(|volume| volume.state() == VolumeState::Merging);
+        merging.and_then(|volume| state.vms.get(volume.vm?)).is_some_and(|vm| {
+            matches!(vm.actual, ActualState::Starting | ActualState::Stopping)
+                && vm.node == Some(self.volumes.node)
+                && self.instances.get(vm.id).is_none()
+        })
+    }
+
+    /// Waits for a condition on the replicated state. If the engine stops, so does this task.
+    pub(super) async fn until(&self, holds: impl Fn() -> bool) {
+        let mut changes = self.volumes.engine.coalesced_changes();
+        while !holds() {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    async fn try_advance(&self, id: VolumeId, work: &VolumeWork) -> Result<()> {
         let volumes = &self.volumes;
         // An upload holds the lock until its data is complete.
         let _writer = volumes.lock_named(id).await;

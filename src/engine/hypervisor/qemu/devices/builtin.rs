@@ -12,7 +12,7 @@ pub(in crate::qemu) const BALLOON: &str = "balloon";
 /// How often a guest reports its memory use.
 const BALLOON_STATS_SECONDS: u32 = 5;
 
-pub(super) fn arguments(devices: &Devices) -> Vec<(Address, Vec<Argument>)> {
+pub(super) fn arguments(devices: &Devices, is_uefi: bool) -> Vec<(Address, Vec<Argument>)> {
     let device = |slot, model: &str| (Address::Pci(slot), vec![plug(model, Address::Pci(slot))]);
     let is_free = |slot: &u8| devices.list.iter().all(|device| device.address != Address::Pci(*slot));
     // Layout 0 leaves no gap for a missing disk.
@@ -28,10 +28,10 @@ pub(super) fn arguments(devices: &Devices) -> Vec<(Address, Vec<Argument>)> {
     // One bridge with ACPI hot-plug gives 31 slots. Each PCIe root port would give one, and slow down every boot.
     if devices.layout > 0 || devices.list.iter().any(|device| matches!(device.address, Address::Bridge(_))) {
         // Without the reservations, the firmware leaves no addresses for the devices that are plugged later.
-        list.push(device(
-            16,
-            "pci-bridge,id=bridge,chassis_nr=1,shpc=off,io-reserve=4K,mem-reserve=4M,pref64-reserve=2M",
-        ));
+        // OVMF ignores them unless the bridge has a hot-plug controller.
+        let controller = if is_uefi { "on" } else { "off" };
+        let reservations = "io-reserve=4K,mem-reserve=4M,pref64-reserve=2M";
+        list.push(device(16, &format!("pci-bridge,id=bridge,chassis_nr=1,shpc={controller},{reservations}")));
     }
     if devices.list.iter().any(|device| matches!(device.address, Address::Scsi(_))) {
         list.push(device(8, "virtio-scsi-pci,id=scsi"));

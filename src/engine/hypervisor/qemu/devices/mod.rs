@@ -35,7 +35,7 @@ pub(super) fn check(spec: &LaunchSpec) -> Result<(), HypervisorError> {
 }
 
 pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argument> {
-    let mut devices = builtin::arguments(&spec.devices);
+    let mut devices = builtin::arguments(&spec.devices, flash::uefi_vars(spec).is_some());
     for (device, fd) in with_fds(spec) {
         let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
         arguments.extend(of_device(device, fd, accelerator, spec));

@@ -15,8 +15,8 @@ const TUNNEL_OFFLOAD_SINCE: (u32, u32) = (10, 2);
 pub(super) fn arguments(device: &Device, nic: &Nic, accelerator: Accelerator, spec: &LaunchSpec) -> Vec<Argument> {
     let id = &device.name;
     // vhost serves only virtio.
-    let accelerator = if nic.is_e1000e { Accelerator::Tcg } else { accelerator };
-    let mut backend = nic.tap.as_ref().map_or_else(|| user_network(id, nic), |name| tap(id, name, accelerator));
+    let wants_vhost = accelerator == Accelerator::Kvm && !nic.is_e1000e;
+    let mut backend = nic.tap.as_ref().map_or_else(|| user_network(id, nic), |name| tap(id, name, wants_vhost));
     if nic.is_e1000e {
         return vec![
             ("-netdev", backend),
@@ -55,8 +55,8 @@ pub(in crate::qemu) fn kernel_arguments(nic: &Nic) -> Vec<String> {
 }
 
 /// The value of `-netdev` for a tap.
-fn tap(id: &str, name: &str, accelerator: Accelerator) -> String {
-    let vhost = if accelerator == Accelerator::Kvm && has_vhost_net() { "on" } else { "off" };
+fn tap(id: &str, name: &str, wants_vhost: bool) -> String {
+    let vhost = if wants_vhost && has_vhost_net() { "on" } else { "off" };
     format!("tap,id={id},ifname={name},script=no,downscript=no,vhost={vhost}")
 }
 
@@ -146,6 +146,6 @@ mod tests {
     fn vhost_net_needs_the_kvm_group_or_world_access() {
         assert!(guest_may_open(0o660, 104, Some(104)) && guest_may_open(0o666, 0, None));
         assert!(!guest_may_open(0o600, 104, Some(104)) && !guest_may_open(0o660, 0, Some(104)));
-        assert!(tap("net", "bx-1", Accelerator::Tcg).ends_with("vhost=off"));
+        assert!(tap("net", "bx-1", false).ends_with("vhost=off"));
     }
 }

@@ -181,9 +181,9 @@ impl NamedVolume {
         self.shared_storage.is_none()
     }
 
-    /// True if a guest on this node can be given it now.
+    /// True if a guest can start with it on this node. A merge goes on in the running VM.
     pub fn is_ready_on(&self, node: NodeId) -> bool {
-        self.state() == VolumeState::Ready && self.node == Some(node)
+        matches!(self.state(), VolumeState::Ready | VolumeState::Merging) && self.node == Some(node)
     }
 
     pub fn check_usable(&self) -> Result<(), Refusal> {

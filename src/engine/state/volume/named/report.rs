@@ -181,15 +181,7 @@ impl NamedVolume {
     pub(super) fn conclude_search(&mut self, state: &State, at: Moment) -> Option<EventKind> {
         let search = self.contents.search().filter(|search| !search.is_open(state))?.clone();
         let (node, found) = search.newest(state).filter(|(_, found)| search.is_current(found))?;
-        // A layer that is newer than the log belongs to a snapshot that the search for the VM's disk finds too.
-        let vm = self.vm.and_then(|id| state.vms.get(id));
-        let serial = vm.and_then(|vm| vm.plug_of(self.id)).map_or(self.name.clone(), |plug| plug.name().into());
-        let layer = |found: &FoundSnapshot| {
-            let known = self.layers.iter().find(|layer| layer.id == found.id).cloned();
-            let layer = known.unwrap_or_else(|| Layer::new(found.id, self.vm, serial.clone(), found.disk_bytes));
-            Layer { stored_bytes: Some(found.stored_bytes), vm: layer.vm.filter(|_| !found.is_damaged), ..layer }
-        };
-        self.layers = found.snapshots.iter().map(layer).collect();
+        self.layers = found.snapshots.iter().map(|snapshot| self.found_layer(snapshot, &found.layers)).collect();
         self.contents = Contents::Present;
         self.node = Some(node.id);
         self.copy = self.copy.max(found.id.unwrap_or_default()).successor(at.now);
@@ -197,6 +189,21 @@ impl NamedVolume {
         self.settings.bytes = self.settings.bytes.max(found.disk_bytes);
         self.error = None;
         Some(EventKind::DiskFound(node.name.as_str().into()))
+    }
+
+    /// Only the volume's own records show whether another VM has used it since the cluster's backup.
+    fn found_layer(&self, found: &FoundSnapshot, records: &[Layer]) -> Layer {
+        let recorded = records.iter().find(|layer| layer.id == found.id);
+        let known = self.layers.iter().find(|layer| layer.id == found.id).or(recorded).cloned();
+        let layer = known.unwrap_or_else(|| Layer::new(found.id, self.vm, self.name.clone(), found.disk_bytes));
+        Layer {
+            stored_bytes: Some(found.stored_bytes),
+            vm: layer.vm.filter(|_| !found.is_damaged),
+            was_detached: layer.was_detached
+                || layer.vm != self.vm
+                || recorded.is_none_or(|record| record.was_detached),
+            ..layer
+        }
     }
 }
 

@@ -1,5 +1,12 @@
-# Functions for the transcripts beside this file. They run in the tree of alpha; the other node is beta.
+# Functions for the transcripts beside this file. They run in the tree of alpha; the other nodes are beta and gamma.
 # shellcheck shell=bash
+
+# lab REQUEST...: asks the test to inject a fault. Its function `inject` lists the requests.
+lab() {
+    echo "@lab $*"
+    read -r <&9
+    if [ "$1 ${2-}" = "start alpha" ]; then cd "$SCRATCH/alpha/n" || exit; fi
+}
 
 # ctl VM LINE: writes the line, waits for its work, and prints any error.
 ctl() {
@@ -55,7 +62,7 @@ vnc() {
     kill $! && wait $! 2>/dev/null
 }
 
-has_no_leaks() { [ -z "$(cat nodes/{alpha,beta}/leaks)" ]; }
+has_no_leaks() { [ -z "$(cat nodes/*/leaks)" ]; }
 
 # Deletes every VM and volume, and prints what is left of them.
 clean_up() {
@@ -64,5 +71,5 @@ clean_up() {
         blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" && eventually test ! -e "$path/status"
     done
     for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path"; done
-    eventually has_no_leaks || cat nodes/{alpha,beta}/leaks
+    eventually has_no_leaks || cat nodes/*/leaks
 }
