@@ -27,10 +27,13 @@ interface Command {
   shell: string;
 }
 
+/** The kinds that have a form. */
+type CreatedKind = "vms" | "jobs" | "users" | "ipam" | "volumes" | "storage" | "backups";
+
 /** The tree's /schema. */
 interface Schema {
   new: Record<string, Attribute[] | undefined>;
-  verbs: Record<"vms" | "jobs" | "nodes" | "images" | "queues" | "users" | "ipam" | "volumes", Verb[]>;
+  verbs: Record<CreatedKind | "nodes" | "images" | "queues", Verb[]>;
   reset: Record<string, Fields | undefined>;
 }
 

@@ -58,7 +58,7 @@ make_fixtures() {
     setup/make-peer "$BLIXARD_IMAGES"
     setup/make-python "$TARGET"
     setup/make-prometheus "$TARGET"
-    setup/make-opentofu "$TARGET"
+    command -v tofu >/dev/null || setup/conda-install "$TARGET" opentofu tofu
 }
 
 # bootstrap_debian ROOT ARGUMENT...: installs a minimal system from this host's mirror. The arguments go to mmdebstrap.

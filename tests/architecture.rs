@@ -25,6 +25,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::guest_access::ssh", &["cli", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["fs::reference"]),
     ("cli::mount", &["cli", "fs::fuse", "fs::remote", "ninep"]),
+    ("cli::vms::backup::plan", &["cli", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"]),
 ];
 
 /// Libraries that are confined to a part of a crate, so that they can be replaced.

@@ -3,6 +3,8 @@
 import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { blixard, launchBrowser } from "./support.js";
 
 /** @import { Locator, Page } from "playwright-core" */
@@ -217,6 +219,27 @@ async function attachVolumeAndUseTheScreen(page) {
 }
 
 /** @param {Page} page */
+async function runBackupPlan(page) {
+  await follow(page, "Storage");
+  await see(page, "tr", /local.*dir/);
+  await follow(page, "Backups");
+  await press(page, "New plan");
+  await field(page, "name").fill("nightly");
+  await field(page, "dir").fill("/no/such/directory");
+  await field(page, "tag").fill("prod");
+  await press(page, "Create");
+  await follow(page, "nightly");
+  await press(page, "Run");
+  await see(page, ".page-header .badge", "failed");
+  const dir = mkdtempSync(`${tmpdir()}/backups`);
+  process.on("exit", () => rmSync(dir, { recursive: true }));
+  blixard("plan", "set", "nightly", `dir=${dir}`);
+  await press(page, "Run");
+  await see(page, "td summary", "web@");
+  await see(page, ".page-header .badge", "ok");
+}
+
+/** @param {Page} page */
 async function typeAtTheConsole(page) {
   await follow(page, "Overview");
   await follow(page, "web");
@@ -266,6 +289,7 @@ const STEPS = [
   uploadImage,
   createInOwnPoolAndAudit,
   attachVolumeAndUseTheScreen,
+  runBackupPlan,
   typeAtTheConsole,
   offersFollowRights,
 ];

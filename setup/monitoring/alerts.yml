@@ -200,3 +200,33 @@ groups:
         annotations:
           summary: "Restarts do not make VM {{ $labels.vm }} healthy."
           description: "Its health file and console log give the reason."
+
+      - alert: BlixardBackupFailed
+        expr: max by (job, plan) (blixard_cluster_backup_failed) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup or verification of plan {{ $labels.plan }} has failed."
+          description: "Its status gives the reason."
+
+      - alert: BlixardBackupOverdue
+        expr: max by (job, plan) (blixard_cluster_backup_overdue) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of plan {{ $labels.plan }} is overdue."
+          description: "Check the node that has its directory."
+
+      - alert: BlixardBackupPaused
+        expr: max by (job, plan) (blixard_cluster_backup_paused) == 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Plan {{ $labels.plan }} has been paused for a day."
+          description: "A restore of the cluster pauses every plan."
+
+      - alert: BlixardStorageDegraded
+        expr: min by (job, storage) (blixard_cluster_storage_healthy) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Storage {{ $labels.storage }} is not healthy."
+          description: "Its status gives the reason."

@@ -355,3 +355,55 @@ tests:
             exp_annotations:
               summary: "Restarts do not make VM 7 healthy."
               description: "Its health file and console log give the reason."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_backup_failed{job="blixard", instance="a", plan="one"}', values: '1x60'}
+      - {series: 'blixard_cluster_backup_failed{job="quiet", instance="c", plan="one"}', values: '0x60'}
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: BlixardBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, plan: one}
+            exp_annotations:
+              summary: "A backup or verification of plan one has failed."
+              description: "Its status gives the reason."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_backup_overdue{job="blixard", instance="a", plan="one"}', values: '1x60'}
+      - {series: 'blixard_cluster_backup_overdue{job="quiet", instance="c", plan="one"}', values: '0x60'}
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: BlixardBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, plan: one}
+            exp_annotations:
+              summary: "The backup of plan one is overdue."
+              description: "Check the node that has its directory."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_backup_paused{job="blixard", instance="a", plan="one"}', values: '1x1500'}
+      - {series: 'blixard_cluster_backup_paused{job="quiet", instance="c", plan="one"}', values: '0x1500'}
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: BlixardBackupPaused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, plan: one}
+            exp_annotations:
+              summary: "Plan one has been paused for a day."
+              description: "A restore of the cluster pauses every plan."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_storage_healthy{job="blixard", instance="a", storage="one"}', values: '0x60'}
+      - {series: 'blixard_cluster_storage_healthy{job="quiet", instance="c", storage="one"}', values: '1x60'}
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: BlixardStorageDegraded
+        exp_alerts:
+          - exp_labels: {severity: critical, job: blixard, storage: one}
+            exp_annotations:
+              summary: "Storage one is not healthy."
+              description: "Its status gives the reason."

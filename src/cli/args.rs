@@ -42,6 +42,9 @@ pub(super) enum Command {
     Cluster(bootstrap::ClusterCommand),
     /// Create a new cluster from a backup, with this host as its only node
     Restore(restore::RestoreArgs),
+    /// Prune a directory of backups, or fetch one from its off-site copy
+    #[command(subcommand)]
+    BackupDir(super::vms::backup::directory::DirectoryCommand),
     /// Mount a node's tree on a directory, for the current user only, until SIGINT or SIGTERM
     #[command(override_usage = "blixard mount [OPTIONS] [DIAL] <DIR>")]
     Mount {
@@ -104,6 +107,8 @@ pub(super) enum Internal {
     Shim,
     /// Run the query of the history that the node sends on stdin
     RunQuery,
+    /// Do the job of a backup plan that the node sends on stdin
+    RunBackup,
     /// Run a job in its own VM: boot the VM and run the command in it
     Machine {
         /// Use the existing channel of a running VM instead of booting one

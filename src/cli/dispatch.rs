@@ -59,6 +59,7 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
             let restored = restore::run(&arguments, data_dir_and_name).map_err(|error| error.to_string());
             restored.and_then(|text| print(&text))
         }
+        Command::BackupDir(command) => command.run().map_err(|failure| failure.to_string()),
         Command::Mount { operands } => mount_at(&args.at, &operands),
         Command::Proxy(proxy::ProxyArgs { nodes, listen }) => args
             .at
@@ -86,6 +87,9 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
     match command {
         Internal::Fence(arguments) => fence::run(&arguments.into()),
         Internal::Shim => shim::run(),
+        Internal::RunBackup => exit_code(client::block_on(async {
+            super::vms::backup::plan::main().await.map_err(|failure| failure.to_string())
+        })),
         Internal::RunQuery => archive::query_main(),
         Internal::Machine { command, .. } => runner::run(&command),
         Internal::PowerOffGuests(flags) => exit_code(

@@ -15,11 +15,11 @@ const GROUPS: [(&str, &str); 10] = [
     ("Jobs", "run jobs cancel"),
     (
         "Other objects; each has list, show and its verbs",
-        "vm volume node image pool users queue hook secret tofu operation adapter",
+        "vm volume storage plan node image pool users queue hook secret tofu operation adapter",
     ),
     ("Watching", "status top dashboard usage sql"),
     ("The file tree", "ls cat write new rm mount proxy"),
-    ("Running a cluster", "serve cluster doctor check-config restore ca token"),
+    ("Running a cluster", "serve cluster doctor check-config restore backup-dir ca token"),
     ("This program", "context completions manpages"),
 ];
 

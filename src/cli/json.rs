@@ -91,6 +91,13 @@ impl Object {
     }
 }
 
+/// Blocks on the `wait` file of an object's directory, and returns the state.
+pub(super) async fn settle(client: &Client, directory: &str) -> Result<String, Failure> {
+    let path = format!("{directory}/wait");
+    let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    Ok(String::from_utf8_lossy(&file.read(0).await.map_err(at(&path))?).trim().to_owned())
+}
+
 fn malformed(error: impl std::fmt::Display) -> ClientError {
     ClientError::Protocol(format!("malformed JSON: {error}"))
 }

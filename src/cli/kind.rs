@@ -3,7 +3,8 @@
 use std::sync::LazyLock;
 
 /// The directories that are not named by their kind's plural.
-const IRREGULAR: [(&str, &str); 2] = [("ipam", "pools"), ("tofu", "workspaces")];
+const IRREGULAR: [(&str, &str); 4] =
+    [("backups", "plans"), ("storage", "storages"), ("ipam", "pools"), ("tofu", "workspaces")];
 
 #[derive(Debug)]
 pub(super) struct Kind {
@@ -24,7 +25,12 @@ impl Kind {
     /// The singular, the plural, and the directory's name if that is another.
     pub(super) fn names(&self) -> Vec<&str> {
         let mut names = vec![self.singular(), self.plural()];
-        names.extend(IRREGULAR.iter().map(|(directory, _)| directory).filter(|name| **name == self.directory));
+        names.extend(
+            IRREGULAR
+                .iter()
+                .map(|(directory, _)| directory)
+                .filter(|name| **name == self.directory && **name != self.singular()),
+        );
         names
     }
 

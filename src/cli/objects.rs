@@ -3,11 +3,10 @@
 use crate::failure::{Failure, explained};
 use crate::files::{self, cat, quote_attribute};
 use crate::filter::Filter;
-use crate::json::{self, Object};
+use crate::json::{self, Object, settle};
 use crate::kind::Kind;
 use crate::output::{confirm, print, print_error};
 use crate::progress::with_spinner;
-use crate::vms::backup::settle;
 use crate::vms::group::Group;
 use crate::vms::{describe, parse_vm};
 use blixard_ninep::client::Client;
@@ -17,8 +16,15 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
-/// A running guest can still refuse these after the write, so their commands wait.
-const DEVICE_VERBS: [&str; 6] = ["attach", "detach", "add-nic", "remove-nic", "eject", "insert"];
+/// The verbs that can fail after the write, so that their commands wait: the kind, the verbs, and the error's key.
+const AWAITED_VERBS: [(&str, &[&str], &str); 4] = [
+    ("vm", &["attach", "detach", "add-nic", "remove-nic", "eject", "insert"], "device_error"),
+    ("vm", &["move"], "disk_job_error"),
+    ("plan", &["run"], "error"),
+    ("plan", &["verify"], "verify_error"),
+];
+/// The kinds that have `create`. Each has a `wait` file and the key `error`.
+const CREATED_BY_NAME: [&str; 3] = ["volume", "storage", "plan"];
 
 #[derive(Debug, Clone)]
 pub struct ObjectCommand {
@@ -62,7 +68,7 @@ struct Show {
 struct Create {
     /// Its name
     name: String,
-    /// Such as size=100G; 'blixard cat volumes/new' lists them
+    /// 'blixard cat volumes/new', 'storage/new' or 'backups/new' lists them
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
 }
@@ -106,8 +112,9 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
     let list =
         List::augment_args(Command::new("list")).visible_alias("ls").about(format!("List the {}", kind.plural()));
     let show = Show::augment_args(Command::new("show")).about("Print the status of one");
-    let create =
-        (kind.singular() == "volume").then(|| Create::augment_args(Command::new("create")).about("Create one"));
+    let create = CREATED_BY_NAME
+        .contains(&kind.singular())
+        .then(|| Create::augment_args(Command::new("create")).about("Create one"));
     [list, show].into_iter().chain(create).chain(kind.verbs.iter().map(verb)).collect()
 }
 
@@ -261,8 +268,10 @@ impl ObjectCommand {
                 done = describe::after_set(client, &object.id(), attrs.iter().any(|word| word.starts_with("ssh-key=")))
                     .await;
             }
-            if done.is_ok() && self.kind.is_vm() && DEVICE_VERBS.contains(&verb) {
-                done = await_outcome(client, directory, "device_error").await;
+            let awaited =
+                AWAITED_VERBS.iter().find(|(kind, verbs, _)| *kind == self.kind.singular() && verbs.contains(&verb));
+            if let (Ok(()), Some((.., key))) = (&done, awaited) {
+                done = await_outcome(client, directory, key).await;
             }
             if let Err(failure) = done {
                 print_error(failure);

@@ -5,6 +5,8 @@ use super::core::qid::kind;
 use super::core::table::{Directory, FileContent, FileDef};
 use super::{jobs, nodes, root, vms};
 use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::backup::PlanSpec;
+use blixard_engine_state::storage::CephSpec;
 use blixard_engine_state::tofu::WorkspaceSpec;
 use blixard_engine_state::{JobSpec, Permission, State, VmSpec};
 
@@ -18,6 +20,7 @@ const OTHER_USAGE: &[(&str, &str)] = &[
     ("/nodes/new", nodes::NEW_USAGE),
     ("/users/NAME/tokens", super::users::tokens::USAGE),
     ("/jobs/ctl", jobs::CTL_USAGE),
+    ("/backups/NAME/restore", super::plans::RESTORE_USAGE),
     ("/history/query", super::history::USAGE),
 ];
 
@@ -70,6 +73,8 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
     let attributes = match path.as_str() {
         "/vms/new" => VmSpec::ATTRIBUTES.docs(),
         "/jobs/new" => JobSpec::ATTRIBUTES.docs(),
+        "/storage/new" => CephSpec::ATTRIBUTES.docs(),
+        "/backups/new" => PlanSpec::ATTRIBUTES.docs(),
         "/tofu/new" => WorkspaceSpec::ATTRIBUTES.docs(),
         _ => Vec::new(),
     };

@@ -34,6 +34,8 @@ pub(super) static LAYOUT: Layout = Layout {
         &operations::KIND,
         &images::catalogue::KIND,
         &volumes::KIND,
+        &crate::storage::KIND,
+        &crate::plans::KIND,
     ],
 };
 
@@ -289,6 +291,8 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("vms-failed", state.vms.count_in(ActualState::Failed))
         .line("vms-degraded", state.vms.count_in_health(HealthState::Degraded))
         .line("vms-unhealthy", state.vms.count_in_health(HealthState::Unhealthy))
+        .line("storage-degraded", state.degraded_storages())
+        .line("backups-failed", state.plans.failed_count())
         .optional_line("simulated-nodes", simulated_nodes(state))
         .line("images", state.images.iter().len())
         .line("jobs", state.jobs.count())
@@ -344,7 +348,7 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         numbers: "seq voters raft-voters vms vms-running vms-failed vms-degraded vms-unhealthy nodes-degraded \
-                  nodes-unhealthy images jobs rules",
+                  nodes-unhealthy images jobs rules storage-degraded backups-failed",
         flags: "quorum network-services private restrict-low-ports",
         repeated: "warning",
         ..json::Types::default()

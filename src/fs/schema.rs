@@ -3,6 +3,8 @@
 use super::core::table::{FileContent, KindTable, RequestContext};
 use super::{images, ipam, jobs, nodes, users, vms, volumes};
 use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::backup::PlanSpec;
+use blixard_engine_state::storage::CephSpec;
 use blixard_engine_state::{JobSpec, SpecChanges, State, VmSpec};
 use blixard_text::{Attr, Refusal};
 use serde_json::{Map, Value, json};
@@ -25,6 +27,8 @@ fn schema() -> Value {
         &users::KIND,
         &ipam::KIND,
         &volumes::KIND,
+        &crate::storage::KIND,
+        &crate::plans::KIND,
     ];
     let verbs: Map<String, Value> = kinds.into_iter().map(|kind| (kind.name.to_owned(), verbs_of(kind))).collect();
     json!({
@@ -35,6 +39,8 @@ fn schema() -> Value {
             "ipam": from_usage(&ipam::KIND),
             "images": attributes(&images::attribute_docs()),
             "volumes": attributes(&volumes::attribute_docs()),
+            "storage": attributes(&CephSpec::ATTRIBUTES.docs()),
+            "backups": attributes(&PlanSpec::ATTRIBUTES.docs()),
         },
         "verbs": verbs,
         "reset": { "vms": Map::from_iter(VmSpec::ATTRIBUTES.docs().iter().filter_map(vm_reset)) },

@@ -9,6 +9,7 @@
 
 mod address_change;
 mod archive_transfer;
+mod backup_plans;
 mod cert_renewal;
 mod cluster_keys;
 mod connectivity;

@@ -16,6 +16,7 @@ pub const USAGE: &str = "\
 size         # the size of the disk in bytes
 list OFFSET  # 'OFFSET SHA256' for each 1M chunk of these 512M; a chunk that is left out is all zeros
 read OFFSET  # this chunk as a zstd frame; the last one is padded with zeros
+changed OFFSET  # the offset of each chunk of these 512M that may differ from the base, or 'all'
 ";
 
 /// One request. Offsets are in bytes.
@@ -24,6 +25,7 @@ pub enum ChunkRequest {
     Size,
     List(u64),
     Read(u64),
+    Changed(u64),
 }
 
 impl FromStr for ChunkRequest {
@@ -34,6 +36,7 @@ impl FromStr for ChunkRequest {
         let request = match line.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["size"] => Some(ChunkRequest::Size),
             ["list", offset] => aligned(offset, SEGMENT_BYTES).map(ChunkRequest::List),
+            ["changed", offset] => aligned(offset, SEGMENT_BYTES).map(ChunkRequest::Changed),
             ["read", offset] => aligned(offset, CHUNK_BYTES).map(ChunkRequest::Read),
             _ => None,
         };
@@ -52,6 +55,7 @@ impl fmt::Display for ChunkRequest {
         match self {
             ChunkRequest::Size => write!(f, "size"),
             ChunkRequest::List(offset) => write!(f, "list {offset}"),
+            ChunkRequest::Changed(offset) => write!(f, "changed {offset}"),
             ChunkRequest::Read(offset) => write!(f, "read {offset}"),
         }
     }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,17 @@ pub fn read() -> io::Result<Vec<Mount>> {
 /// Skips malformed lines.
 pub fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+/// The mount that holds a canonical path. Among those on one mount point, the last is on top.
+pub fn containing<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    mounts.iter().filter(|mount| path.starts_with(&mount.point)).max_by_key(|mount| mount.point.as_os_str().len())
+}
+
+/// The mount points in the text of fstab(5).
+pub fn fstab_points(table: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    entries.filter_map(|line| Some(OsString::from_vec(unescape(line.split_whitespace().nth(1)?.as_bytes())).into()))
 }
 
 fn parse_line(line: &[u8]) -> Option<Mount> {

@@ -185,6 +185,7 @@ impl Model {
             | Command::ImageCopy { .. }
             | Command::Votes { .. } => panic!("the model has only one node; multi-node commands have their own tests"),
             Command::ImageSetUsers { .. } | Command::Declare(_) => panic!("sharing and specs have their own tests"),
+            Command::Storage { .. } | Command::Plan { .. } => panic!("storages and plans have their own tests"),
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own tests")
             }
@@ -499,7 +500,7 @@ impl Model {
             VmVerb::Delete => "delete",
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
-            VmVerb::Device(_) => panic!("devices have their own tests"),
+            VmVerb::Device(_) | VmVerb::Move { .. } => panic!("devices have their own tests"),
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => panic!("migration has its own model"),
             VmVerb::Snapshot { .. }
@@ -586,7 +587,7 @@ impl Model {
             VmReport::GuestReset => "guest-reset",
             VmReport::DiskLate { .. } => "disk-late",
             VmReport::DiskHere { .. } => "disk-here",
-            VmReport::Device { .. } => panic!("devices have their own tests"),
+            VmReport::Device { .. } | VmReport::StorageMove { .. } => panic!("devices have their own tests"),
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }

@@ -206,7 +206,7 @@ fn table_is_complete_and_closed() {
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
         // See devices.rs.
-        VmVerb::Device(_) => {}
+        VmVerb::Device(_) | VmVerb::Move { .. } => {}
         // They need a second node; see migration/.
         VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => {}
         // They need a disk; see snapshots.rs.
@@ -229,6 +229,7 @@ fn table_is_complete_and_closed() {
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
         VmReport::Hardware(_)
         | VmReport::Device { .. }
+        | VmReport::StorageMove { .. }
         | VmReport::Irreversible { .. }
         | VmReport::VolumeSearched { .. }
         | VmReport::VolumeMissing { .. }

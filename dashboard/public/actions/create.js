@@ -17,7 +17,7 @@ const USERDATA = { name: "userdata", form: "TEXT", help: "cloud-init user data: 
 
 /** @typedef {{title: string, submitLabel: string, featured: string[], initial?: Fields}} Form */
 
-/** @type {Record<"vms" | "jobs" | "users" | "ipam" | "volumes", Form>} */
+/** @type {Record<CreatedKind, Form>} */
 export const FORMS = {
   vms: {
     title: "New VM",
@@ -32,7 +32,14 @@ export const FORMS = {
     initial: { in: "none" },
   },
   users: { title: "New user", submitLabel: "Create", featured: ["name", "role", "within"] },
-  volumes: { title: "New volume", submitLabel: "Create", featured: ["name", "size", "image", "from"] },
+  volumes: { title: "New volume", submitLabel: "Create", featured: ["name", "size", "storage", "image", "from"] },
+  storage: { title: "Add Ceph pool", submitLabel: "Add", featured: ["name", "pool", "monitors", "user", "secret"] },
+  backups: {
+    title: "New plan",
+    submitLabel: "Create",
+    featured: ["name", "dir", "node", "tag", "every", "keep-daily", "keep-weekly"],
+    initial: { every: "0 2 * * *", "keep-daily": "7", "keep-weekly": "4" },
+  },
   ipam: { title: "New pool", submitLabel: "Create", featured: ["name", "network", "users"] },
 };
 

@@ -1,6 +1,6 @@
 // The dialog behind every write that takes attributes or needs confirmation.
 
-import { images, nodes, pools, volumes } from "../live/cluster.js";
+import { images, nodes, pools, storages, volumes } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { messageOf } from "../tree/client.js";
 import { el } from "../ui/element.js";
@@ -38,6 +38,7 @@ function useChoices() {
     node: names(useStore(nodes).data),
     pool: names(useStore(pools).data),
     volume: names(useStore(volumes).data),
+    storage: names(useStore(storages).data),
     force: ["yes", "no"],
     role: ["viewer", "operator", "admin"],
   };

@@ -26,7 +26,9 @@ export function assignmentsOf({ name, form, repeatable }, text) {
  */
 export function field(attribute, value, choices, onChange) {
   const { name, form, help, range, repeatable } = attribute;
-  const options = /^[\w.-]+(\|[\w.-]+)+$/.test(form) ? form.split("|") : choices;
+  // A WORD names something outside the cluster, such as a Ceph pool.
+  const named = form === "WORD" ? undefined : choices;
+  const options = /^[\w.-]+(\|[\w.-]+)+$/.test(form) ? form.split("|") : named;
   const isList = repeatable && !MULTILINE_FORMS.includes(form);
   const isMultiline = repeatable || MULTILINE_FORMS.includes(form);
   /** @type {ElementAttributes} */

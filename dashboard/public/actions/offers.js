@@ -2,6 +2,7 @@
 
 import { me } from "../live/connection.js";
 
+const ADMIN_KINDS = ["users", "ipam", "storage", "backups"];
 /** What the users of a shared VM may do. */
 const SHARED_VERBS = ["start", "stop", "kill", "restart", "pause", "resume", "snapshot"];
 
@@ -32,10 +33,19 @@ const CONDITIONS = {
     migrate: (vm) => is("running stopped")(vm) && !isMoving(vm),
     "migrate-cancel": isMoving,
     "blank-disk": (vm) => vm["disk-missing"],
+    move: (vm) => (vm.disk || vm.volumes) && !isMoving(vm),
     detach: (vm) => vm.volumes,
     "remove-nic": (vm) => vm.nics,
   },
   volumes: { delete: (volume) => !volume.vm },
+  storage: { set: is("rbd", "driver"), delete: is("rbd", "driver") },
+  backups: {
+    run: is("ok failed"),
+    verify: is("ok failed"),
+    cancel: is("waiting running verifying overdue"),
+    pause: is("no", "paused"),
+    resume: is("yes", "paused"),
+  },
   jobs: {
     cancel: isUnfinished,
     go: is("pending"),
@@ -57,7 +67,7 @@ export const isAdmin = () => me.value.role === "admin";
 
 /** @param {string} kind */
 export function mayCreate(kind) {
-  return isAdmin() || (me.value.role === "operator" && !me.value.within && !["users", "ipam"].includes(kind));
+  return isAdmin() || (me.value.role === "operator" && !me.value.within && !ADMIN_KINDS.includes(kind));
 }
 
 /**

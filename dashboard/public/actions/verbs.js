@@ -17,7 +17,7 @@ import { CommandDialog } from "./dialog.js";
 import { isAdmin, isOffered } from "./offers.js";
 
 /** These interrupt nothing, so they need no confirmation. */
-const IMMEDIATE = ["start", "resume", "go", "undrain", "uncordon"];
+const IMMEDIATE = ["start", "resume", "go", "undrain", "uncordon", "run", "verify"];
 const DESTRUCTIVE = ["kill", "delete", "revert", "remove-snapshot", "cancel", "purge", "leave", "remove", "forget"];
 /** Conditions and idempotency keys are for scripts. */
 const HIDDEN_ATTRIBUTES = ["version", "id", "origin"];
@@ -28,6 +28,7 @@ const LABELS = {
   "add-nic": "Add NIC",
   "remove-nic": "Remove NIC",
   "set-nic": "Limit NIC",
+  move: "Move disk",
   eject: "Eject CD-ROM",
   insert: "Insert CD-ROM",
   "migrate-cancel": "Cancel migration",
@@ -43,7 +44,8 @@ export const VM_WARNINGS = {
 /** The values that clear the attributes for which /schema has none. @type {Fields} */
 const RESETS = Object.fromEntries([
   ...["labels", "within", "users", "bridge", "nameservers"].map((name) => [name, ""]),
-  ...["iops", "bandwidth"].map((name) => [name, "0"]),
+  ..."tag vms volumes every verify-every offsite password credentials".split(" ").map((name) => [name, ""]),
+  ...["iops", "bandwidth", "keep-last", "keep-daily", "keep-weekly", "keep-monthly"].map((name) => [name, "0"]),
   ...["per-second", "allow-isolation"].map((name) => [name, "none"]),
   ..."running per-user vms cpus memory disk images queued-jobs".split(" ").map((name) => [`${name}-max`, "none"]),
 ]);

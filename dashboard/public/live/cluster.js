@@ -72,6 +72,17 @@ function filePerNode(file, parse) {
   return new Resource(load, { subjects: ["nodes"], everyMs: USAGE_INTERVAL_MS });
 }
 
+/** The `status` of each of a few objects, whose figures also change without events. @param {string} kind */
+function statusList(kind) {
+  const load = async () => {
+    const objects = (await readTable(`${kind}/list`)).map(({ name }) => `${kind}/${name}`);
+    return (await readEach(objects, readStatus)).filter((status) => status !== undefined);
+  };
+  return new Resource(load, { subjects: [kind], everyMs: USAGE_INTERVAL_MS });
+}
+
+export const storages = statusList("storage");
+export const plans = statusList("backups");
 export const vms = numberedList("vms");
 export const jobs = numberedList("jobs");
 export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });

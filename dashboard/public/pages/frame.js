@@ -21,6 +21,8 @@ const SECTIONS = {
   jobs: "Jobs",
   images: "Images",
   volumes: "Volumes",
+  storage: "Storage",
+  backups: "Backups",
   ipam: "Pools",
   users: "Users",
   events: "Events",

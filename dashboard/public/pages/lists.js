@@ -1,11 +1,12 @@
-// The pages that are one table: volumes, users and address pools.
+// The pages that are one table: volumes, storage, users and address pools.
 
 import { CreateButton } from "../actions/create.js";
 import { Verbs } from "../actions/verbs.js";
-import { pools, users, volumes } from "../live/cluster.js";
+import { pools, storages, users, volumes } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { el } from "../ui/element.js";
 import { pageHeader, whenLoaded } from "../ui/layout.js";
+import { badge } from "../ui/states.js";
 import { table } from "../ui/table.js";
 import { h } from "../vendor/preact.js";
 
@@ -14,6 +15,11 @@ const PAGES = {
     heading: { title: "Volumes", subtitle: "Disks that outlive a VM. Attach one from the VM's More menu" },
     list: volumes,
     titles: { state: "State", size: "Size", vm: "VM", node: "Node", owner: "Owner" },
+  },
+  storage: {
+    heading: { title: "Storage", subtitle: "Where disks are kept. Move one from its VM's More menu" },
+    list: storages,
+    titles: { health: "Health", driver: "Driver", disks: "Disks", allocated: "Allocated", used: "Used", size: "Size" },
   },
   users: {
     heading: { title: "Users", subtitle: "A new user logs in with a token from 'blixard token issue NAME'" },
@@ -27,6 +33,12 @@ const PAGES = {
   },
 };
 
+/** @type {Record<string, ((row: Fields) => Child) | undefined>} */
+const CELLS = {
+  state: ({ state }) => badge(state),
+  health: ({ health, error }) => [badge(health), error && el("p.muted", error)],
+};
+
 /** @param {{kind: keyof PAGES}} props */
 export function ListPage({ kind }) {
   const { heading, list, titles } = PAGES[kind];
@@ -36,7 +48,7 @@ export function ListPage({ kind }) {
   /** @type {import("../ui/table.js").Column[]} */
   const columns = [
     { key: "name", title: "Name", cell: ({ name }) => el("strong", name) },
-    ...Object.entries(titles).map(([key, title], index) => ({ key, title, isOptional: index > 0 })),
+    ...Object.entries(titles).map(([key, title], index) => ({ key, title, isOptional: index > 0, cell: CELLS[key] })),
     { key: "actions", title: "", cell: verbs },
   ];
   return [

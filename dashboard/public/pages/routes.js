@@ -2,6 +2,7 @@
 
 import { h } from "../vendor/preact.js";
 import { AuditPage } from "./audit.js";
+import { PlanPage, PlansPage } from "./backups.js";
 import { EventsPage } from "./events.js";
 import { ImagesPage } from "./images.js";
 import { JobPage } from "./jobs/job.js";
@@ -19,9 +20,10 @@ export function page([section, id, tab]) {
   if (section === "nodes" && id) return h(NodePage, { key: id, name: id });
   if (section === "images") return h(ImagesPage, {});
   if (section === "events") return h(EventsPage, {});
-  if (section === "users" || section === "ipam" || section === "volumes") {
+  if (section === "users" || section === "ipam" || section === "volumes" || section === "storage") {
     return h(ListPage, { key: section, kind: section });
   }
+  if (section === "backups") return id ? h(PlanPage, { key: id, name: id }) : h(PlansPage, {});
   if (section === "audit") return h(AuditPage, {});
   return h(OverviewPage, {});
 }

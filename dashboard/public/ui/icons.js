@@ -9,6 +9,8 @@ const PATHS = {
   jobs: "M4 6h9M8 12h12M6 18h9",
   images: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5",
   volumes: "M4 6a8 3 0 1 0 16 0 8 3 0 1 0-16 0v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0",
+  storage: "M3 14l3-9h12l3 9v5H3zM3 14h18M17 16.5h.1",
+  backups: "M3 4h18v5H3zM5 9v11h14V9M10 13h4",
   events: "M3 12h4l3-8 4 16 3-8h4",
   ipam: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4",
   users: "M8 8a4 4 0 1 0 8 0 4 4 0 1 0-8 0M4 21a8 6 0 0 1 16 0",

@@ -3,10 +3,10 @@
 import { el } from "./element.js";
 
 const STATES_BY_TONE = {
-  good: "running up healthy succeeded ready open back migrated resumed",
-  busy: "starting stopping deleting assigned importing migrating moving draining leaving",
+  good: "ok running up healthy succeeded ready open back migrated resumed",
+  busy: "verifying starting stopping deleting assigned importing migrating moving draining leaving",
   warn: "waiting paused degraded cordoned drained",
-  bad: "failed dead timed-out unhealthy down lost migration-failed",
+  bad: "overdue failed dead timed-out unhealthy down lost migration-failed",
 };
 
 const TONES = new Map(

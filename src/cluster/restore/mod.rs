@@ -135,9 +135,17 @@ pub fn run(
     };
     write_data_dir(&data_dir, &member, &state, &keys, database, (file, &hashes))?;
     let hooks = if state.hooks.is_empty() { "" } else { PAUSED_HOOKS_WARNING };
-    Ok(warning + hooks + &report(&head, &state, &data_dir, &name))
+    let plans = state.plans.iter().next().map_or("", |_| PAUSED_PLANS_WARNING);
+    Ok(warning + hooks + plans + &report(&head, &state, &data_dir, &name))
 }
 
+/// Verifies a backup file.
+pub fn check_backup(path: &Path) -> Result<(), RestoreError> {
+    read_backup(path).map(drop).map_err(|source| RestoreError::Backup { path: path.to_owned(), source })
+}
+
+const PAUSED_PLANS_WARNING: &str =
+    "warning: all backup plans are paused; once the disks are back, write resume to backups/NAME/ctl for each\n";
 const PAUSED_HOOKS_WARNING: &str =
     "warning: all hooks are paused, in case this cluster is a copy; write resume to hooks/ID/ctl for each\n";
 

@@ -28,6 +28,7 @@ mod condition;
 mod copy_detection;
 mod decommission;
 mod error;
+mod follow;
 mod health;
 mod hooks;
 mod host_shutdown;
@@ -53,11 +54,12 @@ mod usage;
 mod vm;
 mod volumes;
 
-use blixard_util::supervisor::Supervisor;
+use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 pub use condition::is_write_blocked;
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;
+pub use follow::for_each_key;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
@@ -65,8 +67,9 @@ pub use images::{ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, 
 pub use inputs::{InputRead, InputStore, read_input};
 pub use operations::transfer::OpenRemoteDisk;
 pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
+pub use report::report;
 pub use retention::prune_history;
-pub use secrets::{FetchKeys, KeyStore, StateKey, envelope};
+pub use secrets::{FetchKeys, KeyStore, StateKey, envelope, open_setting};
 pub use vm::resources::{Leftovers, Resource};
 pub use vm::seed::find_guest_agent;
 use volumes::named::work::Worker;
@@ -77,7 +80,6 @@ use blixard_engine_hypervisor::{Capabilities, Hypervisor};
 use blixard_engine_state::node::NO_HYPERVISOR;
 use blixard_engine_state::{Command, Principal, State, VmId};
 use blixard_text::{Refusal, hex};
-use blixard_util::supervisor::WeakSupervisor;
 use images::{KernelImages, Registration, scan_images};
 use instances::Instances;
 use jobs::JobRunner;
@@ -255,8 +257,24 @@ impl Agent {
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
         volumes::named::reconciler::start(&agent.0.volume_worker, &supervisor).map_err(AgentError::Task)?;
+        agent.start_storage_tasks(&supervisor).map_err(AgentError::Task)?;
         platform::start(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
+    }
+
+    fn start_storage_tasks(&self, supervisor: &Supervisor) -> Result<(), String> {
+        let weak = Arc::downgrade(&self.0);
+        supervisor.start("storage", RestartPolicy::VITAL, move |stop: tokio_util::sync::CancellationToken| {
+            let shared = weak.upgrade();
+            async move {
+                let Some(shared) = shared else { return Ok(()) };
+                let tasks = futures::future::try_join(
+                    volumes::pool_monitor::run(&shared.volumes),
+                    vm::storage_move::run(&shared),
+                );
+                stop.run_until_cancelled(tasks).await.transpose().map(drop)
+            }
+        })
     }
 
     /// Keeps the log in line with the images directory until `stop`. Problems appear in the node's `status`.

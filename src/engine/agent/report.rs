@@ -14,7 +14,7 @@ pub(super) const SHOW_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Submits the commands as one entry. Reports are idempotent, so transient errors are retried until the entry commits.
 /// Any other refusal is returned.
-pub(super) async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
+pub async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
     let mut reported =
         pin!(report_with_retry(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)));
     if let Some(exit) = commands.last().filter(|command| command.exit_subject().is_some()) {

@@ -113,8 +113,7 @@ impl Sandbox<'_> {
         arguments: &[&str],
     ) -> Result<(Sandboxed, ChildStdin, ChildStdout), SandboxError> {
         let (mut process, stdout) = self.spawn_with(program, arguments, Stdio::piped()).await?;
-        let missing = || SandboxError::Io { program: program.to_owned(), error: io::Error::other("it has no input") };
-        let stdin = process.child.stdin.take().ok_or_else(missing)?;
+        let stdin = process.take_input()?;
         Ok((process, stdin, stdout))
     }
 
@@ -157,6 +156,19 @@ impl Sandbox<'_> {
     }
 }
 
+/// Starts a trusted program outside a sandbox. It too ends with the daemon, and gets only these variables.
+pub async fn spawn_unconfined(
+    program: &str,
+    arguments: &[&str],
+    variables: &[(&str, &str)],
+    stdin: Stdio,
+) -> Result<(Sandboxed, ChildStdout), SandboxError> {
+    let mut command = Command::new("setpriv");
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).envs(variables.iter().copied());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).args(["--pdeathsig=KILL", "--"]);
+    start(command, program, arguments, stdin).await
+}
+
 async fn start(
     mut command: Command,
     program: &str,
@@ -171,6 +183,12 @@ async fn start(
 }
 
 impl Sandboxed {
+    /// The pipe to its standard input.
+    pub fn take_input(&mut self) -> Result<ChildStdin, SandboxError> {
+        let missing = || SandboxError::Io { program: self.program.clone(), error: io::Error::other("it has no input") };
+        self.child.stdin.take().ok_or_else(missing)
+    }
+
     /// Waits for the program to exit. If it failed, the error includes the start of its standard error.
     pub async fn wait(mut self) -> Result<(), SandboxError> {
         let stderr = read_prefix(self.child.stderr.take(), STDERR_BYTES_MAX).await;
@@ -194,7 +212,7 @@ fn classify(program: String, status: ExitStatus, stderr: &str) -> SandboxError {
 
 /// Reads a pipe to EOF and returns the first `bytes_max` bytes. A read error ends it early; the exit status decides the
 /// outcome.
-async fn read_prefix(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
+pub async fn read_prefix(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
     let mut start = Vec::new();
     if let Some(mut pipe) = pipe
         && (&mut pipe).take(bytes_max).read_to_end(&mut start).await.is_ok()

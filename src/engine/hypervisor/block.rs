@@ -9,6 +9,7 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlockSource {
     Qcow2(Qcow2Chain),
+    Rbd(RbdImage),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,27 @@ pub struct Qcow2Chain {
     pub image: Option<BackingImage>,
     #[serde(flatten)]
     pub io: DiskIo,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RbdImage {
+    pub monitors: Vec<(String, u16)>,
+    pub pool: String,
+    pub namespace: String,
+    pub image: String,
+    pub user: String,
+    /// A stored record lacks it.
+    #[serde(skip)]
+    pub key: Option<CephKey>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct CephKey(pub String);
+
+impl std::fmt::Debug for CephKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(hidden)")
+    }
 }
 
 /// How the layers are read and written.
@@ -91,6 +113,8 @@ pub trait BlockControl: Send + Sync {
     /// Freezes the active layers of these disks as snapshot `id`, all at one instant, and directs the guest's writes to
     /// the empty overlay beside each.
     async fn add_layers(&self, id: u64, overlays: &[(&str, PathBuf)]) -> Result<(), HypervisorError>;
+    /// True if [`BlockControl::add_layers`] has taken effect.
+    async fn has_layer(&self, device: &str, id: u64) -> Result<bool, HypervisorError>;
     /// Starts or continues a merge. Returns true once the remaining layer has all data. The disk then reads the same
     /// with and without the other one until [`BlockControl::end_merge`], for which the guest's I/O may have to wait.
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError>;
@@ -98,4 +122,21 @@ pub trait BlockControl: Send + Sync {
     async fn await_merge(&self, device: &str) -> Result<(), HypervisorError>;
     /// Closes the dropped layer.
     async fn end_merge(&self, device: &str) -> Result<(), HypervisorError>;
+
+    /// Opens the target of a move. It must read like what is under the disk's active layer.
+    async fn open_target(&self, device: &str, id: u64, target: &BlockSource) -> Result<(), HypervisorError>;
+    /// Copies the disk to that target. Both are then equal and durable, and the guest's I/O waits for `end_move`.
+    async fn mirror(&self, device: &str, id: u64) -> Result<(), HypervisorError>;
+    /// Continues on the target with this id, or with None on the old disk, and closes the other.
+    async fn end_move(&self, device: &str, switch_to: Option<u64>) -> Result<(), HypervisorError>;
+    /// Copies the UEFI variables to a store of the same size, and continues there.
+    async fn move_uefi_vars(&self, id: u64, target: &VarStore) -> Result<(), HypervisorError>;
+}
+
+/// Where a VM's UEFI variables are. A file is created at the first launch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum VarStore {
+    File(PathBuf),
+    Rbd(Box<RbdImage>),
 }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
+use crate::block::VarStore;
+
 /// How a VM boots. It is flattened into the stored record, where the first release kept the fields of [`KernelBoot`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -44,8 +46,8 @@ pub struct KernelBoot {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FirmwareBoot {
-    /// The UEFI variable store, created at the first launch. None selects SeaBIOS.
-    pub uefi_vars: Option<PathBuf>,
+    /// None selects SeaBIOS.
+    pub uefi_vars: Option<VarStore>,
     pub has_secure_boot: bool,
     /// The CD-ROMs are tried before the disk.
     pub prefers_cdrom: bool,

@@ -85,14 +85,29 @@ pub struct Nic {
     pub is_e1000e: bool,
 }
 
+impl Device {
+    /// The data of a writable disk.
+    pub fn source(&self) -> Option<&BlockSource> {
+        if let DeviceKind::Disk(source) | DeviceKind::Volume { source, .. } = &self.kind { Some(source) } else { None }
+    }
+
+    pub fn is_on_ceph(&self) -> bool {
+        matches!(self.source(), Some(BlockSource::Rbd(_)))
+    }
+}
+
 impl Devices {
-    /// The writable disks, with their names.
+    /// The writable disks that are files, with their names.
     pub fn disks(&self) -> impl Iterator<Item = (&str, &Qcow2Chain)> {
-        self.list.iter().filter_map(|device| match &device.kind {
-            DeviceKind::Disk(BlockSource::Qcow2(chain))
-            | DeviceKind::Volume { source: BlockSource::Qcow2(chain), .. } => Some((device.name.as_str(), chain)),
-            _ => None,
+        self.list.iter().filter_map(|device| match device.source()? {
+            BlockSource::Qcow2(chain) => Some((device.name.as_str(), chain)),
+            BlockSource::Rbd(_) => None,
         })
+    }
+
+    /// Such a VM is launched paused, so that its clients can be recorded for fencing before they write.
+    pub fn uses_ceph(&self) -> bool {
+        self.list.iter().any(Device::is_on_ceph)
     }
 
     pub fn disk(&self, name: &str) -> Option<&Qcow2Chain> {
@@ -256,7 +271,7 @@ mod tests {
         let spec = read(boot);
         let names: Vec<_> = spec.devices.list.iter().map(|device| &device.name).collect();
         assert_eq!(names, ["disk", "net", "seed", "cdrom0", "cdrom1"]);
-        assert_eq!(spec.boot.firmware().unwrap().uefi_vars, Some("/v".into()));
+        assert_eq!(spec.boot.firmware().unwrap().uefi_vars, Some(crate::VarStore::File("/v".into())));
         assert!(read(&boot.replace("iso", "raw")).devices.disk(ROOT_DISK).unwrap().image.is_some());
     }
 }

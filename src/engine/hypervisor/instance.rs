@@ -125,6 +125,8 @@ pub trait GuestLink: Send + Sync {
 /// any other error the call must be repeated.
 #[async_trait]
 pub trait HotPlug: Send + Sync {
+    /// Opens the data of a disk, without showing it to the guest. For a disk that has moved, it records the new place.
+    async fn open(&self, device: &Device) -> Result<(), HypervisorError>;
     /// Adds a device to the bridge, or puts one back that the guest has ejected.
     async fn plug(&self, device: &Device) -> Result<(), HypervisorError>;
     /// Asks the guest to release a device, and closes its files. A guest that does not in time may do so later.

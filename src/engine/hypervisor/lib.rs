@@ -14,7 +14,8 @@ pub mod qemu;
 pub mod simulated;
 
 pub use block::{
-    BackingImage, BlockControl, BlockSource, DiskIo, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain, WriteFault,
+    BackingImage, BlockControl, BlockSource, CephKey, DiskIo, ImageFormat, LayerMerge, MergeDirection, Qcow2Chain,
+    RbdImage, VarStore, WriteFault,
 };
 pub use boot::{Boot, FirmwareBoot, KernelBoot};
 pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};

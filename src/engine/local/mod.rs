@@ -2,6 +2,7 @@
 //!
 //! Each subject has its own trait. The agent implements them all, in `agent/local/`.
 
+pub mod backup_job;
 mod guest_access;
 pub mod host_metrics;
 mod jobs;

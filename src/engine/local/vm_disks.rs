@@ -25,7 +25,20 @@ pub enum FirmwareState {
     Tpm,
 }
 
-/// An open `snapshots/NAME/chunks`.
+/// What a backup reads.
+#[derive(Debug, Clone, Copy)]
+pub enum ChunkSource {
+    /// Without `volume`, the VM's first disk. `base` is the older snapshot that changes are counted from.
+    Snapshot {
+        vm: VmId,
+        snapshot: SnapshotId,
+        volume: Option<VolumeId>,
+        base: Option<SnapshotId>,
+    },
+    Detached(VolumeId),
+}
+
+/// An open `chunks` file.
 #[async_trait]
 pub trait SnapshotChunks: Send {
     async fn reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>, Refusal>;
@@ -40,13 +53,7 @@ pub trait VmDisks: Send + Sync + 'static {
     async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal>;
     /// The disk, encoded for the node that its VM moves to; None if it was never created.
     async fn read_for_move(&self, disk: DiskKey) -> Result<Option<ChunkReader>, Refusal>;
-    /// The first disk or a volume as of a snapshot, to be read in chunks.
-    async fn snapshot_chunks(
-        &self,
-        vm: VmId,
-        snapshot: SnapshotId,
-        volume: Option<VolumeId>,
-    ) -> Result<Box<dyn SnapshotChunks>, Refusal>;
+    async fn chunks(&self, source: ChunkSource) -> Result<Box<dyn SnapshotChunks>, Refusal>;
     /// Empty if there is none.
     async fn firmware_state(&self, vm: VmId, kind: FirmwareState) -> Result<Vec<u8>, Refusal>;
     /// The VM must be stopped.

@@ -14,6 +14,8 @@
 //! | `volume` | [`DeletedVolumes`] | a VM's [`Volume`]: its location, its snapshots, the search for a missing one |
 //! | `volume/named` | [`NamedVolumes`] | [`NamedVolume`], which follows the VM that it is attached to |
 //! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
+//! | `storage` | [`Storages`] | Ceph pools, and which nodes can use them |
+//! | `backup` | [`Plans`] | backup plans and their runs |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
 //! | `queue` | [`Queues`] | which ready job starts next |
 //! | `route` | [`Routes`] | the routing rules for jobs |
@@ -48,6 +50,7 @@
 
 pub mod archive;
 pub mod attr_table;
+pub mod backup;
 pub mod command;
 mod declaration;
 pub mod event;
@@ -67,6 +70,7 @@ pub mod rules;
 mod scheduler;
 pub mod secret;
 mod settings;
+pub mod storage;
 mod support;
 pub mod tofu;
 pub mod user;
@@ -74,6 +78,7 @@ pub mod vm;
 pub mod volume;
 
 pub use archive::ArchiveRecord;
+pub use backup::{Plan, PlanVerb, Plans};
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
 pub use declaration::Declaration;
 pub use event::history::{HISTORY_MAX, History};
@@ -104,6 +109,7 @@ pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
 pub use operation::disk_job::{DiskJob, DiskJobEvent, DiskJobOutcome};
 pub use operation::migration::{Migration, MigrationPhase, MigrationProgress, MigrationReport};
+pub use operation::storage_move::{MovePhase, MoveReport, StorageMove};
 pub use operation::write::{DiskWrite, DiskWriteStatus};
 pub use operation::{Operation, OperationKind, OperationRequest, OperationVerb, Operations, VmOperations, Work};
 pub use queue::settings::{QueueChanges, QueueVerb};
@@ -117,6 +123,7 @@ pub use secret::SecretVerb;
 pub use secret::keys::KeyVerb;
 pub use secret::table::Secrets;
 pub use settings::{ClusterSettings, SettingsChanges};
+pub use storage::{StorageVerb, Storages};
 pub use support::index::Change;
 pub use tofu::table::Workspaces;
 pub use tofu::{TofuVerb, Workspace};
@@ -172,6 +179,10 @@ id!(
     OperationId
 );
 id!(
+    /// A backup plan's id. Never reused.
+    PlanId
+);
+id!(
     /// A job's id. Assigned by the cluster from 1 upwards, and never reused.
     JobId
 );
@@ -212,6 +223,8 @@ pub struct State {
     pub vms: Vms,
     pub volumes: NamedVolumes,
     pub operations: Operations,
+    pub storages: Storages,
+    pub plans: Plans,
     pub deleted_volumes: DeletedVolumes,
     pub jobs: Jobs,
     pub queues: Queues,

@@ -47,6 +47,7 @@ impl State {
         new.queues.cancel_bulk_ops();
         new.secrets.restore();
         new.hooks.restore(seq, now);
+        new.plans.restore(seq, now);
         new.workspaces.restore(seq, now);
         new.users.restore();
         let last_change = LastChange { seq, at: now };
@@ -63,6 +64,8 @@ impl State {
             ObjectKind::Workspace,
             ObjectKind::Operation,
             ObjectKind::Volume,
+            ObjectKind::Storage,
+            ObjectKind::Plan,
         ] {
             new.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }

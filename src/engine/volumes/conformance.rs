@@ -1,12 +1,17 @@
-//! What every driver must do. qemu-io plays the guest of the `dir` driver.
+//! What every driver must do. qemu-io plays the guest of the real ones.
 
+use crate::ceph::{Namespace, Pool};
 use crate::memory::MemoryStorage;
 use crate::*;
 use blixard_engine_host::command::run;
+use blixard_engine_state::storage::CephSpec;
 use blixard_engine_state::{DiskFormat, DiskImage, Firmware, VmId};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 pub(crate) const BLOCK: usize = 64 << 10;
@@ -18,11 +23,53 @@ pub(crate) enum Kind {
     /// An overlay of an image that is full of nines.
     Overlay,
     Memory,
+    /// A clone of that image in Ceph.
+    Rbd,
+}
+
+impl Kind {
+    fn has_image(self) -> bool {
+        matches!(self, Kind::Overlay | Kind::Rbd)
+    }
+}
+
+struct Ceph {
+    process: Child,
+    pool: Arc<Pool>,
+}
+
+impl Ceph {
+    fn start(dir: &Path) -> Ceph {
+        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../setup/ceph"));
+        let mut process =
+            command.arg(dir).args(["127.0.0.1", &port]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        assert_eq!(BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "ready");
+        let key = std::fs::read_to_string(dir.join("key")).unwrap();
+        let pool = Pool {
+            name: "fast".into(),
+            spec: CephSpec { pool: "vms".into(), monitors: format!("127.0.0.1:{port}"), ..CephSpec::default() },
+            key: Box::new(move || Box::pin(std::future::ready(Ok(key.clone())))),
+            suffix: String::new(),
+            host: "1".into(),
+            problem: None,
+            limits: Arc::default(),
+        };
+        Ceph { process, pool: pool.into() }
+    }
+}
+
+impl Drop for Ceph {
+    fn drop(&mut self) {
+        // This closes its input.
+        self.process.wait().unwrap();
+    }
 }
 
 #[derive(Clone)]
 pub(crate) struct Disk {
     kind: Kind,
+    ceph: Option<Arc<Ceph>>,
     data: Arc<tempfile::TempDir>,
     storage: MemoryStorage,
     pub(crate) driver: Arc<dyn VolumeDriver>,
@@ -49,20 +96,26 @@ impl Disk {
             virtual_bytes: DISK_BYTES,
             firmware: Firmware::Bios,
         };
+        let ceph = (kind == Kind::Rbd).then(|| Arc::new(Ceph::start(&data.path().join("ceph"))));
         let volume = VolumeRef {
             named: None,
             vm: VmId(1),
             data_dir: data.path().to_owned(),
             shared: None,
+            ceph: ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, "vm-1")),
             owner: rustix::process::geteuid().is_root().then_some((65_534, 65_534)),
-            image: (kind == Kind::Overlay).then_some((image.into(), blob)),
+            image: kind.has_image().then_some((image.into(), blob)),
             io_lock: Arc::default(),
         };
         let storage = MemoryStorage::default();
         let memory =
             MemoryDriver::Resident { local: storage.clone(), shared: storage.clone(), delay: Default::default() };
-        let driver: Arc<dyn VolumeDriver> = if kind == Kind::Memory { Arc::new(memory) } else { Arc::new(DirDriver) };
-        Disk { kind, data, storage, driver, volume }
+        let driver: Arc<dyn VolumeDriver> = match kind {
+            Kind::Memory => Arc::new(memory),
+            Kind::Rbd => Arc::new(RbdDriver),
+            Kind::Dir | Kind::Overlay => Arc::new(DirDriver),
+        };
+        Disk { kind, ceph, data, storage, driver, volume }
     }
 
     /// Has snapshots 1 to 3, with writes before and after each.
@@ -81,7 +134,7 @@ impl Disk {
 
     /// The contents that [`Disk::with_history`] gives a snapshot, or with 4 the volume.
     pub(crate) fn history(&self, id: u64) -> Vec<u8> {
-        let x = if self.kind == Kind::Overlay { 9 } else { 0 };
+        let x = if self.kind.has_image() { 9 } else { 0 };
         [[1, 1, x, x, x, x], [1, 0, 2, x, x, x], [1, 0, 3, 0, x, x], [1, 0, 3, 0, 4, x]][id as usize - 1].into()
     }
 
@@ -107,12 +160,19 @@ impl Disk {
             return self.storage.write(self.volume.vm, block as u64, byte.into()).unwrap();
         }
         let fill = if byte == 0 { "-z".to_owned() } else { format!("-P {byte}") };
-        self.shell(&format!("qemu-io -c 'write {fill} {} {BLOCK}' vms/1/disk.qcow2", block * BLOCK)).await;
+        self.qemu_io(&format!("write {fill} {} {BLOCK}", block * BLOCK)).await;
+    }
+
+    async fn qemu_io(&self, command: &str) {
+        let disk = if self.kind == Kind::Rbd { "-f raw rbd:vms/vm-1/disk" } else { "vms/1/disk.qcow2" };
+        self.shell(&format!("qemu-io -c '{command}' {disk}")).await;
     }
 
     /// Runs in the data directory.
     pub(crate) async fn shell(&self, script: &str) -> Vec<u8> {
-        run("sh", &["-ec", &format!("cd {:?}; {script}", self.data.path())]).await.unwrap()
+        run("sh", &["-ec", &format!("cd {:?}; export CEPH_CONF=ceph/ceph.conf; {script}", self.data.path())])
+            .await
+            .unwrap()
     }
 
     /// The byte that each block is filled with.
@@ -126,7 +186,7 @@ impl Disk {
             return Ok(blocks.map(|block| view.get(&block).map_or(0, |value| *value as u8)).collect());
         }
         let bytes = if let Some(at) = at {
-            let mut reader = self.driver.read(&self.volume, at).await?;
+            let mut reader = self.driver.read(&self.volume, Some(at)).await?;
             let mut bytes = vec![0; reader.disk_bytes() as usize];
             for extent in reader.extents(0..bytes.len() as u64).await? {
                 reader.read_at(extent.start, &mut bytes[extent.start as usize..extent.end as usize]).await?;
@@ -164,7 +224,9 @@ impl Disk {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_snapshots_changes_no_other_view() {
-    for (kind, order) in [(Kind::Overlay, [2, 1, 3]), (Kind::Dir, [1, 3, 2]), (Kind::Memory, [3, 1, 2])] {
+    for (kind, order) in
+        [(Kind::Overlay, [2, 1, 3]), (Kind::Dir, [1, 3, 2]), (Kind::Memory, [3, 1, 2]), (Kind::Rbd, [2, 3, 1])]
+    {
         for may_damage in [true, false] {
             let disk = Disk::with_history(kind).await;
             let mut left = vec![1, 2, 3];
@@ -173,7 +235,7 @@ async fn removing_snapshots_changes_no_other_view() {
                 left.retain(|other| *other != id);
                 disk.assert_history(&left).await;
             }
-            let empty = Layout { disk_bytes: DISK_BYTES, uses_image: kind == Kind::Overlay, snapshots: Vec::new() };
+            let empty = Layout { disk_bytes: DISK_BYTES, uses_image: kind.has_image(), snapshots: Vec::new() };
             assert_eq!(disk.layout().await, empty);
         }
     }
@@ -181,7 +243,7 @@ async fn removing_snapshots_changes_no_other_view() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_only_grows_and_a_revert_keeps_its_size_and_all_snapshots() {
-    for kind in [Kind::Overlay, Kind::Memory] {
+    for kind in [Kind::Overlay, Kind::Memory, Kind::Rbd] {
         let disk = Disk::with_history(kind).await;
         for bytes in [DISK_BYTES + BLOCK as u64, DISK_BYTES] {
             disk.driver.create(&disk.volume, Origin::Image { bytes }).await.unwrap();
@@ -200,13 +262,18 @@ async fn a_volume_only_grows_and_a_revert_keeps_its_size_and_all_snapshots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_was_only_prepared_leaves_nothing() {
-    for kind in [Kind::Dir, Kind::Memory] {
+    for kind in [Kind::Dir, Kind::Memory, Kind::Rbd] {
+        let list = if kind == Kind::Rbd {
+            "rbd ls -l vms/vm-1; rados -p vms -N blixard listomapkeys vm-1 || :"
+        } else {
+            "ls -R"
+        };
         let disk = Disk::with_history(kind).await;
-        let before = (disk.shell("ls -R").await, disk.storage.stored_bytes());
+        let before = (disk.shell(list).await, disk.storage.stored_bytes());
         for change in [Change::Snapshot(SnapshotId(4)), removal(1), Change::Revert(SnapshotId(1))] {
             disk.driver.prepare(&disk.volume, change).await.unwrap();
             disk.driver.discard(&disk.volume).await.unwrap();
-            assert_eq!((disk.shell("ls -R").await, disk.storage.stored_bytes()), before);
+            assert_eq!((disk.shell(list).await, disk.storage.stored_bytes()), before);
         }
         disk.assert_history(&[1, 2, 3]).await;
     }
@@ -240,10 +307,11 @@ async fn a_transfer_is_atomic_and_keeps_snapshots_their_damage_and_companions() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_outlives_its_source() {
-    for kind in [Kind::Dir, Kind::Overlay, Kind::Memory] {
+    for kind in [Kind::Dir, Kind::Overlay, Kind::Memory, Kind::Rbd] {
         let source = Disk::with_history(kind).await;
         let mut clone = source.clone();
         clone.volume.vm = VmId(2);
+        clone.volume.ceph = source.ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, "vm-2"));
         clone.driver.create(&clone.volume, Origin::Snapshot(&source.volume, SnapshotId(2))).await.unwrap();
         source.driver.delete(&source.volume).await.unwrap();
         assert_eq!(source.driver.inspect(&source.volume).await.unwrap(), Data::Absent);
@@ -253,7 +321,7 @@ async fn a_clone_outlives_its_source() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_complete_upload_replaces_a_volume_and_the_old_one_can_be_kept() {
-    for kind in [Kind::Overlay, Kind::Memory] {
+    for kind in [Kind::Overlay, Kind::Memory, Kind::Rbd] {
         let disk = Disk::with_history(kind).await;
         let id = Some(OperationId(7));
         let replace = Change::Replace { id, keeps_old: true };
@@ -270,7 +338,11 @@ async fn only_a_complete_upload_replaces_a_volume_and_the_old_one_can_be_kept() 
                 [3]
             );
         } else {
-            disk.shell("rm -r vms/1; mv vms/1.removed-* vms/1").await;
+            disk.shell(match kind {
+                Kind::Rbd => "rbd rm vms/vm-1/disk; rbd rename vms/vm-1/removed-1-disk vms/vm-1/disk",
+                _ => "rm -r vms/1; mv vms/1.removed-* vms/1",
+            })
+            .await;
             disk.assert_history(&[1, 2, 3]).await;
         }
     }
@@ -287,4 +359,30 @@ async fn a_full_memory_storage_fails_a_revert_only_in_its_preparation() {
     disk.storage.set_capacity(Some(0));
     disk.finish(revert).await;
     assert_eq!(disk.read(None).await.unwrap(), disk.history(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_include_writes_zeros_and_discards_across_other_snapshots() {
+    for kind in [Kind::Dir, Kind::Overlay, Kind::Rbd] {
+        let disk = Disk::absent(kind);
+        disk.driver.create(&disk.volume, Origin::Image { bytes: 32 << 20 }).await.unwrap();
+        let rounds = [
+            ["write 4M 24M"].as_slice(),
+            &["write 5M 4k", "discard 8M 4M"],
+            &["write -z -u 0 4M", "write -z 13M 1M", "discard 17M 1M", "write 30M 4k"],
+        ];
+        for (id, commands) in (1..).zip(rounds) {
+            for command in commands {
+                disk.qemu_io(command).await;
+            }
+            disk.change(Change::Snapshot(SnapshotId(id))).await;
+        }
+        for _ in 0..2 {
+            let changes = disk.driver.changes(&disk.volume, SnapshotId(1), SnapshotId(3)).await.unwrap().unwrap();
+            let changed = Vec::from_iter(changes.offsets_in(0).map(|offset| offset >> 20));
+            assert!([5, 8, 9, 10, 11, 13, 17, 30].iter().all(|mib| changed.contains(mib)), "{changed:?}");
+            assert!((changed.contains(&0) || !kind.has_image()) && !changed.contains(&21), "{changed:?}");
+            disk.change(removal(2)).await;
+        }
+    }
 }

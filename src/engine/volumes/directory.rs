@@ -1,6 +1,8 @@
-//! A volume's directory, `vms/NAME` or `volumes/NAME` in the data directory or on shared storage. With any driver it
-//! holds the label and the companion files. A driver's own files there start with `disk.` or `layer-`.
+//! A volume's directory, `vms/NAME` or `volumes/NAME` in the data directory or on shared storage. It holds the
+//! label and the companion files; a volume in Ceph has those in its [`Namespace`] instead.
+//! A driver's own files there start with `disk.` or `layer-`.
 
+use crate::ceph::{CREATED, Namespace, UEFI_VARS};
 use crate::error::off_thread;
 use crate::{LABEL_FILE, Label, Labelled, Result, SharedStorage, VolumeError};
 use blixard_engine_host::files::{ignore_missing, remove_if_exists};
@@ -44,7 +46,7 @@ pub enum Companion {
 }
 
 impl Companion {
-    const ALL: [Companion; 4] = [Companion::MachineType, Companion::UefiVars, Companion::Tpm, Companion::Layers];
+    pub const ALL: [Companion; 4] = [Companion::MachineType, Companion::UefiVars, Companion::Tpm, Companion::Layers];
     /// Those that a guest changes, each with the extension of its copy in a snapshot.
     pub(crate) const IN_SNAPSHOTS: [(Companion, &str); 2] = [(Companion::UefiVars, "efivars"), (Companion::Tpm, "tpm")];
 
@@ -68,6 +70,7 @@ pub struct VolumeRef {
     pub data_dir: PathBuf,
     /// The storage of a shared volume, and its name there.
     pub shared: Option<(Arc<SharedStorage>, String)>,
+    pub ceph: Option<Namespace>,
     /// The uid and gid of the VM's process.
     pub owner: Option<(u32, u32)>,
     /// The VM's disk image or ISO, and its path on this node.
@@ -77,6 +80,16 @@ pub struct VolumeRef {
 }
 
 impl VolumeRef {
+    /// True if other nodes can reach it too.
+    pub fn is_shared(&self) -> bool {
+        self.shared.is_some() || self.ceph.is_some()
+    }
+
+    /// Where it is, for a message.
+    pub fn location(&self) -> String {
+        self.ceph.as_ref().map_or_else(|| self.directory().display().to_string(), Namespace::to_string)
+    }
+
     pub fn directory(&self) -> PathBuf {
         let (root, name) = self.root_and_name();
         root.join(if self.named.is_some() { NAMED_DIR } else { "vms" }).join(name)
@@ -102,6 +115,7 @@ impl VolumeRef {
 
     /// Fails if it is on shared storage that is not available. Call this before any other access.
     pub async fn reach(&self) -> Result<()> {
+        self.ceph.iter().try_for_each(|namespace| namespace.pool.check_usable())?;
         let Some((storage, _)) = &self.shared else { return Ok(()) };
         let paths = [self.directory().with_file_name(""), self.directory(), self.directory().join(LINKS_DIR)];
         // Opening a directory makes an NFS client notice the names that other nodes have changed in it.
@@ -111,6 +125,10 @@ impl VolumeRef {
 
     /// The label, and whether the marker exists.
     pub async fn marks(&self) -> Result<(Labelled, bool)> {
+        if let Some(namespace) = &self.ceph {
+            let (label, marker) = tokio::try_join!(namespace.record(LABEL_FILE), namespace.record(CREATED))?;
+            return Ok((Labelled::parse(&label), !marker.is_empty()));
+        }
         self.io(|volume| {
             let label = Labelled::parse(&read_small(&volume.directory().join(LABEL_FILE))?);
             Ok((label, volume.marker().try_exists()?))
@@ -124,6 +142,9 @@ impl VolumeRef {
     }
 
     pub async fn set_label(&self, label: Label) -> Result<()> {
+        if let Some(namespace) = &self.ceph {
+            return namespace.set_record(LABEL_FILE, label.to_string().as_bytes()).await;
+        }
         self.io(move |volume| {
             volume.create_directory()?;
             Ok(atomic_file::replace(&volume.directory().join(LABEL_FILE), 0o644, label.to_string().as_bytes())?)
@@ -132,6 +153,9 @@ impl VolumeRef {
     }
 
     pub async fn mark_created(&self) -> Result<()> {
+        if let Some(namespace) = &self.ceph {
+            return namespace.mark(CREATED).await;
+        }
         self.io(|volume| {
             let marker = volume.marker();
             marker.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -142,16 +166,28 @@ impl VolumeRef {
 
     /// Empty if it does not exist.
     pub async fn companion(&self, companion: Companion) -> Result<Vec<u8>> {
-        self.io(move |volume| read_settled(&volume.companion_path(companion))).await
+        match &self.ceph {
+            Some(namespace) if companion == Companion::UefiVars => namespace.image(UEFI_VARS).read_small().await,
+            Some(namespace) => namespace.record(companion.name()).await,
+            None => self.io(move |volume| read_settled(&volume.companion_path(companion))).await,
+        }
     }
 
     /// Empty contents remove it.
     pub async fn set_companion(&self, companion: Companion, contents: Vec<u8>) -> Result<()> {
-        self.io(move |volume| {
-            volume.create_directory()?;
-            write_small(&volume.companion_path(companion), &contents)
-        })
-        .await
+        match &self.ceph {
+            Some(namespace) if companion == Companion::UefiVars => {
+                namespace.image(UEFI_VARS).write_small(&contents).await
+            }
+            Some(namespace) => namespace.set_record(companion.name(), &contents).await,
+            None => {
+                self.io(move |volume| {
+                    volume.create_directory()?;
+                    write_small(&volume.companion_path(companion), &contents)
+                })
+                .await
+            }
+        }
     }
 
     /// Where the target of this migration keeps the TPM's state. On shared storage, the source maps the usual file.

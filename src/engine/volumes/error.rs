@@ -18,6 +18,8 @@ pub enum VolumeError {
     Unavailable { root: PathBuf, error: io::Error },
     #[error("its disk is on the shared storage {0}, which this node lacks: check [storage] shared")]
     NoStorage(String),
+    #[error("storage '{name}' is not available: {reason}")]
+    PoolUnavailable { name: String, reason: String },
     /// The text names the files.
     #[error("{0}")]
     Missing(String),
@@ -53,7 +55,10 @@ impl VolumeError {
     pub fn is_unreachable(&self) -> bool {
         match self {
             VolumeError::Unfinished(cause) => cause.is_unreachable(),
-            other => matches!(other, VolumeError::Unavailable { .. } | VolumeError::NoStorage(_)),
+            other => matches!(
+                other,
+                VolumeError::Unavailable { .. } | VolumeError::PoolUnavailable { .. } | VolumeError::NoStorage(_)
+            ),
         }
     }
 

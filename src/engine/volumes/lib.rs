@@ -1,10 +1,12 @@
-//! Volume drivers, which store the data of disks: [`DirDriver`] in files, and [`MemoryDriver`] for simulations.
+//! Volume drivers, which store the data of disks: [`DirDriver`] in files, [`RbdDriver`] in Ceph, and
+//! [`MemoryDriver`] for simulations.
 //!
 //! A driver does not know the log. The agent decides which copy of a volume is valid, from the [`Label`] in its
 //! directory, and when a copy may be created or deleted.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod ceph;
 pub mod chunks;
 #[cfg(test)]
 mod conformance;
@@ -15,9 +17,13 @@ mod label;
 mod live;
 mod locks;
 pub mod memory;
+mod nbd;
+pub mod rbd;
+mod scratch;
 mod shared;
 mod transfer;
 
+pub use chunks::ChunkSet;
 pub use dir::DirDriver;
 pub use directory::{
     Companion, NAMED_DIR, VolumeRef, create_searchable, holds_data, markers_dir, names_in, set_directory_aside,
@@ -27,6 +33,7 @@ pub use label::{LABEL_FILE, Label, Labelled};
 pub use live::LiveDisk;
 pub use locks::Locks;
 pub use memory::MemoryDriver;
+pub use rbd::RbdDriver;
 pub use shared::SharedStorage;
 pub use transfer::{Chunks, Reader, Transfer, read_chunks};
 
@@ -69,8 +76,12 @@ pub trait VolumeDriver: Send + Sync + 'static {
 
     /// A snapshot, or the volume of a stopped VM, as an image file with its length. None if the data is simulated.
     async fn export(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Option<(Reader, u64)>>;
-    /// Reads a snapshot in place. The reader is invalid once the removal of this or an older snapshot has begun.
-    async fn read(&self, volume: &VolumeRef, at: SnapshotId) -> Result<Box<dyn SnapshotReader>>;
+    /// Reads the same in place. The reader is invalid once the removal of this or an older snapshot has begun.
+    async fn read(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Box<dyn SnapshotReader>>;
+    /// The parts in which a snapshot may differ from an older one. None if the driver cannot tell.
+    async fn changes(&self, _volume: &VolumeRef, _base: SnapshotId, _at: SnapshotId) -> Result<Option<ChunkSet>> {
+        Ok(None)
+    }
     /// Encodes the volume for another node.
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader>;
     /// Creates the volume from what [`VolumeDriver::send`] gave. It is whole only once all of it is durable.
@@ -80,6 +91,18 @@ pub trait VolumeDriver: Send + Sync + 'static {
     async fn set_aside(&self, volume: &VolumeRef) -> Result<()>;
     /// Makes the volume absent and unlabelled, and frees its data.
     async fn delete(&self, volume: &VolumeRef) -> Result<()>;
+}
+
+/// [`VolumeDriver::apply`] for a snapshot.
+async fn snapshot_one(
+    driver: &dyn VolumeDriver,
+    volume: &VolumeRef,
+    id: SnapshotId,
+    live: Option<LiveDisk<'_>>,
+) -> Result<Progress> {
+    let disks = [(volume, live.map_or("", |live| live.device))];
+    let taken = driver.take_snapshot(&disks, id, live.map(|live| live.instance)).await?;
+    Ok(Progress::Done { stored_bytes: taken.stored_bytes.iter().sum(), was_frozen: taken.was_frozen })
 }
 
 /// What a storage has of a volume.

@@ -1,7 +1,8 @@
-//! The `json` files that say the same as a `status` file. They are made from its text, so the two cannot differ.
+//! The `json` and `list` files that repeat a `status` file. They are made from its text, so they cannot differ.
 
 use super::table::{KindTable, RenderFn, RequestContext};
-use blixard_text::{Refusal, size};
+use blixard_text::columns::Table;
+use blixard_text::{Refusal, kv, size};
 use serde_json::{Map, Value};
 
 /// The keys of a `status` file by their JSON types, with spaces between them. Each is in the JSON even if it has no
@@ -57,6 +58,21 @@ pub(crate) fn array(request: &RequestContext<'_>, kind: &KindTable, json: Render
     objects.sort_by_key(|(_, name)| *name);
     let element = |(object, _)| Ok(json(&RequestContext { object, ..*request })?.trim_end().to_owned());
     Ok(format!("[{}]\n", objects.into_iter().map(element).collect::<Result<Vec<_>, Refusal>>()?.join(",\n")))
+}
+
+/// The `list` file of a kind whose columns are keys of its objects' `status` files.
+pub(crate) fn table(
+    request: &RequestContext<'_>,
+    objects: impl Iterator<Item = u64>,
+    status: RenderFn,
+    columns: &[&str],
+) -> Result<String, Refusal> {
+    let mut table = Table::new(columns);
+    for object in objects {
+        let text = status(&RequestContext { object, ..*request })?;
+        table.row(columns.iter().map(|key| kv::value(&text, key).unwrap_or_default().to_owned()));
+    }
+    Ok(table.print())
 }
 
 #[cfg(test)]

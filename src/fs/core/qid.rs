@@ -33,6 +33,8 @@ pub(crate) mod kind {
     pub(crate) const OPERATIONS: u8 = 13;
     pub(crate) const CATALOGUE: u8 = 14;
     pub(crate) const VOLUMES: u8 = 15;
+    pub(crate) const STORAGE: u8 = 16;
+    pub(crate) const PLANS: u8 = 17;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

@@ -7,6 +7,7 @@ use super::table::Layout;
 use super::text_cache::TextCache;
 use crate::access::open_quota::OpenQuota;
 use crate::forward::peer_pool::PeerPool;
+use blixard_engine::local::backup_job::PlanRequest;
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_agent::{ImageStore, InputStore, KeyStore};
 use blixard_engine_state::{Command, NodeId, Principal, State};
@@ -19,6 +20,7 @@ use futures::future::{BoxFuture, join_all};
 use std::any::{Any, type_name};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// The tree over an engine and its host. Clones share the same state.
@@ -42,6 +44,7 @@ struct ServerShared {
     refused_unlinks: RefusedUnlinks,
     image_store: OnceLock<Arc<ImageStore>>,
     input_store: OnceLock<Arc<InputStore>>,
+    plan_requests: OnceLock<mpsc::Sender<PlanRequest>>,
     key_store: OnceLock<Arc<KeyStore>>,
 }
 
@@ -92,6 +95,7 @@ impl Server {
             refused_unlinks: RefusedUnlinks::default(),
             image_store: OnceLock::new(),
             input_store: OnceLock::new(),
+            plan_requests: OnceLock::new(),
             key_store: OnceLock::new(),
         }))
     }
@@ -118,6 +122,11 @@ impl Server {
     /// Connects `jobs/ID/in` and `backup` to this node's store. Only the first call has an effect.
     pub fn set_input_store(&self, store: Arc<InputStore>) {
         self.0.input_store.get_or_init(|| store);
+    }
+
+    /// Connects `backups/NAME/list` and `restore` to this node's directories. Only the first call has an effect.
+    pub fn set_plan_requests(&self, requests: mpsc::Sender<PlanRequest>) {
+        self.0.plan_requests.get_or_init(|| requests);
     }
 
     /// Connects `secrets` to this node's keys. Only the first call has an effect.
@@ -194,6 +203,10 @@ impl Server {
 
     pub(crate) fn image_store(&self) -> Option<&Arc<ImageStore>> {
         self.0.image_store.get()
+    }
+
+    pub(crate) fn plan_requests(&self) -> Option<&mpsc::Sender<PlanRequest>> {
+        self.0.plan_requests.get()
     }
 
     pub(crate) fn input_store(&self) -> Option<&InputStore> {

@@ -11,7 +11,7 @@ use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
 use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine_state::rules::RULES_STORED_INPUT;
-use blixard_engine_state::{Image, Node, NodeId, NodeRole, VmId};
+use blixard_engine_state::{Image, Node, NodeId, NodeRole, VmId, VolumeId};
 use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
@@ -72,10 +72,19 @@ pub(super) fn open_disk(
     mode: OpenMode,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let DiskKey::Named(id) = disk else { return open_at_disk(request, "disk", mode) };
+    open_at_volume(request, id, "data", mode)
+}
+
+pub(super) fn open_at_volume(
+    request: &RequestContext<'_>,
+    id: VolumeId,
+    file: &str,
+    mode: OpenMode,
+) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let volume = request.state.volumes.existing(id)?;
     let node = volume.node.filter(|node| *node != request.server.node()).and_then(|id| request.state.nodes.get(id));
     let moved = || format!("volume '{}' has moved to another node; try again", volume.name);
-    node.map(|node| open_at(request, node, format!("volumes/{}/data", volume.name), mode, None, moved)).transpose()
+    node.map(|node| open_at(request, node, format!("volumes/{}/{file}", volume.name), mode, None, moved)).transpose()
 }
 
 /// Like [`open_disk`], for any file of the VM that is made from its disk.

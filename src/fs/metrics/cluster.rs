@@ -3,7 +3,7 @@
 use super::families::Families;
 use super::{Sample, seconds};
 use blixard_engine_state::hook::Hook;
-use blixard_engine_state::{ActualState, HealthState, JobState, State};
+use blixard_engine_state::{ActualState, HealthState, JobState, Plan, State};
 use blixard_ipam::Pool;
 use std::fmt;
 
@@ -13,6 +13,8 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     health(&sample.state, out)?;
     queues(&sample.state, sample.now_ms, out)?;
     pools(&sample.state, out)?;
+    storage(&sample.state, out)?;
+    backups(&sample.state, out)?;
     hooks(&sample.state, sample.now_ms, out)
 }
 
@@ -88,4 +90,30 @@ fn hooks(state: &State, now_ms: u64, out: &mut Families<'_>) -> fmt::Result {
     out.counters("blixard_cluster_hook_delivered_messages", "Messages that the receiver accepted.", delivered)?;
     let dropped = series(|hook| hook.spool.dropped());
     out.counters("blixard_cluster_hook_dropped_messages", "Messages lost to an overflow or a purge.", dropped)
+}
+
+fn storage(state: &State, out: &mut Families<'_>) -> fmt::Result {
+    let all = || state.storages.iter().map(|ceph| ([("storage", &*ceph.name)], ceph));
+    let healthy = all().map(|(labels, ceph)| (labels, u64::from(ceph.health(state) == HealthState::Healthy)));
+    out.gauges("blixard_cluster_storage_healthy", "Whether every live node can use the Ceph storage.", healthy)?;
+    let used = all().filter_map(|(labels, ceph)| Some((labels, ceph.usage?.used_bytes)));
+    out.gauges("blixard_cluster_storage_used_bytes", "The data in its pool, before replication.", used)?;
+    let free = all().filter_map(|(labels, ceph)| Some((labels, ceph.usage?.free_bytes)));
+    out.gauges("blixard_cluster_storage_free_bytes", "The data that its pool can still take.", free)
+}
+
+fn backups(state: &State, out: &mut Families<'_>) -> fmt::Result {
+    let mut family = |name: &str, help: &str, value: fn(&Plan) -> u64| {
+        out.gauges(name, help, state.plans.iter().map(|plan| ([("plan", &*plan.name)], value(plan))))
+    };
+    family("blixard_cluster_backup_failed", "Whether the plan's last backup or verification has failed.", |plan| {
+        plan.has_failed().into()
+    })?;
+    family("blixard_cluster_backup_overdue", "Whether its backup is overdue.", |plan| plan.is_overdue().into())?;
+    family("blixard_cluster_backup_paused", "Whether it is paused.", |plan| plan.is_paused.into())?;
+    family(
+        "blixard_cluster_backup_success_timestamp_seconds",
+        "When its last successful backup ended; 0 if none.",
+        |plan| plan.backup.last_success_ms.unwrap_or_default() / 1_000,
+    )
 }

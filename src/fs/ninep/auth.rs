@@ -85,9 +85,9 @@ impl Authenticator {
     }
 
     /// Serves a private point-to-point channel.
-    pub async fn serve_channel(&self, stream: impl AsyncRead + AsyncWrite + Unpin) {
+    pub async fn serve_channel(&self, stream: impl AsyncRead + AsyncWrite + Unpin, credential: Credential) {
         let from = "channel".to_owned();
-        self.serve_peer(stream, Peer { credential: Credential::Unknown, auth_method: "channel", from }).await;
+        self.serve_peer(stream, Peer { credential, auth_method: "channel", from }).await;
     }
 
     async fn handshake(

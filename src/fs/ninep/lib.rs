@@ -32,8 +32,8 @@ mod walk;
 pub use listener::ListenError;
 
 use auth::Authenticator;
-use blixard_fs_tree::Tree;
 use blixard_fs_tree::sessions::{Sessions, USERS_CONNECTIONS_MAX};
+use blixard_fs_tree::{Credential, Tree};
 use blixard_ninep::identity::{Identity, IdentityError};
 use blixard_ninep::tls;
 use blixard_ninep::tls::cert_info::{CertInfo, CertPurpose};
@@ -67,7 +67,16 @@ pub struct ServerOptions {
 
 /// Serves a single stream until it ends, without authentication. The peer must be fully trusted.
 pub async fn serve_channel(tree: Arc<dyn Tree>, stream: impl AsyncRead + AsyncWrite + Unpin) {
-    Authenticator::new(tree, None, Arc::default()).serve_channel(stream).await;
+    serve_channel_as(tree, stream, Credential::Unknown).await;
+}
+
+/// Like [`serve_channel`], for a peer that the caller has identified.
+pub async fn serve_channel_as(
+    tree: Arc<dyn Tree>,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    credential: Credential,
+) {
+    Authenticator::new(tree, None, Arc::default()).serve_channel(stream, credential).await;
 }
 
 /// A 9P server that is bound to its sockets but not yet accepting connections.

@@ -63,7 +63,7 @@ impl Peer {
     /// choose a local uid: Linux uses root's mount for all users and attaches once for each.
     pub fn caller_as(&self, tree: &dyn Tree, dialect: &'static str, (uname, n_uname): (&str, NumericId)) -> Caller {
         let credential = match &self.credential {
-            Credential::Node { name, number, .. } => {
+            Credential::Node { name, number, user } if user.is_empty() => {
                 Credential::Node { name: name.clone(), number: *number, user: uname.to_owned() }
             }
             Credential::Uid(0) if n_uname != NumericId::NONE => Credential::Uid(n_uname.0),

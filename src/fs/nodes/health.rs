@@ -26,8 +26,11 @@ pub(crate) fn count(state: &State, health: HealthState) -> usize {
     state.nodes.iter().filter(|node| state.node_health(node) == health).count()
 }
 
-/// The cluster's health: that of its nodes if they all agree, and otherwise degraded. It is unhealthy without a quorum.
+/// The cluster's health: that of its nodes if they all agree, and otherwise degraded. It is unhealthy without a quorum,
+/// and degraded at best while a storage or a backup plan has a problem.
 pub(crate) fn summary(state: &State, has_quorum: bool) -> HealthState {
     let of_all = HealthState::ALL.iter().find(|health| count(state, **health) == state.nodes.iter().len());
+    let has_trouble = state.degraded_storages() + state.plans.failed_count() > 0;
+    let of_all = of_all.filter(|health| !has_trouble || **health != HealthState::Healthy);
     if has_quorum { of_all.copied().unwrap_or(HealthState::Degraded) } else { HealthState::Unhealthy }
 }

@@ -8,7 +8,7 @@ use crate::core::table::RequestContext;
 use crate::core::verbs::{ParsedLine, Verb, parse_verb, usage};
 use blixard_engine_state::operation::CLIENT_TIMEOUT_MS;
 use blixard_engine_state::volume::named::SavedVolume;
-use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, State, Work};
+use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, Snapshot, State, Work};
 use blixard_fs_tree::{Completion, Handle, gone};
 use blixard_text::{Refusal, attrs};
 use blixard_util::task::TaskKind;
@@ -86,7 +86,7 @@ impl Session {
 fn describe(state: &State, id: OperationId) -> Option<Value> {
     let vm = state.vms.get(state.operations.get(id)?.vm)?;
     let snapshot = match vm.operations.numbered(id).map(|operation| &operation.work) {
-        Some(Work::Backup(snapshot)) => vm.volume.snapshot(*snapshot).map(|snapshot| &snapshot.name),
+        Some(Work::Backup(snapshot)) => vm.volume.snapshot(*snapshot),
         _ => None,
     };
     let is_included = |volume: &&NamedVolume| {
@@ -104,9 +104,14 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
     };
     let volumes = Vec::from_iter(state.volumes.attached_to(vm).filter(is_included).filter_map(saved));
     let keeps_disk = vm.operations.restore().is_some_and(|restore| restore.keeps_disk);
-    Some(
-        json!({ "operation": id.0, "vm": vm.id.0, "snapshot": snapshot, "volumes": volumes, "keeps_disk": keeps_disk }),
-    )
+    // Names and ids can be used again, after a restore of the cluster too.
+    let version = |snapshot: &Snapshot| format!("{}-{}-{}", vm.identity(), snapshot.id, snapshot.created.0);
+    let base = snapshot.and_then(|snapshot| vm.volume.base_for(snapshot));
+    Some(json!({
+        "operation": id.0, "vm": vm.id.0, "volumes": volumes, "keeps_disk": keeps_disk,
+        "snapshot": snapshot.map(|snapshot| &snapshot.name), "version": snapshot.map(version),
+        "base": base.map(|base| &base.name), "base_version": base.map(version),
+    }))
 }
 
 /// If the cancel fails, the operation expires.

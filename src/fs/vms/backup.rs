@@ -13,10 +13,11 @@ use std::sync::Arc;
 
 static BACKUP_VERBS: &[Verb] = &[Verb {
     name: "start",
-    attributes: &[],
+    attributes: &["plan"],
     help: "take a temporary snapshot; read its name here, copy its chunks, then write finish",
-    action: VerbAction::Command(|request, _| {
-        Ok(Command::OperationNew(OperationRequest::Backup { vm: VmId(request.object) }))
+    action: VerbAction::Command(|request, attributes| {
+        let plan = attributes.parsed("plan", |name| Ok(request.state.plans.named(name)?.id))?;
+        Ok(Command::OperationNew(OperationRequest::Backup { vm: VmId(request.object), plan }))
     }),
 }];
 

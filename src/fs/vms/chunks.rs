@@ -1,4 +1,4 @@
-//! `vms/ID/snapshots/NAME/chunks`: a snapshot's disk by content, for incremental backups.
+//! `vms/ID/snapshots/NAME/chunks` and `volumes/NAME/chunks`: a disk by content, for incremental backups.
 //!
 //! A write only records a request. The read that follows does the work, because forwarded reads have no time limit.
 
@@ -6,8 +6,8 @@ use super::render::snapshot;
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_engine::local::vm_disks::SnapshotChunks;
-use blixard_engine_state::{SnapshotId, VmId, VolumeId};
+use blixard_engine::local::vm_disks::{ChunkSource, SnapshotChunks};
+use blixard_engine_state::{VmId, VolumeId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::chunk_request::{ChunkRequest, USAGE};
 use blixard_text::{Refusal, attrs};
@@ -15,7 +15,10 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-const VOLUME_USAGE: &str = "# volume NAME: during a backup, selects one of its volumes for the following requests\n";
+const SNAPSHOT_USAGE: &str = "\
+# volume NAME: during a backup, selects one of its volumes for the following requests
+# base NAME: selects the snapshot that a plan has kept as the base
+";
 
 struct ChunksHandle {
     open: OpenContext,
@@ -23,9 +26,7 @@ struct ChunksHandle {
 }
 
 struct Exchange {
-    snapshot: SnapshotId,
-    /// None selects the VM's first disk.
-    volume: Option<VolumeId>,
+    source: ChunkSource,
     /// Opened for the first request, so that an open alone costs nothing.
     disk: Option<Box<dyn SnapshotChunks>>,
     /// A request that has no reply yet.
@@ -39,26 +40,38 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     if let Some(forwarded) = forward::open_at_disk(request, &format!("snapshots/{}/chunks", snapshot.name), mode)? {
         return Ok(forwarded);
     }
-    let exchange = Exchange {
-        snapshot: snapshot.id,
-        volume: None,
-        disk: None,
-        request: None,
-        reply: [USAGE, VOLUME_USAGE].concat().into(),
-    };
-    Ok(Arc::new(ChunksHandle { open: OpenContext::of(request), exchange: Arc::new(Mutex::new(exchange)) }))
+    let source = ChunkSource::Snapshot { vm: VmId(request.object), snapshot: snapshot.id, volume: None, base: None };
+    Ok(handle(request, source, SNAPSHOT_USAGE))
+}
+
+pub(crate) fn open_volume(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let id = VolumeId(request.object);
+    Ok(forward::open_at_volume(request, id, "chunks", mode)?
+        .unwrap_or_else(|| handle(request, ChunkSource::Detached(id), "")))
+}
+
+fn handle(request: &RequestContext<'_>, source: ChunkSource, more_usage: &str) -> Arc<dyn Handle> {
+    let exchange = Exchange { source, disk: None, request: None, reply: [USAGE, more_usage].concat().into() };
+    Arc::new(ChunksHandle { open: OpenContext::of(request), exchange: Arc::new(Mutex::new(exchange)) })
 }
 
 impl Exchange {
     fn write(&mut self, open: &OpenContext, data: &[u8]) -> Result<(), Refusal> {
         let line = attrs::utf8(data)?;
-        let Some(name) = line.trim().strip_prefix("volume ") else {
+        let (Some((verb @ ("volume" | "base"), name)), ChunkSource::Snapshot { vm, snapshot, volume, base }) =
+            (line.trim().split_once(' '), &mut self.source)
+        else {
             return line.parse().map(|request| self.request = Some(request));
         };
         let state = open.server.state();
-        let vm = state.vms.get(VmId(open.object)).ok_or_else(blixard_fs_tree::gone)?;
-        let found = state.volumes.in_snapshot(vm, self.snapshot).find(|(volume, _)| *volume.name == *name);
-        self.volume = Some(found.ok_or_else(|| Refusal::not_found("the volume was not found in this snapshot"))?.0.id);
+        let vm = state.vms.get(*vm).ok_or_else(blixard_fs_tree::gone)?;
+        if verb == "base" {
+            let kept = vm.volume.snapshot(*snapshot).and_then(|snapshot| vm.volume.base_for(snapshot));
+            *base = kept.filter(|kept| *kept.name == *name).map(|kept| kept.id);
+        } else {
+            let found = state.volumes.in_snapshot(vm, *snapshot).find(|(volume, _)| *volume.name == *name);
+            *volume = Some(found.ok_or_else(|| Refusal::not_found("the volume was not found in this snapshot"))?.0.id);
+        }
         self.disk = None;
         Ok(())
     }
@@ -78,7 +91,7 @@ impl Exchange {
         // The node that forwarded the request may have seen the snapshot become ready before this one.
         open.server.engine().sync().await?;
         let disks = open.server.host().disks().ok_or_else(|| Refusal::fault("this node stores no disks"))?;
-        let disk = disks.snapshot_chunks(VmId(open.object), self.snapshot, self.volume).await?;
+        let disk = disks.chunks(self.source).await?;
         Ok(self.disk.insert(disk))
     }
 }

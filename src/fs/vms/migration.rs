@@ -1,5 +1,6 @@
 //! Live migration in a VM's files: the verb `migrate`, and the keys in `status` and `json`.
 
+use super::attrs::parse_name;
 use crate::core::verbs::Attributes;
 use blixard_engine_state::{State, Vm, VmVerb};
 use blixard_text::{Refusal, kv::KeyValues, name, percent, size};
@@ -44,4 +45,13 @@ pub(super) fn json_entries(state: &State, vm: &Vm) -> [(&'static str, Option<Val
         ("migration_throttle", throttle_percent(vm).map(Value::from)),
         ("migration_error", vm.operations.last.migration_error.as_deref().map(Value::from)),
     ]
+}
+
+pub(super) fn move_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
+    let missing =
+        || Refusal::invalid("invalid move: storage= is missing; see storage/list, or 'migrate' for another node");
+    Ok(VmVerb::Move {
+        storage: attributes.parsed("storage", parse_name)?.ok_or_else(missing)?,
+        volume: attributes.parsed("volume", parse_name)?,
+    })
 }

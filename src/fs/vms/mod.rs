@@ -2,7 +2,7 @@
 
 pub(super) mod attrs;
 pub(super) mod backup;
-mod chunks;
+pub(crate) mod chunks;
 mod console;
 mod devices;
 pub(super) mod disk;
@@ -363,6 +363,12 @@ static VERBS: &[Verb] = &[
         attributes: CONDITIONS,
         help: "cancel its migration; it stays on its node",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::MigrateCancel)),
+    },
+    Verb {
+        name: "move",
+        attributes: &["storage", "volume", "version", "id"],
+        help: "move its first disk, or an attached volume, to another storage, running or stopped",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, migration::move_verb(attributes)?)),
     },
     Verb {
         name: "blank-disk",

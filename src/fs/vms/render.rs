@@ -61,6 +61,14 @@ fn storage(vm: &Vm) -> Option<&'static str> {
     vm.volume.shared_storage.is_some().then_some("shared")
 }
 
+fn storage_name(vm: &Vm) -> Option<&str> {
+    vm.spec.disk_bytes.map(|_| blixard_engine_state::storage::name_of(vm.volume.shared_storage.as_deref()))
+}
+
+fn last_backup(vm: &Vm) -> Option<String> {
+    vm.backups.first().map(|_| vm.last_backup_ms().map_or("never".to_owned(), rfc3339))
+}
+
 fn word_list(items: &[impl ToString]) -> Option<String> {
     let words: Vec<String> = items.iter().map(ToString::to_string).collect();
     (!words.is_empty()).then(|| words.join(" "))
@@ -137,6 +145,9 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("next-start", current.pending_changes(&vm.spec))
         .optional_line("disk", current.disk_bytes.map(size::print))
         .optional_line("storage", storage(vm))
+        .optional_line("storage-name", storage_name(vm))
+        .optional_line("last-backup", last_backup(vm))
+        .optional_line("backup-error", vm.backup_error())
         .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
         .line("pool", vm.spec.pool())
@@ -238,6 +249,9 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("machine_type", machine_type(vm).map(Value::from)),
         ("cpu_model", cpu_model(vm).map(Value::from)),
         ("storage", storage(vm).map(Value::from)),
+        ("storage_name", storage_name(vm).map(Value::from)),
+        ("last_backup", last_backup(vm).map(Value::from)),
+        ("backup_error", vm.backup_error().map(Value::from)),
         ("set", state.set_of(&Subject::Vm(vm.id)).map(Value::from)),
         ("ssh_keys", ssh_keys(vm).map(Value::from)),
         (

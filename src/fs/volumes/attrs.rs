@@ -8,7 +8,7 @@ use blixard_engine_state::{Command, State, VolumeChanges, VolumeSource, VolumeVe
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, size, yes_no};
 
-pub(crate) fn attribute_docs() -> [AttributeDoc; 8] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
     [
         AttributeDoc::new("name", "NAME", "up to 20 characters; required"),
         AttributeDoc::new("size", "SIZE", "1M to 16T; required unless it is a copy"),
@@ -21,6 +21,8 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 8] {
             ..AttributeDoc::new("backup", "yes|no", "whether the backups of its VM include it")
         },
         AttributeDoc::new("owner", "USER", "admins only"),
+        AttributeDoc::new("storage", "NAME", "see storage/list"),
+        AttributeDoc::new("data", "later", "keeps it unusable until its file 'data' has been written"),
     ]
 }
 
@@ -48,6 +50,11 @@ pub(super) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
             }
         }
     };
+    let source = match (attributes.text("data"), source) {
+        (None, source) => source,
+        (Some("later"), VolumeSource::Empty) => VolumeSource::Upload,
+        _ => return Err(Refusal::invalid("invalid data=: it takes only 'later', without image= or from=")),
+    };
     Ok(Command::VolumeNew { name, source, changes: changes(&attributes)? })
 }
 
@@ -67,5 +74,6 @@ fn changes(attributes: &Attributes<'_>) -> Result<VolumeChanges, Refusal> {
         bandwidth: attributes.parsed("bandwidth", size::parse)?,
         backup: attributes.parsed("backup", yes_no::parse)?,
         owner: attributes.parsed("owner", parse_name)?,
+        storage: attributes.parsed("storage", parse_name)?,
     })
 }

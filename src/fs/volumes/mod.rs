@@ -84,6 +84,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "its contents as a qcow2 file, to read or replace while no guest uses it",
     },
+    FileDef {
+        number: 6,
+        name: "chunks",
+        content: FileContent::Restricted(super::vms::chunks::open_volume),
+        readers: Readers::OWNER,
+        help: "the hashes and chunks of a detached volume, for backups; read it for its requests",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {

@@ -22,6 +22,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("node", node_name(request.state, volume.node))
         .optional_line("moving-to", node_name(request.state, volume.target()))
         .line("storage", if volume.is_local() { "local" } else { "shared" })
+        .line("storage-name", blixard_engine_state::storage::name_of(volume.shared_storage.as_deref()))
         .line("directory", volume.directory_name())
         .line("snapshots", volume.layers.len())
         .line("iops", volume.settings.iops)

@@ -56,7 +56,7 @@ impl VolumeDriver for FakeHost {
     async fn export(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Option<(Reader, u64)>> {
         self.driver().export(volume, at).await
     }
-    async fn read(&self, volume: &VolumeRef, at: SnapshotId) -> Result<Box<dyn SnapshotReader>> {
+    async fn read(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Box<dyn SnapshotReader>> {
         self.driver().read(volume, at).await
     }
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader> {

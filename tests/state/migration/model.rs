@@ -167,9 +167,9 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
             }
             answer_search(cluster, vm);
         }
-        Step::Backup(vm) => {
-            drop(cluster.submit(user("root"), Command::OperationNew(OperationRequest::Backup { vm: VmId(vm) })))
-        }
+        Step::Backup(vm) => drop(
+            cluster.submit(user("root"), Command::OperationNew(OperationRequest::Backup { vm: VmId(vm), plan: None })),
+        ),
         Step::Restore(vm) => {
             let saved = SavedVm { identity: cluster.find_vm(vm).map(|vm| vm.identity()), ..SavedVm::default() };
             drop(cluster.submit(

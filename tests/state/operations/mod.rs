@@ -28,6 +28,18 @@ fn kill(cluster: &mut Cluster, vm: u64) {
     }
 }
 
+fn add_ceph(cluster: &mut Cluster) -> String {
+    crate::secrets::add_secret(cluster, "key");
+    let text = |text: &str| Some(text.to_owned());
+    let changes =
+        storage::CephChanges { pool: text("vms"), monitors: text("a"), secret: text("key"), ..Default::default() };
+    cluster.submit_ok(
+        user("root"),
+        Command::Storage { name: "fast".to_owned(), verb: storage::StorageVerb::New(changes) },
+    );
+    "fast".to_owned()
+}
+
 fn end_job(cluster: &mut Cluster, outcome: DiskJobOutcome) {
     let job = cluster.expect_vm(1).operations.disk_job().unwrap();
     let operation = Some(id_of(cluster, 1, job.kind()));
@@ -67,7 +79,7 @@ fn request(cluster: &mut Cluster, by: &str, request: OperationRequest) -> Result
 }
 
 fn back_up(cluster: &mut Cluster) -> Result<OperationId, Code> {
-    request(cluster, "root", OperationRequest::Backup { vm: VmId(1) })
+    request(cluster, "root", OperationRequest::Backup { vm: VmId(1), plan: None })
 }
 
 fn restore_disk(cluster: &mut Cluster, by: &str, replace: bool) -> Result<OperationId, Code> {

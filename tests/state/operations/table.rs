@@ -17,6 +17,7 @@ fn during(kind: OperationKind) -> (Cluster, u64) {
         Clone => Some(VmVerb::Clone { snapshot: take(&mut cluster), name: None }),
         GrowDisk => Some(set(SpecChanges { disk_bytes: Some(200 * MIB), ..SpecChanges::default() })),
         Devices => Some(set(SpecChanges { iops: Some(100), ..SpecChanges::default() })),
+        MoveStorage => Some(VmVerb::Move { storage: add_ceph(&mut cluster), volume: None }),
         Migrate => Some(migrate("gamma")),
         // A VM that is still starting cannot migrate.
         Relocate => Some(VmVerb::Restart),
@@ -66,10 +67,9 @@ fn observe(held: OperationKind) -> Vec<String> {
 
 #[test]
 fn every_pair_and_every_interruption_match_the_table() {
-    let mut rows = include_str!("table.txt").lines().filter(|line| !line.starts_with('#'));
-    for held in OperationKind::ALL {
-        assert_eq!(observe(*held), rows.next().unwrap().split_whitespace().collect::<Vec<_>>());
-    }
+    let rows = include_str!("table.txt").lines().filter(|line| !line.starts_with('#'));
+    let expected = Vec::from_iter(rows.map(|row| Vec::from_iter(row.split_whitespace()).join(" ")));
+    assert_eq!(Vec::from_iter(OperationKind::ALL.iter().map(|held| observe(*held).join(" "))), expected);
 }
 
 #[test]

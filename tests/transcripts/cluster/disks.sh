@@ -1,6 +1,6 @@
 # Three disks, one of them plugged into the running guest, go through a snapshot and a migration.
-$ blixard volume create cold size=8M >/dev/null; blixard volume create hot size=12M >/dev/null
-$ blixard new vms name=db image=tiny memory=128M disk=16M node=alpha
+$ blixard volume create cold size=8M $STORAGE >/dev/null; blixard volume create hot size=12M $STORAGE >/dev/null
+$ blixard new vms name=db image=tiny memory=128M disk=16M node=alpha $STORAGE
 1
 $ ctl db 'attach volume=cold'; ctl db start; guest db true; ctl db 'attach volume=hot'
 $ guest db 'blockdev --getsize64 /dev/disk/by-id/virtio-hot'

@@ -19,18 +19,20 @@ value() { sed -n "s/^$2 //p" "$1/status"; }
 # guest VM SCRIPT
 guest() { timeout 120 cat "vms/$1/ready" >/dev/null && blixard exec -n "$1" -- sh -ec "$2"; }
 
-# eventually COMMAND...
+# eventually COMMAND...: ends the transcript if the command does not come to succeed.
 eventually() {
     local deadline=$((SECONDS + ${PATIENCE:-120}))
     until "$@" >/dev/null 2>&1; do
-        [ $SECONDS -lt $deadline ] || { echo "never true: $*"; return 1; }
+        [ $SECONDS -lt $deadline ] || { echo "never true: $*"; "$@"; grep error -- */*/status; exit 1; }
         sleep 0.3
     done
 }
 
 has() { [ "$(value "$1" "$2")" = "$3" ]; }
 
-launch() { blixard launch tiny "$1" memory=128M "${@:2}" >/dev/null 2>"$SCRATCH/launch" || cat "$SCRATCH/launch"; }
+launch() {
+    blixard launch tiny "$1" memory=128M "${@:2}" >/dev/null 2>"$SCRATCH/launch" || { cat "$SCRATCH/launch"; kill $$; }
+}
 
 # stamp VM TEXT: writes each disk's serial and the text to that disk.
 stamp() {
@@ -62,7 +64,7 @@ vnc() {
     kill $! && wait $! 2>/dev/null
 }
 
-has_no_leaks() { [ -z "$(cat nodes/*/leaks)" ]; }
+has_no_leaks() { ! grep . nodes/*/leaks; }
 
 # Deletes every VM and volume, and prints what is left of them.
 clean_up() {
@@ -71,5 +73,37 @@ clean_up() {
         blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" && eventually test ! -e "$path/status"
     done
     for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path"; done
-    eventually has_no_leaks || cat nodes/*/leaks
+    eventually has_no_leaks
 }
+
+# as USER ARGUMENT...: runs blixard as an operator, who is added at the first use.
+as() {
+    [ -e "$SCRATCH/$1.pem" ] || blixard users add "$1" --role operator --out "$SCRATCH/$1.pem" >/dev/null
+    blixard --at 10.98.0.1 --identity "$SCRATCH/$1.pem" "${@:2}"
+}
+
+# scribble VM MIB...: overwrites 64K at these offsets of each disk with random bytes.
+scribble() {
+    guest "$1" "for d in /dev/vd?; do for at in ${*:2}; do
+        dd if=/dev/urandom of=\$d bs=64k count=1 seek=\$((at * 16)) conv=fsync 2>/dev/null; done; done"
+}
+
+# sums VM: prints the checksum of each disk.
+sums() { guest "$1" 'echo 3 >/proc/sys/vm/drop_caches; md5sum /dev/vd? | cut -c -32 | sort'; }
+
+# write_records VM: keeps writing numbered, synced sectors, and prints each number on the console afterwards.
+write_records() {
+    guest "$1" "setsid sh -c 'n=1; while echo \$n | dd of=/dev/vda seek=\$n conv=sync,fsync && [ ! -e /stop ]; do
+        echo record \$n. >/dev/console; n=\$((n + 1)); usleep 50000; done; echo \$n >/stopped' >/dev/null 2>&1 &"
+}
+
+# has_records VM COUNT: checks that the first so many records are on the disk.
+has_records() {
+    guest "$1" "dd if=/dev/vda skip=1 count=$2 2>/dev/null | tr -d '\\0'" | cmp - <(seq "$2")
+}
+
+# documented PAGE NUMBER: prints a block of commands from the docs.
+documented() { awk -v RS= -v wanted="$2" '/^    / && ++seen == wanted' "$REPOSITORY/docs/$1"; }
+
+# disk_in_ceph VM: prints the RBD image.
+disk_in_ceph() { echo "vms/$(rbd namespace ls vms | grep -o "^vm-$(value "vms/$1" id)-[^ ]*")/disk"; }

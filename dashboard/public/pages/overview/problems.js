@@ -14,6 +14,11 @@ import { h } from "../../vendor/preact.js";
 const VMS_SHOWN = 5;
 /** The worst comes first. */
 const VM_PROBLEMS = ["failed", "unhealthy", "degraded", "waiting"];
+/** Keys of /status. */
+const COUNTED_PROBLEMS = {
+  "storage-degraded": "a Ceph pool cannot be used",
+  "backups-failed": "a plan has failed or is overdue",
+};
 /** A full disk and an expiring certificate cause no event. */
 const WARNINGS_INTERVAL_MS = 60_000;
 
@@ -23,7 +28,7 @@ const warningsIn = (status) =>
 
 /** @param {{nodeRows: Fields[], vmRows: Fields[]}} props */
 export function Problems({ nodeRows, vmRows }) {
-  const triggers = { subjects: ["cluster", "nodes"], everyMs: WARNINGS_INTERVAL_MS };
+  const triggers = { subjects: ["cluster", "nodes", "storage", "backups"], everyMs: WARNINGS_INTERVAL_MS };
   const { data: status } = useResource("status", () => read("status").then(parseFields), triggers);
   const ofNodes = [...(useStore(nodeLocal).data ?? [])].flatMap(([name, local]) =>
     warningsIn(local).map((warning) => ({ subject: link(`nodes/${name}`, name), warning })));
@@ -32,6 +37,10 @@ export function Problems({ nodeRows, vmRows }) {
   const troubledVms = VM_PROBLEMS.flatMap((problem) => vmRows.filter((vm) => condition(vm) === problem));
   const items = [
     ...nodeRows.filter((node) => condition(node) !== "up").map((node) => h(NodeProblem, { key: node.name, node })),
+    ...Object.entries(COUNTED_PROBLEMS).filter(([key]) => Number(status?.[key]) > 0).map(([key, advice]) => {
+      const [page, state] = key.split("-");
+      return item(badge(state), link(page, page), advice);
+    }),
     ...troubledVms.slice(0, VMS_SHOWN).map((vm) => h(VmProblem, { key: vm.id, vm })),
     ...warnings.map(({ subject, warning }) => item(badge("warning", () => "warn"), subject, warning)),
   ];

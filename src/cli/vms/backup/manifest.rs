@@ -2,12 +2,17 @@
 
 use blixard_text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
 use blixard_text::hex;
+use blixard_text::time::rfc3339;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// The first word of a manifest.
 const MAGIC: &str = "blixard-vm-backup";
+/// A backup takes the oldest format that holds it, because a reader ignores the keys that it does not know.
+const FORMAT_ONE_DISK: u32 = 1;
+const FORMAT_VOLUMES_AND_TPM: u32 = 2;
+const FORMAT_DETACHED_VOLUME: u32 = 3;
 /// The largest `disk=`.
 const DISK_BYTES_MAX: u64 = 16 << 40;
 
@@ -19,6 +24,11 @@ pub(super) struct ChunkId(String);
 impl ChunkId {
     pub(super) fn of(bytes: &[u8]) -> ChunkId {
         ChunkId(hex(Sha256::digest(bytes)))
+    }
+
+    /// Half of the hash, for sets of millions.
+    pub(super) fn key(&self) -> u128 {
+        self.0.get(..32).and_then(|half| u128::from_str_radix(half, 16).ok()).unwrap_or_default()
     }
 
     pub(super) fn as_str(&self) -> &str {
@@ -36,12 +46,12 @@ impl TryFrom<String> for ChunkId {
 }
 
 /// Everything that a restore needs, apart from the chunks that it names.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) name: Option<String>,
     /// RFC 3339.
     pub(super) created: String,
-    /// The line of `vms/ID/spec`.
+    /// The line of `vms/ID/spec`. Empty for a detached volume, which is the only one in `volumes`.
     pub(super) spec: String,
     /// The hash of the VM's disk image; `None` for a kernel image.
     pub(super) image_sha256: Option<String>,
@@ -56,11 +66,19 @@ pub(super) struct Manifest {
     pub(super) instance_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) owner: Option<String>,
-    /// Either of these two takes format 2, because a reader of format 1 would ignore it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) volumes: Vec<Volume>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tpm: Option<ChunkId>,
+    /// The key of the plan that made it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) plan: Option<String>,
+    /// Identifies the data that was read, so that the next backup can build on this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) version: Option<String>,
+    /// Where a detached volume was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) storage: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +99,20 @@ pub(super) struct Disk {
 pub(super) type Index = BTreeMap<u64, ChunkId>;
 
 impl Manifest {
+    pub(super) fn detached_volume(&self) -> Option<&Volume> {
+        self.volumes.first().filter(|_| self.spec.is_empty())
+    }
+
+    /// The chunks that hold whole files.
+    pub(super) fn files(&self) -> impl Iterator<Item = &ChunkId> {
+        [&self.userdata, &self.efivars, &self.tpm].into_iter().flatten()
+    }
+
+    /// The index of each segment of each disk, with its offset.
+    pub(super) fn indexes(&self) -> impl Iterator<Item = (&u64, &ChunkId)> {
+        self.disks().flat_map(|disk| &disk.indexes)
+    }
+
     pub(super) fn disks(&self) -> impl Iterator<Item = &Disk> {
         self.disk.iter().chain(self.volumes.iter().map(|volume| &volume.disk))
     }
@@ -88,7 +120,11 @@ impl Manifest {
     /// A line with the format's version and a checksum, then JSON.
     pub(super) fn encode(&self) -> Result<String, serde_json::Error> {
         let body = serde_json::to_string_pretty(self)? + "\n";
-        let version = if self.volumes.is_empty() && self.tpm.is_none() { 1 } else { 2 };
+        let version = match self.detached_volume() {
+            Some(_) => FORMAT_DETACHED_VOLUME,
+            None if self.volumes.is_empty() && self.tpm.is_none() => FORMAT_ONE_DISK,
+            None => FORMAT_VOLUMES_AND_TPM,
+        };
         Ok(format!("{MAGIC} {version} {}\n{body}", ChunkId::of(body.as_bytes()).as_str()))
     }
 
@@ -96,9 +132,11 @@ impl Manifest {
     pub(super) fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         let text = String::from_utf8_lossy(bytes);
         let (first_line, body) = text.split_once('\n').unwrap_or_default();
-        match first_line.split(' ').collect::<Vec<_>>().as_slice() {
-            [MAGIC, "1" | "2", checksum] if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
-            [MAGIC, version, ..] if version.parse::<u32>().is_ok_and(|version| version > 2) => {
+        let words = Vec::from_iter(first_line.split(' '));
+        match (words.as_slice(), words.get(1).and_then(|version| version.parse().ok())) {
+            ([MAGIC, _, checksum], Some(FORMAT_ONE_DISK..=FORMAT_DETACHED_VOLUME))
+                if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
+            ([MAGIC, ..], Some(version)) if version > FORMAT_DETACHED_VOLUME => {
                 return Err(format!("has format {version}, which needs a newer release"));
             }
             _ => return Err("is damaged: its checksum is wrong".to_owned()),
@@ -117,6 +155,24 @@ impl Disk {
         (1..=DISK_BYTES_MAX).contains(&self.bytes)
             && self.indexes.keys().all(|offset| offset.is_multiple_of(SEGMENT_BYTES) && *offset < self.bytes)
     }
+}
+
+/// The value of `created` for a backup that starts now.
+pub(super) fn now() -> String {
+    rfc3339(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
+}
+
+/// Some file systems have no colons in names.
+pub(super) fn backup_name(subject: &str, created: &str) -> String {
+    format!("{subject}@{}", created.replace([':', '-'], ""))
+}
+
+pub(super) fn subject_of(backup: &str) -> &str {
+    backup.split('@').next().unwrap_or_default()
+}
+
+pub(super) fn print_index(index: &Index) -> String {
+    index.iter().map(|(offset, id)| format!("{offset} {}\n", id.as_str())).collect()
 }
 
 /// Parses the `OFFSET SHA256` lines of the segment at this offset.
@@ -147,18 +203,11 @@ mod tests {
     #[test]
     fn every_changed_or_missing_byte_of_a_manifest_is_detected() {
         let manifest = Manifest {
-            tpm: None,
-            volumes: Vec::new(),
             name: Some("web".to_owned()),
             created: "2026-01-01T00:00:00.000Z".to_owned(),
             spec: "image=tiny disk=1G".to_owned(),
-            image_sha256: None,
-            userdata: None,
-            efivars: None,
-            identity: None,
-            instance_id: None,
-            owner: None,
             disk: Some(Disk { bytes: 1 << 30, indexes: [(SEGMENT_BYTES, ChunkId::of(b""))].into() }),
+            ..Manifest::default()
         };
         let text = manifest.encode().unwrap();
         assert_eq!(Manifest::decode(text.as_bytes()).unwrap(), manifest);
@@ -167,7 +216,7 @@ mod tests {
             changed[at] ^= 1;
             assert!(Manifest::decode(&changed).is_err() && Manifest::decode(&text.as_bytes()[..at]).is_err(), "{at}");
         }
-        assert!(Manifest::decode(text.replacen(" 1 ", " 3 ", 1).as_bytes()).unwrap_err().contains("newer release"));
+        assert!(Manifest::decode(text.replacen(" 1 ", " 4 ", 1).as_bytes()).unwrap_err().contains("newer release"));
     }
 
     #[test]

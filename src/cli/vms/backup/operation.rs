@@ -22,14 +22,18 @@ pub(super) struct Operation {
 }
 
 /// Where the data of an operation is.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 pub(super) struct Subject {
     pub(super) vm: u64,
     pub(super) snapshot: Option<String>,
+    pub(super) version: Option<String>,
+    /// The snapshot that the plan has kept from its last backup.
+    pub(super) base: Option<String>,
+    pub(super) base_version: Option<String>,
     #[serde(default)]
-    volumes: Vec<SavedVolume>,
+    pub(super) volumes: Vec<SavedVolume>,
     #[serde(default)]
-    keeps_disk: bool,
+    pub(super) keeps_disk: bool,
 }
 
 /// False until every node has been upgraded to a release with operations.

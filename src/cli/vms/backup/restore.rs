@@ -1,25 +1,29 @@
 //! `blixard restore-vm`: verifies a backup, and writes it into the VM that the cluster chooses or creates.
 
+use super::detached::{self, VolumeJson};
 use super::manifest::Manifest;
 use super::operation::{self, Operation, parse_json};
 use super::qcow2::Layout;
 use super::restore_spec::RestoreSpec;
-use super::store::Store;
+use super::save::remove_snapshots_of_backups;
+use super::store::{ChunkSet, Store};
 use super::upload::{Upload, write_disk, write_userdata, write_volumes};
 use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
 use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
-use crate::failure::Failure;
+use crate::failure::{Failure, at};
+use crate::files::cat;
 use crate::json::Object;
 use crate::output::print;
 use crate::progress::with_spinner;
-use crate::vms::{launch, write};
+use crate::vms::{launch, parse_name, write};
 use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::attrs::quote;
 use blixard_text::chunk_request::CHUNK_BYTES;
-use blixard_text::{Code, size};
+use blixard_text::{Code, size, yes_no};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,10 +34,14 @@ const STAND_IN_IMAGE: &str = "restored-disk";
 /// How long a failed restore waits for its VM to be deleted.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct RestoreVm {
-    /// A directory that 'blixard backup' has written
-    dir: PathBuf,
+    /// A directory that 'blixard backup' or a plan has written
+    #[arg(required_unless_present = "plan")]
+    dir: Option<PathBuf>,
+    /// Use the directory of this backup plan, on its node
+    #[arg(long, value_parser = parse_name, conflicts_with_all = ["dir", "check", "missing"])]
+    plan: Option<String>,
     /// Attributes that replace the saved ones, such as memory=2G; ATTR= leaves one out
     #[arg(value_name = "ATTR=VALUE", conflicts_with_all = ["list", "check"])]
     attrs: Vec<String>,
@@ -60,12 +68,38 @@ pub struct RestoreVm {
 impl RestoreVm {
     /// Runs `--list` or `--check`. Returns `None` for a restore, which needs a node.
     pub(crate) fn run_offline(&self) -> Option<Result<(), Failure>> {
-        let store = Store::open(&self.dir);
-        match (self.list, self.check) {
-            (true, _) => Some(list(&store)),
-            (_, true) => Some(check(&store, self.backup.as_deref())),
-            _ => None,
+        let store = Store::open(self.dir.as_ref().filter(|_| self.list || self.check)?);
+        Some(
+            store
+                .check_has_backups()
+                .and_then(|()| if self.list { list(&store) } else { check(&store, self.backup.as_deref()) }),
+        )
+    }
+
+    pub(super) fn with_target(name: Option<String>, replace: bool) -> RestoreVm {
+        RestoreVm { name, replace, ..RestoreVm::default() }
+    }
+
+    /// Has the plan's node do the work.
+    async fn request(&self, client: &Client, plan: &str) -> Result<(), Failure> {
+        if self.list {
+            return cat(client, &[format!("backups/{plan}/list")]).await;
         }
+        let backup = self.backup.as_deref().ok_or(Failure::InvalidArguments("--plan needs --backup or --list"))?;
+        let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
+        let line = format!("backup={} replace={}{name}\n", quote(backup), yes_no::print(self.replace));
+        let path = format!("backups/{plan}/restore");
+        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+        file.write(0, line.as_bytes()).await.map_err(at(&path))?;
+        let reply = with_spinner(&format!("restoring {backup}"), file.read(0)).await.map_err(at(&path))?;
+        for line in String::from_utf8_lossy(&reply).lines() {
+            match line.split_once(' ') {
+                Some(("error", reason)) => return Err(Failure::Vm(reason.to_owned())),
+                Some(("blixard:", warning)) => note(warning),
+                _ => print(format!("{line}\n").as_bytes())?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -77,23 +111,27 @@ struct Created {
 }
 
 pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
-    let store = Store::open(&arguments.dir);
+    let Some(dir) = &arguments.dir else {
+        return arguments.request(client, arguments.plan.as_deref().unwrap_or_default()).await;
+    };
+    let store = Store::open(dir);
+    store.check_has_backups()?;
     if !arguments.missing {
-        return restore(client, arguments, select(&store, arguments.backup.as_deref())?).await;
+        return restore(client, &store, arguments, select(&store, arguments.backup.as_deref())?).await;
     }
     let mut failed = 0;
-    for (id, backup) in newest_of_missing_disks(client, &store).await? {
+    for (subject, backup) in newest_of_missing_disks(client, &store).await? {
         let restored = match backup {
-            Some(backup) => restore(client, arguments, backup).await,
-            None => Err(Failure::Vm(
-                "the directory has no backup that records this VM; try --backup NAME --replace".to_owned(),
-            )),
+            Some(backup) => restore(client, &store, arguments, backup).await,
+            None => {
+                Err(Failure::Vm("the directory has no backup that records it; try --backup NAME --replace".to_owned()))
+            }
         };
         match restored {
             Ok(()) => {}
             Err(Failure::Vm(reason)) if reason == INTERRUPTED => return Err(Failure::Vm(reason)),
             Err(failure) => {
-                note(&format!("VM {id}: {failure}"));
+                note(format!("{subject}: {failure}"));
                 failed += 1;
             }
         }
@@ -101,37 +139,55 @@ pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Resul
     if failed == 0 { Ok(()) } else { Err(Failure::Vm(format!("disks that are still missing: {failed}"))) }
 }
 
-/// Each VM whose disk or volume is missing, with its newest backup that has a disk.
-async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(u64, Option<String>)>, Failure> {
+/// Each VM whose disk or volume is missing, and each such detached volume, with its newest backup that has a disk.
+async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(String, Option<String>)>, Failure> {
     let mut backups = Vec::new();
     for backup in store.backups()? {
         match store.manifest(&backup) {
-            Ok(Manifest { identity: Some(identity), disk: Some(_), created, .. }) => {
-                backups.push((identity, created, backup))
+            Ok(manifest) if manifest.disks().next().is_some() => {
+                backups.extend(manifest.identity.map(|identity| (identity, manifest.created, backup)))
             }
             Ok(_) => {}
-            Err(failure) => note(&format!("warning: {backup} is skipped: {failure}")),
+            Err(failure) => note(format!("warning: {backup} is skipped: {failure}")),
         }
     }
-    let newest = |vm: &VmJson| {
-        Some(backups.iter().filter(|(identity, ..)| vm.identity.as_ref() == Some(identity)).max()?.2.clone())
+    let newest = |wanted: Option<&String>| {
+        Some(backups.iter().filter(|(identity, ..)| wanted == Some(identity)).max()?.2.clone())
     };
     let vms: Vec<VmJson> = parse_json("vms/json", &read(client, "vms/json").await?)?;
     let volumes = read_if_exists(client, "volumes/json").await?;
-    let volumes: Vec<Value> = volumes.map_or(Ok(Vec::new()), |json| parse_json("volumes/json", json.as_bytes()))?;
-    let lacks_volume = |vm: &VmJson| {
-        volumes.iter().any(|volume| volume["vm"] == vm.id && volume["state"] == "missing" && volume["backup"] == true)
-    };
+    let mut volumes: Vec<VolumeJson> =
+        volumes.map_or(Ok(Vec::new()), |json| parse_json("volumes/json", json.as_bytes()))?;
+    volumes.retain(|volume| volume.state == "missing" && volume.backup);
+    let lacks_volume = |vm: &VmJson| volumes.iter().any(|volume| volume.vm == Some(vm.id));
     // A VM may have had its first start after the cluster's backup.
     let is_wanted = |(vm, backup): &(&VmJson, Option<String>)| {
         vm.disk_missing || lacks_volume(vm) || vm.state == "defined" && backup.is_some()
     };
-    Ok(vms.iter().map(|vm| (vm, newest(vm))).filter(is_wanted).map(|(vm, backup)| (vm.id, backup)).collect())
+    let vms = vms.iter().map(|vm| (vm, newest(vm.identity.as_ref()))).filter(is_wanted);
+    let detached = volumes.iter().filter(|volume| volume.vm.is_none());
+    let detached = detached.map(|volume| (format!("volume {}", volume.name), newest(Some(&volume.directory))));
+    Ok(vms.map(|(vm, backup)| (format!("VM {}", vm.id), backup)).chain(detached).collect())
 }
 
-async fn restore(client: &Client, arguments: &RestoreVm, backup: String) -> Result<(), Failure> {
-    let store = Store::open(&arguments.dir);
+pub(super) async fn restore(
+    client: &Client,
+    store: &Store,
+    arguments: &RestoreVm,
+    backup: String,
+) -> Result<(), Failure> {
     let manifest = store.manifest(&backup)?;
+    if let Some(volume) = manifest.detached_volume() {
+        if !arguments.attrs.is_empty() {
+            return Err(Failure::InvalidArguments("the backup of a volume takes no ATTR=VALUE"));
+        }
+        let name = parse_name(arguments.name.as_ref().unwrap_or(&volume.settings.name))
+            .map_err(|refusal| Failure::Vm(refusal.message))?;
+        verify(store, &backup, &mut ChunkSet::default())?;
+        let restoring = explained(client, detached::restore(client, store, &manifest, &name, arguments.replace));
+        with_spinner(&format!("restoring {backup}"), restoring).await?;
+        return print(format!("{name}\n").as_bytes());
+    }
     let spec = RestoreSpec::new(&manifest, arguments.name.as_deref(), &arguments.attrs)?;
     let has_operations = operation::is_supported(client).await?;
     if arguments.replace && manifest.disk.is_none() {
@@ -156,7 +212,7 @@ async fn restore(client: &Client, arguments: &RestoreVm, backup: String) -> Resu
 
 struct Restore<'c> {
     client: &'c Client,
-    store: Store,
+    store: &'c Store,
     backup: String,
     manifest: Manifest,
     spec: RestoreSpec,
@@ -171,8 +227,12 @@ impl Restore<'_> {
         let Some(disk) = self.manifest.disk.as_ref().filter(|_| self.has_operations) else { return Ok(None) };
         let disk = size::print(disk.bytes);
         let is_chosen_by_name = self.spec.name != self.manifest.name || arguments.replace && arguments.name.is_some();
+        let identity = self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name);
+        if arguments.replace {
+            self.remove_bases(identity).await?;
+        }
         let attributes = [
-            ("identity", self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name)),
+            ("identity", identity),
             ("name", self.spec.name.as_deref()),
             ("volumes", Some(&*self.volumes)),
             ("instance-id", self.manifest.instance_id.as_deref()),
@@ -183,6 +243,19 @@ impl Restore<'_> {
             Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => Ok(None),
             started => started.map(|(operation, subject)| Some((operation, subject.vm.to_string()))),
         }
+    }
+
+    /// The snapshots that plans keep must not stand in the way of a replacement.
+    async fn remove_bases(&self, identity: Option<&str>) -> Result<(), Failure> {
+        let vms: Vec<VmJson> = parse_json("vms/json", &read(self.client, "vms/json").await?)?;
+        let same = vms.iter().find(|vm| identity.is_some() && vm.identity.as_deref() == identity);
+        let target = same.or_else(|| vms.iter().find(|vm| vm.name.is_some() && vm.name == self.spec.name));
+        if let Some(vm) = target.filter(|vm| matches!(&*vm.state, "stopped" | "failed") && !vm.disk_missing)
+            && let Err(failure) = remove_snapshots_of_backups(self.client, vm).await
+        {
+            note(format!("warning: {failure}"));
+        }
+        Ok(())
     }
 
     /// The VM keeps its spec and its user data, which may be newer than the backup.
@@ -196,7 +269,7 @@ impl Restore<'_> {
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let filling = interruptible(self.client, &mut signals, async {
             if !operation.keeps_disk {
-                write_disk(self.client, &self.store, &self.manifest, id).await?;
+                write_disk(self.client, self.store, &self.manifest, id).await?;
             }
             self.finish(operation).await
         });
@@ -204,7 +277,8 @@ impl Restore<'_> {
     }
 
     fn verify(&self) -> Result<(), Failure> {
-        let Manifest { image_sha256, disk, instance_id, .. } = verify(&self.store, &self.backup)?;
+        let Manifest { image_sha256, disk, instance_id, .. } =
+            verify(self.store, &self.backup, &mut ChunkSet::default())?;
         if image_sha256.is_some() && disk.is_some() && (instance_id.is_none() || !self.has_operations) {
             note(
                 "warning: the backup or the cluster is of an older release, so the cloud-init instance id is not restored; \
@@ -263,13 +337,13 @@ impl Restore<'_> {
     }
 
     async fn finish(&self, operation: Operation) -> Result<(), Failure> {
-        write_volumes(self.client, &self.store, &self.manifest, &operation.volumes).await?;
+        write_volumes(self.client, self.store, &self.manifest, &operation.volumes).await?;
         operation.finish().await
     }
 
     async fn complete(&self, operation: Option<Operation>, id: &str) -> Result<(), Failure> {
-        write_userdata(self.client, &self.store, &self.manifest, id).await?;
-        write_disk(self.client, &self.store, &self.manifest, id).await?;
+        write_userdata(self.client, self.store, &self.manifest, id).await?;
+        write_disk(self.client, self.store, &self.manifest, id).await?;
         match (operation, &self.spec.name) {
             (Some(operation), _) => self.finish(operation).await,
             // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
@@ -280,7 +354,7 @@ impl Restore<'_> {
 }
 
 async fn import_stand_in(client: &Client, created: &mut Created) -> Result<(), Failure> {
-    note(&format!("the VM's disk image was not found in this cluster; using the empty image '{STAND_IN_IMAGE}'"));
+    note(format!("the VM's disk image was not found in this cluster; using the empty image '{STAND_IN_IMAGE}'"));
     let directory = format!("images/{STAND_IN_IMAGE}");
     let status = Object::read_if_exists(client, &directory).await?;
     if status.is_none_or(|status| status.get("state") == "failed") {

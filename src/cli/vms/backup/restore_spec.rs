@@ -8,7 +8,8 @@ use blixard_ninep::client::Client;
 use blixard_text::{attrs, name};
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
-const OPTIONAL_OBJECTS: [(&str, &str); 3] = [("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];
+const OPTIONAL_OBJECTS: [(&str, &str); 4] =
+    [("storage", "storage"), ("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];
 
 /// The attributes of the VM to create.
 #[derive(Debug)]
@@ -58,13 +59,13 @@ impl RestoreSpec {
     pub(super) async fn drop_missing_objects(&mut self, client: &Client) -> Result<(), Failure> {
         // The share may have been revoked since, and the names may be other people's here.
         if let Some(users) = self.saved("users") {
-            note(&format!("users={users} is left out; give it to share the VM again"));
+            note(format!("users={users} is left out; give it to share the VM again"));
             self.saved.retain(|(key, _)| key != "users");
         }
         for (key, directory) in OPTIONAL_OBJECTS {
             let Some(value) = self.saved(key) else { continue };
             if Object::read_if_exists(client, &format!("{directory}/{value}")).await?.is_none() {
-                note(&format!("{key}={value} is left out: it was not found in this cluster"));
+                note(format!("{key}={value} is left out: it was not found in this cluster"));
                 self.saved.retain(|(saved, _)| saved != key && (key, saved.as_str()) != ("pool", "ip"));
             }
         }
@@ -111,18 +112,9 @@ mod tests {
     #[test]
     fn given_attributes_replace_or_remove_saved_ones() {
         let manifest = Manifest {
-            tpm: None,
-            volumes: Vec::new(),
             name: Some("web".to_owned()),
-            created: String::new(),
-            identity: None,
-            instance_id: None,
-            owner: None,
             spec: "image=tiny cpus=1 pool=lan ip=10.0.0.2 publish=80:80 publish=81:81 check='exec:a b'".to_owned(),
-            image_sha256: None,
-            userdata: None,
-            efivars: None,
-            disk: None,
+            ..Manifest::default()
         };
         let spec =
             |words: &str| RestoreSpec::new(&manifest, None, &words.split(' ').map(str::to_owned).collect::<Vec<_>>());

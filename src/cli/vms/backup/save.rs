@@ -1,22 +1,19 @@
 //! `blixard backup`: copies a temporary snapshot of a VM. Only the chunks that the directory lacks are transferred.
 
-use super::manifest::{ChunkId, Disk, Manifest, Volume, parse_index};
-use super::operation::{self, Operation};
-use super::store::{FILE_BYTES_MAX, Store};
+use super::download::{Download, Transfer};
+use super::manifest::{Manifest, Volume, backup_name, now};
+use super::operation::{self, Operation, Subject};
+use super::store::{IfLocked, Store};
 use super::vm_json::VmJson;
 use super::{interruptible, note, read};
-use crate::failure::{Failure, at};
+use crate::failure::Failure;
 use crate::output::print;
 use crate::progress::with_spinner;
 use crate::vms::{parse_vm, write};
-use blixard_ninep::client::{Client, ClientError, ClientFile};
-use blixard_ninep::linux::open;
-use blixard_text::chunk_request::{ChunkRequest, SEGMENT_BYTES};
+use blixard_ninep::client::Client;
 use blixard_text::kv::KeyValues;
-use blixard_text::time::rfc3339;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 #[derive(Debug, Clone, Args)]
@@ -28,55 +25,37 @@ pub struct Backup {
     dir: PathBuf,
 }
 
-/// Counts the chunks of the disk that are not all zeros.
-#[derive(Default)]
-struct Transfer {
-    chunks: u64,
-    fetched: u64,
-    fetched_bytes: u64,
-    /// Those of the fetched ones that had a damaged file.
-    repaired: u64,
+/// The plan that makes a backup.
+#[derive(Clone, Copy)]
+pub(super) struct ByPlan<'a> {
+    pub(super) name: &'a str,
+    pub(super) key: &'a str,
+    /// Whether it may build on its last backup without reading that.
+    pub(super) is_incremental: bool,
+}
+
+pub(super) struct Saved {
+    pub(super) backup: String,
+    pub(super) transfer: Transfer,
+    /// The temporary snapshot.
+    snapshot: Option<String>,
 }
 
 pub(in crate::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
     let vm = VmJson::read(client, &arguments.vm).await?;
     let id = &vm.id.to_string();
-    // This is read first, because it fails for a user who may not back up the VM.
-    let userdata = read(client, &format!("vms/{id}/userdata")).await?;
-    let store = Store::create(&arguments.dir)?;
-    let mut manifest = Manifest {
-        name: vm.name,
-        created: rfc3339(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()),
-        spec: String::from_utf8_lossy(&read(client, &format!("vms/{id}/spec")).await?).trim().to_owned(),
-        image_sha256: vm.image_sha256,
-        userdata: add_unless_empty(&store, &userdata)?,
-        efivars: None,
-        disk: None,
-        identity: vm.identity,
-        instance_id: vm.instance_id,
-        owner: Some(vm.owner),
-        volumes: Vec::new(),
-        tpm: None,
-    };
-    // The cluster refuses the backup of volumes without a first disk, and says why.
-    let has_disk = vm.spec.disk.is_some() && vm.state != "defined" || vm.volumes.is_some();
-    if !has_disk && vm.spec.disk.is_some() {
-        note(&format!("VM {} has never started, so it has no disk to save", arguments.vm));
-    }
-    // Some file systems have no colons in names.
-    let backup = format!("{}@{}", manifest.name.as_deref().unwrap_or(id), manifest.created.replace([':', '-'], ""));
+    // This fails for a user who may not back up the VM, before the directory is created.
+    read(client, &format!("vms/{id}/userdata")).await?;
+    let store = Store::create(&arguments.dir, IfLocked::Fail)?;
     let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
-    let mut transfer = Transfer::default();
-    let save = async {
-        let snapshot =
-            if has_disk { Some(save_disk(client, id, &store, &mut manifest, &mut transfer).await?) } else { None };
-        store.add_manifest(&backup, &manifest).map(|()| snapshot)
-    };
-    let saved = with_spinner(&format!("backing up {}", arguments.vm), interruptible(client, &mut signals, save)).await;
-    if let Some(snapshot) = saved.map_err(|failure| Failure::Vm(format!("{failure}; no backup was added")))? {
+    let saving = interruptible(client, &mut signals, save(client, &store, vm, None));
+    let saved = with_spinner(&format!("backing up {}", arguments.vm), saving).await;
+    let Saved { backup, transfer, snapshot } =
+        saved.map_err(|failure| Failure::Vm(format!("{failure}; no backup was added")))?;
+    if let Some(snapshot) = snapshot {
         let removal = interruptible(client, &mut signals, await_removal(client, id, &snapshot));
         if let Err(failure) = with_spinner("removing the temporary snapshot", removal).await {
-            note(&format!("warning: the snapshot '{snapshot}' may remain until the VM's next backup: {failure}"));
+            note(format!("warning: the snapshot '{snapshot}' may remain until the VM's next backup: {failure}"));
         }
     }
     let summary = KeyValues::new()
@@ -88,55 +67,102 @@ pub(in crate::vms) async fn run(client: &Client, arguments: &Backup) -> Result<(
     print(summary.print().as_bytes())
 }
 
-fn add_unless_empty(store: &Store, bytes: &[u8]) -> Result<Option<ChunkId>, Failure> {
-    if bytes.is_empty() { Ok(None) } else { store.add(bytes).map(Some) }
+pub(super) async fn save(
+    client: &Client,
+    store: &Store,
+    vm: VmJson,
+    plan: Option<ByPlan<'_>>,
+) -> Result<Saved, Failure> {
+    let id = &vm.id.to_string();
+    let label = vm.name.as_deref().unwrap_or(id);
+    let mut manifest = Manifest {
+        name: vm.name.clone(),
+        created: now(),
+        spec: String::from_utf8_lossy(&read(client, &format!("vms/{id}/spec")).await?).trim().to_owned(),
+        image_sha256: vm.image_sha256,
+        userdata: store.add_unless_empty(&read(client, &format!("vms/{id}/userdata")).await?)?,
+        identity: vm.identity,
+        instance_id: vm.instance_id,
+        owner: Some(vm.owner),
+        plan: plan.map(|plan| plan.key.to_owned()),
+        ..Manifest::default()
+    };
+    let mut saved =
+        Saved { backup: backup_name(label, &manifest.created), transfer: Transfer::default(), snapshot: None };
+    // The cluster refuses the backup of volumes without a first disk, and says why.
+    if vm.spec.disk.is_some() && vm.state != "defined" || vm.volumes.is_some() {
+        let (snapshot, transfer) = save_disks(client, id, store, &mut manifest, plan).await?;
+        saved.snapshot = Some(snapshot);
+        saved.transfer = transfer;
+    } else if vm.spec.disk.is_some() {
+        note(format!("VM {label} has never started, so it has no disk to save"));
+    }
+    store.add_manifest(&saved.backup, &manifest).map(|()| saved)
 }
 
-/// Copies the disks and the firmware state. Returns the name of the temporary snapshot, which is being removed.
-async fn save_disk(
+/// Copies the disks and the firmware state. Returns the name of the temporary snapshot.
+async fn save_disks(
     client: &Client,
     id: &str,
     store: &Store,
     manifest: &mut Manifest,
-    transfer: &mut Transfer,
-) -> Result<String, Failure> {
-    let vm = VmJson::when(client, id, VmJson::is_idle).await?;
-    let (operation, snapshot) = if operation::is_supported(client).await? {
-        let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &[]).await?;
-        (Some(operation), subject.snapshot.unwrap_or_default())
-    } else {
-        (None, take_plain_snapshot(client, id, &vm).await?)
-    };
+    plan: Option<ByPlan<'_>>,
+) -> Result<(String, Transfer), Failure> {
+    let (operation, subject) = start(client, id, plan).await?;
+    let snapshot = subject.snapshot.unwrap_or_default();
     let vm = VmJson::when(client, id, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
     if vm.snapshot_state(&snapshot) != Some("ready") {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
     }
-    manifest.efivars = add_unless_empty(store, &read(client, &format!("vms/{id}/efivars")).await?)?;
+    manifest.version = subject.version.filter(|_| plan.is_some());
+    manifest.efivars = store.add_unless_empty(&read(client, &format!("vms/{id}/efivars")).await?)?;
     if operation.is_some() {
-        manifest.tpm = add_unless_empty(store, &read(client, &format!("vms/{id}/tpm")).await?)?;
+        manifest.tpm = store.add_unless_empty(&read(client, &format!("vms/{id}/tpm")).await?)?;
     }
-    let source = ChunkSource::open(client, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
-    manifest.disk = Some(copy_disk(&source, store, transfer).await?);
+
+    let mut download = Download::open(client, store, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
+    let mut previous = Manifest::default();
+    if let Some((base, version)) = subject.base.zip(subject.base_version)
+        && plan.is_some_and(|plan| plan.is_incremental)
+    {
+        download.send(format_args!("base {base}")).await?;
+        previous = store.find_version(manifest.name.as_deref().unwrap_or(id), &version).unwrap_or_default();
+    }
+    manifest.disk = Some(download.disk(previous.disk.as_ref()).await?);
     for settings in operation.iter().flat_map(|operation| operation.volumes.clone()) {
-        source.file.write(0, format!("volume {}\n", settings.name).as_bytes()).await.map_err(at(&source.path))?;
-        manifest.volumes.push(Volume { settings, disk: copy_disk(&source, store, transfer).await? });
+        download.send(format_args!("volume {}", settings.name)).await?;
+        let previous = previous.volumes.iter().find(|volume| volume.settings.name == settings.name);
+        manifest.volumes.push(Volume { settings, disk: download.disk(previous.map(|volume| &volume.disk)).await? });
     }
-    drop(source);
+    let transfer = download.close();
     match operation {
         Some(operation) => operation.finish().await?,
         None => write(client, id, "ctl", &format!("remove-snapshot name={snapshot}\n")).await?,
     }
-    Ok(snapshot)
+    Ok((snapshot, transfer))
 }
 
-/// For a cluster without operations, where a backup that fails leaves its snapshot to the next one.
-async fn take_plain_snapshot(client: &Client, id: &str, vm: &VmJson) -> Result<String, Failure> {
+async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
+    let vm = VmJson::when_idle(client, id).await?;
+    if operation::is_supported(client).await? {
+        let plan = [("plan", plan.map(|plan| plan.name))];
+        let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &plan).await?;
+        return Ok((Some(operation), subject));
+    }
+    // Without operations, a backup that fails leaves its snapshot to the next one.
+    remove_snapshots_of_backups(client, &vm).await?;
+    let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
+    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await?;
+    Ok((None, Subject { snapshot: Some(name), ..Subject::default() }))
+}
+
+pub(super) async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+    let id = &vm.id.to_string();
     for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
         write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;
         await_removal(client, id, &left.name).await?;
     }
-    let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
-    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await.map(|()| name)
+    Ok(())
 }
 
 async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), Failure> {
@@ -144,58 +170,5 @@ async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), 
     match vm.snapshot_state(snapshot) {
         None => Ok(()),
         Some(_) => Err(Failure::Vm(vm.disk_job_error.unwrap_or_default())),
-    }
-}
-
-/// Stores the disk's chunks and indexes. A chunk that is there already is verified, so that a damaged one is replaced.
-async fn copy_disk(source: &ChunkSource, store: &Store, transfer: &mut Transfer) -> Result<Disk, Failure> {
-    let size = String::from_utf8_lossy(&source.request(ChunkRequest::Size).await?).trim().parse::<u64>().ok();
-    let disk = size.map(|bytes| Disk { bytes, indexes: BTreeMap::new() }).filter(Disk::is_valid);
-    let mut disk = disk.ok_or_else(|| source.invalid_reply())?;
-    for segment in (0..disk.bytes).step_by(SEGMENT_BYTES as usize) {
-        let listing = source.request(ChunkRequest::List(segment)).await?;
-        for (offset, id) in parse_index(&listing, segment).ok_or_else(|| source.invalid_reply())? {
-            transfer.chunks += 1;
-            if store.chunk(&id).is_err() {
-                let frame = source.request(ChunkRequest::Read(offset)).await?;
-                transfer.repaired += u64::from(store.has_file(&id));
-                store.add_frame(&id, &frame)?;
-                transfer.fetched += 1;
-                transfer.fetched_bytes += frame.len() as u64;
-            }
-        }
-        disk.indexes.extend(add_unless_empty(store, &listing)?.map(|index| (segment, index)));
-    }
-    Ok(disk)
-}
-
-/// The open `chunks` file of a snapshot.
-struct ChunkSource {
-    file: ClientFile,
-    path: String,
-}
-
-impl ChunkSource {
-    async fn open(client: &Client, path: String) -> Result<ChunkSource, Failure> {
-        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-        Ok(ChunkSource { file, path })
-    }
-
-    /// A reply may have to wait for a merge, so only the node limits the time.
-    async fn request(&self, request: ChunkRequest) -> Result<Vec<u8>, Failure> {
-        self.file.write(0, format!("{request}\n").as_bytes()).await.map_err(at(&self.path))?;
-        let mut reply = Vec::new();
-        while reply.len() <= FILE_BYTES_MAX {
-            let part = self.file.read(reply.len() as u64).await.map_err(at(&self.path))?;
-            if part.is_empty() {
-                return Ok(reply);
-            }
-            reply.extend_from_slice(&part);
-        }
-        Err(self.invalid_reply())
-    }
-
-    fn invalid_reply(&self) -> Failure {
-        at(&self.path)(ClientError::Protocol("its reply is malformed".to_owned()))
     }
 }

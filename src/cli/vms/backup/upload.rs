@@ -61,19 +61,24 @@ pub(super) async fn write_volumes(
 ) -> Result<(), Failure> {
     for Volume { settings: SavedVolume { name, serial, .. }, disk } in &manifest.volumes {
         let Some(target) = targets.iter().find(|target| target.serial == *serial) else {
-            note(&format!("volume '{name}' is not missing from the VM, so it is restored only with --replace"));
+            note(format!("volume '{name}' is not missing from the VM, so it is restored only with --replace"));
             continue;
         };
         if target.name != *name {
-            note(&format!("volume '{name}' is restored as '{}'", target.name));
+            note(format!("volume '{name}' is restored as '{}'", target.name));
         }
-        let directory = format!("volumes/{}", target.name);
-        settle(client, &directory).await?;
-        send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
-        read(client, "sync").await?;
-        settle(client, &directory).await?;
+        write_volume(client, store, disk, &target.name).await?;
     }
     Ok(())
+}
+
+/// The volume's status has the outcome.
+pub(super) async fn write_volume(client: &Client, store: &Store, disk: &Disk, name: &str) -> Result<(), Failure> {
+    let directory = format!("volumes/{name}");
+    settle(client, &directory).await?;
+    send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
+    read(client, "sync").await?;
+    settle(client, &directory).await.map(drop)
 }
 
 /// Sends the disk as a qcow2 file and closes the upload. The node refuses a file that ends early.

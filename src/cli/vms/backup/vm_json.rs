@@ -12,6 +12,7 @@ use std::time::Duration;
 
 /// A stopped VM has no event when its node goes down.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Deserialize)]
 pub(super) struct VmJson {
@@ -75,6 +76,12 @@ impl VmJson {
                 return Err(Failure::Vm(format!("VM {id} was deleted")));
             }
         }
+    }
+
+    /// Waits until the VM's disks and devices have no work.
+    pub(super) async fn when_idle(client: &Client, id: &str) -> Result<VmJson, Failure> {
+        let stalled = |_| Failure::Vm(format!("the disks of VM {id} have been busy for an hour; see its status"));
+        tokio::time::timeout(IDLE_TIMEOUT, VmJson::when(client, id, VmJson::is_idle)).await.map_err(stalled)?
     }
 
     /// False if the user may not see the node.

@@ -8,7 +8,7 @@ use super::upload::UploadInput;
 use super::{fetch, import};
 use crate::report::report;
 use blixard_engine_state::image::{ImageSource, ImportStatus};
-use blixard_engine_state::{Command, Image, ObjectKind, State};
+use blixard_engine_state::{Command, Image, ObjectKind, State, Vm};
 use blixard_engine_volumes::dir;
 use blixard_util::blocking;
 use blixard_util::task::{TaskKind, TaskSet};
@@ -102,9 +102,12 @@ impl ImageStore {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
         // A VM with a shared disk may fail over to this node when the only other copy of its image is lost.
         let storage = state.nodes.get(self.node).and_then(|node| node.platform.shared_storage.as_ref());
-        let shared = || {
-            storage.into_iter().flat_map(|_| state.vms.iter()).filter(|vm| vm.volume.shared_storage.as_ref() == storage)
+        let is_shared = |vm: &&Arc<Vm>| {
+            storage.is_some() && vm.volume.shared_storage.as_ref() == storage
+                || vm.volume.is_on_ceph() && vm.spec.cdrom.is_some()
         };
+        let has_shared = storage.is_some() || state.storages.iter().next().is_some();
+        let shared = || has_shared.then(|| state.vms.iter()).into_iter().flatten().filter(is_shared);
         let vms = || state.vms.on_node(self.node).chain(state.vms.migrating_to(self.node)).chain(shared());
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),

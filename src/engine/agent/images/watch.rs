@@ -3,6 +3,7 @@
 //! inotify misses changes that another host makes on a shared file system. It also misses a mount over the watched
 //! directory, which is detected by polling /proc/self/mountinfo (proc(5)).
 
+use blixard_util::mountinfo;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 use std::io;
@@ -23,15 +24,7 @@ pub(super) struct ImagesWatch {
 
 /// The ID of the mount that contains `dir`, from the text of /proc/self/mountinfo. A stat of the directory could hang.
 fn mount_of(dir: &Path, mounts: &str) -> Option<String> {
-    let depth = |line: &&str| {
-        // The deepest mount point wins. Among equally deep ones, the last is on top.
-        let escaped = line.split(' ').nth(4).unwrap_or_default();
-        let point = ["040", "011", "012", "134"].iter().zip([" ", "\t", "\n", "\\"]);
-        let point = point.fold(escaped.to_owned(), |point, (code, plain)| point.replace(&format!("\\{code}"), plain));
-        dir.starts_with(&point).then(|| Path::new(&point).components().count())
-    };
-    let deepest = mounts.lines().filter(|line| depth(line).is_some()).max_by_key(depth)?;
-    deepest.split(' ').next().map(str::to_owned)
+    mountinfo::containing(&mountinfo::parse(mounts.as_bytes()), dir).map(|mount| mount.id.to_string())
 }
 
 fn mounts() -> io::Result<String> {

@@ -2,11 +2,12 @@
 
 use super::compare::{Expected, Kind, Owner};
 use crate::network;
-use crate::volumes::{named, ready_snapshots, shared_name};
+use crate::volumes::{ceph, named, ready_snapshots, shared_name};
 use blixard_engine_adapters::SIMULATED;
 use blixard_engine_host::net::{Names, card_id, inventory, vm_of_card};
 use blixard_engine_hypervisor::qemu::CONTROL_SOCKETS;
-use blixard_engine_state::{ActualState, Contents, JobId, JobState, NodeId, State, Vm, VmId};
+use blixard_engine_state::storage::{is_ceph, name_of};
+use blixard_engine_state::{ActualState, Contents, JobId, JobState, NodeId, State, StorageMove, Vm, VmId};
 use blixard_engine_volumes::NAMED_DIR;
 use blixard_engine_volumes::dir::layer_name;
 use std::collections::BTreeSet;
@@ -58,7 +59,8 @@ fn describe(vm: &Vm) -> String {
 fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &HostProfile) {
     let (id, is_here) = (vm.id.0, vm.node == Some(node));
     let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
-    if vm.volume.shared_storage.is_some() {
+    let moving = vm.operations.storage_move().filter(|disk| disk.volume.is_none());
+    if allow_shared(expected, &vm.volume.shared_storage, moving, &ceph::namespace_of_vm(vm)) {
         let name = shared_name(state, vm);
         (disk_dir, marker) = (format!("{SHARED}/vms/{name}"), format!("{SHARED}/disks/{name}"));
         expected.allow_owner(&[Kind::Disk], Owner::SharedDisk(id, vm.created.0));
@@ -79,7 +81,11 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     let reason = describe(vm);
     if matches!(vm.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
-    } else if host.has_qemu && has_disk(vm, host.markers.contains(&marker)) {
+    } else if host.has_qemu
+        && !vm.volume.is_on_ceph()
+        && moving.is_none()
+        && has_disk(vm, host.markers.contains(&marker))
+    {
         for snapshot in ready_snapshots(vm).map(Some).chain([None]) {
             expected.require(Kind::Disk, format!("{disk_dir}/{}", layer_name(snapshot)), &reason);
         }
@@ -97,6 +103,20 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     expected.describe_vm(id, reason);
 }
 
+/// Allows a disk's namespaces in Ceph. Returns true if it may be in the shared directory.
+fn allow_shared(
+    expected: &mut Expected,
+    storage: &Option<Arc<str>>,
+    moving: Option<&StorageMove>,
+    namespace: &str,
+) -> bool {
+    let ids = moving.map_or([storage; 2], |disk| [&disk.from, &disk.to]).map(Option::as_deref);
+    for id in ids.into_iter().filter(|id| is_ceph(*id)) {
+        expected.allow(Kind::Disk, format!("storage/{}/{namespace}", name_of(id)));
+    }
+    ids.into_iter().any(|id| id.is_some() && !is_ceph(id))
+}
+
 /// Must the disk of this VM, which is on this node and not in transition, exist?
 fn has_disk(vm: &Vm, has_marker: bool) -> bool {
     let was_created = match vm.volume.contents {
@@ -111,11 +131,16 @@ fn has_disk(vm: &Vm, has_marker: bool) -> bool {
 fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &HostProfile) {
     for volume in state.volumes.iter() {
         let mut nodes = volume.nodes().chain(volume.vm.and_then(|vm| state.vms.get(vm)?.migration_target()));
-        if !volume.is_local() || volume.node.is_none() || nodes.any(|at| at == node) {
+        let moving = volume.vm.and_then(|vm| state.vms.get(vm)?.operations.storage_move());
+        if allow_shared(expected, &volume.shared_storage, moving, &ceph::namespace_of_volume(volume))
+            || volume.node.is_none()
+            || nodes.any(|at| at == node)
+        {
             expected.allow_owner(&[Kind::Disk], Owner::Volume(volume.id.0, volume.created.0));
         }
         let directory = match volume.directory_name() {
             _ if !host.has_qemu || !volume.is_ready_on(node) || volume.work.is_some() => continue,
+            _ if is_ceph(volume.shared_storage.as_deref()) => continue,
             name if volume.is_local() => format!("{NAMED_DIR}/{name}"),
             name => format!("{SHARED}/{NAMED_DIR}/{}", named::shared_name(state, &name)),
         };

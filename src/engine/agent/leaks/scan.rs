@@ -103,6 +103,13 @@ async fn processes(sources: &Sources<'_>, files: &Arc<FileScanner>) -> Listing {
 
 async fn disks(sources: &Sources<'_>, files: &Arc<FileScanner>) -> Listing {
     let mut found = files.run(FileScanner::disks).await?;
+    let state = sources.engine.state();
+    for storage in state.storages.iter() {
+        let names =
+            sources.volumes.pools.open(&state, storage).namespaces().await.map_err(|error| error.to_string())?;
+        let volumes = names.iter().filter(|name| !name.starts_with(blixard_engine_volumes::rbd::BASE_PREFIX));
+        found.extend(volumes.map(|name| Found::new(format!("storage/{}/{name}", storage.name), Owner::Unknown)));
+    }
     if let Some(storage) = &sources.volumes.shared_storage {
         let cluster = sources.engine.state().cluster().unwrap_or_default().to_owned();
         found.extend(

@@ -1,13 +1,13 @@
 //! [`VmDisks`] for the volumes that this agent can reach.
 
 use crate::Agent;
-use crate::operations::backup::Backup;
+use crate::operations::backup::{Backup, VolumeBackup};
 use crate::operations::write_disk::{replace_companion, write_refusal};
 use crate::volumes::named::read_refusal;
 use async_trait::async_trait;
 use blixard_engine::ChunkReader;
-use blixard_engine::local::vm_disks::{DiskKey, DiskUpload, FirmwareState, SnapshotChunks, VmDisks};
-use blixard_engine_state::{SnapshotId, VmId, VolumeId};
+use blixard_engine::local::vm_disks::{ChunkSource, DiskKey, DiskUpload, FirmwareState, SnapshotChunks, VmDisks};
+use blixard_engine_state::{SnapshotId, VmId};
 use blixard_engine_volumes::{Companion, VolumeError};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -40,13 +40,13 @@ impl VmDisks for Agent {
         read.inspect_err(|error| blixard_util::warn!(?disk, %error, "cannot send a disk to its new node"))
     }
 
-    async fn snapshot_chunks(
-        &self,
-        vm: VmId,
-        snapshot: SnapshotId,
-        volume: Option<VolumeId>,
-    ) -> Result<Box<dyn SnapshotChunks>, Refusal> {
-        Ok(Box::new(Backup::open(&self.0.volumes, vm, snapshot, volume).await.map_err(self.unreadable(vm))?))
+    async fn chunks(&self, source: ChunkSource) -> Result<Box<dyn SnapshotChunks>, Refusal> {
+        Ok(match source {
+            ChunkSource::Snapshot { vm, snapshot, volume, base } => {
+                Box::new(Backup::open(&self.0.volumes, vm, snapshot, volume, base).await.map_err(self.unreadable(vm))?)
+            }
+            ChunkSource::Detached(id) => Box::new(VolumeBackup::open(&self.0.volumes, id).map_err(read_refusal)?),
+        })
     }
 
     async fn firmware_state(&self, vm: VmId, kind: FirmwareState) -> Result<Vec<u8>, Refusal> {

@@ -1,10 +1,11 @@
 //! Serves a snapshot's chunks to a backup. Each request pins the layers anew, so a merge waits for one request at most.
 
 use crate::volumes::Volumes;
+use crate::volumes::named::read_refusal;
 use async_trait::async_trait;
 use blixard_engine::local::vm_disks::SnapshotChunks;
-use blixard_engine_state::{SnapshotId, VmId, VolumeId, Work};
-use blixard_engine_volumes::{Result, SnapshotReader, VolumeRef, chunks};
+use blixard_engine_state::{NamedVolume, SnapshotId, VmId, VolumeId, Work};
+use blixard_engine_volumes::{ChunkSet, Result, SnapshotReader, VolumeRef, chunks};
 use blixard_text::Refusal;
 use blixard_text::chunk_request::ChunkRequest;
 use std::sync::Arc;
@@ -16,6 +17,9 @@ pub(crate) struct Backup {
     snapshot: SnapshotId,
     /// None for the VM's first disk.
     named: Option<VolumeId>,
+    /// It is taken when `changes` is computed.
+    base: Option<SnapshotId>,
+    changes: Option<ChunkSet>,
     /// None during a request, so that a reader whose call has failed or was dropped is not used again.
     open: Option<OpenReader>,
     _slot: OwnedSemaphorePermit,
@@ -35,9 +39,19 @@ impl Backup {
         vm: VmId,
         snapshot: SnapshotId,
         named: Option<VolumeId>,
+        base: Option<SnapshotId>,
     ) -> Result<Backup> {
         let (_, volume) = volumes.for_request(vm).await?;
-        Ok(Backup { volumes: volumes.clone(), volume, snapshot, named, open: None, _slot: volumes.try_reader_slot()? })
+        Ok(Backup {
+            volumes: volumes.clone(),
+            volume,
+            snapshot,
+            named,
+            base,
+            changes: None,
+            open: None,
+            _slot: volumes.try_reader_slot()?,
+        })
     }
 
     async fn try_reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>> {
@@ -46,9 +60,24 @@ impl Backup {
         let version = (*pin, vm.volume.snapshots.partition_point(|older| older.id < *snapshot));
         let mut reader = match self.open.take().filter(|open| open.version == version) {
             Some(open) => open.reader,
-            None => volumes.driver.read(&volumes.readable(&vm, self.named).await?, *snapshot).await?,
+            None => {
+                let place = volumes.readable(&vm, self.named).await?;
+                let driver = volumes.driver(&place);
+                let has_layer = |base: &SnapshotId| {
+                    self.named.is_none_or(|id| volumes.named(id).is_ok_and(|named| named.layer(vm.id, *base).is_some()))
+                };
+                if let Some(base) = self.base.take().filter(has_layer) {
+                    let changes = driver.changes(&place, base, *snapshot).await;
+                    self.changes = changes
+                        .inspect_err(
+                            |error| blixard_util::info!(vm = %vm.id, %error, "the backup reads the whole disk"),
+                        )
+                        .unwrap_or_default();
+                }
+                driver.read(&place, Some(*snapshot)).await?
+            }
         };
-        let reply = chunks::reply(&mut *reader, request).await?;
+        let reply = chunks::reply(&mut *reader, self.changes.as_ref(), request).await?;
         // The pin does not hold back a merge on another node.
         volumes.confirm_assigned(volume).await?;
         // Only the backup's operation keeps a named volume from being merged or moved.
@@ -67,5 +96,47 @@ impl Backup {
 impl SnapshotChunks for Backup {
     async fn reply(&mut self, request: ChunkRequest) -> std::result::Result<Vec<u8>, Refusal> {
         self.try_reply(request).await.map_err(|error| self.volumes.read_refusal(self.volume.vm, error))
+    }
+}
+
+/// Reads a detached volume in place. It holds nothing up, and fails once the volume has been used or changed.
+pub(crate) struct VolumeBackup {
+    volumes: Arc<Volumes>,
+    volume: NamedVolume,
+    reader: Option<Box<dyn SnapshotReader>>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl VolumeBackup {
+    pub(crate) fn open(volumes: &Arc<Volumes>, id: VolumeId) -> Result<VolumeBackup> {
+        let volume = volumes.named(id)?;
+        volume.check_detached().and(volume.check_idle())?;
+        Ok(VolumeBackup { volumes: volumes.clone(), volume, reader: None, _slot: volumes.try_reader_slot()? })
+    }
+
+    async fn try_reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>> {
+        let VolumeBackup { volumes, volume, .. } = self;
+        let mut reader = match self.reader.take() {
+            Some(reader) => reader,
+            None => {
+                let (place, _) = volumes.own_named(volume.id).await?;
+                volumes.driver(&place).read(&place, None).await?
+            }
+        };
+        let reply = chunks::reply(&mut *reader, None, request).await;
+        if !volume.is_local() {
+            volumes.engine.sync().await?;
+        }
+        if volumes.named(volume.id)?.version != volume.version {
+            return Err(Refusal::again("interrupted: the volume has changed; try again").into());
+        }
+        reply.inspect(|_| self.reader = Some(reader))
+    }
+}
+
+#[async_trait]
+impl SnapshotChunks for VolumeBackup {
+    async fn reply(&mut self, request: ChunkRequest) -> std::result::Result<Vec<u8>, Refusal> {
+        self.try_reply(request).await.map_err(read_refusal)
     }
 }

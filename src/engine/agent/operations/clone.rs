@@ -12,12 +12,12 @@ pub(super) async fn run(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, source: 
     let (source_vm, _pinned) = volumes.pin(source, Some(at)).await?;
     let source = volumes.readable(&source_vm, None).await?;
     // Nothing says that an unlabelled disk is an earlier attempt.
-    if volume.shared.is_none() && volume.marks().await?.0 == Labelled::No {
-        volumes.driver.set_aside(volume).await?;
+    if !volume.is_shared() && volume.marks().await?.0 == Labelled::No {
+        volumes.driver(volume).set_aside(volume).await?;
     }
     volumes.claim(vm, volume, &volumes.inspect(volume).await?).await?;
     volume.set_companion(Companion::MachineType, source.companion(Companion::MachineType).await?).await?;
-    volumes.driver.create(volume, Origin::Snapshot(&source, at)).await?;
+    volumes.driver(volume).create(volume, Origin::Snapshot(&source, at)).await?;
     // The pin does not hold back a merge on another node.
     volumes.confirm_assigned(&source).await?;
     volume.mark_created().await

@@ -11,7 +11,7 @@ use blixard_engine_volumes::{Change, Data, LiveDisk, Progress, Result, VolumeErr
 use blixard_text::Refusal;
 use blixard_util::failpoint;
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) struct JobRun<'a> {
@@ -57,7 +57,9 @@ impl JobRun<'_> {
         let change = match self.job {
             DiskJob::Take(id) => Change::Snapshot(id),
             // The records of a lost disk can be removed.
-            DiskJob::Remove(_) if matches!(volumes.driver.inspect(volume).await, Ok(Data::Absent)) => return Ok(done()),
+            DiskJob::Remove(_) if matches!(volumes.driver(volume).inspect(volume).await, Ok(Data::Absent)) => {
+                return Ok(done());
+            }
             // Older rules would offer the snapshot again after a failure.
             DiskJob::Remove(id) => Change::Remove { id, may_damage: operation.id.is_some() },
             DiskJob::Revert(id) => Change::Revert(id),
@@ -76,6 +78,9 @@ impl JobRun<'_> {
             volumes.record_layers(*id, &place).await.map_err(classify)?;
             disks.push(place);
         }
+        if self.live.is_none() {
+            self.interruptible(try_join_all(disks.iter().map(|disk| volumes.fence(disk)))).await?;
+        }
         if !operation.is_irreversible {
             if matches!(change, Change::Revert(_)) {
                 self.interruptible(volumes.verify_image(vm, volume, &layout)).await?;
@@ -91,7 +96,7 @@ impl JobRun<'_> {
     }
 
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
-        let driver = &self.volumes.driver;
+        let driver = self.volumes.driver(volume);
         if let Change::Remove { may_damage, .. } = change {
             self.volumes.begin_merge(self.vm.id).await;
             // Under older rules the merge may be running already, and have used the space that it needs.
@@ -110,7 +115,7 @@ impl JobRun<'_> {
         }
         self.interruptible(failpoint::reach(&root.data_dir, "disk-job-irreversible").map(Ok)).await?;
         if let Change::Snapshot(id) = change {
-            return self.take_snapshot(disks, id).await;
+            return self.take_snapshot(root, disks, id).await;
         }
         for named in disks.iter().skip(1) {
             self.apply_to(named, change).await?;
@@ -118,10 +123,12 @@ impl JobRun<'_> {
         self.apply_to(root, change).await
     }
 
-    async fn take_snapshot(&self, disks: &[VolumeRef], layer: SnapshotId) -> Result<VmReport> {
+    async fn take_snapshot(&self, root: &VolumeRef, disks: &[VolumeRef], layer: SnapshotId) -> Result<VmReport> {
+        // Only Ceph's driver can take the snapshot of a mixed set.
+        let driver = self.volumes.driver(disks.iter().find(|disk| disk.ceph.is_some()).unwrap_or(root));
         let names = Vec::from_iter(self.members.iter().copied().map(device_name));
         let disks = Vec::from_iter(disks.iter().zip([ROOT_DISK].into_iter().chain(names.iter().map(String::as_str))));
-        let taken = self.volumes.driver.take_snapshot(&disks, layer, self.live.map(|live| live.instance)).await?;
+        let taken = driver.take_snapshot(&disks, layer, self.live.map(|live| live.instance)).await?;
         let mut sizes = taken.stored_bytes.into_iter();
         let outcome =
             DiskJobOutcome::Done { stored_bytes: sizes.next().unwrap_or_default(), was_frozen: taken.was_frozen };
@@ -134,8 +141,10 @@ impl JobRun<'_> {
 
     async fn apply_to(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {
         loop {
-            match self.volumes.driver.apply(volume, change, self.live).await? {
-                Progress::Copying => self.interruptible(self.volumes.driver.copy(volume, change, self.live)).await?,
+            match self.volumes.driver(volume).apply(volume, change, self.live).await? {
+                Progress::Copying => {
+                    self.interruptible(self.volumes.driver(volume).copy(volume, change, self.live)).await?
+                }
                 Progress::Done { stored_bytes, was_frozen } => {
                     return Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen }));
                 }

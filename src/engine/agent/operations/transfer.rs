@@ -58,7 +58,7 @@ pub(crate) async fn send_frozen(volumes: &Volumes, vm: &Vm, named: Option<Volume
             volumes.own_created(vm, &volume).await.map(|_| volume)?
         }
     };
-    volumes.driver.send(&volume, Transfer::Migration).await.map(read_chunks)
+    volumes.driver(&volume).send(&volume, Transfer::Migration).await.map(read_chunks)
 }
 
 pub(crate) async fn receive_frozen(
@@ -85,8 +85,8 @@ pub(crate) async fn store(
     damaged: &[SnapshotId],
     chunks: Chunks<'_>,
 ) -> Result<()> {
-    volumes.driver.receive(volume, transfer, damaged, chunks).await?;
-    match volumes.driver.inspect(volume).await? {
+    volumes.driver(volume).receive(volume, transfer, damaged, chunks).await?;
+    match volumes.driver(volume).inspect(volume).await? {
         Data::Whole(_) if volume.named.is_some() => Ok(()),
         Data::Whole(_) => volume.mark_created().await,
         Data::Incomplete(reason) => Err(VolumeError::Missing(reason)),
@@ -100,7 +100,7 @@ pub(crate) async fn confirm(volumes: &Volumes, id: VmId) -> Result<()> {
         return Ok(());
     };
     let volume = volumes.locate(&vm)?;
-    if volume.shared.is_some() {
+    if volume.is_shared() {
         return volume.confirm_tpm(vm.run.migration_epoch).await;
     }
     if volume.marks().await?.0 == Labelled::As(Label::incoming(&vm, vm.volume.id.copy)) {

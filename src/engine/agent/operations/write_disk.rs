@@ -138,7 +138,7 @@ async fn admit(volumes: &Volumes, id: VmId) -> Result<VolumeRef> {
     let (vm, volume) = volumes.for_request(id).await?;
     // Preparing discards what another operation has prepared.
     check_replaceable(&volumes.engine.state(), &vm)?;
-    volumes.driver.prepare(&volume, Change::Replace { id: None, keeps_old: false }).await?;
+    volumes.driver(&volume).prepare(&volume, Change::Replace { id: None, keeps_old: false }).await?;
     let report = VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing));
     volumes.engine.submit(Principal::Agent, vec![Command::VmReport { vm: id, generation: 0, report }]).await?;
     Ok(volume)
@@ -162,7 +162,7 @@ async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<
     tokio::select! {
         biased;
         cancelled = until_cancelled(volumes, vm.id) => cancelled?,
-        uploaded = volumes.driver.upload(volume, operation.id, disk_bytes, chunks(data)) => uploaded?,
+        uploaded = volumes.driver(volume).upload(volume, operation.id, disk_bytes, chunks(data)) => uploaded?,
     }
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
     if !vm.operations.has(OperationKind::Restore)
@@ -196,7 +196,7 @@ async fn upload_named(volumes: &Volumes, id: VolumeId, (mut data, started): Pend
         // Preparing discards what other work has prepared.
         volumes.confirm_assigned(&place).await?;
         volumes.engine.state().check_volume_replaceable(&volumes.named(id)?)?;
-        volumes.driver.prepare(&place, Change::Replace { id: None, keeps_old: false }).await?;
+        volumes.driver(&place).prepare(&place, Change::Replace { id: None, keeps_old: false }).await?;
         volumes
             .engine
             .submit(Principal::Agent, vec![Command::VolumeReport { volume: id, report: VolumeReport::Writing }])
@@ -215,7 +215,7 @@ async fn upload_named(volumes: &Volumes, id: VolumeId, (mut data, started): Pend
         }
     };
     let _ = started.send(Ok(()));
-    let uploaded = volumes.driver.upload(&place, Some(OperationId(work)), bytes, chunks(&mut data)).await;
+    let uploaded = volumes.driver(&place).upload(&place, Some(OperationId(work)), bytes, chunks(&mut data)).await;
     if let Err(refusal) = uploaded.map_err(write_refusal) {
         data.failure().set(refusal.clone());
         drop(data);
@@ -256,8 +256,8 @@ async fn install(volumes: &Volumes, id: VmId) -> Result<()> {
         let is_known = old.label != Labelled::No || old.was_created;
         let is_replaced = matches!(old.holding(&vm, &volume), Holding::Own(old) if old.snapshots.is_empty());
         let change = Change::Replace { id: operation.id, keeps_old: !(is_known && is_replaced) };
-        volumes.driver.apply(&volume, change, None).await?;
-        if volume.shared.is_none() {
+        volumes.driver(&volume).apply(&volume, change, None).await?;
+        if !volume.is_shared() {
             volume.set_label(Label::of(&vm)).await.map_err(VolumeError::unfinished)?;
         }
         volume.mark_created().await.map_err(VolumeError::unfinished)

@@ -47,6 +47,21 @@ pub(crate) async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Res
     store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
     // The secret may have been deleted, or the user's rights reduced, since the job was created.
     let secret: Arc<Secret> = store.engine.state().secret_for(user, name)?.clone();
+    decrypt(store, &secret).await
+}
+
+/// The text of a secret that an admin has given to a storage or a backup plan. It outlasts that admin's rights.
+pub async fn open_setting(store: &KeyStore, name: &str) -> Result<String, Refusal> {
+    store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
+    let secret = store.engine.state().secrets.named(name).cloned();
+    let value =
+        decrypt(store, &*secret.ok_or_else(|| Refusal::not_found(format!("secret '{name}' was not found")))?).await?;
+    let text = str::from_utf8(&value).ok().filter(|text| !text.contains('\0'));
+    text.map(str::to_owned).ok_or_else(|| Refusal::invalid(format!("invalid secret '{name}': it must be text")))
+}
+
+async fn decrypt(store: &KeyStore, secret: &Secret) -> Result<Plaintext, Refusal> {
+    let name = &secret.name;
     let Some(value) = &secret.value else {
         return Err(Refusal::busy(format!("secret '{name}' is busy: its first value is still being written")));
     };
@@ -60,7 +75,7 @@ pub(crate) async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Res
         );
         return Err(cannot_open(Code::Fault, &reason));
     }
-    envelope::open(&ring, &secret, value).map_err(|_| cannot_open(Code::Fault, "its value is damaged; set it again"))
+    envelope::open(&ring, secret, value).map_err(|_| cannot_open(Code::Fault, "its value is damaged; set it again"))
 }
 
 /// A value whose writer has been silent for a while does not count: its node may have crashed.

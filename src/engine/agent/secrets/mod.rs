@@ -6,6 +6,7 @@ mod key_store;
 mod reconciler;
 mod state_envelope;
 
+pub use delivery::open_setting;
 pub(super) use delivery::{job_secrets, open_secret};
 pub use key_store::{FetchKeys, KeyStore};
 pub use state_envelope::StateKey;

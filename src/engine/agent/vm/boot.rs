@@ -2,7 +2,7 @@
 
 use crate::images::KernelImages;
 use crate::volumes::Volumes;
-use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot};
+use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, VarStore};
 use blixard_engine_state::vm::device::BootOrder;
 use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
@@ -14,7 +14,7 @@ pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) 
     };
     let volume = volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
     let is_uefi = vm.spec.firmware.unwrap_or(image.firmware) == Firmware::Uefi;
-    let uefi_vars = is_uefi.then(|| volume.companion_path(Companion::UefiVars));
+    let uefi_vars = is_uefi.then(|| VarStore::File(volume.companion_path(Companion::UefiVars)));
     Ok(Boot::Firmware {
         firmware: FirmwareBoot {
             uefi_vars,

@@ -11,6 +11,7 @@ use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, ROOT_DISK};
 use blixard_engine_state::vm::device::{self, DeviceChange, Plug, PlugPhase};
 use blixard_engine_state::{ActualState, Vm};
+use blixard_engine_volumes::ceph::DISK;
 use blixard_guest::script;
 use blixard_text::Code;
 use std::time::Duration;
@@ -90,10 +91,18 @@ impl LiveVm<'_> {
             record.machine.devices.list.extend(prepared);
             self.shared.records.write(&record).map_err(refused)?;
         }
-        match self.instance.hot_plug().zip(record.machine.devices.get(&name)) {
-            Some((hot_plug, device)) => hot_plug.plug(device).await,
-            None => Ok(()),
+        let Some((hot_plug, device)) = self.instance.hot_plug().zip(record.machine.devices.get(&name)) else {
+            return Ok(());
+        };
+        if let Some(id) = plug.volume().filter(|_| device.is_on_ceph() && plug.phase == PlugPhase::Adding) {
+            hot_plug.open(device).await?;
+            let volumes = &self.shared.volumes;
+            let admitted = async {
+                volumes.admit_writer(self.vm, &[(&volumes.reach_named(&volumes.named(id)?).await?, DISK)]).await
+            };
+            admitted.await.map_err(refused)?;
         }
+        hot_plug.plug(device).await
     }
 
     async fn prepare(&self, machine: &LaunchSpec, plug: &Plug) -> Result<Vec<Device>> {

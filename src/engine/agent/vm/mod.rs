@@ -2,6 +2,7 @@
 
 pub(super) mod actor;
 mod boot;
+mod ceph;
 mod decide;
 mod devices;
 mod directory;
@@ -11,4 +12,5 @@ pub(super) mod reconciler;
 pub(super) mod resources;
 pub(super) mod seed;
 pub(super) mod start;
+pub(crate) mod storage_move;
 pub(super) mod teardown;

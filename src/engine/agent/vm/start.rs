@@ -1,10 +1,10 @@
 //! The VM start sequence: acquires resources in order, each with its undo.
 
-use super::boot;
 use super::devices::{self, Backend, DevicePlan};
 use super::directory::claim_vm_dir;
 use super::resources::{Resource, StartGuard};
 use super::teardown::{SearchScope, kill_processes, remove_record};
+use super::{boot, ceph};
 use crate::record::{VmRecord, VmRecords};
 use crate::{AgentShared, network};
 use blixard_engine_host::HostError;
@@ -79,8 +79,14 @@ pub(crate) async fn start(
     };
     kill_processes(shared, vm, None, scope).await.map_err(HypervisorError::Transient)?;
     let mut guard = StartGuard::new(&shared.host, &shared.leftovers);
+    let acquiring = async {
+        match ceph::upload_image(&shared.volumes, &plan.vm).await {
+            Ok(()) => tokio::time::timeout(START_TIMEOUT, acquire(shared, &files, plan, &mut guard)).await,
+            Err(error) => Ok(Err(error)),
+        }
+    };
     let acquired = tokio::select! {
-        acquired = tokio::time::timeout(START_TIMEOUT, acquire(shared, &files, plan, &mut guard)) => acquired.map(Some),
+        acquired = acquiring => acquired.map(Some),
         () = cancelled => Ok(None),
     };
     let error = match acquired {
@@ -130,6 +136,7 @@ async fn acquire(
     let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others)).await;
     services.transpose().and(prepared)?;
     machine.devices = shared.hypervisor.tune(machine.devices).await?;
+    ceph::prepare_uefi(&shared.volumes, &vm, &mut machine).boxed().await?;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
         machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
     }
@@ -137,6 +144,7 @@ async fn acquire(
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     let spawned = |process| files.clone().write_record(machine.clone(), Some(process)).boxed();
     let instance = shared.hypervisor.launch(&machine, &spawned).await?;
+    ceph::admit(&shared.volumes, &vm, &machine, &*instance).boxed().await?;
     Ok((machine, instance))
 }
 

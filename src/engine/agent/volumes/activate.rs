@@ -23,10 +23,11 @@ impl Volumes {
             storage.check_usable(volume.owner.is_some()).await?;
         }
         if is_incoming {
-            return self.driver.activate(&volume, Access::Incoming).await;
+            return self.driver(&volume).activate(&volume, Access::Incoming).await;
         }
         let _writer = self.lock(vm.id).await;
         self.check_assigned(&volume)?;
+        self.fence(&volume).await?;
         let bytes = vm.spec.disk_bytes.unwrap_or_default();
         let copy = self.inspect(&volume).await?;
         match copy.holding(vm, &volume) {
@@ -34,11 +35,11 @@ impl Volumes {
             Holding::Own(layout) => {
                 self.reconcile_snapshots(vm, layout).await?;
                 self.claim(vm, &volume, &copy).await?;
-                self.driver.adopt(&volume, ready_snapshots(vm).collect()).await?;
+                self.driver(&volume).adopt(&volume, ready_snapshots(vm).collect()).await?;
             }
             Holding::NotCreated | Holding::Foreign(_) => {
                 self.claim(vm, &volume, &copy).await?;
-                self.driver.create(&volume, Origin::Image { bytes }).await?;
+                self.driver(&volume).create(&volume, Origin::Image { bytes }).await?;
             }
         }
         // The target of its last migration may have been lost before it got to this.
@@ -46,17 +47,17 @@ impl Volumes {
             volume.confirm_tpm(vm.run.migration_epoch).await?;
         }
         self.discard(&volume).await?;
-        let source = self.driver.activate(&volume, Access::Exclusive { bytes }).await?;
+        let source = self.driver(&volume).activate(&volume, Access::Exclusive { bytes }).await?;
         volume.mark_created().await.map(|()| source)
     }
 
     /// Labels the place as this VM's. Any other volume there is set aside first.
     pub(crate) async fn claim(&self, vm: &Vm, volume: &VolumeRef, copy: &LocalCopy) -> Result<()> {
         if !copy.is_of(vm) {
-            self.driver.set_aside(volume).await?;
+            self.driver(volume).set_aside(volume).await?;
         }
         // On shared storage, only the label tells a blank volume from the one that was given up.
-        let needs_label = volume.shared.is_none() || vm.volume.contents == Contents::Blank;
+        let needs_label = !volume.is_shared() || vm.volume.contents == Contents::Blank;
         if needs_label && copy.label != Labelled::As(Label::of(vm)) {
             volume.set_label(Label::of(vm)).await?;
         }
@@ -104,7 +105,7 @@ impl Volumes {
     }
 }
 
-pub(super) fn start_error(error: VolumeError) -> HypervisorError {
+pub(crate) fn start_error(error: VolumeError) -> HypervisorError {
     match error {
         // A retry cannot bring back a missing file.
         VolumeError::Missing(reason) => HypervisorError::Permanent(reason),

@@ -20,10 +20,11 @@ impl Volumes {
         if let Some(vm) = self.vm(id).ok().filter(|vm| vm.volume.shared_storage.is_some() && self.deletes(vm)) {
             let volume = self.reach(&vm).await?;
             if !self.inspect(&volume).await?.is_of(&vm) {
-                self.driver.set_aside(&volume).await?;
+                self.driver(&volume).set_aside(&volume).await?;
             }
             self.delete(&volume).await?;
         }
+        self.forget_writers(id).await;
         let volume = self.local(id);
         let copy = self.inspect(&volume).await?;
         let has_data = copy.data != Data::Absent || volume.has_files().await?;
@@ -36,7 +37,7 @@ impl Volumes {
             return Ok(false);
         }
         if !is_obsolete {
-            self.driver.set_aside(&volume).await?;
+            self.driver(&volume).set_aside(&volume).await?;
         }
         self.delete(&volume).await.map(|()| true)
     }
@@ -65,7 +66,7 @@ impl Volumes {
             return Err(Refusal::stale("its disk is not on another node any more").into());
         }
         if !is_obsolete(&self.engine.state(), self.node, volume.vm, label) {
-            self.driver.set_aside(volume).await?;
+            self.driver(volume).set_aside(volume).await?;
         }
         self.delete(volume).await?;
         volume.set_label(incoming).await
@@ -73,7 +74,7 @@ impl Volumes {
 
     pub(super) async fn delete(&self, volume: &VolumeRef) -> Result<()> {
         let timed_out = |_| HostError(format!("timed out after {}s", DELETE_TIMEOUT.as_secs()));
-        tokio::time::timeout(DELETE_TIMEOUT, self.driver.delete(volume)).await.map_err(timed_out)?
+        tokio::time::timeout(DELETE_TIMEOUT, self.driver(volume).delete(volume)).await.map_err(timed_out)?
     }
 
     /// Frees what was prepared for operations that have ended or can start over. A task that holds the volume's lock
@@ -93,7 +94,11 @@ impl Volumes {
 
     /// The caller holds the volume's lock.
     pub(super) async fn discard(&self, volume: &VolumeRef) -> Result<()> {
-        if self.vm(volume.vm).is_ok_and(|vm| needs_prepared(&vm)) { Ok(()) } else { self.driver.discard(volume).await }
+        if self.vm(volume.vm).is_ok_and(|vm| needs_prepared(&vm)) {
+            Ok(())
+        } else {
+            self.driver(volume).discard(volume).await
+        }
     }
 
     /// At startup: removes the temporary files that the previous run left in a VM's directory.

@@ -2,12 +2,15 @@
 //! is a VM's own, and when one may be created, read or deleted.
 
 mod activate;
+pub(crate) mod ceph;
 mod dispose;
 pub(crate) mod named;
 mod ownership;
+pub(crate) mod pool_monitor;
 mod read;
 pub(crate) mod search;
 
+pub(crate) use activate::start_error;
 pub(crate) use ownership::{Holding, LocalCopy};
 
 use crate::AgentOptions;
@@ -20,8 +23,9 @@ use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::HostParts;
 use blixard_engine_state::{Command, NodeId, SnapshotId, SnapshotPhase, State, Vm, VmId, VmReport};
+use blixard_engine_volumes::ceph::Namespace;
 use blixard_engine_volumes::{
-    Label, Labelled, Layout, Locks, Result, SharedStorage, VolumeDriver, VolumeError, VolumeRef, dir,
+    Label, Labelled, Layout, Locks, RbdDriver, Result, SharedStorage, VolumeDriver, VolumeError, VolumeRef, dir,
 };
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -33,7 +37,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard, RwLock, Semaphore};
 pub(crate) struct Volumes {
     pub(crate) engine: Engine,
     pub(crate) node: NodeId,
-    pub(crate) driver: Arc<dyn VolumeDriver>,
+    /// The driver for everything outside Ceph.
+    file_driver: Arc<dyn VolumeDriver>,
+    pub(crate) pools: ceph::Pools,
     pub(crate) shared_storage: Option<Arc<SharedStorage>>,
     pub(crate) images: Arc<ImageVerifier>,
     data_dir: PathBuf,
@@ -79,7 +85,8 @@ impl Volumes {
         Ok(Volumes {
             engine: engine.clone(),
             node: options.node,
-            driver: options.volume_driver.clone(),
+            file_driver: options.volume_driver.clone(),
+            pools: ceph::Pools::new(options, &host.processes.boot_id().map_err(io::Error::other)?),
             shared_storage,
             images: Arc::new(ImageVerifier::new(engine, &options.data_dir)),
             data_dir: options.data_dir.clone(),
@@ -91,6 +98,10 @@ impl Volumes {
             writer_locks: Locks::default(),
             merge_counts: Locks::default(),
         })
+    }
+
+    pub(crate) fn driver(&self, volume: &VolumeRef) -> &dyn VolumeDriver {
+        if volume.ceph.is_some() { &RbdDriver } else { &*self.file_driver }
     }
 
     pub(crate) fn vm(&self, id: VmId) -> Result<Arc<Vm>> {
@@ -112,6 +123,7 @@ impl Volumes {
             vm,
             data_dir: self.data_dir.clone(),
             shared: None,
+            ceph: None,
             named: None,
             owner,
             image: None,
@@ -121,17 +133,24 @@ impl Volumes {
 
     /// Does no I/O. Use [`Volumes::reach`] before touching the volume.
     pub(crate) fn locate(&self, vm: &Vm) -> Result<VolumeRef> {
-        let mut volume = self.local(vm.id);
-        volume.image = vm.boot.as_ref().map(|image| (image.clone(), blobs::path(&self.data_dir, &image.sha256)));
-        if let Some(id) = &vm.volume.shared_storage {
-            volume.shared = Some((self.storage(id)?, shared_name(&self.engine.state(), vm)));
-        }
-        Ok(volume)
+        self.locate_on(vm, vm.volume.shared_storage.as_ref())
     }
 
-    fn storage(&self, id: &Arc<str>) -> Result<Arc<SharedStorage>> {
+    pub(crate) fn locate_on(&self, vm: &Vm, storage: Option<&Arc<str>>) -> Result<VolumeRef> {
+        let mut volume = self.local(vm.id);
+        volume.image = vm.boot.as_ref().map(|image| (image.clone(), blobs::path(&self.data_dir, &image.sha256)));
+        self.on_storage(volume, storage, shared_name(&self.engine.state(), vm), &ceph::namespace_of_vm(vm))
+    }
+
+    /// Turns a local place into the one with this name in the shared directory, or this namespace in Ceph.
+    fn on_storage(&self, local: VolumeRef, id: Option<&Arc<str>>, name: String, namespace: &str) -> Result<VolumeRef> {
+        let Some(id) = id else { return Ok(local) };
+        let state = self.engine.state();
+        if let Some(storage) = state.storages.with_id(id) {
+            return Ok(VolumeRef { ceph: Some(Namespace::new(&self.pools.open(&state, storage), namespace)), ..local });
+        }
         let storage = self.shared_storage.clone().filter(|storage| storage.id() == *id);
-        storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))
+        Ok(VolumeRef { shared: Some((storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))?, name)), ..local })
     }
 
     /// Fails if the volume is on shared storage that is not available.
@@ -156,7 +175,7 @@ impl Volumes {
 
     /// Only the VM's node may change a shared volume, or rely on its layers staying unchanged.
     pub(crate) async fn confirm_assigned(&self, volume: &VolumeRef) -> Result<()> {
-        if volume.shared.is_some() {
+        if volume.is_shared() {
             self.engine.sync().await?;
         }
         self.check_assigned(volume)
@@ -164,7 +183,7 @@ impl Volumes {
 
     fn check_assigned(&self, volume: &VolumeRef) -> Result<()> {
         let node = match &volume.named {
-            _ if volume.shared.is_none() => return Ok(()),
+            _ if !volume.is_shared() => return Ok(()),
             Some((id, _)) => self.engine.state().volumes.existing(*id)?.node,
             None => self.vm(volume.vm)?.node,
         };
@@ -180,7 +199,7 @@ impl Volumes {
             self.confirm_assigned(volume).await.map_err(VolumeError::unfinished)?;
             work.await
         };
-        if volume.shared.is_none() || self.engine.state().nodes.iter().len() == 1 {
+        if !volume.is_shared() || self.engine.state().nodes.iter().len() == 1 {
             return confirmed.await;
         }
         let lost = || VolumeError::unfinished(Refusal::again("interrupted: this node could not renew its lease"));
@@ -189,7 +208,7 @@ impl Volumes {
 
     pub(crate) async fn inspect(&self, volume: &VolumeRef) -> Result<LocalCopy> {
         let (label, was_created) = volume.marks().await?;
-        Ok(LocalCopy { label, was_created, data: self.driver.inspect(volume).await? })
+        Ok(LocalCopy { label, was_created, data: self.driver(volume).inspect(volume).await? })
     }
 
     /// Checks that the volume is the VM's own and whole, and readies it for use. None if it was never created.
@@ -227,10 +246,10 @@ impl Volumes {
         if vm.disk_node() != Some(self.node) {
             return Ok(());
         }
-        self.driver.adopt(volume, ready_snapshots(vm).collect()).await?;
+        self.driver(volume).adopt(volume, ready_snapshots(vm).collect()).await?;
         // `vm` may be out of date, so a label never goes back here.
         let is_current = matches!(copy.label, Labelled::As(label) if label.disk >= vm.volume.id && !label.is_incoming);
-        if is_current || volume.shared.is_some() { Ok(()) } else { volume.set_label(Label::of(vm)).await }
+        if is_current || volume.is_shared() { Ok(()) } else { volume.set_label(Label::of(vm)).await }
     }
 
     /// The blobs under the volumes on shared storage.

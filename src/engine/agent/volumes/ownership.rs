@@ -49,13 +49,13 @@ impl LocalCopy {
             Contents::Missing(_) if vm.volume.is_lost() => return Holding::Gone("its disk is missing".to_owned()),
             Contents::Missing(_) => false,
         };
-        let directory = volume.directory();
-        let foreign = || format!("the disk in {} is not its own, according to {LABEL_FILE}", directory.display());
+        let directory = volume.location();
+        let foreign = || format!("the disk in {directory} is not its own, according to {LABEL_FILE}");
         match &self.data {
             Data::Whole(layout) if is_own => Holding::Own(layout.clone()),
             Data::Incomplete(reason) if is_own => Holding::Gone(reason.clone()),
             Data::Absent if must_exist => {
-                Holding::Gone(format!("its disk in {} is gone: is its file system mounted?", directory.display()))
+                Holding::Gone(format!("its disk in {directory} is gone: is its file system mounted?"))
             }
             _ if must_exist => Holding::Gone(foreign()),
             Data::Whole(_) | Data::Incomplete(_) if vm.volume.contents == Contents::Unconfirmed => {

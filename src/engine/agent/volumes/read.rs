@@ -52,7 +52,9 @@ impl Volumes {
 
     /// Checks the image under a volume before its bytes are copied. A damaged one is fetched again.
     pub(crate) async fn verify_image(&self, vm: &Vm, volume: &VolumeRef, layout: &Layout) -> Result<()> {
-        let Some((image, _)) = volume.image.as_ref().filter(|_| layout.uses_image) else { return Ok(()) };
+        let Some((image, _)) = volume.image.as_ref().filter(|_| layout.uses_image && volume.ceph.is_none()) else {
+            return Ok(());
+        };
         let name = &vm.spec.image;
         if self.images.verify(name, &image.sha256).await? {
             return Ok(());
@@ -75,7 +77,7 @@ impl Volumes {
             return if vm.boot.is_some() { Err(busy("created at the first start")) } else { Ok(None) };
         };
         self.verify_image(&vm, &volume, &layout).await?;
-        let exported = self.driver.export(&volume, at).await;
+        let exported = self.driver(&volume).export(&volume, at).await;
         // The pin does not hold back a merge on another node.
         self.confirm_assigned(&volume).await?;
         Ok(exported?.map(|(reader, length)| stream(slot, reader).with_length(length)))
@@ -91,7 +93,7 @@ impl Volumes {
         if self.own(&vm, &volume).await?.is_none() {
             return Ok(None);
         }
-        Ok(Some(stream(slot, self.driver.send(&volume, Transfer::Move).await?)))
+        Ok(Some(stream(slot, self.driver(&volume).send(&volume, Transfer::Move).await?)))
     }
 
     /// Empty if the VM has none.

@@ -64,10 +64,10 @@ pub(super) async fn find(
     };
     let copy = volumes.inspect(&volume).await?;
     let id = match copy.label {
-        _ if volume.shared.is_some() => None,
-        Labelled::No => None,
-        // A migration's copy looks whole long before it is. Only the log knows that it was completed.
+        // An incoming copy looks whole long before it is. Only the log knows that it was completed.
         Labelled::As(label) if label.is_incoming && Some(label.disk) != wanted => return Ok(None),
+        _ if volume.is_shared() => None,
+        Labelled::No => None,
         Labelled::As(label) if label.vm_created == created => Some(label.disk),
         Labelled::As(_) | Labelled::Malformed => return Ok(None),
     };
@@ -76,7 +76,7 @@ pub(super) async fn find(
         Data::Incomplete(reason) => return Err(VolumeError::Missing(reason)),
         Data::Whole(layout) => layout,
     };
-    volumes.driver.verify(&volume).await?;
+    volumes.driver(&volume).verify(&volume).await?;
     let Layout { disk_bytes, uses_image, snapshots } = layout;
     let layers = serde_json::from_slice(&volume.companion(Companion::Layers).await?).unwrap_or_default();
     Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots, layers }))

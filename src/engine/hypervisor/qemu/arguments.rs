@@ -26,6 +26,8 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option
     args.base(accelerator, spec.memory_bytes.saturating_add(padding_bytes), spec.cpus, cpu);
     if spec.is_incoming {
         args.flag("-S").add("-incoming", "defer");
+    } else if spec.devices.uses_ceph() {
+        args.flag("-S");
     }
     args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &devices::machine_properties(spec));
     // QEMU stays alive after a power-off or panic, so that the daemon can query the reason later. A reset reboots.
@@ -186,7 +188,10 @@ mod tests {
     #[test]
     fn layout_0_is_frozen() {
         let firmware = |vars: Option<&str>| Boot::Firmware {
-            firmware: FirmwareBoot { uefi_vars: vars.map(Into::into), ..FirmwareBoot::default() },
+            firmware: FirmwareBoot {
+                uefi_vars: vars.map(|path| crate::VarStore::File(path.into())),
+                ..FirmwareBoot::default()
+            },
         };
         let cases = [
             ("kernel", Boot::default(), false, 0),

@@ -3,10 +3,11 @@
 //! The chain changes while QEMU runs, and an earlier run of the daemon may have changed it, so each step asks QEMU.
 //! `Permanent` means that the chain is unchanged. After any other error that is unknown, and the call must be repeated.
 
-use super::devices::disk::{is_layer_of, layer_node};
+use super::devices::disk::{chain_node, is_layer_of, layer_node};
+use super::devices::rbd;
 use super::disk_links;
 use super::qmp::{self, Monitor};
-use crate::{Devices, HypervisorError};
+use crate::{BlockSource, Devices, HypervisorError, LaunchSpec};
 use serde_json::{Value, json};
 use std::iter::successors;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ fn no_disk() -> HypervisorError {
     HypervisorError::Transient("QEMU reports no writable disk".to_owned())
 }
 
-async fn all_nodes(monitor: &Monitor) -> Result<Vec<qmp::BlockNode>, HypervisorError> {
+pub(super) async fn all_nodes(monitor: &Monitor) -> Result<Vec<qmp::BlockNode>, HypervisorError> {
     monitor.execute(qmp::QueryNamedBlockNodes { flat: true }).await
 }
 
@@ -49,6 +50,38 @@ pub(super) async fn grow(monitor: &Monitor, device: &str, bytes: u64) -> Result<
     Ok(())
 }
 
+/// Opens a disk as the node `top`, with the node `image` under it.
+pub(super) async fn open(
+    monitor: &Monitor,
+    spec: &LaunchSpec,
+    top: &str,
+    source: &BlockSource,
+    image: Value,
+) -> Result<(), HypervisorError> {
+    disk_links::create_for(spec, top, source).map_err(|error| HypervisorError::Permanent(error.to_string()))?;
+    let options = match source {
+        BlockSource::Qcow2(chain) => chain_node(top, chain, image),
+        BlockSource::Rbd(image) => {
+            let _absent = monitor.execute(qmp::ObjectDel { id: &rbd::secret_id(top) }).await;
+            // Without the key, the next command fails.
+            let _failed = monitor.execute(qmp::ObjectAdd { options: rbd::secret(top) }).await;
+            rbd::node(top, image)
+        }
+    };
+    add_node(monitor, top, options).await
+}
+
+pub(super) async fn add_node(monitor: &Monitor, name: &str, options: Value) -> Result<(), HypervisorError> {
+    let Err(error) = monitor.execute(qmp::BlockdevAdd { options }).await else { return Ok(()) };
+    // QEMU runs commands in order, so this also settles one that timed out.
+    let exists = all_nodes(monitor).await?.iter().any(|node| node.node_name == name);
+    if exists { Ok(()) } else { Err(HypervisorError::Permanent(error.to_string())) }
+}
+
+pub(super) async fn has_layer(monitor: &Monitor, device: &str, id: u64) -> Result<bool, HypervisorError> {
+    Ok(Nodes::query(monitor, device).await?.active == format!("{device}-{id}"))
+}
+
 pub(super) async fn add_layers(
     monitor: &Monitor,
     devices: &Devices,
@@ -58,13 +91,13 @@ pub(super) async fn add_layers(
 ) -> Result<(), HypervisorError> {
     let Some((first, _)) = overlays.first() else { return Ok(()) };
     // The transaction switches all disks or none.
-    let is_done = || async { Ok(Nodes::query(monitor, first).await?.active == format!("{first}-{id}")) };
-    if is_done().await? {
+
+    if has_layer(monitor, first, id).await? {
         return Ok(());
     }
     let Err(error) = switch(monitor, devices, run_dir, id, overlays).await else { return Ok(()) };
     // QEMU runs commands in order, so this also settles one that timed out.
-    if is_done().await? {
+    if has_layer(monitor, first, id).await? {
         return Ok(());
     }
     for (device, _) in overlays {

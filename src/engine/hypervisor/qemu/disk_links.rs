@@ -8,8 +8,9 @@
 //! and a node that the VM has left has none to remove.
 
 use super::devices::disk::{LINK_SUFFIX, layers};
+use super::devices::rbd;
 use super::files::from_run_dir;
-use crate::LaunchSpec;
+use crate::{BlockSource, LaunchSpec};
 use blixard_engine_host::files::{ignore_missing, remove_if_exists};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -23,13 +24,21 @@ fn name(node: &str) -> String {
     format!("{node}{LINK_SUFFIX}")
 }
 
-/// Links the layers of the disks that QEMU is about to open.
-pub(super) fn create_all(spec: &LaunchSpec, is_new: impl Fn(&str) -> bool) -> io::Result<()> {
+pub(super) fn create_all(spec: &LaunchSpec) -> io::Result<()> {
     spec.devices
-        .disks()
-        .filter(|(device, _)| is_new(device))
-        .flat_map(|(device, chain)| layers(device, chain))
-        .try_for_each(|(node, file)| create(&spec.run_dir, &node, file))
+        .list
+        .iter()
+        .try_for_each(|device| device.source().map_or(Ok(()), |source| create_for(spec, &device.name, source)))
+}
+
+/// Puts into the run directory what QEMU needs to open a disk: the links to its layers, or its key.
+pub(super) fn create_for(spec: &LaunchSpec, top: &str, source: &BlockSource) -> io::Result<()> {
+    match source {
+        BlockSource::Qcow2(chain) => {
+            layers(top, chain).iter().try_for_each(|(node, file)| create(&spec.run_dir, node, file))
+        }
+        BlockSource::Rbd(image) => rbd::write_key(spec, top, image),
+    }
 }
 
 /// A disk that an operator has put on another file system gets a symbolic link, which is not [stable](is_stable).
@@ -77,7 +86,7 @@ fn is_regular(path: &Path) -> bool {
 pub fn remove(run_dir: &Path, is_unused: impl Fn(&str) -> bool) {
     for entry in std::fs::read_dir(run_dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX));
+        let node = name.to_str().and_then(|name| name.strip_suffix(LINK_SUFFIX).or(name.strip_suffix(rbd::KEY_SUFFIX)));
         if node.is_some_and(&is_unused)
             && let Err(error) = remove_if_exists(&entry.path())
         {

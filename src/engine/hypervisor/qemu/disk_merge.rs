@@ -4,13 +4,12 @@
 //! whether that had happened. The job is therefore finalized by hand: while it is pending, both files are equal and
 //! QEMU holds back the guest's I/O, and the caller replaces the upper file with the lower one.
 
+use super::block_job::{create, create_mirror, find, transient, wait_for};
 use super::disk_chain::{Nodes, close_unused_layers};
-use super::migration::{SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
-use super::qmp::{self, Job, JobStatus, Monitor, QmpEvent, RunState};
+use super::qmp::{self, JobStatus, Monitor};
 use crate::{HypervisorError, LayerMerge, MergeDirection, ROOT_DISK};
 use std::path::Path;
 use std::time::Duration;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, HypervisorError>;
@@ -94,66 +93,8 @@ async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()
             create(monitor, id, qmp::BlockCommit { top_node: Some(upper), backing_file, auto_finalize: true, ..commit })
                 .await
         }
-        (MergeDirection::Down, None) => commit_active(monitor, commit).await,
+        (MergeDirection::Down, None) => create_mirror(monitor, id, commit).await,
     }
-}
-
-/// This job is a mirror, so some versions of QEMU lose the writes of a guest that runs during its first scan.
-async fn commit_active(monitor: &Monitor, job: qmp::BlockCommit<'_>) -> Result<()> {
-    let id = job.job_id;
-    if !monitor.execute(qmp::QueryVersion {}).await?.qemu.has_lossy_mirror_scan() {
-        return create(monitor, id, job).await;
-    }
-    let was_running = monitor.run_state().await? == RunState::Running;
-    let scan = async {
-        monitor.execute(qmp::Stop {}).await?;
-        create(monitor, id, job).await?;
-        timeout(SCAN_TIMEOUT, wait_for_scan(monitor, id)).await.map_err(transient)?
-    };
-    let scanned = scan.await;
-    if scanned.is_err() {
-        // QEMU runs commands in order, and refuses this one if there is no job.
-        let _ = monitor.execute(qmp::BlockJobCancel { device: id, force: true }).await;
-    }
-    if was_running {
-        monitor.execute(qmp::Cont {}).await?;
-    }
-    scanned
-}
-
-async fn wait_for_scan(monitor: &Monitor, id: &str) -> Result<()> {
-    while find(monitor, id).await?.is_some_and(|job| job.status == JobStatus::Working && job.total_progress == 0) {
-        tokio::time::sleep(SCAN_POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
-async fn create(monitor: &Monitor, id: &str, job: impl qmp::Command) -> Result<()> {
-    let Err(error) = monitor.execute(job).await else { return Ok(()) };
-    // This also settles a command that timed out.
-    find(monitor, id).await?.map(drop).ok_or_else(|| HypervisorError::Permanent(error.to_string()))
-}
-
-/// Waits until the job has one of these states, or has ended.
-async fn wait_for(monitor: &Monitor, id: &str, states: &[JobStatus]) -> Result<()> {
-    let mut events = monitor.events();
-    while find(monitor, id)
-        .await?
-        .is_some_and(|job| job.status != JobStatus::Concluded && !states.contains(&job.status))
-    {
-        let changed =
-            async { while !matches!(events.recv().await, Ok(QmpEvent::JobChanged) | Err(RecvError::Lagged(_))) {} };
-        tokio::select! {
-            () = changed => {}
-            _closed = monitor.closed() => return Err(HypervisorError::Gone),
-        }
-    }
-    Ok(())
-}
-
-async fn find(monitor: &Monitor, id: &str) -> Result<Option<Job>> {
-    let jobs = monitor.execute(qmp::QueryJobs {}).await?;
-    Ok(jobs.into_iter().find(|job| job.id == id))
 }
 
 /// QMP cannot flush a single node, nor reopen one without being given all of its options.
@@ -169,8 +110,4 @@ async fn qemu_io(monitor: &Monitor, node: &str, command: &str) -> Result<()> {
 /// A disk has one such job at a time. An older release may have started that of the first disk.
 fn job_id(device: &str) -> String {
     if device == ROOT_DISK { "merge".to_owned() } else { format!("merge-{device}") }
-}
-
-fn transient(error: impl ToString) -> HypervisorError {
-    HypervisorError::Transient(error.to_string())
 }

@@ -24,36 +24,45 @@ pub fn missing_firmware(has_secure_boot: bool) -> Option<&'static str> {
     ovmf_files(has_secure_boot).into_iter().find(|file| !Path::new(file).exists())
 }
 
-/// Checks that OVMF is installed, creates the variable store if there is none, and gives it to `owner`.
-pub(super) fn prepare_uefi(
-    vars: &Path,
-    has_secure_boot: bool,
-    owner: Option<(u32, u32)>,
-) -> Result<(), HypervisorError> {
+/// The variable store that a new VM starts with. Fails unless OVMF is installed.
+pub fn uefi_template(has_secure_boot: bool) -> Result<&'static str, HypervisorError> {
     if let Some(missing) = missing_firmware(has_secure_boot) {
         return Err(HypervisorError::Permanent(format!(
             "firmware=uefi needs {missing}, which was not found: apt-get install ovmf, then start the VM"
         )));
     }
     let [_, template] = ovmf_files(has_secure_boot);
+    Ok(template)
+}
+
+/// Without a platform key, the firmware would start any program.
+pub fn check_secure_boot_keys(store: &[u8]) -> Result<(), HypervisorError> {
+    if store.windows(PLATFORM_KEY.len()).any(|bytes| bytes == PLATFORM_KEY) {
+        return Ok(());
+    }
+    let template = uefi_template(true)?;
+    Err(HypervisorError::Permanent(format!(
+        "secure-boot=yes needs keys, and its UEFI variables have none: copy {template} to its efivars"
+    )))
+}
+
+/// Creates the variable store if there is none, and gives it to `owner`.
+pub(super) fn prepare_uefi(
+    vars: &Path,
+    has_secure_boot: bool,
+    owner: Option<(u32, u32)>,
+) -> Result<(), HypervisorError> {
     let (uid, gid) = owner.unzip();
     let failed = |error| {
         HypervisorError::Transient(format!("cannot create the UEFI variable store {}: {error}", vars.display()))
     };
-    open_or_create(vars, template).and_then(|file| fchown(file, uid, gid)).map_err(failed)?;
-    // Without that key, the firmware would start any program.
-    if has_secure_boot && !has_platform_key(vars).map_err(failed)? {
-        return Err(HypervisorError::Permanent(format!(
-            "secure-boot=yes needs keys, and its UEFI variables have none: copy {template} to its efivars"
-        )));
+    open_or_create(vars, uefi_template(has_secure_boot)?).and_then(|file| fchown(file, uid, gid)).map_err(failed)?;
+    if !has_secure_boot {
+        return Ok(());
     }
-    Ok(())
-}
-
-fn has_platform_key(vars: &Path) -> io::Result<bool> {
     let mut store = Vec::new();
-    File::open(vars)?.take(VARS_BYTES_MAX).read_to_end(&mut store)?;
-    Ok(store.windows(PLATFORM_KEY.len()).any(|bytes| bytes == PLATFORM_KEY))
+    File::open(vars).and_then(|file| file.take(VARS_BYTES_MAX).read_to_end(&mut store)).map_err(failed)?;
+    check_secure_boot_keys(&store)
 }
 
 fn open_or_create(vars: &Path, template: &str) -> io::Result<File> {

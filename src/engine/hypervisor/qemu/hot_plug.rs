@@ -4,10 +4,10 @@
 use super::devices::disk::is_layer_of;
 use super::devices::{of_device, slot_id};
 use super::qmp::{self, BlockInfo, Monitor};
-use super::{Accelerator, disk_links};
+use super::{Accelerator, disk_chain, disk_links};
 use crate::{Address, Device, DeviceKind, Devices, HotPlug, HypervisorError, LaunchSpec};
 use async_trait::async_trait;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl LiveDevices {
         self.spec().devices.clone()
     }
 
-    fn spec(&self) -> MutexGuard<'_, LaunchSpec> {
+    pub(super) fn spec(&self) -> MutexGuard<'_, LaunchSpec> {
         self.spec.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,14 +61,6 @@ impl LiveDevices {
         if output.contains("Error") { Err(refused(output.trim())) } else { Ok(()) }
     }
 
-    async fn open_disk(&self, spec: &LaunchSpec, name: &str, node: &str) -> Result<()> {
-        disk_links::create_all(spec, |device| device == name).map_err(refused)?;
-        let added =
-            self.monitor.execute(qmp::BlockdevAdd { options: serde_json::from_str(node).map_err(refused)? }).await;
-        // QEMU runs commands in order, so this also settles one that timed out.
-        if self.layers(name).await?.is_empty() { added.map(drop).map_err(refused) } else { Ok(()) }
-    }
-
     async fn await_release(&self, id: String) -> Result<()> {
         let mut events = self.monitor.events();
         while self.has_all(std::slice::from_ref(&id)).await? {
@@ -86,11 +78,24 @@ impl LiveDevices {
 
 #[async_trait]
 impl HotPlug for LiveDevices {
+    async fn open(&self, device: &Device) -> Result<()> {
+        let spec = {
+            let mut spec = self.spec();
+            spec.devices.list.retain(|known| known.name != device.name);
+            spec.devices.list.push(device.clone());
+            spec.clone()
+        };
+        match device.source() {
+            Some(source) if self.layers(&device.name).await?.is_empty() => {
+                disk_chain::open(&self.monitor, &spec, &device.name, source, Value::Null).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn plug(&self, device: &Device) -> Result<()> {
         let name = &device.name;
-        if self.spec().devices.get(name).is_none() {
-            self.spec().devices.list.push(device.clone());
-        }
+        self.open(device).await?;
         if self.has_all(id_of(device).as_slice()).await? {
             return Ok(());
         }
@@ -100,8 +105,7 @@ impl HotPlug for LiveDevices {
         let top = self.layers(name).await?.into_iter().next();
         for (option, value) in of_device(device, 0, if is_kvm { Accelerator::Kvm } else { Accelerator::Tcg }, &spec) {
             match (option, &top) {
-                ("-blockdev", None) => self.open_disk(&spec, name, &value).await?,
-                ("-blockdev", Some(_)) => {}
+                ("-blockdev" | "-object", _) => {}
                 ("-netdev", _) => {
                     let _absent = self.monitor.execute(qmp::NetdevDel { id: name }).await;
                     self.run("netdev_add", &value).await?;

@@ -5,16 +5,14 @@ use super::console::SerialConsole;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
 use super::hot_plug::LiveDevices;
-use super::migration;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
 use super::screen::QemuScreen;
-use super::stderr;
-use super::{disk_chain, disk_merge, stats, write_fault};
+use super::{disk_chain, disk_merge, disk_move, migration, stats, stderr, write_fault};
 use crate::migration::incomplete_error;
 use crate::{
-    BlockControl, Console, DeviceKind, GuestLink, HotPlug, HypervisorError, Instance, LaunchSpec, LayerMerge,
-    Migratable, MigrationChannels, Power, ProgressCallback, Screen, VcpuState, VmExit, VmProcessId, VmStats,
-    WriteFault,
+    BlockControl, BlockSource, Console, DeviceKind, GuestLink, HotPlug, HypervisorError, Instance, LaunchSpec,
+    LayerMerge, Migratable, MigrationChannels, Power, ProgressCallback, Screen, VarStore, VcpuState, VmExit,
+    VmProcessId, VmStats, WriteFault,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
@@ -31,6 +29,8 @@ static EXIT_WATCH: TaskKind = TaskKind::new("exit-watch");
 
 /// How long the guest agent may take to acknowledge `poweroff`, before the ACPI power button is used.
 const POWEROFF_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a kill waits for the monitor, which a hung storage can block.
+const STATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long QEMU may take to exit after `quit`, before it is killed.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -258,6 +258,28 @@ impl BlockControl for QemuInstance {
     async fn end_merge(&self, device: &str) -> Result<(), HypervisorError> {
         disk_merge::end(&self.monitor, device, &self.run_dir).await
     }
+
+    async fn has_layer(&self, device: &str, id: u64) -> Result<bool, HypervisorError> {
+        disk_chain::has_layer(&self.monitor, device, id).await
+    }
+
+    async fn open_target(&self, device: &str, id: u64, target: &BlockSource) -> Result<(), HypervisorError> {
+        let spec = self.devices.spec().clone();
+        disk_move::open_target(&self.monitor, &spec, device, id, target).await
+    }
+
+    async fn mirror(&self, device: &str, id: u64) -> Result<(), HypervisorError> {
+        disk_move::mirror(&self.monitor, &self.vcpu_lock, device, id).await
+    }
+
+    async fn end_move(&self, device: &str, switch_to: Option<u64>) -> Result<(), HypervisorError> {
+        disk_move::end(&self.monitor, &self.run_dir, device, switch_to).await
+    }
+
+    async fn move_uefi_vars(&self, id: u64, target: &VarStore) -> Result<(), HypervisorError> {
+        let spec = self.devices.spec().clone();
+        disk_move::move_uefi_vars(&self.monitor, &self.vcpu_lock, &spec, id, target).await
+    }
 }
 
 #[async_trait]
@@ -363,6 +385,14 @@ impl Power for QemuInstance {
 
     async fn kill(&self) -> Result<(), HypervisorError> {
         self.killed.store(true, Ordering::Relaxed);
+        // The target of a migration would wait 30 s for the RBD locks of a source that was killed.
+        if self.devices.current().uses_ceph()
+            && tokio::time::timeout(STATE_TIMEOUT, self.monitor.run_state()).await == Ok(Ok(RunState::Postmigrate))
+        {
+            self.discard().await;
+            return Ok(());
+        }
+
         self.process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", self.record.pid)))
     }
 

@@ -8,7 +8,7 @@
 
 use super::arguments::arguments;
 use super::console::{self, SerialConsole};
-use super::devices::{self, CHANNEL_FD, TPM_FD, inherited_files};
+use super::devices::{self, CHANNEL_FD, TPM_FD, flash, inherited_files, rbd};
 use super::fence::{self, FenceProcess, FenceReportPipe};
 use super::file_watch::FileWatcher;
 use super::firmware::prepare_uefi;
@@ -18,7 +18,7 @@ use super::processes::{open_process, record_of};
 use super::qmp::{self, Monitor};
 use super::sockets::{connect, listen, open_run_dir};
 use super::{Accelerator, disk_links, files, setpriv_prefix, stderr, tpm};
-use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error};
+use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VarStore, VmProcessId, record_write_error};
 use blixard_engine_host::command::package;
 use blixard_engine_host::process::{RESET_OOM_SCORE, boot_id};
 use blixard_util::blocking;
@@ -104,7 +104,7 @@ pub(super) async fn launch(
         on_spawn(record.clone()).await.map_err(|error| record_write_error(&error))?;
         let process = processes.last().ok_or(HypervisorError::Gone)?;
         tokio::select! {
-            attached = attach(watcher, spec, &record) => attached,
+            attached = attach(watcher, spec, &record, false) => attached,
             () = process.exited() => Err(HypervisorError::Gone),
         }
     };
@@ -152,6 +152,7 @@ pub(super) async fn attach(
     watcher: &FileWatcher,
     spec: &LaunchSpec,
     record: &VmProcessId,
+    is_adopted: bool,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
     if boot_id().is_ok_and(|id| id != record.boot_id) {
         return Err(HypervisorError::Gone);
@@ -170,6 +171,10 @@ pub(super) async fn attach(
     let dir = open_run_dir(&spec.run_dir)?;
     let monitor = Monitor::connect(connect(&dir, files::MONITOR).await?).await?;
     if monitor.execute(qmp::QueryUuid {}).await?.uuid != spec.uuid {
+        return Err(HypervisorError::Gone);
+    }
+    // Its Ceph clients may not have been recorded, so it must never run.
+    if is_adopted && spec.devices.uses_ceph() && monitor.run_state().await? == qmp::RunState::Prelaunch {
         return Err(HypervisorError::Gone);
     }
     let console = SerialConsole::new(watcher, &spec.run_dir).map_err(|error| console_error(&spec.run_dir, &error));
@@ -202,7 +207,7 @@ fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe
     let dir = open_run_dir(run_dir)?;
     let (monitor, channel) = (listen(&dir, run_dir, files::MONITOR)?, listen(&dir, run_dir, files::CHANNEL)?);
     console::create_files(run_dir, spec.run_as).map_err(|error| console_error(run_dir, &error))?;
-    disk_links::create_all(spec, |_| true).map_err(|error| {
+    disk_links::create_all(spec).map_err(|error| {
         HypervisorError::Transient(format!("cannot link the disk in {}: {error}", run_dir.display()))
     })?;
     let mut args = open_files(spec);
@@ -225,7 +230,7 @@ fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe
     let mut args = args.into_iter();
     let mut command = Command::new(args.next().unwrap_or_default());
     let (option, value) = fence::LOW_MEMORY_ENV;
-    command.args(args).current_dir(run_dir).env(option, value);
+    command.args(args).current_dir(run_dir).env(option, value).envs(rbd::ENVIRONMENT);
     command.stdin(monitor).stdout(Stdio::null()).stderr(channel);
     Ok(command)
 }
@@ -251,9 +256,12 @@ fn open_files(spec: &LaunchSpec) -> Vec<OsString> {
 fn prepare_boot(spec: &LaunchSpec) -> Result<(), HypervisorError> {
     match &spec.boot {
         Boot::Kernel(boot) => check_kernel(&boot.kernel).and_then(|()| open_image_file(&boot.initrd).map(drop))?,
-        Boot::Firmware { firmware } => {
-            firmware.uefi_vars.iter().try_for_each(|vars| prepare_uefi(vars, firmware.has_secure_boot, spec.run_as))?;
-        }
+        Boot::Firmware { firmware } => match &firmware.uefi_vars {
+            Some(VarStore::File(vars)) => prepare_uefi(vars, firmware.has_secure_boot, spec.run_as)?,
+            Some(VarStore::Rbd(image)) => rbd::write_key(spec, flash::VARS_NODE, image)
+                .map_err(|error| HypervisorError::Transient(format!("cannot write its Ceph key: {error}")))?,
+            None => {}
+        },
     }
     inherited_files(spec).into_iter().try_for_each(|(_, path)| match std::fs::File::open(path) {
         Ok(_) => Ok(()),
@@ -301,6 +309,9 @@ fn classify_stderr(stderr: &str) -> HypervisorError {
             "cannot run QEMU: {stderr}; apt-get install {}",
             package("qemu-system-x86_64")
         ));
+    }
+    if has("Unknown driver 'rbd'") {
+        return HypervisorError::Transient("this QEMU cannot use Ceph: apt-get install qemu-block-extra".to_owned());
     }
     if has("unsupported machine type") {
         return HypervisorError::Permanent(format!(

@@ -11,6 +11,7 @@
 //! - `probe`, `catalog`, `kvm`: the capabilities of this host; `host_watch` notices when they change
 
 mod arguments;
+mod block_job;
 mod boot_failure;
 mod catalog;
 mod console;
@@ -20,6 +21,7 @@ mod disk_chain;
 mod disk_io;
 pub mod disk_links;
 mod disk_merge;
+mod disk_move;
 mod fence;
 mod file_watch;
 mod files;
@@ -43,7 +45,7 @@ mod tpm;
 mod write_fault;
 
 pub use arguments::TCG_CACHE_MIB;
-pub use firmware::missing_firmware;
+pub use firmware::{check_secure_boot_keys, missing_firmware, uefi_template};
 
 use super::{
     Capabilities, CpuSpec, Devices, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId,
@@ -251,7 +253,7 @@ impl Hypervisor for Qemu {
             None => find_unrecorded(&vm.run_dir)?,
         };
         let attached = match &found {
-            Some(record) => launch::attach(&self.file_watcher, vm, record).await,
+            Some(record) => launch::attach(&self.file_watcher, vm, record, true).await,
             None => Err(HypervisorError::Gone),
         };
         if vm.fence.is_some() && attached.as_ref().is_err_and(|error| *error == HypervisorError::Gone) {

@@ -64,3 +64,19 @@ macro_rules! spec_and_changes {
     };
 }
 pub(crate) use spec_and_changes;
+
+/// The storage of an attribute whose field `set` replaces with the given value.
+macro_rules! settable {
+    ($spec:ident, $changes:ident, $field:ident, $syntax:expr) => {
+        $crate::attr_table::Storage::<$spec, $changes>::Settable {
+            spec: $crate::attr_table::bind!($spec, $field, $syntax),
+            change: $crate::attr_table::bind!($changes, $field, $crate::attr_table::Given($syntax)),
+            apply: |spec, changes| {
+                if let Some(new) = &changes.$field {
+                    spec.$field.clone_from(new);
+                }
+            },
+        }
+    };
+}
+pub(crate) use settable;

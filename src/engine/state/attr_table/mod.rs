@@ -17,7 +17,7 @@ pub mod syntax;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub(crate) use declare::{spec_and_changes, spec_struct};
+pub(crate) use declare::{settable, spec_and_changes, spec_struct};
 pub use docs::AttributeDoc;
 pub(crate) use field::{Binding, Field, Resolved, bind};
 pub(crate) use optional::{Given, Optional, OrEmpty};

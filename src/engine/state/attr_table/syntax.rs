@@ -296,6 +296,52 @@ impl<T: Deref<Target = str> + for<'a> From<&'a str>> Syntax<T> for Name {
     }
 }
 
+/// One line of a given form. The empty text means that it is unset.
+pub(crate) struct Text {
+    pub(crate) form: &'static str,
+    pub(crate) is_valid: fn(&str) -> bool,
+}
+
+impl Text {
+    const BYTES_MAX: usize = 4_096;
+    pub(crate) const NAME: Text = Text { form: "NAME", is_valid: |text| name::check(text).is_ok() };
+    pub(crate) const NAMES: Text = Text { form: "NAME,...", is_valid: |text| text.split(',').all(Text::NAME.is_valid) };
+}
+
+impl Syntax<String> for Text {
+    fn form(&self) -> Form {
+        Form::new(self.form)
+    }
+
+    /// A key or a password that was given by mistake must reach neither the log nor a message.
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        let text = word.text.to_owned();
+        self.check(word.name, &text).map(|()| text)
+    }
+
+    fn check(&self, name: &str, text: &String) -> Result<(), Refusal> {
+        if text.is_empty() || text.len() <= Text::BYTES_MAX && !text.contains(char::is_control) && (self.is_valid)(text)
+        {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!("invalid {name}=: expected {}; the file 'new' describes it", self.form)))
+    }
+
+    fn print(&self, text: &String, line: &mut Printer<'_>) -> fmt::Result {
+        if text.is_empty() { Ok(()) } else { line.text(text) }
+    }
+
+    fn json(&self, text: &String) -> Value {
+        Some(text.as_str()).filter(|text| !text.is_empty()).into()
+    }
+}
+
+/// Fails for the first of these attributes that is unset.
+pub(crate) fn check_required(attributes: &[(&str, &str)]) -> Result<(), Refusal> {
+    let missing = attributes.iter().find(|(_, text)| text.is_empty());
+    missing.map_or(Ok(()), |(name, _)| Err(Refusal::invalid(format!("invalid request: {name}= is required"))))
+}
+
 /// An IPv4 or IPv6 address.
 pub(crate) struct Address;
 

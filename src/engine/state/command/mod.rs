@@ -7,7 +7,6 @@ mod vm;
 pub use job::{InputPart, InputStep, JobReport, JobVerb};
 pub use vm::{VmReport, VmVerb};
 
-use super::HookId;
 use super::hook::{HookChanges, HookVerb};
 use super::image::ImportReport;
 use super::rules::{
@@ -16,8 +15,8 @@ use super::rules::{
 };
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
-    AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobId, JobRequest, NodeChanges, NodeId, NodeRole, NodeVerb,
-    QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
+    AdapterVerb, ConsistencyChecksum, ENTRY_FORMAT_MIN, HookId, JobId, JobRequest, NodeChanges, NodeId, NodeRole,
+    NodeVerb, QueueVerb, RaftId, Role, SettingsChanges, VmId, VmSpec,
 };
 use crate::vm::device::DeviceVerb;
 use crate::{VolumeChanges, VolumeId, VolumeReport, VolumeSource, VolumeVerb};
@@ -433,6 +432,14 @@ pub enum Command {
         volume: VolumeId,
         report: VolumeReport,
     },
+    Storage {
+        name: String,
+        verb: super::StorageVerb,
+    },
+    Plan {
+        name: String,
+        verb: super::PlanVerb,
+    },
 }
 
 impl Command {
@@ -450,6 +457,10 @@ impl Command {
                 | Command::Adapter { verb: AdapterVerb::Disable { .. }, .. }
                 | Command::Secret { verb: SecretVerb::Abort { .. } | SecretVerb::Delete, .. }
                 | Command::Hook { verb: HookVerb::Pause | HookVerb::Purge | HookVerb::Delete, .. }
+                | Command::Plan {
+                    verb: super::PlanVerb::Cancel | super::PlanVerb::Pause | super::PlanVerb::Delete,
+                    ..
+                }
                 | Command::Volume { verb: VolumeVerb::Delete, .. }
                 | Command::Vm { verb: VmVerb::Device(DeviceVerb::Detach { .. }), .. }
                 | Command::Operation { .. }
@@ -472,60 +483,7 @@ impl Command {
             | Command::Job { conditions, .. }
             | Command::Node { conditions, .. }
             | Command::NodeSet { conditions, .. } => conditions.key.as_deref(),
-            Command::Init { .. }
-            | Command::NodeUp { .. }
-            | Command::NodeDown
-            | Command::VmReport { .. }
-            | Command::VolumeNew { .. }
-            | Command::VolumeReport { .. }
-            | Command::ImageRegister { .. }
-            | Command::ImageForget { .. }
-            | Command::PoolNew { .. }
-            | Command::PoolDelete { .. }
-            | Command::UserSet { .. }
-            | Command::UserNew { .. }
-            | Command::UserNewWithin { .. }
-            | Command::UserSetWithin { .. }
-            | Command::UserDelete { .. }
-            | Command::CertificateRevoke { .. }
-            | Command::InviteNew { .. }
-            | Command::NodeJoin { .. }
-            | Command::NodeRaftNew { .. }
-            | Command::NodeReach { .. }
-            | Command::LeaseRenew { .. }
-            | Command::LeaseExpire { .. }
-            | Command::JobInput { .. }
-            | Command::JobInputStore { .. }
-            | Command::Secret { .. }
-            | Command::Hook { .. }
-            | Command::Tofu { .. }
-            | Command::ClusterKey { .. }
-            | Command::JobReport { .. }
-            | Command::JobsDue
-            | Command::RecallJob(_)
-            | Command::RecallMembers { .. }
-            | Command::Routes { .. }
-            | Command::JobRuns { .. }
-            | Command::Queue { .. }
-            | Command::NodeHealth { .. }
-            | Command::NodePlatform(_)
-            | Command::OperationNew(_)
-            | Command::Operation { .. }
-            | Command::NodeAdapters { .. }
-            | Command::Adapter { .. }
-            | Command::Votes { .. }
-            | Command::UserChange { .. }
-            | Command::Token { .. }
-            | Command::SettingsSet { .. }
-            | Command::HistoryPrune { .. }
-            | Command::PoolSet { .. }
-            | Command::Catalogue { .. }
-            | Command::ImageSetUsers { .. }
-            | Command::Declare(_)
-            | Command::ImageImport { .. }
-            | Command::ImageSetSize { .. }
-            | Command::ImageReport { .. }
-            | Command::ImageCopy { .. } => None,
+            _ => None,
         }
     }
 
@@ -539,6 +497,7 @@ impl Command {
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
+            Command::Storage { .. } | Command::Plan { .. } => RULES_VOLUMES,
             Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
                 if settings.users.is_some() || settings.vlan.is_some() =>

@@ -1,9 +1,8 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
-use crate::OperationRequest;
 use crate::{
-    AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb, VmId,
-    VmReport, VmVerb,
+    AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb,
+    OperationRequest, VmId, VmReport, VmVerb,
 };
 use blixard_text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
 use std::fmt;
@@ -34,6 +33,8 @@ impl fmt::Display for Command {
                 write!(f, "volumes/new name={}{source}{changes}", quote(name))
             }
             Command::Volume { volume, verb, conditions } => write!(f, "volumes/{volume} {verb}{conditions}"),
+            Command::Storage { name, verb } => write!(f, "storage/{} {verb}", quote(name)),
+            Command::Plan { name, verb } => write!(f, "backups/{} {verb}", quote(name)),
             Command::VolumeReport { volume, report } => write!(f, "volumes/{volume} report {report}"),
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
@@ -223,6 +224,10 @@ impl fmt::Display for VmVerb {
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
             VmVerb::Device(verb) => write!(f, "{verb}"),
+            VmVerb::Move { storage, volume } => {
+                write!(f, "move storage={}", quote(storage))?;
+                quoted_attr(f, "volume", volume.as_deref())
+            }
             VmVerb::BlankDisk => f.write_str("blank-disk"),
             VmVerb::PlaceDisk => f.write_str("place-disk"),
             VmVerb::Clone { snapshot, name } => {
@@ -253,7 +258,7 @@ impl fmt::Display for VmVerb {
 impl fmt::Display for OperationRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let saved = match self {
-            OperationRequest::Backup { vm } => return write!(f, "vms/{vm}/save start"),
+            OperationRequest::Backup { vm, .. } => return write!(f, "vms/{vm}/save start"),
             OperationRequest::RestoreDisk { saved, replace, .. } => {
                 write!(f, "operations/restore fill replace={}", blixard_text::yes_no::print(*replace))?;
                 saved
@@ -336,6 +341,7 @@ impl fmt::Display for VmReport {
             VmReport::Irreversible { operation } => write!(f, "irreversible operation={operation}"),
             VmReport::VolumeSearched { found, .. } => write!(f, "disk-searched found={}", found.is_some()),
             VmReport::VolumeMissing { reason } => write!(f, "disk-missing why={}", quote(reason)),
+            VmReport::StorageMove { copy, .. } => write!(f, "storage-move copy={copy}"),
             VmReport::SnapshotsFound { snapshots } => write!(f, "snapshots-found count={}", snapshots.len()),
             VmReport::SnapshotDue { .. } => f.write_str("snapshot-due"),
             VmReport::Hardware(hardware) => write!(

@@ -89,6 +89,11 @@ pub enum VmVerb {
         name: Option<String>,
     },
     Device(DeviceVerb),
+    /// Moves its first disk, or one of its volumes, to another storage.
+    Move {
+        storage: String,
+        volume: Option<String>,
+    },
 }
 
 impl VmVerb {
@@ -114,7 +119,7 @@ impl VmVerb {
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
-            VmVerb::Device(_) | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
+            VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -221,6 +226,8 @@ pub enum VmReport {
     SshKeys { round: u32, error: String },
     /// A change to the devices of the running VM has been made, unless there is an error.
     Device { change: DeviceChange, error: Option<String> },
+    /// It holds for any generation.
+    StorageMove { copy: u64, report: crate::MoveReport },
 }
 
 impl VmReport {
@@ -248,6 +255,7 @@ impl VmReport {
             | VmReport::VolumeSearched { .. }
             | VmReport::VolumeMissing { .. }
             | VmReport::Device { .. }
+            | VmReport::StorageMove { .. }
             | VmReport::SshKeys { .. }
             | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,

@@ -5,6 +5,7 @@ pub mod mtime;
 
 use super::tofu::TofuEvent;
 use super::{CloudInitStatus, DiskJobEvent, HealthState, HookId, JobId, NodeId, ObjectKind, OperationKind, VmId};
+use crate::backup::PlanEvent;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -44,6 +45,8 @@ pub enum Subject {
     Hook(HookId),
     Workspace(Arc<str>),
     Volume(Arc<str>),
+    Storage(Arc<str>),
+    Plan(Arc<str>),
 }
 
 /// The type and details of an event. The order of variants is part of the stored format: only append.
@@ -160,6 +163,8 @@ pub enum EventKind {
     /// A volume was attached to this VM.
     Attached(VmId),
     Detached(VmId),
+    /// A run of a backup plan has ended or is overdue; carries any reason.
+    Plan(PlanEvent, Arc<str>),
 }
 
 impl EventKind {
@@ -203,6 +208,7 @@ impl EventKind {
             }
             EventKind::MigrationFailed(_) => Cow::Owned(EventKind::MigrationFailed(Arc::default())),
             EventKind::OperationFailed(kind, _) => Cow::Owned(EventKind::OperationFailed(*kind, Arc::default())),
+            EventKind::Plan(event, _) => Cow::Owned(EventKind::Plan(*event, Arc::default())),
             // No wildcard arm, so that each new variant must be classified.
             EventKind::Created
             | EventKind::Set
@@ -284,6 +290,8 @@ impl Subject {
             Subject::Hook(_) => Some(ObjectKind::Hook),
             Subject::Workspace(_) => Some(ObjectKind::Workspace),
             Subject::Volume(_) => Some(ObjectKind::Volume),
+            Subject::Storage(_) => Some(ObjectKind::Storage),
+            Subject::Plan(_) => Some(ObjectKind::Plan),
         }
     }
 }
@@ -306,6 +314,8 @@ impl fmt::Display for Subject {
             Subject::Hook(id) => write!(f, "hooks/{id}"),
             Subject::Workspace(name) => write!(f, "tofu/{name}"),
             Subject::Volume(name) => write!(f, "volumes/{name}"),
+            Subject::Storage(name) => write!(f, "storage/{name}"),
+            Subject::Plan(name) => write!(f, "backups/{name}"),
         }
     }
 }
@@ -349,6 +359,7 @@ impl fmt::Display for EventKind {
             EventKind::DiskFound(node) => write!(f, "disk found on {node}"),
             EventKind::Attached(vm) => write!(f, "attached to vms/{vm}"),
             EventKind::Detached(vm) => write!(f, "detached from vms/{vm}"),
+            EventKind::Plan(event, reason) => f.write_str(format!("{event} {reason}").trim_end()),
             EventKind::DiskBlank => f.write_str("disk blank"),
             EventKind::Restoring => f.write_str("restoring"),
             EventKind::OperationDone(kind) => write!(f, "{kind}-done"),

@@ -23,6 +23,9 @@ pub enum ObjectKind {
     Workspace,
     Operation,
     Volume,
+    Storage,
+    /// Backup plans.
+    Plan,
 }
 
 /// The entry that last changed something, and its time.

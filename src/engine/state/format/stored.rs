@@ -85,6 +85,10 @@ pub(crate) struct StoredState {
     sets: OrdMap<crate::Subject, Arc<str>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     volumes: NamedVolumes,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    storages: crate::Storages,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    plans: crate::Plans,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -169,6 +173,8 @@ impl From<StoredState> for State {
             hooks: stored.hooks,
             sets: stored.sets,
             volumes: stored.volumes,
+            storages: stored.storages,
+            plans: stored.plans,
             workspaces: stored.workspaces,
             operations: stored.operations,
             deleted_volumes: stored.deleted_volumes,
@@ -192,6 +198,8 @@ impl From<State> for StoredState {
             hooks: state.hooks,
             sets: state.sets,
             volumes: state.volumes,
+            storages: state.storages,
+            plans: state.plans,
             workspaces: state.workspaces,
             operations: state.operations,
             deleted_volumes: state.deleted_volumes,

@@ -3,6 +3,7 @@
 //! The order of the fields is part of state format 22, and their names are part of format 23: never change either.
 //! An operation without a number was admitted under older rules, and is stored in the field that those had for it.
 
+use crate::backup::BackupRecord;
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
 use crate::vm::device::{Devices, Plug};
 use crate::vm::ssh_keys::SshKeyChanges;
@@ -119,6 +120,8 @@ pub(crate) struct StoredVm {
     cdrom_drives: u8,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     device_error: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    backups: Vec<BackupRecord>,
 }
 
 impl StoredVm {
@@ -161,6 +164,7 @@ impl From<StoredVm> for Vm {
             ip: stored.ip,
             devices: stored.devices,
             plugs: stored.plugs,
+            backups: stored.backups,
             error: stored.error,
             created: stored.created,
             changed: stored.changed,
@@ -235,6 +239,7 @@ impl From<Vm> for StoredVm {
             ip: vm.ip,
             devices: vm.devices,
             plugs: vm.plugs,
+            backups: vm.backups,
             device_round: vm.run.device_round,
             cdrom_drives: vm.run.cdrom_drives,
             pid: vm.run.pid,

@@ -1,5 +1,6 @@
 //! The types of events as hooks name them, such as `vm.failed`, and the patterns that select them.
 
+use crate::backup::PlanEvent;
 use crate::{Event, EventKind, HealthState, OperationKind, Subject};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, unknown};
@@ -27,6 +28,8 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
          new-store removed",
     ),
     ("volume", "created set ready attached detached moving disk-moved disk-write disk-found restoring trouble removed"),
+    ("storage", "created set trouble trouble-over removed"),
+    ("plan", "created set backup-done backup-failed backup-overdue verify-done verify-failed removed"),
     ("image", "created set ready failed removed"),
     ("pool", "created set removed"),
     ("user", "created set removed"),
@@ -106,6 +109,8 @@ fn object_word(subject: &Subject) -> &'static str {
         Subject::Hook(_) => "hook",
         Subject::Workspace(_) => "tofu",
         Subject::Volume(_) => "volume",
+        Subject::Storage(_) => "storage",
+        Subject::Plan(_) => "plan",
     }
 }
 
@@ -141,6 +146,7 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::Migrated(_) => "migrated",
         EventKind::MigrationFailed(_) => "migration-failed",
         EventKind::DiskFound(_) => "disk-found",
+        EventKind::Plan(event, _) => PlanEvent::WORDS.get(*event as usize).copied().unwrap_or_default(),
         EventKind::DiskBlank => "disk-blank",
         EventKind::Restoring => "restoring",
         EventKind::OperationDone(OperationKind::Backup) => "backup-done",

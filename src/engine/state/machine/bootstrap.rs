@@ -50,7 +50,9 @@ pub(crate) fn bootstrap(
         tx.cx.touch_members(ObjectKind::Workspace);
     }
     if tx.moment().has_volumes {
-        tx.cx.touch_members(ObjectKind::Volume);
+        [ObjectKind::Volume, ObjectKind::Storage, ObjectKind::Plan]
+            .into_iter()
+            .for_each(|kind| tx.cx.touch_members(kind));
     }
     tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
     tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;

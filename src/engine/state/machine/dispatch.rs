@@ -3,6 +3,7 @@
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
 use crate::archive::emit::prune_history;
+use crate::backup::apply::plan_verb;
 use crate::declaration::{declare, leave_sets};
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
@@ -35,13 +36,14 @@ use crate::scheduler::reschedule::settle_vms;
 use crate::secret::apply::{delete_secrets_of, secret_verb};
 use crate::secret::keys::{KeyVerb, key_verb};
 use crate::settings::set_settings;
+use crate::storage::apply::storage_verb;
 use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
 use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
 use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
-use crate::{AccessTarget, Command, Entry, JobId, Permission, Principal, Reply, State};
+use crate::{AccessTarget, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 
@@ -151,6 +153,10 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::UserDelete { .. }
         | Command::Token { .. }
         | Command::CertificateRevoke { .. } => administer("users"),
+        Command::Storage { verb: StorageVerb::Probed { .. } | StorageVerb::Measured(_), .. }
+        | Command::Plan { verb: PlanVerb::Due { .. } | PlanVerb::Report { .. }, .. } => tx.require_agent(),
+        Command::Storage { .. } => administer("storage"),
+        Command::Plan { .. } => administer("backups"),
         Command::Routes { .. } => administer("jobs/routes"),
         Command::Queue { .. } => administer("jobs/queues"),
         Command::Adapter { .. } => administer("adapters"),
@@ -197,6 +203,8 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::VolumeNew { name, source, changes } => create_volume(tx, name, source, changes),
         Command::Volume { volume, verb, conditions } => volume_verb(tx, *volume, verb, conditions),
         Command::VolumeReport { volume, report } => volume_report(tx, *volume, report),
+        Command::Storage { name, verb } => storage_verb(tx, name, verb),
+        Command::Plan { name, verb } => plan_verb(tx, name, verb),
         Command::OperationNew(request) => create_operation(tx, request),
         Command::Operation { operation, verb } => operation_verb(tx, *operation, *verb),
 
@@ -287,7 +295,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::Token { user, verb } => users.token_verb(tx.cx, user, verb),
         Command::UserDelete { name } => {
             let reply = users.delete(tx.cx, name)?;
-            delete_secrets_of(tx, name);
+            delete_secrets_of(tx, name)?;
             delete_hooks_of(tx, name);
             disown_workspaces(tx, name);
             unshare_all(tx, name).map(|()| reply)

@@ -22,7 +22,7 @@ enum Part {
 fn claims(kind: OperationKind) -> &'static [Part] {
     match kind {
         Snapshot | RemoveSnapshot | Revert | Clone | WriteDisk | GrowDisk | Devices => &[Part::Layers],
-        MoveDisk | Relocate | Migrate => &[Part::Location],
+        MoveDisk | Relocate | Migrate | MoveStorage => &[Part::Location],
         Backup => &[Part::Transfer],
         Restore => &[Part::Layers, Part::Transfer],
     }
@@ -36,7 +36,7 @@ fn moves(kind: OperationKind) -> bool {
 fn may_follow(requested: OperationKind, held: OperationKind, rules: u8) -> bool {
     match (requested, held) {
         (RemoveSnapshot, Snapshot | RemoveSnapshot | Revert | Clone) => true,
-        (_, GrowDisk) => requested != Migrate,
+        (_, GrowDisk) => !matches!(requested, Migrate | MoveStorage),
         (GrowDisk | MoveDisk | Relocate, WriteDisk) => true,
         (MoveDisk | Relocate, MoveDisk | Relocate) => true,
         (Devices, Devices | RemoveSnapshot | Clone | WriteDisk | MoveDisk) => true,
@@ -64,7 +64,7 @@ pub fn admit(state: &State, vm: &Vm, kind: OperationKind) -> Result<(), Refusal>
         return Err(busy(vm, &holder));
     }
     match kind {
-        Snapshot | Revert | Backup | Restore => check_node_up(state, vm),
+        Snapshot | Revert | Backup | Restore | MoveStorage => check_node_up(state, vm),
         // They wait for the node, or check both of their nodes themselves.
         RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate | Devices => Ok(()),
     }
@@ -129,7 +129,8 @@ pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -
         Work::MoveDisk(disk) => Some(disk.from),
         _ => None,
     };
-    let reason = if operation.is_irreversible {
+    let has_switched = matches!(&operation.work, Work::MoveStorage(disk) if disk.phase == crate::MovePhase::Switched);
+    let reason = if operation.is_irreversible || has_switched {
         format!("it is {}, which can no longer be undone; wait for that", operation.work.describe(vm))
     } else if let Work::Disk(DiskJob::Remove(id)) = operation.work
         && vm.volume.snapshots.iter().any(|snapshot| snapshot.id == id && snapshot.is_temporary)

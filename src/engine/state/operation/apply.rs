@@ -18,18 +18,14 @@ use serde::{Deserialize, Serialize};
 pub enum OperationRequest {
     Backup {
         vm: VmId,
+        /// The plan that keeps the snapshot for its next backup.
+        #[serde(default)]
+        plan: Option<crate::PlanId>,
     },
     /// Restores the disk of the VM that was saved. Without `replace`, that disk must be missing.
-    RestoreDisk {
-        saved: SavedVm,
-        disk_bytes: u64,
-        replace: bool,
-    },
+    RestoreDisk { saved: SavedVm, disk_bytes: u64, replace: bool },
     /// Restores a backup as a new VM.
-    RestoreVm {
-        saved: SavedVm,
-        spec: Box<VmSpec>,
-    },
+    RestoreVm { saved: SavedVm, spec: Box<VmSpec> },
 }
 
 words!(
@@ -46,7 +42,7 @@ words!(
 
 pub(crate) fn create_operation(tx: &mut Transaction<'_>, request: &OperationRequest) -> Result<Reply, Refusal> {
     let (vm, kind) = match request {
-        OperationRequest::Backup { vm } => (backup::begin(tx, *vm)?, OperationKind::Backup),
+        OperationRequest::Backup { vm, plan } => (backup::begin(tx, *vm, *plan)?, OperationKind::Backup),
         OperationRequest::RestoreDisk { saved, disk_bytes, replace } => {
             (restore::begin_in_place(tx, saved, *disk_bytes, *replace)?, OperationKind::Restore)
         }
@@ -107,6 +103,7 @@ fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmT
             VmTransition::Changed(EventKind::DiskWrite(DiskWriteStatus::Failed))
         }
         Work::MoveDisk(_) => vm.abort_disk_move(reason),
+        Work::MoveStorage(_) => super::storage_move::fail(vm, reason),
         Work::Migrate(_) => VmTransition::Changed(migration::fail(vm, reason)),
         Work::Backup(_) => backup::end(vm, Err(reason)),
         Work::Restore(restore) => restore::fail(tx, vm, restore, reason),
@@ -138,9 +135,10 @@ pub(crate) fn node_restarted(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
 /// Fails the operations on a lost node that must not take effect at some later time. The VM's next node finishes the
 /// others, or this one when it returns.
 pub(crate) fn node_lost(tx: &mut Transaction<'_>, node: NodeId) -> Result<(), Refusal> {
-    use OperationKind::{Backup, Restore, Revert, Snapshot, WriteDisk};
+    use OperationKind::{Backup, MoveStorage, Restore, Revert, Snapshot, WriteDisk};
     let fails = |operation: &&Operation| {
-        !operation.is_irreversible && matches!(operation.work.kind(), Snapshot | Revert | WriteDisk | Backup | Restore)
+        !operation.is_irreversible
+            && matches!(operation.work.kind(), Snapshot | Revert | WriteDisk | Backup | Restore | MoveStorage)
     };
     let operations = tx.state.vms.on_node(node).flat_map(|vm| vm.operations.iter());
     let ids = operations.filter(fails).filter_map(|operation| operation.id).collect();

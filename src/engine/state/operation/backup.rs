@@ -1,29 +1,45 @@
 //! Backups. The engine takes a temporary snapshot, keeps it while a client reads it, and removes it however the
-//! backup ends. That snapshot counts against neither the limit of snapshots nor the quota.
+//! backup ends. A plan keeps it until its next success, and reads only what has changed since. That snapshot
+//! counts against neither the limit of snapshots nor the quota.
 
 use super::admit::{admit, check_not_read};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change};
-use crate::volume::snapshot::take_temporary;
-use crate::{AccessTarget, EventKind, OperationKind, Permission, SnapshotOrigin, Vm, VmId, Work};
+use crate::volume::snapshot::{BASES_MAX, take_temporary};
+use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, VmId, Work};
 use blixard_text::Refusal;
 
-pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId) -> Result<VmId, Refusal> {
+pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId, plan: Option<PlanId>) -> Result<VmId, Refusal> {
     let mut vm = tx.state.vms.existing(id)?;
     tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
+    if plan.is_some() {
+        tx.check_permission(AccessTarget::Cluster, Permission::Administer, "plan=")?;
+    }
     vm.check_has_disk()?;
     admit(tx.state, &vm, OperationKind::Backup)?;
     // An older client, or a removal that failed, may have left the snapshot of an earlier backup.
-    let left = vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Backup);
+    let left = vm
+        .volume
+        .snapshots
+        .iter()
+        .filter(|snapshot| snapshot.origin == SnapshotOrigin::Backup && snapshot.base_of.is_none());
     let left: Vec<_> = left.map(|left| left.id).filter(|id| check_not_read(tx.state, &vm, Some(*id)).is_ok()).collect();
     let (snapshot, change) = take_temporary(tx, &mut vm, "backup")?;
     left.into_iter().for_each(|id| vm.queue_removal(id));
+    let other_bases = vm.volume.snapshots.iter().filter(|one| one.base_of.is_some() && one.base_of != plan).count();
+    if let Some(taken) = vm.volume.snapshot_mut(snapshot).filter(|_| other_bases < BASES_MAX) {
+        taken.base_of = plan.filter(|plan| tx.state.plans.get(*plan).is_some());
+    }
     vm.operations.begin(Work::Backup(snapshot));
     apply_vm_change(tx, vm, change, OnNoCapacity::Refuse).map(|_| id)
 }
 
 pub(super) fn end(vm: &mut Vm, outcome: Result<(), &str>) -> VmTransition {
-    vm.operations.end(OperationKind::Backup, outcome);
+    if let Some(Work::Backup(id)) = vm.operations.end(OperationKind::Backup, outcome).map(|ended| ended.work) {
+        let plan = vm.volume.snapshot(id).and_then(|snapshot| snapshot.base_of);
+        vm.volume
+            .release_bases(|base| if outcome.is_ok() { base.id != id && base.base_of == plan } else { base.id == id });
+    }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Backup, outcome))
 }

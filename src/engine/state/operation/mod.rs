@@ -15,6 +15,7 @@ mod backup;
 pub(crate) mod disk_job;
 pub(crate) mod migration;
 mod restore;
+pub(crate) mod storage_move;
 pub(crate) mod table;
 pub(crate) mod track;
 pub(crate) mod write;
@@ -51,6 +52,7 @@ words!(
         Restore = "restore",
         /// Devices are being plugged or changed, or the VM's volumes have work.
         Devices = "devices",
+        MoveStorage = "move-storage",
     }
 );
 
@@ -67,6 +69,7 @@ pub enum Work {
     Backup(SnapshotId),
     Restore(Restore),
     Devices,
+    MoveStorage(storage_move::StorageMove),
 }
 
 /// The capacity that is reserved for a VM that is stopping in order to move.
@@ -92,6 +95,7 @@ impl Work {
             Work::Backup(_) => OperationKind::Backup,
             Work::Restore(_) => OperationKind::Restore,
             Work::Devices => OperationKind::Devices,
+            Work::MoveStorage(_) => OperationKind::MoveStorage,
         }
     }
 
@@ -110,6 +114,9 @@ impl Work {
             Work::Migrate(_) => "migrating".to_owned(),
             Work::Backup(_) => "being backed up".to_owned(),
             Work::Restore(_) => "being restored".to_owned(),
+            Work::MoveStorage(disk) => {
+                format!("moving a disk to storage {}", crate::storage::name_of(disk.to.as_deref()))
+            }
             Work::Devices => "changing its devices or volumes".to_owned(),
         }
     }

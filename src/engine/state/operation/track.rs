@@ -13,6 +13,7 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         _ => {}
     }
     follow_backup(vm);
+    super::storage_move::follow(vm);
     for id in Vec::from_iter(vm.unused_snapshots(tx.state).map(|snapshot| snapshot.id)) {
         vm.queue_removal(id);
     }
@@ -43,7 +44,7 @@ impl Vm {
     pub(crate) fn unused_snapshots(&self, state: &State) -> impl Iterator<Item = &Snapshot> {
         self.volume.snapshots.iter().filter(|snapshot| {
             let is_removable = snapshot.phase == SnapshotPhase::Ready && !self.volume.is_missing();
-            snapshot.is_temporary && is_removable && check_not_read(state, self, Some(snapshot.id)).is_ok()
+            snapshot.is_disposable() && is_removable && check_not_read(state, self, Some(snapshot.id)).is_ok()
         })
     }
 }

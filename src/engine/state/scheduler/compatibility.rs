@@ -6,8 +6,8 @@ use blixard_text::Refusal;
 
 /// Why the VM cannot boot on the node.
 pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
-    let Platform { machine_types, cpu_models, shared_storage, .. } = &*node.platform;
-    if vm.volume.shared_storage.is_some() && vm.volume.shared_storage != *shared_storage {
+    let Platform { machine_types, cpu_models, .. } = &*node.platform;
+    if !state.can_reach(node, vm.volume.shared_storage.as_deref()) {
         return Some(FilterReason::SharedStorage);
     }
     if let Some(feature) = node.platform.lacks.iter().find(|feature| needs(state, &vm.spec, **feature)) {

@@ -80,7 +80,9 @@ impl FilterReason<'_> {
             FilterReason::CpuModel(name) => {
                 format!("{node} cannot run the CPU model {name} (choose a cpu-model= from nodes/{node}/status)")
             }
-            FilterReason::SharedStorage => format!("{node} does not have the shared storage that holds its disk"),
+            FilterReason::SharedStorage => {
+                format!("{node} cannot use the shared storage that holds its disk (see storage/list)")
+            }
             FilterReason::Feature(Feature::Tpm) => format!("{node} cannot provide tpm=yes (apt-get install swtpm)"),
             FilterReason::Feature(Feature::SecureBoot) => {
                 format!("{node} has no firmware for secure-boot=yes (apt-get install ovmf)")

@@ -17,7 +17,6 @@ use blixard_text::{Refusal, size};
 use blixard_util::mutants::{Mutant, injected};
 use std::cmp::Reverse;
 use std::fmt::Write;
-use std::sync::Arc;
 
 /// The most nodes named in an error message.
 const NODES_NAMED_MAX: usize = 5;
@@ -212,7 +211,7 @@ pub(super) fn vm_shortage<'v>(
     if needs_space && disk_bytes < requested_disk {
         return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
     }
-    if !state.volumes.attached_to(vm).all(|volume| volume.is_reachable_from(node)) {
+    if !state.volumes.attached_to(vm).all(|volume| state.can_reach(node, volume.shared_storage.as_deref())) {
         return Some(FilterReason::SharedStorage);
     }
     let volumes = Some(bytes_to_bring(state, vm, node.id)).filter(|bytes| *bytes > 0)?;
@@ -229,20 +228,13 @@ fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u6
     // A VM that was placed before the overhead counted must be able to restart where it is.
     let overhead = if vm.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
     let disk_bytes = match &vm.volume.shared_storage {
-        Some(storage) => free_shared_space(state, node, vm, storage),
+        Some(storage) => state.free_shared_bytes(node, storage, vm.node.and(vm.spec.disk_bytes).unwrap_or_default()),
         None if state.rules() < RULES_VOLUMES => disk_bytes,
         None => disk_bytes
             .saturating_sub(state.vms.snapshot_bytes_on(node.id))
             .saturating_sub(volume_bytes_on(state, node.id)),
     };
     (bytes.saturating_sub(overhead), cpus, disk_bytes)
-}
-
-fn free_shared_space(state: &State, node: &Node, vm: &Vm, storage: &Arc<str>) -> u64 {
-    let own = vm.node.and(vm.spec.disk_bytes).unwrap_or_default();
-    let others =
-        state.vms.bytes_on_shared(storage).saturating_sub(own).saturating_add(state.volumes.bytes_on_shared(storage));
-    node.shared_disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(others))
 }
 
 /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
@@ -357,7 +349,6 @@ mod tests {
     use crate::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
     use blixard_util::clock::HybridTime;
     use imbl::OrdMap;
-    use std::sync::Arc;
 
     const GIB: u64 = 1 << 30;
 
@@ -412,7 +403,7 @@ mod tests {
 
     fn with_spec(vm: Vm, change: impl FnOnce(&mut VmSpec)) -> Vm {
         let mut vm = vm;
-        change(Arc::make_mut(&mut vm.spec));
+        change(std::sync::Arc::make_mut(&mut vm.spec));
         vm
     }
 

@@ -45,6 +45,7 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
         SecretVerb::Rewrap { upload, data_key } => rewrap(tx, name, *upload, data_key),
         SecretVerb::Delete => {
             let secret = controlled(tx, name)?;
+            check_unused(tx, name)?;
             remove(tx, &secret);
             Ok(Reply::Done)
         }
@@ -52,11 +53,25 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
 }
 
 /// Deletes the secrets of a deleted user, which a new user of that name would otherwise inherit.
-pub(crate) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) {
+pub(crate) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) -> Result<(), Refusal> {
     let owned: Vec<Arc<Secret>> = tx.state.secrets.iter().filter(|secret| secret.owner == owner).cloned().collect();
     for secret in owned {
+        check_unused(tx, &secret.name)?;
         remove(tx, &secret);
     }
+    Ok(())
+}
+
+/// Without its key, a storage would block every start and failover.
+fn check_unused(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
+    let storage = tx.state.storages.iter().find(|storage| storage.spec.secret == name);
+    let plan = tx.state.plans.iter().find(|plan| plan.spec.password == name || plan.spec.credentials == name);
+    let user = storage
+        .map(|storage| Subject::Storage(storage.name.clone()))
+        .or(plan.map(|plan| Subject::Plan(plan.name.clone())));
+    user.map_or(Ok(()), |user| {
+        Err(Refusal::busy(format!("secret '{name}' is busy: {user} uses it; set another there")))
+    })
 }
 
 fn remove(tx: &mut Transaction<'_>, secret: &Secret) {

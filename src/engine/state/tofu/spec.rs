@@ -1,7 +1,7 @@
 //! The attributes of a workspace.
 
 use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word, YesNo};
-use crate::attr_table::{Attribute, Given, Storage, Table, bind, row, spec_and_changes};
+use crate::attr_table::{Attribute, Storage, Table, row, settable, spec_and_changes};
 use crate::rules::{RULES_HISTORY, RULES_VOLUMES};
 use blixard_text::{Refusal, duration};
 use blixard_util::added;
@@ -38,41 +38,47 @@ spec_and_changes! {
     pub struct WorkspaceChanges { .. }
 }
 
-macro_rules! settable {
-    ($field:ident, $syntax:expr) => {
-        Storage::<WorkspaceSpec, WorkspaceChanges>::Settable {
-            spec: bind!(WorkspaceSpec, $field, $syntax),
-            change: bind!(WorkspaceChanges, $field, Given($syntax)),
-            apply: |spec, changes| {
-                if let Some(new) = &changes.$field {
-                    spec.$field.clone_from(new);
-                }
-            },
-        }
-    };
-}
-
 const ROWS: &[Attribute<WorkspaceSpec, WorkspaceChanges>] = &[
     row(
         "name",
         Storage::External { form: "NAME", is_settable: false },
         "letters a-z, digits, '.' and '-'; unique; required",
     ),
-    row("users", settable!(users, UserNames), "who may use it besides its owner and admins; viewers only read"),
-    row("require-lock", settable!(require_lock, YesNo), "whether a write without the lock is refused")
-        .json_key("require_lock"),
+    row(
+        "users",
+        settable!(WorkspaceSpec, WorkspaceChanges, users, UserNames),
+        "who may use it besides its owner and admins; viewers only read",
+    ),
+    row(
+        "require-lock",
+        settable!(WorkspaceSpec, WorkspaceChanges, require_lock, YesNo),
+        "whether a write without the lock is refused",
+    )
+    .json_key("require_lock"),
     row(
         "lock-lease",
-        settable!(lock_lease_ms, LockLease),
+        settable!(WorkspaceSpec, WorkspaceChanges, lock_lease_ms, LockLease),
         "how long after its holder's last lock or write a lock can be taken over",
     )
     .json_key("lock_lease_ms"),
-    row("keep-versions", settable!(keep_versions, Number(KEEP_VERSIONS)), "the most versions, with the current one")
-        .json_key("keep_versions"),
-    row("keep-age", settable!(keep_age_ms, Duration(KEEP_AGE_MS)), "how long a version is kept after it is replaced")
-        .json_key("keep_age_ms"),
-    row("protect", settable!(protect, YesNo), "whether deleting the workspace and clearing its state are refused")
-        .since(RULES_VOLUMES),
+    row(
+        "keep-versions",
+        settable!(WorkspaceSpec, WorkspaceChanges, keep_versions, Number(KEEP_VERSIONS)),
+        "the most versions, with the current one",
+    )
+    .json_key("keep_versions"),
+    row(
+        "keep-age",
+        settable!(WorkspaceSpec, WorkspaceChanges, keep_age_ms, Duration(KEEP_AGE_MS)),
+        "how long a version is kept after it is replaced",
+    )
+    .json_key("keep_age_ms"),
+    row(
+        "protect",
+        settable!(WorkspaceSpec, WorkspaceChanges, protect, YesNo),
+        "whether deleting the workspace and clearing its state are refused",
+    )
+    .since(RULES_VOLUMES),
 ];
 
 impl WorkspaceSpec {

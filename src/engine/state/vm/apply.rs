@@ -1,14 +1,13 @@
 //! Applies the verbs and reports of VMs.
 
 use super::change::{change_address, check_quota, set_vm};
-use super::device;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
-use super::{FAILURES_MAX, VmTransition};
+use super::{FAILURES_MAX, VmTransition, device};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
 use crate::operation::apply::make_irreversible;
 use crate::operation::migration::apply as migration;
-use crate::operation::{disk_job, write};
+use crate::operation::{disk_job, storage_move, write};
 use crate::scheduler::capacity::capacity_freed;
 use crate::scheduler::vm_placement::{VmPlacement, place};
 use crate::volume::{search, snapshot};
@@ -49,6 +48,7 @@ pub(crate) fn vm_verb(
         VmVerb::Resume => vm.resume(),
         VmVerb::Delete => {
             vm.check_unprotected()?;
+            vm.check_not_in(OperationKind::MoveStorage)?;
             check_not_read(tx.state, &vm, None)?;
             vm.delete()
         }
@@ -57,6 +57,7 @@ pub(crate) fn vm_verb(
         VmVerb::Userdata { text } => vm.set_userdata(text),
         VmVerb::PlaceDisk => write::place_disk(tx, &mut vm),
         VmVerb::Device(verb) => device::verb::apply(tx, &mut vm, verb),
+        VmVerb::Move { storage, volume } => storage_move::begin(tx, &mut vm, storage, volume.as_deref()),
         VmVerb::BlankDisk => search::give_up(&mut vm),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
@@ -94,6 +95,10 @@ pub(crate) fn vm_report(
     }
     if vm.node != Some(tx.cx.node) {
         return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
+    }
+    if let VmReport::StorageMove { copy, report } = report {
+        let change = storage_move::reported(tx, &mut vm, *copy, report);
+        return apply_vm_change(tx, vm, change, OnNoCapacity::Wait);
     }
     if let VmReport::DiskJob { job, outcome, operation } = report {
         // The same job may have been cancelled and requested again.

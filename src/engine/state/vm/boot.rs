@@ -86,7 +86,9 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
 impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
-        let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !self.spec.is_ejected();
+        // Ceph has its own copy of the image under a disk.
+        let is_in_pool = self.volume.is_on_ceph() && self.volume.contents == crate::Contents::Present;
+        let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !is_in_pool && !self.spec.is_ejected();
         let image = is_needed.then_some(self.spec.image.as_str());
         image.into_iter().chain(self.spec.cdrom.as_deref())
     }

@@ -10,12 +10,12 @@ use crate::network::{check_low_ports, check_service_ports};
 use crate::operation::admit::admit;
 use crate::scheduler::compatibility::check_live_features;
 use crate::scheduler::vm_placement::check_disk_resize;
-use crate::volume::location::check_failover;
+use crate::volume::location::check_storage;
 use crate::volume::named::attach::check_volume_failover;
 use crate::volume::snapshot;
 use crate::{
     AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
-    State, Usage, Vm, VmSpec,
+    State, Usage, Vm, VmSpec, storage,
 };
 use blixard_text::Refusal;
 use std::net::IpAddr;
@@ -56,6 +56,12 @@ pub(crate) fn redefine(
         let (name, owner) = (old.display_name(), &old.owner);
         return Err(Refusal::exists(format!("{name} exists, and is another user's; add owner={owner} to change it")));
     }
+    let current = storage::name_of(old.volume.shared_storage.as_deref());
+    if let Some(wanted) = given.storage.as_ref().filter(|wanted| !old.is_diskless() && *wanted != current) {
+        return Err(Refusal::invalid(format!(
+            "invalid storage={wanted}: its disk is on '{current}'; use 'move' first"
+        )));
+    }
     let mut vm = old.clone();
     if given.pool() != old.spec.pool() || given.ip.is_some() {
         change_address(tx, &mut vm, Some(given.pool()), given.ip)?;
@@ -63,6 +69,7 @@ pub(crate) fn redefine(
     let kept = &vm.spec;
     let spec = Arc::new(VmSpec {
         pool: kept.pool.clone(),
+        storage: given.storage.clone().or(kept.storage.clone()),
         disk_bytes: given.disk_bytes.or(kept.disk_bytes),
         firmware: given.firmware.or(kept.firmware),
         hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
@@ -105,9 +112,9 @@ fn prepare_spec(
     }
     let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
     if adds_disk {
-        vm.volume.shared_storage = tx.state.nodes.shared_storage();
+        vm.volume.shared_storage = tx.state.storage_id(spec.storage.as_deref())?;
     }
-    check_failover(spec, vm.volume.shared_storage.as_ref())?;
+    check_storage(spec, vm.volume.shared_storage.as_ref())?;
     snapshot::check_schedule(spec)?;
     if spec.image != vm.spec.image {
         tx.state.images.check_ready(&spec.image)?;

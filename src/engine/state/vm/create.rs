@@ -7,7 +7,7 @@ use super::lifecycle::store_vm;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
-use crate::volume::location::check_failover;
+use crate::volume::location::check_storage;
 use crate::volume::snapshot;
 use crate::{EventKind, ObjectKind, Reply, Vm, VmSpec};
 use blixard_text::Refusal;
@@ -35,8 +35,8 @@ pub(crate) fn admit_vm(
     owner: &str,
 ) -> Result<Vm, Refusal> {
     spec.check()?;
-    let shared_storage = tx.state.nodes.shared_storage();
-    check_failover(spec, shared_storage.as_ref())?;
+    let shared_storage = tx.state.storage_id(spec.storage.as_deref())?;
+    check_storage(spec, shared_storage.as_ref())?;
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
     }
@@ -47,7 +47,7 @@ pub(crate) fn admit_vm(
     check_boot(&tx.state.images, &spec, boot.as_ref())?;
     // The defaults taken from the image must be within bounds too.
     spec.check()?;
-    check_failover(&spec, shared_storage.as_ref())?;
+    check_storage(&spec, shared_storage.as_ref())?;
     snapshot::check_schedule(&spec)?;
     tx.check_spec_rights(None, &spec)?;
     spec.mac.map_or(Ok(()), |mac| tx.state.vms.check_mac_free(mac))?;

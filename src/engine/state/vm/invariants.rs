@@ -6,7 +6,7 @@ use super::table::VmCounts;
 use crate::rules::RULES_VOLUMES;
 use crate::support::check::{Invariant, check_all};
 use crate::support::index::changed;
-use crate::volume::location::check_failover;
+use crate::volume::location::check_storage;
 use crate::volume::snapshot::snapshot_invariants;
 use crate::{ActualState, Contents, DesiredState, Node, NodeId, Operation, State, Vm, VmId, Vms};
 use blixard_text::name;
@@ -83,7 +83,7 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
         (vm.operations.disk_move().is_none() || vm.has_local_disk(), "only a local disk moves"),
         (vm.volume.shared_storage.is_none() || !vm.is_diskless(), "only a disk is on shared storage"),
         (
-            check_failover(&vm.spec, vm.volume.shared_storage.as_ref()).is_ok(),
+            check_storage(&vm.spec, vm.volume.shared_storage.as_ref()).is_ok(),
             "a VM with a local disk does not fail over",
         ),
         (

@@ -61,6 +61,7 @@ use super::{
     Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, OperationKind, Subject, VmId, VmOperations,
     VmSpec, Volume,
 };
+use crate::backup::BackupRecord;
 use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
@@ -130,6 +131,8 @@ pub struct Vm {
     pub userdata: Option<Arc<str>>,
     /// None if it is the VM's UUID; see [`Vm::instance_id()`].
     pub instance_id: Option<Arc<str>>,
+    /// One for each plan that saves it.
+    pub backups: Vec<BackupRecord>,
     pub ssh_key_changes: Option<Arc<ssh_keys::SshKeyChanges>>,
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
@@ -191,6 +194,7 @@ impl Vm {
             boot: None,
             userdata: None,
             instance_id: None,
+            backups: Vec::new(),
             ssh_key_changes: None,
             ip: Some(ip),
             volume: Volume::default(),
@@ -218,6 +222,7 @@ impl Vm {
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() || self.operations.has(OperationKind::Devices) => false,
+            _ if self.operations.has(OperationKind::MoveStorage) => false,
             _ if self.operations.disk_job().is_some() && self.node.is_some() => false,
             (_, ActualState::Running) if self.operations.migration().is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,

@@ -109,6 +109,7 @@ impl Vm {
                 | VmReport::SnapshotDue { .. }
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
+                | VmReport::StorageMove { .. }
                 | VmReport::Irreversible { .. }
                 | VmReport::VolumeSearched { .. }
                 | VmReport::VolumeMissing { .. }

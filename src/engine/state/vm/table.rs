@@ -71,7 +71,7 @@ impl VmCounts {
             old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
             new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
         }
-        let temporary = |vm: &Vm| vm.volume.snapshots.iter().any(|snapshot| snapshot.is_temporary).then_some(vm.id);
+        let temporary = |vm: &Vm| vm.volume.snapshots.iter().any(|snapshot| snapshot.is_disposable()).then_some(vm.id);
         update_index(&mut self.with_temporary_snapshot, old.and_then(temporary), new.and_then(temporary));
         let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
         update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));

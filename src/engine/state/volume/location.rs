@@ -9,6 +9,7 @@ use crate::event::truncate_message;
 use crate::operation::admit::holder;
 use crate::operation::write::UNREPORTED;
 use crate::rules::RULES_VOLUMES;
+use crate::storage::is_ceph;
 use crate::vm::{ERROR_BYTES_MAX, VmTransition};
 use crate::{ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, State, Vm, VmSpec, Work};
 use blixard_text::Refusal;
@@ -24,14 +25,17 @@ pub struct DiskMove {
     pub copy: u64,
 }
 
-/// Refuses `ha=restart` for a VM with a local disk.
-pub(crate) fn check_failover(spec: &VmSpec, shared_storage: Option<&Arc<str>>) -> Result<(), Refusal> {
+/// Refuses a spec that the storage of its disk cannot serve.
+pub(crate) fn check_storage(spec: &VmSpec, shared_storage: Option<&Arc<str>>) -> Result<(), Refusal> {
+    if spec.has_tpm() && is_ceph(shared_storage.map(AsRef::as_ref)) {
+        return Err(Refusal::invalid("invalid tpm=yes: a TPM needs a file, so its VM needs storage=local or shared"));
+    }
     if spec.ha != HaPolicy::Restart || spec.disk_bytes.is_none() || shared_storage.is_some() {
         return Ok(());
     }
     Err(Refusal::invalid(
         "invalid ha=restart: the disk is stored on one node and is unavailable if that node is lost; leave out ha=, \
-         or create the VM after setting [storage] shared on the nodes",
+         or use another storage from storage/list",
     ))
 }
 

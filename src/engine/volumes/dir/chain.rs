@@ -8,6 +8,7 @@ use super::qcow2;
 use super::space::{RESERVE_BYTES, check_space, usable_bytes};
 use crate::directory::sync;
 use crate::error::off_thread;
+use crate::nbd::NBD_SCRIPT;
 use crate::{Result, VolumeError, VolumeRef};
 use blixard_engine_host::sandbox::{Sandbox, Sandboxed};
 use serde_json::{Value, json};
@@ -21,8 +22,6 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 const EMPTY_FILE_BYTES: u64 = 1 << 20;
 /// The file that a command writes, in the sandbox.
 const OUTPUT: &str = "/output";
-/// Passes the standard input to qemu-nbd as systemd passes a listening socket.
-const NBD_SCRIPT: &str = r#"export LISTEN_PID=$$ LISTEN_FDS=1; exec qemu-nbd --read-only "$0" 3<&0 </dev/null"#;
 
 /// The file that an overlay's header names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +49,12 @@ pub(super) struct Chain {
 }
 
 impl Chain {
+    /// Only the image.
+    pub(super) fn of_image(volume: &VolumeRef, image: Option<(PathBuf, Backing)>) -> Result<Chain> {
+        let disk_bytes = volume.image.as_ref().ok_or(VolumeError::NoImage)?.0.virtual_bytes;
+        Ok(Chain { image, layers: Vec::new(), disk_bytes, volume: volume.clone() })
+    }
+
     /// How a header names the top of the first `depth` layers. At depth 0 that is the image.
     pub(super) fn backing(&self, depth: usize) -> Option<Backing> {
         match self.layers.iter().take(depth).next_back() {
@@ -60,7 +65,7 @@ impl Chain {
 
     /// Copies the whole disk to a new, self-contained file, which is not synced.
     pub(super) async fn convert(&self, to: &Path) -> Result<()> {
-        self.create_output(to).await?;
+        create_output(&self.volume, to.to_owned()).await?;
         let source = format!("json:{}", self.as_json(self.layers.len()));
         self.qemu_img(&["convert", "-O", "qcow2", &source, OUTPUT], to, RESERVE_BYTES, None).await
     }
@@ -69,7 +74,7 @@ impl Chain {
     /// as large as the whole chain, and reads as zeros beyond the end of the view.
     pub(super) async fn write_difference(&self, view: usize, onto: usize, to: &Path) -> Result<()> {
         self.check_headers(view.max(onto)).await?;
-        self.create_output(to).await?;
+        create_output(&self.volume, to.to_owned()).await?;
         let bytes = self.disk_bytes.to_string();
         let backing = self.backing(view);
         let mut create = vec!["create", "-q", "-f", "qcow2", "-u"];
@@ -153,15 +158,6 @@ impl Chain {
         BASE_TIMEOUT + Duration::from_secs(self.disk_bytes >> 20)
     }
 
-    async fn create_output(&self, path: &Path) -> Result<()> {
-        let path = path.to_owned();
-        let create = move |volume: &VolumeRef| {
-            create_private(&path, volume.owner)?;
-            check_space(&path, EMPTY_FILE_BYTES, RESERVE_BYTES)
-        };
-        self.volume.io(create).await
-    }
-
     async fn qemu_img(&self, arguments: &[&str], output: &Path, reserve: u64, writable: Option<&str>) -> Result<()> {
         let path = output.to_owned();
         let limit = self.volume.io(move |_| Ok(path.metadata()?.len().saturating_add(usable_bytes(&path, reserve)?)));
@@ -170,6 +166,16 @@ impl Chain {
         let sandbox = Sandbox { run_as: self.volume.owner, inputs: &inputs, output, timeout: self.timeout() };
         Ok(sandbox.run_writing(writable, "qemu-img", arguments).await.map(drop)?)
     }
+}
+
+/// Creates an empty file for a tool to fill. Returns the size that it may reach.
+pub(crate) async fn create_output(volume: &VolumeRef, path: PathBuf) -> Result<u64> {
+    let create = move |volume: &VolumeRef| {
+        create_private(&path, volume.owner)?;
+        check_space(&path, EMPTY_FILE_BYTES, RESERVE_BYTES)?;
+        usable_bytes(&path, RESERVE_BYTES)
+    };
+    volume.io(create).await
 }
 
 /// Syncs a large file without holding up the other I/O on its volume.

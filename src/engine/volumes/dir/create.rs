@@ -23,14 +23,7 @@ pub(super) async fn from_image(files: &Files, bytes: u64) -> Result<()> {
 }
 
 pub(super) async fn copy_image(files: &Files) -> Result<()> {
-    let (image, _) = files.volume.image.as_ref().ok_or(VolumeError::NoImage)?;
-    let chain = Chain {
-        image: files.image(),
-        layers: Vec::new(),
-        disk_bytes: image.virtual_bytes,
-        volume: files.volume.clone(),
-    };
-    chain.convert(&files.partial()).await?;
+    Chain::of_image(&files.volume, files.image())?.convert(&files.partial()).await?;
     publish(files, files.active()).await
 }
 

@@ -1,19 +1,13 @@
 //! Reading a volume as a guest would see it: as a flattened copy, or in place.
 
+use super::chain::Chain;
 use super::files::Files;
-use super::nbd::NbdReader;
-use crate::directory::SCRATCH;
-use crate::{Reader, Result, VolumeRef, create_searchable};
-use blixard_engine_host::files::remove_if_exists;
+use crate::nbd::{Extents, NbdReader};
+use crate::scratch::{ScratchFile, private_socket, with_length};
+use crate::{ChunkSet, Reader, Result, SnapshotReader, VolumeRef};
 use blixard_engine_state::SnapshotId;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
-use std::fs::{self, File};
-use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use blixard_text::chunk_request::SEGMENT_BYTES;
+use std::fs::File;
 
 /// A self-contained qcow2 file. A chain is merged into an unlinked file, because qemu-img cannot write to a pipe.
 pub(super) async fn flatten(files: &Files, at: Option<SnapshotId>) -> Result<(Reader, u64)> {
@@ -21,61 +15,31 @@ pub(super) async fn flatten(files: &Files, at: Option<SnapshotId>) -> Result<(Re
     if at.is_none() && chain.image.is_none() && chain.layers.len() == 1 {
         return files.run(|files| with_length(File::open(files.active())?)).await;
     }
-    let mut copy = ScratchFile(files.volume.scratch_dir().join(files.volume.io(scratch_name).await?));
-    chain.convert(&copy.0).await?;
-    let open = move |_: &Files| {
-        let file = File::open(&copy.0)?;
-        fs::remove_file(std::mem::take(&mut copy.0))?;
-        with_length(file)
-    };
-    files.run(open).await
+    let copy = ScratchFile::new(&files.volume).await?;
+    chain.convert(copy.path()).await?;
+    copy.into_reader().await
 }
 
 /// Starts a sandboxed qemu-nbd, which understands every kind of qcow2 file that a guest can run on.
-pub(super) async fn serve(files: &Files, at: SnapshotId) -> Result<NbdReader> {
+pub(super) async fn serve(chain: &Chain, extents: Extents) -> Result<NbdReader> {
+    let (listener, client) = private_socket(&chain.volume).await?;
+    NbdReader::open(client, chain.serve(listener).await?, extents).await
+}
+
+pub(crate) async fn read_image(volume: &VolumeRef) -> Result<NbdReader> {
+    serve(&Chain::of_image(volume, Files::of(volume).image())?, Extents::Data).await
+}
+
+/// Whatever the layers above `base` do not hold shows through from it.
+pub(super) async fn changes(files: &Files, base: SnapshotId, at: SnapshotId) -> Result<ChunkSet> {
+    let below = files.run(move |files| files.chain(Some(base))).await?.layers.len();
     let chain = files.run(move |files| files.chain(Some(at))).await?;
-    let (listener, client) = files.volume.io(|volume| Ok(connect_privately(volume, &scratch_name(volume)?)?)).await?;
-    NbdReader::open(client, chain.serve(listener).await?).await
-}
-
-/// A listening socket that has one client and can get no other. qemu-nbd does not take a connected socket.
-fn connect_privately(volume: &VolumeRef, name: &str) -> io::Result<(OwnedFd, UnixStream)> {
-    // The full path may be too long for a socket address.
-    let directory = File::open(volume.scratch_dir())?;
-    let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
-    let listener = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    rustix::net::bind(&listener, &SocketAddrUnix::new(&*path)?)?;
-    let client = fs::set_permissions(&path, PermissionsExt::from_mode(0o600))
-        .and_then(|()| Ok(rustix::net::listen(&listener, 1)?))
-        .and_then(|()| UnixStream::connect(&path));
-    fs::remove_file(path)?;
-    Ok((listener, client?))
-}
-
-fn with_length(file: File) -> Result<(Reader, u64)> {
-    let length = file.metadata()?.len();
-    Ok((Box::new(file), length))
-}
-
-/// An unused name in the VM's local directory, which this node can clean up even after the VM has left.
-fn scratch_name(volume: &VolumeRef) -> Result<String> {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    create_searchable(&volume.scratch_dir())?;
-    Ok(format!("{SCRATCH}{}", NEXT.fetch_add(1, Ordering::Relaxed)))
-}
-
-/// The file is unlinked on drop, unless the path has been taken.
-struct ScratchFile(PathBuf);
-
-impl Drop for ScratchFile {
-    fn drop(&mut self) {
-        let path = std::mem::take(&mut self.0);
-        if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| path != PathBuf::new()) {
-            runtime.spawn_blocking(move || {
-                if let Err(error) = remove_if_exists(&path) {
-                    blixard_util::warn!(file = %path.display(), %error, "an exported copy cannot be removed");
-                }
-            });
-        }
+    let above = Chain { image: None, layers: chain.layers.into_iter().skip(below).collect(), ..chain };
+    let mut reader = serve(&above, Extents::Written).await?;
+    let mut changed = ChunkSet::default();
+    for start in (0..above.disk_bytes).step_by(SEGMENT_BYTES as usize) {
+        let extents = reader.extents(start..above.disk_bytes.min(start + SEGMENT_BYTES)).await?;
+        extents.into_iter().for_each(|extent| changed.add(extent));
     }
+    Ok(changed)
 }

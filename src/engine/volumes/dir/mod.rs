@@ -10,7 +10,7 @@ mod export;
 mod files;
 pub mod format;
 mod merge;
-mod nbd;
+
 mod owner;
 pub mod qcow2;
 mod revert;
@@ -21,12 +21,16 @@ mod tests;
 mod transfer;
 mod upload;
 
+pub(crate) use chain::create_output;
+pub(crate) use export::read_image;
 pub use files::{bases, is_layer, layer_name};
+pub(crate) use upload::read_upload;
 
 use crate::directory::{is_temporary, remove_matching};
+use crate::nbd::Extents;
 use crate::{
-    Access, Change, Chunks, Data, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken, Transfer,
-    VolumeDriver, VolumeRef,
+    Access, Change, ChunkSet, Chunks, Data, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken,
+    Transfer, VolumeDriver, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_hypervisor::{BlockSource, Instance};
@@ -92,11 +96,7 @@ impl VolumeDriver for DirDriver {
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress> {
         let files = Files::of(volume);
         match change {
-            Change::Snapshot(id) => {
-                let disks = [(volume, live.map_or("", |live| live.device))];
-                let taken = self.take_snapshot(&disks, id, live.map(|live| live.instance)).await?;
-                Ok(Progress::Done { stored_bytes: taken.stored_bytes.iter().sum(), was_frozen: taken.was_frozen })
-            }
+            Change::Snapshot(id) => crate::snapshot_one(self, volume, id, live).await,
             Change::Remove { id, .. } => merge::apply(&files, id, live).await,
             Change::Revert(id) => revert::apply(&files, id).await,
             Change::Replace { id, keeps_old } => files.run(move |files| upload::apply(files, id, keeps_old)).await,
@@ -133,8 +133,13 @@ impl VolumeDriver for DirDriver {
         export::flatten(&Files::of(volume), at).await.map(Some)
     }
 
-    async fn read(&self, volume: &VolumeRef, at: SnapshotId) -> Result<Box<dyn SnapshotReader>> {
-        Ok(Box::new(export::serve(&Files::of(volume), at).await?))
+    async fn read(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Box<dyn SnapshotReader>> {
+        let chain = Files::of(volume).run(move |files| files.chain(at)).await?;
+        Ok(Box::new(export::serve(&chain, Extents::Data).await?))
+    }
+
+    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: SnapshotId) -> Result<Option<ChunkSet>> {
+        export::changes(&Files::of(volume), base, at).await.map(Some)
     }
 
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader> {

@@ -95,10 +95,10 @@ async fn any_uploaded_disk_is_read_and_merged_without_its_image() {
         disk.finish(replace).await;
         disk.change(Change::Snapshot(SnapshotId(1))).await;
 
-        let mut reader = disk.driver.read(&disk.volume, SnapshotId(1)).await.unwrap();
+        let mut reader = disk.driver.read(&disk.volume, Some(SnapshotId(1))).await.unwrap();
         let listing = disk.shell("truncate -s 1M raw; echo 0 $(sha256sum raw | cut -c-64)").await;
-        assert_eq!(chunks::reply(&mut *reader, ChunkRequest::List(0)).await.unwrap(), listing, "{options}");
-        assert_eq!(chunks::reply(&mut *reader, ChunkRequest::List(SEGMENT_BYTES)).await.unwrap(), b"");
+        assert_eq!(chunks::reply(&mut *reader, None, ChunkRequest::List(0)).await.unwrap(), listing, "{options}");
+        assert_eq!(chunks::reply(&mut *reader, None, ChunkRequest::List(SEGMENT_BYTES)).await.unwrap(), b"");
 
         disk.write(1, 0).await;
         disk.change(removal(1)).await;

@@ -4,13 +4,18 @@
 //! reported. Once it is complete and checked, it has a second, prepared name. The files thus show the outcome after a
 //! crash, also to another node.
 
+use super::chain::Chain;
+use super::export::serve;
 use super::files::{Files, is_same_file};
 use super::format::qcow2_check;
 use super::owner::create_private;
 use super::qcow2::{Header, check_upload_header};
 use super::space::write_sparse;
 use crate::directory::{UPLOAD, names_in, remove_matching, sync};
-use crate::{Chunks, Progress, Result, VolumeError};
+use crate::error::off_thread;
+use crate::nbd::{Extents, NbdReader};
+use crate::scratch::ScratchFile;
+use crate::{Chunks, Progress, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_state::OperationId;
 use blixard_text::{Code, Refusal, size};
@@ -39,6 +44,27 @@ pub(super) fn prepare(files: &Files) -> Result<()> {
 }
 
 pub(super) async fn receive(files: &Files, id: Option<OperationId>, disk_bytes: u64, data: Chunks<'_>) -> Result<()> {
+    let file = files.run(|files| Ok(File::options().write(true).open(upload_path(files))?)).await?;
+    fill_and_check(file, upload_path(files), disk_bytes, data).await?;
+    files
+        .run(move |files| {
+            fs::hard_link(upload_path(files), checked_path(files, id))?;
+            files.sync()
+        })
+        .await
+}
+
+/// Receives an upload for another driver. qcow2 cannot be read as a stream, so it passes through a local file.
+pub(crate) async fn read_upload(volume: &VolumeRef, disk_bytes: u64, data: Chunks<'_>) -> Result<NbdReader> {
+    let scratch = ScratchFile::new(volume).await?;
+    let path = scratch.path().to_owned();
+    let file = volume.io(move |volume| create_private(&path, volume.owner)).await?;
+    fill_and_check(file, scratch.path().to_owned(), disk_bytes, data).await?;
+    let chain = Chain { image: None, layers: vec![scratch.path().to_owned()], disk_bytes, volume: volume.clone() };
+    serve(&chain, Extents::Data).await
+}
+
+async fn fill_and_check(file: File, path: PathBuf, disk_bytes: u64, data: Chunks<'_>) -> Result<()> {
     // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.
     let mut bytes_left = disk_bytes + disk_bytes / 32 + (16 << 20);
     let too_long =
@@ -48,17 +74,14 @@ pub(super) async fn receive(files: &Files, id: Option<OperationId>, disk_bytes: 
         bytes_left = bytes_left.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
         Ok(chunk)
     });
-    let file = files.run(|files| Ok(File::options().write(true).open(upload_path(files))?)).await?;
     write_sparse(file, limited.boxed()).await?;
-    let check = move |files: &Files| {
-        let upload = upload_path(files);
-        check_upload_header(Header::read(&upload)?, disk_bytes)?;
-        let checked = qcow2_check::check(&File::open(&upload)?);
-        checked.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
-        fs::hard_link(upload, checked_path(files, id))?;
-        files.sync()
-    };
-    files.run(check).await
+    off_thread(move || {
+        check_upload_header(Header::read(&path)?, disk_bytes)?;
+        Ok(qcow2_check::check(&File::open(&path)?)
+            .map(drop)
+            .map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?)
+    })
+    .await
 }
 
 /// It blocks.

@@ -208,7 +208,7 @@ impl VolumeDriver for MemoryDriver {
         Ok(None)
     }
 
-    async fn read(&self, _volume: &VolumeRef, _at: SnapshotId) -> Result<Box<dyn SnapshotReader>> {
+    async fn read(&self, _volume: &VolumeRef, _at: Option<SnapshotId>) -> Result<Box<dyn SnapshotReader>> {
         Err(Refusal::new(Code::Unsupported, "not supported: the disk of a simulated VM holds no data").into())
     }
 

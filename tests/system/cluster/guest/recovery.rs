@@ -23,7 +23,7 @@ fn shell(lab: &Lab, node: &Node, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn documented_commands(first: &Node) -> [String; 4] {
+fn documented_commands(first: &Node) -> [String; 6] {
     let blocks = include_str!("../../../../docs/recovery.md").split("\n\n").filter(|block| block.starts_with("    "));
     let blocks = blocks.map(|block| block.replace("NAME", NAMES[first.index]).replace("HOST", &first.address()));
     blocks.collect::<Vec<_>>().try_into().unwrap()
@@ -66,7 +66,7 @@ fn three_destroyed_nodes_return_from_their_backups() {
     let lab = Lab::new(3);
     let mut old = cluster_with_hypervisor("qemu", &lab, 3);
     let guests = Leftovers::of(&old);
-    let [export_key, back_up, restore_cluster, restore_vms] = documented_commands(&old[0]);
+    let [_plan, export_key, back_up, _fetch, restore_cluster, restore_vms] = documented_commands(&old[0]);
     old[0].blixard(&["image", "import", "counter", boot_counter::build(lab.dir()).to_str().unwrap()]);
     let vms = ["web", "db", "off"];
     for (vm, owner) in vms.into_iter().zip(["ann", "bob", "root"]) {

@@ -3,6 +3,7 @@
 use super::shared_storage;
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_hypervisor, wait_for};
 use crate::cluster::processes::Leftovers;
+use crate::cluster::processes::qemu_processes;
 use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::failpoint::Failpoint;
 use crate::support::python::python;
@@ -10,12 +11,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
 
+/// `name` may list several transcripts, which share one shell.
 fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     let lab = Lab::new(hosts);
     let _leftovers;
     let mut nodes = cluster(&lab, hosts);
     _leftovers = Leftovers::of(&nodes);
-    let steps = load_steps(&format!("cluster/{name}.sh"));
+    let steps = Vec::from_iter(name.split(' ').flat_map(|name| load_steps(&format!("cluster/{name}.sh"))));
     let programs = Path::new(env!("CARGO_BIN_EXE_blixard")).parent().unwrap();
     let script = format!("exec 2>&1 9<&0 </dev/null\n{}", to_script(&steps));
     let mut shell = nodes[0]
@@ -23,6 +25,7 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
         .current_dir(nodes[0].path(""))
         .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
         .env("BASH_ENV", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts/cluster/functions.bash"))
+        .env("REPOSITORY", env!("CARGO_MANIFEST_DIR"))
         .env("SCRATCH", lab.dir())
         .env("PYTHON", python())
         .stdin(Stdio::piped())
@@ -35,8 +38,8 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
         println!("{line}");
         match line.strip_prefix("@lab ") {
             Some(request) => {
-                inject(&lab, &mut nodes, &mut failpoint, request);
-                writeln!(shell.stdin.as_mut().unwrap()).unwrap();
+                let reply = inject(&lab, &mut nodes, &mut failpoint, request);
+                writeln!(shell.stdin.as_mut().unwrap(), "{reply}").unwrap();
             }
             None => output += &format!("{line}\n"),
         }
@@ -45,8 +48,8 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     check_output(&steps, &output, &|| name.to_owned());
 }
 
-/// Serves a call of the shell function `lab`.
-fn inject(lab: &Lab, nodes: &mut [Node], failpoint: &mut Option<Failpoint>, request: &str) {
+/// Serves a call of the shell function `lab`, which gets the result in `$REPLY`.
+fn inject(lab: &Lab, nodes: &mut [Node], failpoint: &mut Option<Failpoint>, request: &str) -> String {
     let index = |name| NAMES.iter().position(|known| *known == name).unwrap();
     match Vec::from_iter(request.split(' '))[..] {
         ["kill", node] => nodes[index(node)].kill(),
@@ -55,9 +58,14 @@ fn inject(lab: &Lab, nodes: &mut [Node], failpoint: &mut Option<Failpoint>, requ
         ["await"] => wait_for("the failpoint", || failpoint.as_mut().unwrap().is_reached()),
         ["release"] => *failpoint = None,
         ["partition", node] => lab.partition(&[index(node)]),
+        ["qemu", node] => {
+            let running = qemu_processes(nodes[index(node)].data().to_str().unwrap());
+            return String::from_iter(running.iter().map(|qemu| format!("{} ", qemu.pid)));
+        }
         ["heal"] => lab.heal(),
         _ => panic!("unknown request: {request}"),
     }
+    String::new()
 }
 
 fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
@@ -91,6 +99,16 @@ fn a_guest_routes_between_pools_and_egress_is_limited() {
 #[test]
 fn the_display_and_the_cdrom_work_through_another_node() {
     run(local, 2, "display");
+}
+
+#[test]
+fn a_guest_on_ceph_fails_over_and_its_predecessor_is_fenced() {
+    run(shared, 3, "ceph ceph-failover");
+}
+
+#[test]
+fn a_plan_saves_prunes_copies_and_restores() {
+    run(local, 2, "plans");
 }
 
 mod soak {
@@ -134,5 +152,48 @@ mod soak {
     #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
+    }
+
+    mod ceph {
+        use super::*;
+
+        #[test]
+        fn three_disks_keep_their_bytes_and_serials() {
+            run(shared, 2, "ceph disks");
+        }
+
+        #[test]
+        fn disks_move_between_all_storages() {
+            run(shared, 2, "ceph ceph-moves");
+        }
+
+        #[test]
+        fn root_disks_are_clones_with_limited_keys() {
+            run(shared, 2, "ceph ceph-images");
+        }
+
+        #[test]
+        fn faults_are_reported_and_lose_nothing() {
+            run(shared, 2, "ceph ceph-faults");
+        }
+
+        #[test]
+        fn a_plan_saves_and_restores() {
+            run(shared, 2, "ceph plans");
+        }
+    }
+
+    mod plans {
+        use super::*;
+
+        #[test]
+        fn faults_are_reported_and_lose_nothing() {
+            run(local, 3, "plans-faults");
+        }
+
+        #[test]
+        fn a_lost_site_is_restored_from_s3() {
+            run(local, 2, "plans-recovery");
+        }
     }
 }

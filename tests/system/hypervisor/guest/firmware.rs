@@ -5,6 +5,7 @@ use crate::hypervisor::{Fixture, parts};
 use crate::support::boot_counter;
 use crate::support::wait::with_timeout;
 use blixard::engine::host::command::run;
+use blixard::engine::hypervisor::VarStore;
 use blixard::engine::hypervisor::{
     BackingImage, Boot, FirmwareBoot, FirstLayout, Hypervisor, ImageFormat, Instance, LaunchSpec, Qcow2Chain,
     ROOT_DISK, VcpuState, VmExit,
@@ -31,7 +32,7 @@ pub async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format
     let backing: &[&str] = if format.is_none() { &[] } else { &["-u", "-b", "missing", "-F", "raw"] };
     run("qemu-img", &[&["create", "-f", "qcow2"], backing, &[disk.to_str().unwrap(), "8M"]].concat()).await.unwrap();
     std::os::unix::fs::chown(&disk, machine.run_as.map(|(uid, _)| uid), None).unwrap();
-    let uefi_vars = (firmware == Firmware::Uefi).then(|| disk.with_file_name("efivars.fd"));
+    let uefi_vars = (firmware == Firmware::Uefi).then(|| VarStore::File(disk.with_file_name("efivars.fd")));
     let cdroms = Vec::from_iter(format.is_none().then(|| image.to_owned()));
     let image = format.map(|format| BackingImage { path: image.to_owned(), format });
     let disk = Some(Qcow2Chain { active: disk, image, ..Qcow2Chain::default() });

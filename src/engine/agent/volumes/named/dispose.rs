@@ -54,7 +54,7 @@ impl Volumes {
         let incoming = Label::of_named(&volume).for_copy(copy);
         let (label, _) = place.marks().await?;
         if label != Labelled::As(incoming) && !self.is_superseded(&self.engine.state(), &volume, label) {
-            self.driver.set_aside(&place).await?;
+            self.driver(&place).set_aside(&place).await?;
         }
         self.delete(&place).await?;
         place.set_label(incoming).await.map(|()| place)

@@ -5,6 +5,8 @@ mod dispose;
 pub(crate) mod reconciler;
 pub(crate) mod work;
 
+use std::sync::Arc;
+
 use super::activate::start_error;
 use super::read::stream;
 use super::{LocalCopy, Volumes};
@@ -73,12 +75,19 @@ impl Volumes {
 
     /// Fails if the volume is on shared storage that is not available.
     pub(crate) async fn reach_named(&self, volume: &NamedVolume) -> Result<VolumeRef> {
-        let name = volume.directory_name();
-        let mut place = self.local_named(volume.id, &name, volume.vm);
-        if let Some(id) = &volume.shared_storage {
-            place.shared = Some((self.storage(id)?, shared_name(&self.engine.state(), &name)));
-        }
+        let place = self.locate_named(volume, volume.shared_storage.as_ref())?;
         place.reach().await.map(|()| place)
+    }
+
+    pub(crate) fn locate_named(&self, volume: &NamedVolume, storage: Option<&Arc<str>>) -> Result<VolumeRef> {
+        let name = volume.directory_name();
+        let local = self.local_named(volume.id, &name, volume.vm);
+        self.on_storage(
+            local,
+            storage,
+            shared_name(&self.engine.state(), &name),
+            &super::ceph::namespace_of_volume(volume),
+        )
     }
 
     /// Checks that this node has the whole volume, and readies it for use.
@@ -94,13 +103,13 @@ impl Volumes {
         let copy = self.inspect(&place).await?;
         let reason = match &copy.data {
             Data::Whole(layout) if is_own(&copy, &volume) => {
-                self.driver.adopt(&place, taken_layers(&volume).collect()).await?;
+                self.driver(&place).adopt(&place, taken_layers(&volume).collect()).await?;
                 confirm_label(&volume, &place, copy.label).await?;
                 return Ok((place, layout.clone()));
             }
             Data::Incomplete(reason) => reason.clone(),
-            Data::Whole(_) => format!("{} has another copy of volume '{}'", place.directory().display(), volume.name),
-            Data::Absent => format!("volume '{}' is gone from {}", volume.name, place.directory().display()),
+            Data::Whole(_) => format!("{} has another copy of volume '{}'", place.location(), volume.name),
+            Data::Absent => format!("volume '{}' is gone from {}", volume.name, place.location()),
         };
         // The storage may have been unmounted since it was checked.
         place.reach().await?;
@@ -122,7 +131,8 @@ impl Volumes {
         if let Err(VolumeError::Missing(reason)) = &owned {
             self.report_named(id, VolumeReport::Missing { reason: reason.clone() }).await?;
         }
-        Ok(owned?.0)
+        let (place, _) = owned?;
+        self.fence(&place).await.map(|()| place)
     }
 
     /// Readies the volume for a process. That of an incoming VM exists, and stays unchanged.
@@ -134,7 +144,8 @@ impl Volumes {
         let activate = async {
             let volume = self.named(id)?;
             if is_incoming {
-                return self.driver.activate(&self.reach_named(&volume).await?, Access::Incoming).await;
+                let place = self.reach_named(&volume).await?;
+                return self.driver(&place).activate(&place, Access::Incoming).await;
             }
             let _writer = self.lock_named(id).await;
             let place = self.own_unused(id).await?;
@@ -142,7 +153,7 @@ impl Volumes {
             if self.named(id)?.work.is_none() {
                 self.discard(&place).await?;
             }
-            self.driver.activate(&place, Access::Exclusive { bytes: volume.settings.bytes }).await
+            self.driver(&place).activate(&place, Access::Exclusive { bytes: volume.settings.bytes }).await
         };
         activate.await.map_err(start_error)
     }
@@ -164,10 +175,13 @@ impl Volumes {
         let volume = self.named(id)?;
         volume.check_idle().and_then(|()| self.engine.state().check_volume_unused(&volume))?;
         let place = self.own_unused(id).await?;
-        self.as_writer(&place, self.driver.activate(&place, Access::Exclusive { bytes: volume.settings.bytes }))
-            .await?;
+        self.as_writer(
+            &place,
+            self.driver(&place).activate(&place, Access::Exclusive { bytes: volume.settings.bytes }),
+        )
+        .await?;
         drop(writer);
-        let exported = self.driver.export(&place, None).await?;
+        let exported = self.driver(&place).export(&place, None).await?;
         Ok(exported.map(|(reader, length)| stream(slot, reader).with_length(length)))
     }
 
@@ -179,7 +193,7 @@ impl Volumes {
             return Err(Refusal::again("interrupted: the volume is not moving").into());
         }
         let place = self.own_unused(id).await?;
-        Ok(stream(slot, self.driver.send(&place, Transfer::Move).await?))
+        Ok(stream(slot, self.driver(&place).send(&place, Transfer::Move).await?))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Visits each named volume that has changed: answers its search, does its work, and removes an obsolete copy.
 
 use super::work::Worker;
+use crate::follow::until;
 use crate::volumes::search::find;
 use blixard_engine_state::volume::named::VolumeWork;
 use blixard_engine_state::{NamedVolume, NamedVolumes, VolumeId, VolumeReport};
@@ -68,7 +69,7 @@ async fn visit(worker: &Worker, id: VolumeId, directory_name: String) {
         if let Some(work) = worker.work_of(id) {
             tokio::select! {
                 biased;
-                () = worker.until(|| worker.work_of(id).as_ref() != Some(&work)) => {}
+                () = until(&volumes.engine, || worker.work_of(id).as_ref() != Some(&work)) => {}
                 () = work_with_retry(worker, id, &work) => {}
             }
             volumes.tidy_named(id).await;

@@ -1,6 +1,7 @@
 //! The work of a named volume: creating, fetching and replacing it, and merging a layer. Each can be repeated.
 
 use super::{device_name, is_own};
+use crate::follow::until;
 use crate::instances::Instances;
 use crate::operations::transfer::{OpenRemoteDisk, remote_chunks, store};
 use crate::record::VmRecords;
@@ -35,10 +36,10 @@ impl Worker {
     /// Takes the work to its next report. After an error it must run again.
     pub(super) async fn advance(&self, id: VolumeId, work: &VolumeWork) -> Result<()> {
         loop {
-            self.until(|| !self.yields_to_start(id)).await;
+            until(&self.volumes.engine, || !self.yields_to_start(id)).await;
             tokio::select! {
                 biased;
-                () = self.until(|| self.yields_to_start(id)) => {}
+                () = until(&self.volumes.engine, || self.yields_to_start(id)) => {}
                 advanced = self.try_advance(id, work) => return advanced,
             }
         }
@@ -53,16 +54,6 @@ impl Worker {
                 && vm.node == Some(self.volumes.node)
                 && self.instances.get(vm.id).is_none()
         })
-    }
-
-    /// Waits for a condition on the replicated state. If the engine stops, so does this task.
-    pub(super) async fn until(&self, holds: impl Fn() -> bool) {
-        let mut changes = self.volumes.engine.coalesced_changes();
-        while !holds() {
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
     }
 
     async fn try_advance(&self, id: VolumeId, work: &VolumeWork) -> Result<()> {
@@ -113,7 +104,7 @@ impl Worker {
             VolumeTask::Write => self.install(volume, place, work.id).await?,
             VolumeTask::Merge { layer, is_prepared: false } => {
                 self.volumes.own_named(volume.id).await?;
-                self.volumes.driver.prepare(place, Change::Remove { id: layer, may_damage: true }).await?;
+                self.volumes.driver(place).prepare(place, Change::Remove { id: layer, may_damage: true }).await?;
                 return Ok(VolumeReport::Prepared { work: work.id });
             }
             VolumeTask::Merge { layer, is_prepared: true } => {
@@ -124,7 +115,8 @@ impl Worker {
     }
 
     async fn create(&self, volume: &NamedVolume, place: &VolumeRef, origin: &VolumeOrigin) -> Result<()> {
-        let Volumes { driver, engine, images, data_dir, .. } = &*self.volumes;
+        let Volumes { engine, images, data_dir, .. } = &*self.volumes;
+        let driver = self.volumes.driver(place);
         let label = Label::of_named(volume);
         if place.marks().await?.0 != Labelled::As(label) {
             driver.set_aside(place).await?;
@@ -152,7 +144,7 @@ impl Worker {
         let _slot = self.volumes.reader_slot().await;
         let (vm, _pinned) = self.volumes.pin(vm, Some(snapshot)).await?;
         let source = self.volumes.readable(&vm, volume).await?;
-        self.volumes.driver.create(place, Origin::Snapshot(&source, snapshot)).await?;
+        self.volumes.driver(place).create(place, Origin::Snapshot(&source, snapshot)).await?;
         // The pin does not hold back a merge on another node.
         self.volumes.confirm_assigned(&source).await
     }
@@ -175,7 +167,7 @@ impl Worker {
         let old = self.volumes.inspect(place).await.map_err(VolumeError::unfinished)?;
         let is_replaced = is_own(&old, volume) && matches!(old.data, Data::Whole(old) if old.snapshots.is_empty());
         self.volumes
-            .driver
+            .driver(place)
             .apply(place, Change::Replace { id: Some(OperationId(work)), keeps_old: !is_replaced }, None)
             .await?;
         place.set_label(Label::of_named(volume)).await.map_err(VolumeError::unfinished)
@@ -194,10 +186,11 @@ impl Worker {
         if live.is_none() {
             // It may have passed to another VM, and so to another uid.
             self.volumes.own_named(volume.id).await?;
+            self.volumes.fence(place).await?;
         }
         loop {
-            match self.volumes.driver.apply(place, change, live).await? {
-                Progress::Copying => self.volumes.driver.copy(place, change, live).await?,
+            match self.volumes.driver(place).apply(place, change, live).await? {
+                Progress::Copying => self.volumes.driver(place).copy(place, change, live).await?,
                 Progress::Done { stored_bytes, .. } => return Ok(stored_bytes),
             }
         }

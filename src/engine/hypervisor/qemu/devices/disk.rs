@@ -3,8 +3,8 @@
 //! Every node names its driver, and every qcow2 node names its backing node or `null`. QEMU therefore never probes a
 //! format and never opens a file that an image header names.
 
-use super::{Argument, plug};
-use crate::{Address, Device, DeviceKind, ImageFormat, LaunchSpec, Qcow2Chain};
+use super::{Argument, plug, rbd};
+use crate::{Address, BlockSource, Device, DeviceKind, ImageFormat, LaunchSpec, Qcow2Chain};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(in crate::qemu) const LINK_SUFFIX: &str = ".qcow2";
 /// exceeded quota. A read needs space if it evicts metadata from QEMU's cache.
 const ERROR_POLICY: &str = "werror=stop,rerror=enospc";
 
-pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, spec: &LaunchSpec) -> Vec<Argument> {
+pub(super) fn arguments(device: &Device, source: &BlockSource, image_fd: u32, spec: &LaunchSpec) -> Vec<Argument> {
     let name = &device.name;
     let is_virtio = !matches!(device.address, Address::Sata(_));
     let role = match (&device.kind, spec.boot.firmware()) {
@@ -26,11 +26,15 @@ pub(super) fn arguments(device: &Device, chain: &Qcow2Chain, image_fd: u32, spec
     };
     let mut drive =
         format!("{},drive={name},{ERROR_POLICY}{role}", if is_virtio { "virtio-blk-pci" } else { "ide-hd" });
-    let mut arguments = vec![("-blockdev", top_node(name, chain, image_fd).to_string())];
+    let mut arguments = match source {
+        BlockSource::Qcow2(chain) => vec![("-blockdev", top_node(name, chain, image_fd).to_string())],
+        BlockSource::Rbd(image) => rbd::arguments(name, image),
+    };
     if is_virtio && spec.cpu.as_ref().is_some_and(|cpu| cpu.lacks_write_zeroes) {
         drive += ",write-zeroes=off";
     }
-    if chain.io.has_iothread && matches!(device.address, Address::Pci(_)) {
+    if matches!(source, BlockSource::Qcow2(chain) if chain.io.has_iothread) && matches!(device.address, Address::Pci(_))
+    {
         arguments.push(("-object", format!("iothread,id=io-{name}")));
         drive += &format!(",iothread=io-{name}");
     }
@@ -45,6 +49,10 @@ fn top_node(device: &str, chain: &Qcow2Chain, image_fd: u32) -> Value {
         Some(ImageFormat::Raw) => json!({"driver": "raw", "read-only": true, "file": file}),
         None => Value::Null,
     };
+    chain_node(device, chain, image)
+}
+
+pub(in crate::qemu) fn chain_node(device: &str, chain: &Qcow2Chain, image: Value) -> Value {
     layers(device, chain).iter().fold(image, |below, (name, _)| layer_node(chain, name, name != device, below))
 }
 

@@ -5,6 +5,7 @@ pub(super) mod disk;
 pub(super) mod flash;
 mod media;
 pub(super) mod nic;
+pub(super) mod rbd;
 
 use super::Accelerator;
 use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, LaunchSpec};
@@ -48,9 +49,7 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argu
 /// `fd` has its read-only file, if it has one.
 pub(super) fn of_device(device: &Device, fd: u32, accelerator: Accelerator, spec: &LaunchSpec) -> Vec<Argument> {
     match &device.kind {
-        DeviceKind::Disk(BlockSource::Qcow2(chain)) | DeviceKind::Volume { source: BlockSource::Qcow2(chain), .. } => {
-            disk::arguments(device, chain, fd, spec)
-        }
+        DeviceKind::Disk(source) | DeviceKind::Volume { source, .. } => disk::arguments(device, source, fd, spec),
         DeviceKind::Nic(card) => nic::arguments(device, card, accelerator, spec),
         DeviceKind::Seed(_) => media::seed(device, fd),
         DeviceKind::Cdrom(iso) => media::cdrom(device, iso.as_ref().map(|_| fd)),
@@ -105,6 +104,7 @@ fn read_only_file(device: &Device) -> Option<&Path> {
         DeviceKind::Disk(BlockSource::Qcow2(chain)) => Some(&chain.image.as_ref()?.path),
         DeviceKind::Seed(path) | DeviceKind::Cdrom(Some(path)) => Some(path),
         DeviceKind::Cdrom(None)
+        | DeviceKind::Disk(BlockSource::Rbd(_))
         | DeviceKind::Nic(_)
         | DeviceKind::Volume { .. }
         | DeviceKind::Display

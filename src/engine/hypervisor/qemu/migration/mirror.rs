@@ -63,6 +63,7 @@ pub(super) async fn start(control: &Control<'_>, disk: &str, bandwidth: u64) -> 
         copy_mode: "write-blocking",
         speed: bandwidth,
         buf_size: buffer_bytes,
+        auto_finalize: true,
         auto_dismiss: false,
     };
     let must_stop = control.execute(qmp::QueryVersion {}).await?.qemu.has_lossy_mirror_scan();

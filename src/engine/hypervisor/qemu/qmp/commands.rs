@@ -41,6 +41,8 @@ commands! {
     "query-cpu-model-expansion" QueryCpuModelExpansion<'a> { r#type: &'a str, model: CpuModel<'a> } -> CpuExpansion;
     "qom-get" QomGet<'a> { path: &'a str, property: &'a str } -> Value;
     "qom-list" QomList<'a> { path: &'a str } -> Vec<Property>;
+    "object-add" ObjectAdd { #[serde(flatten)] options: Value } -> Done;
+    "object-del" ObjectDel<'a> { id: &'a str } -> Done;
     "add-fd" AddFd {} -> Done;
     "remove-fd" RemoveFd { fdset_id: u64 } -> Done;
     "getfd" GetFd<'a> { fdname: &'a str } -> Done;
@@ -84,7 +86,8 @@ commands! {
     } -> Done;
     "blockdev-mirror" BlockdevMirror<'a> {
         job_id: &'a str, device: &'a str, target: &'a str, sync: &'a str, copy_mode: &'a str, speed: u64,
-        buf_size: u64, auto_dismiss: bool
+        buf_size: u64,
+        auto_finalize: bool, auto_dismiss: bool
     } -> Done;
     "block-job-cancel" BlockJobCancel<'a> { device: &'a str, force: bool } -> Done;
     "query-jobs" QueryJobs {} -> Vec<Job>;

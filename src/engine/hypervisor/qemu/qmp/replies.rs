@@ -91,6 +91,8 @@ pub(crate) enum RunState {
     IoError,
     /// The guest has not been loaded yet.
     Inmigrate,
+    Prelaunch,
+    Postmigrate,
     FinishMigrate,
     Shutdown,
     GuestPanicked,

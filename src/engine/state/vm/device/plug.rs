@@ -143,6 +143,7 @@ impl Vm {
     /// Has its node apply the sizes, limits and media of its devices.
     pub(crate) fn request_device_settings(&mut self, seq: u64) -> Result<(), Refusal> {
         self.check_not_in(OperationKind::Migrate)?;
+        self.check_not_in(OperationKind::MoveStorage)?;
         self.run.device_round = self.is_active().then_some(seq);
         self.operations.last.device_error = None;
         Ok(())

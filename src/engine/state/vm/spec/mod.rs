@@ -156,6 +156,9 @@ spec_and_changes! {
         pub disk_bus: Option<DiskBus> = None => Option<DiskBus>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub nic_model: Option<NicModel> = None => Option<NicModel>,
+        /// The storage that was chosen for its first disk.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub storage: Option<String> = None,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.

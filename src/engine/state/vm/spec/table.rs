@@ -263,6 +263,9 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .default_text("virtio")
         .json_key("nic_model")
         .at_next_start(),
+    row("storage", fixed!(storage, Optional(Name)), "the storage of its first disk; see storage/list")
+        .since(RULES_VOLUMES)
+        .default_text("shared if a node has it, else local"),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

@@ -31,6 +31,9 @@ pub struct VolumeChanges {
     pub bandwidth: Option<u64>,
     pub backup: Option<bool>,
     pub owner: Option<String>,
+    /// Only `new` takes it.
+    #[serde(default)]
+    pub storage: Option<String>,
 }
 
 impl VolumeChanges {
@@ -100,7 +103,7 @@ pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeC
 }
 
 impl NamedVolume {
-    pub(super) fn check_detached(&self) -> Result<(), Refusal> {
+    pub fn check_detached(&self) -> Result<(), Refusal> {
         self.vm.map_or(Ok(()), |vm| Err(self.busy(&format!("it is attached to vm {vm}; detach it first"))))
     }
 }
@@ -114,6 +117,7 @@ impl fmt::Display for VolumeChanges {
             ("iops=", self.iops.map(|iops| iops.to_string())),
             ("bandwidth=", self.bandwidth.map(size::print)),
             ("backup=", self.backup.map(|backup| yes_no::print(backup).to_owned())),
+            ("storage=", self.storage.as_deref().map(|storage| quote(storage).into_owned())),
             ("owner=", self.owner.as_deref().map(|owner| quote(owner).into_owned())),
         ];
         attributes.iter().try_for_each(|(key, value)| value.iter().try_for_each(|value| write!(f, " {key}{value}")))

@@ -4,6 +4,7 @@ use super::placement::{check_fits, roomiest};
 use super::settle::store_volume;
 use super::{NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask};
 use crate::machine::transaction::Transaction;
+use crate::storage::is_ceph;
 use crate::vm::device::Plugged;
 use crate::vm::spec::UNIT_BYTES;
 use crate::{
@@ -21,7 +22,13 @@ use std::sync::Arc;
 pub enum VolumeSource {
     Empty,
     Image(String),
-    Snapshot { vm: VmId, snapshot: String, volume: Option<String> },
+    Snapshot {
+        vm: VmId,
+        snapshot: String,
+        volume: Option<String>,
+    },
+    /// It is unusable until its `data` has been written.
+    Upload,
 }
 
 /// Its attribute, after a space.
@@ -29,6 +36,7 @@ impl fmt::Display for VolumeSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             VolumeSource::Empty => Ok(()),
+            VolumeSource::Upload => f.write_str(" data=later"),
             VolumeSource::Image(image) => write!(f, " image={}", quote(image)),
             VolumeSource::Snapshot { vm, snapshot, volume } => {
                 let volume = volume.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
@@ -49,7 +57,12 @@ pub(crate) fn create_volume(
         return Err(Refusal::exists(format!("volume '{name}' already exists")));
     }
     let mut volume = draft(tx, name, tx.user())?;
+    volume.shared_storage = tx.state.storage_id(changes.storage.as_deref())?;
     let (origin, node, origin_bytes) = resolve(tx, &volume, source)?;
+    follow_origin(tx.state, &mut volume, &origin, changes.storage.is_some())?;
+    if *source == VolumeSource::Upload {
+        volume.contents = Contents::Blank;
+    }
     volume.settings.bytes = origin_bytes;
     if changes.bytes.is_some_and(|bytes| bytes < origin_bytes) {
         return Err(Refusal::invalid(format!(
@@ -58,9 +71,31 @@ pub(crate) fn create_volume(
         )));
     }
     changes.apply(tx, &mut volume)?;
-    let nowhere =
-        || Refusal::no_space("no capacity: no node that could create the volume takes new work; see nodes/list");
+    let nowhere = || {
+        Refusal::no_space(
+            "no capacity: no node that could create the volume takes new work; see nodes/list and storage/list",
+        )
+    };
     start(tx, volume, origin, node.ok_or_else(nowhere)?).map(|id| Reply::Created(id.0))
+}
+
+/// Ceph copies a snapshot only within its pool.
+fn follow_origin(state: &State, new: &mut NamedVolume, origin: &VolumeOrigin, is_chosen: bool) -> Result<(), Refusal> {
+    let source = match *origin {
+        VolumeOrigin::Snapshot { volume: Some(id), .. } => state.volumes.existing(id)?.shared_storage,
+        VolumeOrigin::Snapshot { vm, .. } => state.vms.existing(vm)?.volume.shared_storage,
+        VolumeOrigin::Empty | VolumeOrigin::Image(_) => return Ok(()),
+    };
+    if source == new.shared_storage || !is_ceph(source.as_deref()) && !is_ceph(new.shared_storage.as_deref()) {
+        return Ok(());
+    }
+    if is_chosen {
+        return Err(Refusal::invalid(
+            "invalid storage=: this copy starts on the storage of its snapshot; move it later",
+        ));
+    }
+    new.shared_storage = source;
+    Ok(())
 }
 
 /// The origin, the node that can copy it, and its size.
@@ -71,7 +106,7 @@ fn resolve(
 ) -> Result<(VolumeOrigin, Option<NodeId>, u64), Refusal> {
     let state = &*tx.state;
     match source {
-        VolumeSource::Empty => Ok((VolumeOrigin::Empty, roomiest(state, new, |_| true), 0)),
+        VolumeSource::Empty | VolumeSource::Upload => Ok((VolumeOrigin::Empty, roomiest(state, new, |_| true), 0)),
         VolumeSource::Image(name) => {
             state.images.check_ready(name)?;
             tx.check_may_boot(name)?;

@@ -4,6 +4,7 @@ use super::NamedVolume;
 use crate::{Node, NodeId, State, Vm};
 use blixard_text::{Refusal, size};
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 /// The space that volumes take on a node, or will take once a migration has brought them.
 pub(crate) fn volume_bytes_on(state: &State, node: NodeId) -> u64 {
@@ -23,18 +24,16 @@ pub(crate) fn free_local_bytes(state: &State, node: &Node) -> u64 {
     node.disk_for_guests().map_or(u64::MAX, |limit| used.into_iter().fold(limit, u64::saturating_sub))
 }
 
-fn free_bytes(state: &State, node: &Node, volume: &NamedVolume) -> u64 {
-    let Some(storage) = &volume.shared_storage else { return free_local_bytes(state, node) };
-    let used = state.vms.bytes_on_shared(storage).saturating_add(state.volumes.bytes_on_shared(storage));
-    node.shared_disk_for_guests().map_or(u64::MAX, |limit| limit.saturating_sub(used))
+pub(crate) fn free_bytes(state: &State, node: &Node, storage: Option<&Arc<str>>) -> u64 {
+    storage.map_or_else(|| free_local_bytes(state, node), |storage| state.free_shared_bytes(node, storage, 0))
 }
 
 /// Checks that the node can reach the volume's storage, and that `bytes` more fit there.
 pub(super) fn check_fits(state: &State, node: NodeId, volume: &NamedVolume, bytes: u64) -> Result<(), Refusal> {
     let node = state.nodes.existing(node)?;
-    let free = free_bytes(state, &node, volume);
-    let problem = if !volume.is_reachable_from(&node) {
-        format!("is on shared storage that {} does not have", node.name)
+    let free = free_bytes(state, &node, volume.shared_storage.as_ref());
+    let problem = if !state.can_reach(&node, volume.shared_storage.as_deref()) {
+        format!("is on shared storage that {} cannot use", node.name)
     } else if free < bytes {
         format!("needs {}, and {} has {} left for disks", size::print(bytes), node.name, size::print(free))
     } else {
@@ -45,13 +44,12 @@ pub(super) fn check_fits(state: &State, node: NodeId, volume: &NamedVolume, byte
 
 /// The node with the most space among those that take new work.
 pub(super) fn roomiest(state: &State, volume: &NamedVolume, is_candidate: impl Fn(&Node) -> bool) -> Option<NodeId> {
-    let open = state.nodes.iter().filter(|node| node.check_schedulable().is_ok() && volume.is_reachable_from(node));
-    let rank = |node: &&Node| (node.problems.is_empty(), free_bytes(state, node, volume), Reverse(node.id));
+    let open = state
+        .nodes
+        .iter()
+        .filter(|node| node.check_schedulable().is_ok() && state.can_reach(node, volume.shared_storage.as_deref()));
+    let rank = |node: &&Node| {
+        (node.problems.is_empty(), free_bytes(state, node, volume.shared_storage.as_ref()), Reverse(node.id))
+    };
     open.filter(|node| is_candidate(node)).max_by_key(rank).map(|node| node.id)
-}
-
-impl NamedVolume {
-    pub(crate) fn is_reachable_from(&self, node: &Node) -> bool {
-        self.is_local() || self.shared_storage == node.platform.shared_storage
-    }
 }

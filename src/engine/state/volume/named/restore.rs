@@ -48,6 +48,7 @@ pub(crate) fn reserve_volume(
     }
     let name = old.as_ref().map_or(&*saved.name, |old| &old.name);
     let mut volume = NamedVolume { contents: Contents::Blank, ..create::draft_for(tx, vm, name, &saved.serial)? };
+    volume.shared_storage = old.as_ref().map_or(&vm.volume.shared_storage, |old| &old.shared_storage).clone();
     displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
     let settings = VolumeChanges {
         bytes: Some(saved.size),

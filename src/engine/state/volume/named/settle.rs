@@ -14,7 +14,7 @@ use crate::{
 /// The most volumes that a drain copies from a node at once, apart from those that follow a VM.
 const DRAIN_MOVES_MAX: usize = 2;
 
-pub(super) fn store_volume(tx: &mut Transaction<'_>, volume: NamedVolume, event: Option<EventKind>) {
+pub(crate) fn store_volume(tx: &mut Transaction<'_>, volume: NamedVolume, event: Option<EventKind>) {
     announce(tx, &volume, event);
     let at = tx.moment();
     if let Some(old) = tx.state.volumes.insert(volume, at) {
@@ -118,7 +118,10 @@ fn release_layers(state: &State, volume: &mut NamedVolume) {
     for layer in &mut volume.layers {
         // The snapshots of a missing disk are known only once it is found.
         let is_gone = |vm: &mut VmId| {
-            state.vms.get(*vm).is_none_or(|vm| vm.volume.snapshot(layer.id).is_none() && !vm.volume.is_missing())
+            state.vms.get(*vm).is_none_or(|vm| match vm.volume.snapshot(layer.id) {
+                Some(snapshot) => snapshot.base_of.is_some() && layer.was_detached,
+                None => !vm.volume.is_missing(),
+            })
         };
         has_released |= layer.vm.take_if(is_gone).is_some();
     }
@@ -128,7 +131,10 @@ fn release_layers(state: &State, volume: &mut NamedVolume) {
 /// A merge runs in the VM's process or without one, so it must not begin while that may be opening the volume.
 fn allows_merge(state: &State, vm: &Vm, volume: &NamedVolume) -> bool {
     !matches!(vm.actual, ActualState::Starting | ActualState::Stopping)
-        && vm.operations.iter().all(|operation| operation.work.kind() == OperationKind::Devices)
+        && vm
+            .operations
+            .iter()
+            .all(|operation| matches!(operation.work.kind(), OperationKind::Devices | OperationKind::MoveStorage))
         && vm.plug_of(volume.id).is_some_and(|plug| plug.phase == PlugPhase::Present)
         && state.volumes.attached_to(vm).all(|other| other.state() != VolumeState::Merging)
 }

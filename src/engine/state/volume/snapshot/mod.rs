@@ -31,8 +31,10 @@ use std::sync::Arc;
 
 /// The most snapshots of one VM. Each is an open file in QEMU, and a read may have to consult all of them.
 pub const SNAPSHOTS_MAX: usize = 32;
-/// The same, with the temporary snapshot of a backup and one that an earlier backup could not remove.
-pub const CHAIN_MAX: usize = SNAPSHOTS_MAX + 2;
+/// The most plans that keep a snapshot of one VM. A further plan reads the whole disk each time.
+pub(crate) const BASES_MAX: usize = 3;
+/// The most layers: those two kinds, the snapshot of a backup, and one that an earlier backup could not remove.
+pub const CHAIN_MAX: usize = SNAPSHOTS_MAX + BASES_MAX + 2;
 /// The highest [`Snapshot::number`]: the tree has 20 bits for it.
 pub const SNAPSHOT_NUMBER_MAX: u32 = (1 << 20) - 1;
 
@@ -83,6 +85,9 @@ pub struct Snapshot {
     /// It was damaged before its current removal, so cancelling that must not make it ready.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub was_damaged: bool,
+    /// It is temporary, but stays as the base of this plan's next backup.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub base_of: Option<crate::PlanId>,
 }
 
 impl Snapshot {
@@ -106,10 +111,17 @@ impl Snapshot {
             origin,
             is_temporary: false,
             was_damaged: false,
+            base_of: None,
         }
     }
 
+    /// True if it is removed as soon as nothing reads it.
+    pub(crate) fn is_disposable(&self) -> bool {
+        self.is_temporary && self.base_of.is_none()
+    }
+
     pub(crate) fn mark_for_removal(&mut self) {
+        self.base_of = None;
         self.was_damaged |= self.phase == SnapshotPhase::Damaged;
         self.phase = SnapshotPhase::Removing;
     }
@@ -131,6 +143,18 @@ impl Volume {
 
     pub(crate) fn snapshot_mut(&mut self, id: SnapshotId) -> Option<&mut Snapshot> {
         self.snapshots.iter_mut().find(|snapshot| snapshot.id == id)
+    }
+
+    /// The snapshot that the plan of this one has kept from its previous backup.
+    pub fn base_for(&self, snapshot: &Snapshot) -> Option<&Snapshot> {
+        self.snapshots
+            .iter()
+            .rfind(|older| older.id < snapshot.id && older.base_of.is_some() && older.base_of == snapshot.base_of)
+    }
+
+    /// Lets go of some of the snapshots that plans keep. They are then removed, and the next backup reads everything.
+    pub(crate) fn release_bases(&mut self, is_released: impl Fn(&Snapshot) -> bool) {
+        self.snapshots.iter_mut().filter(|snapshot| is_released(snapshot)).for_each(|snapshot| snapshot.base_of = None);
     }
 
     /// The disk quota that its snapshots use.

@@ -28,6 +28,7 @@ impl FoundSnapshot {
 impl Volume {
     /// Drops the records that have no data, and adds one named `found-N` for each unknown snapshot.
     pub(crate) fn reconcile_snapshots(&mut self, found: &[FoundSnapshot], at: Moment) {
+        self.release_bases(|_| true);
         self.snapshots.retain(|known| found.iter().any(|found| found.id == known.id));
         for found in found {
             if self.snapshot(found.id).is_none() {

@@ -84,6 +84,8 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<Vm
         vm.kill_for_revert();
     }
     vm.operations.last.disk_job_error = None;
+    // Ceph's list of changed extents is not reliable across a rollback.
+    vm.volume.release_bases(|_| true);
     vm.operations.begin(Work::Disk(DiskJob::Revert(id)));
     Ok(DiskJobEvent::Reverting.with(name))
 }

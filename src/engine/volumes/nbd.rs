@@ -26,8 +26,6 @@ const FIXED_NEWSTYLE_NO_ZEROES: u32 = 0b11;
 const OPT_EXPORT_NAME: u32 = 1;
 const OPT_STRUCTURED_REPLY: u32 = 8;
 const OPT_SET_META_CONTEXT: u32 = 10;
-/// The default export, and one query of 15 bytes.
-const ALLOCATION_QUERY: &[u8] = b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation";
 const REP_ACK: u32 = 1;
 const REP_META_CONTEXT: u32 = 4;
 
@@ -41,18 +39,35 @@ const REPLY_OFFSET_DATA: u16 = 1;
 const REPLY_BLOCK_STATUS: u16 = 5;
 const STATE_ZERO: u32 = 1 << 1;
 
-pub(super) struct NbdReader {
+/// Passes the standard input to qemu-nbd as systemd passes a listening socket.
+pub(crate) const NBD_SCRIPT: &str =
+    r#"export LISTEN_PID=$$ LISTEN_FDS=1; exec qemu-nbd --read-only -A "$0" 3<&0 </dev/null"#;
+
+/// What a reader reports as extents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extents {
+    Data,
+    /// Also the zeros that were written or discarded, and so hide what is under the served layers.
+    Written,
+}
+
+pub(crate) struct NbdReader {
+    extents: Extents,
     connection: Connection,
     disk_bytes: u64,
     _server: Sandboxed,
 }
 
 impl NbdReader {
-    pub(super) async fn open(socket: std::os::unix::net::UnixStream, server: Sandboxed) -> Result<NbdReader> {
+    pub(crate) async fn open(
+        socket: std::os::unix::net::UnixStream,
+        server: Sandboxed,
+        extents: Extents,
+    ) -> Result<NbdReader> {
         socket.set_nonblocking(true)?;
         let mut connection = Connection(BufReader::new(UnixStream::from_std(socket)?));
-        match with_timeout(connection.handshake()).await {
-            Ok(disk_bytes) => Ok(NbdReader { connection, disk_bytes, _server: server }),
+        match with_timeout(connection.handshake(extents)).await {
+            Ok(disk_bytes) => Ok(NbdReader { extents, connection, disk_bytes, _server: server }),
             Err(error) => {
                 tokio::time::timeout(EXIT_TIMEOUT, server.wait()).await.unwrap_or(Ok(()))?;
                 Err(error)
@@ -78,7 +93,9 @@ impl SnapshotReader for NbdReader {
             while reply.has_remaining() && !range.is_empty() {
                 let end = range.start.saturating_add(reply.get_u32().into()).min(range.end);
                 expect(end == range.end || end - range.start >= SECTOR_BYTES)?;
-                if reply.get_u32() & STATE_ZERO == 0 {
+                let status = reply.get_u32();
+                let is_wanted = if self.extents == Extents::Data { status & STATE_ZERO == 0 } else { status > 0 };
+                if is_wanted {
                     extents.push(range.start..end);
                 }
                 range.start = end;
@@ -99,11 +116,14 @@ struct Connection(BufReader<UnixStream>);
 
 impl Connection {
     /// Returns the size of the export.
-    async fn handshake(&mut self) -> Result<u64> {
+    async fn handshake(&mut self, extents: Extents) -> Result<u64> {
+        let context = if extents == Extents::Data { "base:allocation" } else { "qemu:allocation-depth" };
+        // The default export, and one query.
+        let query = [&[0, 1, context.len() as u32].map(u32::to_be_bytes).concat(), context.as_bytes()].concat();
         expect(self.receive(18).await?.starts_with(GREETING))?;
         self.0.write_u32(FIXED_NEWSTYLE_NO_ZEROES).await?;
         self.option(OPT_STRUCTURED_REPLY, &[], &[REP_ACK]).await?;
-        self.option(OPT_SET_META_CONTEXT, ALLOCATION_QUERY, &[REP_META_CONTEXT, REP_ACK]).await?;
+        self.option(OPT_SET_META_CONTEXT, &query, &[REP_META_CONTEXT, REP_ACK]).await?;
         self.option(OPT_EXPORT_NAME, &[], &[]).await?;
         Ok(self.receive(10).await?.get_u64())
     }

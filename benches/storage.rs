@@ -1,0 +1,134 @@
+//! Benchmarks of an incremental backup beside `restic --stdin`, and of a failover on Ceph. They need root.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+#[expect(dead_code, reason = "the tests use all of it")]
+#[path = "../tests/system/cluster/lab.rs"]
+mod lab;
+#[path = "../tests/support/mod.rs"]
+mod support;
+
+use std::fs;
+use std::io::Read;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use lab::{Lab, NAMES, Node, wait_for};
+
+const ROUNDS: usize = 3;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// The disk has 1 GiB of random data. restic reads the same disk from a raw file.
+const SETUP: &str = "
+    head -c 1G /dev/urandom >raw; truncate -s 8G raw
+    $B launch tiny db memory=128M disk=8G; $B kill db; qemu-img convert -n -O qcow2 raw alpha/data/vms/1/disk.qcow2
+    $B start db; $B cat vms/db/ready; $B plan create nightly dir=$PWD/backups keep-last=1; $B plan run nightly
+    restic init; restic backup --stdin <raw";
+const EVICT: &str = "sync; find raw alpha/data/vms backups repository -type f -exec dd if={} iflag=nocache count=0 ';'";
+
+/// Runs a script in the lab's directory. `$B` is the command line.
+fn shell(lab: &Lab, node: &Node, script: &str) {
+    let mut command = node.command_of(Path::new("sh"), &["-ec", script]);
+    command.envs([("RESTIC_REPOSITORY", "repository"), ("RESTIC_PASSWORD", "x"), ("RESTIC_CACHE_DIR", "cache")]);
+    let output = command.env("B", env!("CARGO_BIN_EXE_blixard")).current_dir(lab.dir()).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+/// A figure in KiB from /proc, in MiB.
+fn mib(path: &str, key: &str) -> f64 {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
+        / 1024.0
+}
+
+/// The anonymous memory of a process and its descendants.
+fn memory_mib(pid: &str) -> f64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children = String::from_iter(threads.flat_map(|thread| fs::read_to_string(thread.path().join("children"))));
+    mib(&format!("/proc/{pid}/status"), "RssAnon:") + children.split_whitespace().map(memory_mib).sum::<f64>()
+}
+
+/// The seconds, the MiB that the host has read from its disks, and the peak of the added memory.
+fn measure(work: impl FnOnce() + Send) -> [f64; 3] {
+    let read = mib("/proc/vmstat", "pgpgin");
+    let idle = memory_mib("self");
+    let mut peak = idle;
+    let start = Instant::now();
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        while !worker.is_finished() {
+            peak = peak.max(memory_mib("self"));
+            std::thread::sleep(SAMPLE_INTERVAL);
+        }
+    });
+    [start.elapsed().as_secs_f64(), mib("/proc/vmstat", "pgpgin") - read, peak - idle]
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn incremental_backup() {
+    let lab = Lab::new(1);
+    let nodes = lab::cluster_with_hypervisor("qemu", &lab, 1);
+    let run = |script: &str| shell(&lab, &nodes[0], script);
+    let change = |disk: &str| {
+        format!(
+            "for n in $(seq 0 63); do dd if=/dev/urandom of={disk} bs=64k count=1 seek=$((n * 256)) conv=notrunc; done"
+        )
+    };
+    run(SETUP);
+    println!("a backup of 8 GiB with 1 GiB of data, after 64 scattered writes of 64 KiB; median of {ROUNDS}");
+    for (name, change, backup) in [
+        ("blixard", format!("$B exec -n db -- sh -c '{}; sync'", change("/dev/vda")), "$B plan run nightly"),
+        ("restic --stdin", change("raw"), "restic backup --stdin <raw"),
+    ] {
+        let rounds = [(); ROUNDS].map(|()| {
+            run(&format!("{change}; {EVICT}"));
+            measure(|| run(backup))
+        });
+        let [seconds, read, memory] = [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[column])));
+        println!("  {name:<16} {seconds:>6.2} s {read:>6.0} MiB read {memory:>5.0} MiB of memory");
+    }
+    run("$B kill db; $B plan verify nightly");
+}
+
+fn failover() {
+    let lab = Lab::new(3);
+    let mut nodes = lab::cluster_with_hypervisor("qemu", &lab, 3);
+    let script = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup/ceph"));
+    let mut ceph = nodes[0].command_of(script, &[lab.dir().join("ceph").to_str().unwrap(), &nodes[0].address()]);
+    let mut ceph = ceph.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    ceph.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let setup = "$B secret set key <ceph/key; $B storage create fast pool=vms monitors=10.98.0.1 secret=key
+        $B node cordon alpha; $B launch tiny db memory=128M disk=1G storage=fast ha=restart";
+    shell(&lab, &nodes[0], setup);
+    let value = |node: &Node, key: &str| node.value("vms/db/status", key).unwrap_or_default();
+    let rounds = [(); ROUNDS].map(|()| {
+        shell(&lab, &nodes[0], "$B cat vms/db/ready; $B exec -n db -- dd if=/dev/zero of=/dev/vda count=1 conv=fsync");
+        let host = NAMES.iter().position(|name| *name == value(&nodes[0], "node")).unwrap();
+        let qemu = value(&nodes[0], "pid");
+        lab.partition(&[host]);
+        let start = Instant::now();
+        nodes[host].kill();
+        shell(&lab, &nodes[0], &format!("kill -KILL {qemu}"));
+        wait_for("the takeover", || value(&nodes[0], "node") != NAMES[host]);
+        let placed = start.elapsed();
+        wait_for("the start", || value(&nodes[0], "state") == "running");
+        let running = start.elapsed();
+        lab.heal();
+        nodes[host].start(&[]);
+        [placed, running]
+    });
+    let [placed, running] = [0, 1].map(|column| median(rounds.iter().map(|round| round[column].as_secs_f64())));
+    println!("from the death of a host, with the default lease and a disk in Ceph; median of {ROUNDS}");
+    println!("  placed on another node {placed:>6.1} s\n  fenced and running     {running:>6.1} s");
+    shell(&lab, &nodes[0], "$B kill db");
+    ceph.wait().unwrap();
+}
+
+fn main() {
+    incremental_backup();
+    failover();
+}

@@ -1,0 +1,114 @@
+//! This node's access to Ceph pools, and the log's part of [fencing](blixard_engine_volumes::ceph).
+
+use super::Volumes;
+use crate::options::AgentOptions;
+use crate::secrets::{KeyStore, open_setting};
+use blixard_engine_state::storage::{CephStorage, is_ceph};
+use blixard_engine_state::{NamedVolume, NodeId, State, Vm, VmId};
+use blixard_engine_volumes::ceph::{Pool, PoolLimits};
+use blixard_engine_volumes::{Locks, Result, VolumeError, VolumeRef};
+use blixard_text::Refusal;
+use futures::FutureExt;
+use std::sync::Arc;
+
+pub(crate) const VOLUME_PREFIX: &str = "volume-";
+
+pub(crate) fn namespace_of_vm(vm: &Vm) -> String {
+    format!("vm-{}", vm.identity())
+}
+
+pub(crate) fn namespace_of_volume(volume: &NamedVolume) -> String {
+    format!("{VOLUME_PREFIX}{}", volume.directory_name())
+}
+
+pub(crate) struct Pools {
+    node: NodeId,
+    host: String,
+    keys: Option<Arc<KeyStore>>,
+    limits: Locks<u64, PoolLimits>,
+}
+
+impl Pools {
+    pub(super) fn new(options: &AgentOptions, boot_id: &str) -> Pools {
+        Pools {
+            node: options.node,
+            host: format!("{}-{boot_id}", options.node),
+            keys: options.key_store.clone(),
+            limits: Locks::default(),
+        }
+    }
+
+    /// Does no I/O.
+    pub(crate) fn open(&self, state: &State, storage: &CephStorage) -> Arc<Pool> {
+        let keys = self.keys.clone();
+        let secret = storage.spec.secret.clone();
+        let fetch = |keys: Option<Arc<KeyStore>>, secret: String| async move {
+            open_setting(&*keys.ok_or_else(|| Refusal::fault("this node has no key store"))?, &secret).await
+        };
+        Arc::new(Pool {
+            name: storage.name.to_string(),
+            spec: storage.spec.clone(),
+            key: Box::new(move || fetch(keys.clone(), secret.clone()).boxed()),
+            suffix: format!("_{}_{}", state.cluster().unwrap_or_default(), storage.name),
+            host: self.host.clone(),
+            problem: storage.problem_on(self.node).map(str::to_owned),
+            limits: self.limits.of(storage.number),
+        })
+    }
+}
+
+impl Volumes {
+    /// Cuts off the earlier writers of a volume that no process on this node has open.
+    pub(crate) async fn fence(&self, volume: &VolumeRef) -> Result<()> {
+        let Some(namespace) = &volume.ceph else { return Ok(()) };
+        let fence = async {
+            let writers = namespace.writers().await?;
+            self.confirm_assigned(volume).await?;
+            namespace.fence(writers).await
+        };
+        fence.await.map_err(VolumeError::unfinished)
+    }
+
+    /// The places of the VM's disks that are in Ceph.
+    pub(crate) fn in_ceph(&self, vm: &Vm) -> Result<Vec<VolumeRef>> {
+        let state = self.engine.state();
+        let named = state.volumes.plugged_into(vm).filter(|volume| is_ceph(volume.shared_storage.as_deref()));
+        let named = named.map(|volume| self.locate_named(volume, volume.shared_storage.as_ref()));
+        vm.volume.is_on_ceph().then(|| self.locate(vm)).into_iter().chain(named).collect()
+    }
+
+    /// Records the process of this generation as a writer of these images. It may write them only after a success.
+    pub(crate) async fn admit_writer(&self, vm: &Vm, images: &[(&VolumeRef, &str)]) -> Result<()> {
+        let records = Vec::from_iter(
+            images.iter().filter_map(|(volume, image)| Some(volume.ceph.as_ref()?.record_writers(image))),
+        );
+        if futures::future::try_join_all(records).await?.is_empty() {
+            return Ok(());
+        }
+        self.engine.sync().await?;
+        let current = self.vm(vm.id)?;
+        if current.generation == vm.generation && [current.node, current.migration_target()].contains(&Some(self.node))
+        {
+            return Ok(());
+        }
+        Err(Refusal::again("interrupted: the VM has moved to another node").into())
+    }
+
+    /// Follows a VM that has left this node. A record that stays costs only an entry in Ceph's blocklist.
+    pub(super) async fn forget_writers(&self, id: VmId) {
+        let Some(vm) = self.vm(id).ok().filter(|vm| vm.node != Some(self.node)) else { return };
+        for volume in self.in_ceph(&vm).unwrap_or_default() {
+            // A volume that has passed to another VM on this node has that process in its records.
+            let _writer = match &volume.named {
+                Some((id, _)) => Some(self.lock_named(*id).await),
+                None => None,
+            };
+            if let Some(namespace) = &volume.ceph
+                && self.check_assigned(&volume).is_err()
+                && volume.reach().await.is_ok()
+            {
+                let _best_effort = namespace.forget_own_writers().await;
+            }
+        }
+    }
+}

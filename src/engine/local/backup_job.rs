@@ -1,0 +1,57 @@
+//! The work on a backup plan's directory. A process of its own does it, as a client of the tree.
+
+use blixard_engine_state::backup::PlanSpec;
+use blixard_engine_state::{PlanId, VmId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+/// The process reads it from its standard input, after its length in four bytes. 9P follows on the same socket. Each
+/// line of its output is either a `PlanReport` in JSON, or text for the user.
+#[derive(Serialize, Deserialize)]
+pub struct BackupJob {
+    pub plan: String,
+    /// Marks the plan's backups.
+    pub key: String,
+    pub spec: PlanSpec,
+    /// The mount point that the directory must be on, once that is known.
+    pub mount: Option<String>,
+    /// Hides the backups of all other users.
+    pub owner: Option<String>,
+    pub action: Action,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Action {
+    Backup(Selection),
+    Verify,
+    List,
+    Restore { backup: String, name: Option<String>, replace: bool },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Selection {
+    pub vms: Vec<VmId>,
+    pub detached_volumes: Vec<String>,
+    /// What has gone wrong before the run. It saves what it can, and then fails.
+    pub errors: Vec<String>,
+    /// False after a failed verification: everything is read, and damaged chunks are replaced.
+    pub trusts_directory: bool,
+    pub offsite: Option<OffsiteAccess>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct OffsiteAccess {
+    pub password: String,
+    /// `NAME=VALUE` lines.
+    pub credentials: String,
+    /// False once a copy has been made, so that a repository that has vanished is an error.
+    pub may_create: bool,
+}
+
+/// A user's request to the plan's node. Dropping the receiver cancels it.
+pub struct PlanRequest {
+    pub plan: PlanId,
+    pub user: String,
+    pub action: Action,
+    pub reply: oneshot::Sender<Result<String, String>>,
+}

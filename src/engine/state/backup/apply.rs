@@ -1,0 +1,268 @@
+//! The verbs of backup plans, and the reports about their runs.
+
+use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, Run, Task, TaskState};
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::machine::transaction::Transaction;
+use crate::vm::ERROR_BYTES_MAX;
+use crate::vm::lifecycle::store_vm;
+use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
+use blixard_text::{Refusal, name};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Each may run two processes on its node.
+const PLANS_MAX: usize = 32;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PlanVerb {
+    New(Box<PlanChanges>),
+    Set(Box<PlanChanges>),
+    Start(Task),
+    Cancel,
+    Pause,
+    Resume,
+    Delete,
+    /// The leader has found that a time of the schedule has come.
+    Due {
+        task: Task,
+        due_ms: u64,
+    },
+    Report {
+        task: Task,
+        run: u64,
+        report: PlanReport,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PlanReport {
+    /// The directory has passed its checks.
+    Started {
+        mount: String,
+    },
+    Saved {
+        vm: VmId,
+        error: Option<String>,
+    },
+    CopiedOffsite {
+        held: u32,
+    },
+    Ended {
+        error: Option<String>,
+    },
+    /// It comes from the leader, because the plan's node may be down.
+    Overdue,
+}
+
+pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -> Result<Reply, Refusal> {
+    let mut plan = match verb {
+        PlanVerb::New(_) => draft(tx, name)?,
+        _ => tx.state.plans.named(name)?.clone(),
+    };
+    let id = plan.id;
+    match verb {
+        PlanVerb::New(changes) => set(tx, &mut plan, changes, EventKind::Created)?,
+        PlanVerb::Set(changes) => set(tx, &mut plan, changes, EventKind::Set)?,
+        PlanVerb::Start(task) if plan.task(*task).run.is_some() => return Err(busy(&plan)),
+        PlanVerb::Start(task) => request(tx, plan.task_mut(*task)),
+        PlanVerb::Due { task, due_ms } if !plan.is_paused && *due_ms > plan.task(*task).scheduled_ms => {
+            // One run makes up for all that were missed.
+            plan.task_mut(*task).scheduled_ms = tx.cx.now.millis().max(*due_ms);
+            request(tx, plan.task_mut(*task));
+        }
+        PlanVerb::Cancel => Task::ALL.iter().for_each(|task| end(tx, &mut plan, *task, Some("it was cancelled"))),
+        PlanVerb::Pause | PlanVerb::Resume => {
+            plan.is_paused = *verb == PlanVerb::Pause;
+            emit(tx, &plan, EventKind::Set);
+        }
+        PlanVerb::Delete => {
+            forget_vms(tx, id, |_, _| true);
+            emit(tx, &plan, EventKind::Removed);
+            tx.state.plans.all.remove(&id);
+            return Ok(Reply::Done);
+        }
+        PlanVerb::Report { task, run, report } if plan.task(*task).run.is_some_and(|current| current.id == *run) => {
+            reported(tx, &mut plan, *task, *run, report)
+        }
+        PlanVerb::Due { .. } | PlanVerb::Report { .. } => return Ok(Reply::Unchanged),
+    }
+    tx.state.plans.all.insert(id, Plan { changed: tx.cx.now, changed_seq: tx.cx.seq, ..plan }.into());
+    tx.cx.touch(ObjectKind::Plan);
+    Ok(if matches!(verb, PlanVerb::New(_)) { Reply::Created(id.0) } else { Reply::Done })
+}
+
+fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<Plan, Refusal> {
+    name::check(name)?;
+    let plans = &mut tx.state.plans;
+    if plans.named(name).is_ok() {
+        return Err(Refusal::exists(format!("plan '{name}' already exists")));
+    }
+    if plans.all.len() >= PLANS_MAX {
+        return Err(Refusal::no_space(format!("no capacity: the limit of {PLANS_MAX} plans is reached")));
+    }
+    plans.last_id += 1;
+    Ok(Plan {
+        id: PlanId(plans.last_id),
+        name: name.into(),
+        owner: tx.user().into(),
+        spec: PlanSpec { node: tx.state.nodes.existing(tx.cx.node)?.name, ..PlanSpec::default() },
+        is_paused: false,
+        mount: None,
+        backup: TaskState::default(),
+        verify: TaskState::default(),
+        offsite: None,
+        created: tx.cx.now,
+        changed: tx.cx.now,
+        changed_seq: 0,
+    })
+}
+
+fn set(tx: &mut Transaction<'_>, plan: &mut Plan, changes: &PlanChanges, event: EventKind) -> Result<(), Refusal> {
+    if changes.dir.is_some() || changes.node.is_some() || changes.offsite.is_some() {
+        plan.backup.run.or(plan.verify.run).map_or(Ok(()), |_| Err(busy(plan)))?;
+    }
+    PlanSpec::ATTRIBUTES.apply(&mut plan.spec, changes);
+    plan.spec.check()?;
+    if let Some(node) = changes.node.as_ref().filter(|node| tx.state.nodes.named(node).is_none()) {
+        return Err(Refusal::not_found(format!("node '{node}' was not found: see nodes/list")));
+    }
+    for secret in changes.password.iter().chain(&changes.credentials).filter(|secret| !secret.is_empty()) {
+        tx.state.secret_for(tx.user(), secret)?;
+    }
+    for (task, schedule) in [(&mut plan.backup, &changes.every), (&mut plan.verify, &changes.verify_every)] {
+        if schedule.is_some() {
+            task.scheduled_ms = tx.cx.now.millis();
+        }
+    }
+    plan.mount.take_if(|_| changes.dir.is_some() || changes.node.is_some());
+    plan.offsite.take_if(|_| changes.offsite.is_some());
+    plan.owner = tx.user().into();
+    emit(tx, plan, event);
+    Ok(())
+}
+
+fn busy(plan: &Plan) -> Refusal {
+    Refusal::busy(format!("plan '{}' is busy: a run has not ended; wait for it, or cancel it", plan.name))
+}
+
+fn request(tx: &Transaction<'_>, task: &mut TaskState) {
+    task.run.get_or_insert(Run {
+        id: tx.cx.seq,
+        requested_ms: tx.cx.now.millis(),
+        has_started: false,
+        is_overdue: false,
+    });
+}
+
+fn reported(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, run: u64, report: &PlanReport) {
+    match report {
+        PlanReport::Started { mount } => {
+            plan.mount = Some(mount.as_str().into());
+            plan.task_mut(task).run.iter_mut().for_each(|run| run.has_started = true);
+            emit(tx, plan, PlanEvent::Started.with(&task.to_string()));
+        }
+        PlanReport::Saved { vm, error } => {
+            let Ok(mut vm) = tx.state.vms.existing(*vm) else { return };
+            record(&mut vm, plan, run, error.as_deref().map_or(Ok(tx.cx.now.millis()), Err));
+            match error {
+                Some(error) => store_vm(tx, vm, PlanEvent::BackupFailed.with(error)),
+                None => tx.state.vms.annotate(tx.cx, vm),
+            }
+        }
+        PlanReport::CopiedOffsite { held } => {
+            plan.offsite = Some(OffsiteCopy { at_ms: tx.cx.now.millis(), held: *held })
+        }
+        PlanReport::Ended { error } => end(tx, plan, task, error.as_deref()),
+        PlanReport::Overdue if plan.is_overdue() => {}
+        PlanReport::Overdue => {
+            plan.backup.run.iter_mut().for_each(|run| run.is_overdue = true);
+            let reason = format!("it is overdue; check node '{}'", plan.spec.node);
+            mark_unsaved(tx, plan, run, &reason);
+            emit(tx, plan, PlanEvent::BackupOverdue.with(&reason));
+        }
+    }
+}
+
+fn end(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, error: Option<&str>) {
+    let state = plan.task_mut(task);
+    let Some(run) = state.run.take() else { return };
+    state.error = error.map(|error| truncate_message(error, ERROR_BYTES_MAX));
+    if error.is_none() {
+        state.last_success_ms = Some(tx.cx.now.millis());
+    }
+    if task == Task::Backup {
+        forget_vms(tx, plan.id, |tx, vm| !plan.selects(tx.state, vm));
+        error.into_iter().for_each(|error| mark_unsaved(tx, plan, run.id, error));
+    }
+    let event = match (task, error) {
+        (Task::Backup, None) => PlanEvent::BackupDone,
+        (Task::Backup, Some(_)) => PlanEvent::BackupFailed,
+        (Task::Verify, None) => PlanEvent::VerifyDone,
+        (Task::Verify, Some(_)) => PlanEvent::VerifyFailed,
+    };
+    emit(tx, plan, event.with(error.unwrap_or_default()));
+}
+
+/// `outcome` has the time of a success.
+fn record(vm: &mut Vm, plan: &Plan, run: u64, outcome: Result<u64, &str>) {
+    let earlier = vm.backups.extract_if(.., |record| record.plan == plan.id).next();
+    vm.backups.push(BackupRecord {
+        plan: plan.id,
+        run,
+        last_success_ms: outcome.ok().or(earlier.and_then(|record| record.last_success_ms)),
+        error: outcome.err().map(|error| truncate_message(&format!("plan {}: {error}", plan.name), ERROR_BYTES_MAX)),
+    });
+}
+
+/// Gives an error to the VMs that a run has not reached. The plan's one event stands for all of them.
+fn mark_unsaved(tx: &mut Transaction<'_>, plan: &Plan, run: u64, reason: &str) {
+    let is_unsaved = |vm: &Vm| {
+        plan.selects(tx.state, vm) && vm.backups.iter().all(|record| (record.plan, record.run) != (plan.id, run))
+    };
+    for mut vm in Vec::from_iter(tx.state.vms.iter().filter(|vm| is_unsaved(vm)).map(|vm| Vm::clone(vm))) {
+        record(&mut vm, plan, run, Err(reason));
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+}
+
+/// Removes a plan's records and snapshots from the VMs that have left it.
+fn forget_vms(tx: &mut Transaction<'_>, plan: PlanId, has_left: impl Fn(&Transaction<'_>, &Vm) -> bool) {
+    let is_known = |vm: &Vm| {
+        vm.backups.iter().any(|record| record.plan == plan)
+            || vm.volume.snapshots.iter().any(|one| one.base_of == Some(plan))
+    };
+    for mut vm in
+        Vec::from_iter(tx.state.vms.iter().filter(|vm| is_known(vm) && has_left(tx, vm)).map(|vm| Vm::clone(vm)))
+    {
+        vm.backups.retain(|record| record.plan != plan);
+        vm.volume.release_bases(|base| base.base_of == Some(plan));
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+}
+
+fn emit(tx: &mut Transaction<'_>, plan: &Plan, event: EventKind) {
+    tx.cx.event(Subject::Plan(plan.name.clone()), event);
+}
+
+impl PlanEvent {
+    fn with(self, reason: &str) -> EventKind {
+        EventKind::Plan(self, truncate_message(reason, EVENT_MESSAGE_BYTES_MAX))
+    }
+}
+
+impl fmt::Display for PlanVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            PlanVerb::New(changes) => f.write_str("new").and_then(|()| PlanSpec::ATTRIBUTES.print_changes(changes, f)),
+            PlanVerb::Set(changes) => f.write_str("set").and_then(|()| PlanSpec::ATTRIBUTES.print_changes(changes, f)),
+            PlanVerb::Start(Task::Backup) => f.write_str("run"),
+            PlanVerb::Start(Task::Verify) => f.write_str("verify"),
+            PlanVerb::Cancel => f.write_str("cancel"),
+            PlanVerb::Pause => f.write_str("pause"),
+            PlanVerb::Resume => f.write_str("resume"),
+            PlanVerb::Delete => f.write_str("delete"),
+            PlanVerb::Due { task, .. } => write!(f, "due task={task}"),
+            PlanVerb::Report { task, run, .. } => write!(f, "report task={task} run={run}"),
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Backup plans: what is saved, where and when, and how the last runs ended. The backups themselves are listed only in
+//! the plan's directory, which must be usable without the cluster.
+//!
+//! ```text
+//!   idle ──run, verify, Due──▶ waiting ──Started──▶ running ──Ended, cancel──▶ idle or failed
+//!                                 └──────Overdue──────┴─▶ overdue, until it ends
+//! ```
+
+pub(crate) mod apply;
+mod spec;
+
+pub use apply::{PlanReport, PlanVerb};
+pub use spec::{PlanChanges, PlanSpec};
+
+use crate::support::keyword_enum::words;
+use crate::{ActualState, NamedVolume, PlanId, State, Vm};
+use blixard_text::{Refusal, attrs::shown};
+use blixard_util::clock::HybridTime;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// How long a run may wait for its node, or last beyond its timeout, before it is overdue.
+const OVERDUE_MS: u64 = 3_600_000;
+
+words!(
+    Task: "task" {
+        Backup = "backup",
+        Verify = "verify",
+    }
+);
+
+words!(
+    /// Hooks match these words.
+    PlanEvent: "plan event" {
+        Started = "run-started",
+        BackupDone = "backup-done",
+        BackupFailed = "backup-failed",
+        BackupOverdue = "backup-overdue",
+        VerifyDone = "verify-done",
+        VerifyFailed = "verify-failed",
+    }
+);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub id: PlanId,
+    pub name: Arc<str>,
+    /// The admin who last changed it. Its runs have that user's rights.
+    pub owner: Arc<str>,
+    pub spec: PlanSpec,
+    pub is_paused: bool,
+    /// The mount point that its directory was on at its first run.
+    pub mount: Option<Arc<str>>,
+    pub backup: TaskState,
+    pub verify: TaskState,
+    pub offsite: Option<OffsiteCopy>,
+    pub created: HybridTime,
+    pub changed: HybridTime,
+    pub changed_seq: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskState {
+    /// The time up to which its schedule has been followed.
+    pub scheduled_ms: u64,
+    pub run: Option<Run>,
+    pub last_success_ms: Option<u64>,
+    /// Why the last run has failed.
+    pub error: Option<Arc<str>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// The entry that requested it.
+    pub id: u64,
+    pub requested_ms: u64,
+    pub has_started: bool,
+    pub is_overdue: bool,
+}
+
+/// The last complete copy in the repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OffsiteCopy {
+    pub at_ms: u64,
+    /// The older copies that stay, because they have something that the directory has lost.
+    pub held: u32,
+}
+
+/// How a plan last fared with a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRecord {
+    pub plan: PlanId,
+    pub run: u64,
+    pub last_success_ms: Option<u64>,
+    pub error: Option<Arc<str>>,
+}
+
+impl Plan {
+    /// Marks its backups. Another cluster may have a plan with the same name and directory.
+    pub fn key(&self) -> String {
+        format!("{}-{}", self.name, self.created.millis())
+    }
+
+    pub fn task(&self, task: Task) -> &TaskState {
+        if task == Task::Backup { &self.backup } else { &self.verify }
+    }
+
+    fn task_mut(&mut self, task: Task) -> &mut TaskState {
+        if task == Task::Backup { &mut self.backup } else { &mut self.verify }
+    }
+
+    /// It depends on the time zone database, so `apply` must not call it.
+    pub fn next_ms(&self, task: Task) -> Option<u64> {
+        let expression = if task == Task::Backup { &self.spec.every } else { &self.spec.verify_every };
+        let after = self.task(task).scheduled_ms;
+        crate::job::cron::Cron::parse(expression, after).ok().filter(|_| !self.is_paused)?.next_after(after)
+    }
+
+    /// When its current backup becomes overdue.
+    pub fn overdue_ms(&self) -> Option<u64> {
+        let run = self.backup.run.filter(|run| !run.is_overdue)?;
+        let timeout_ms = self.spec.timeout_ms;
+        Some(run.requested_ms + OVERDUE_MS.min(timeout_ms) + if run.has_started { timeout_ms } else { 0 })
+    }
+
+    pub fn is_overdue(&self) -> bool {
+        self.backup.run.is_some_and(|run| run.is_overdue)
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.backup.error.is_some() || self.verify.error.is_some()
+    }
+
+    fn selects_all(&self) -> bool {
+        [&self.spec.tag, &self.spec.vms, &self.spec.volumes].iter().all(|list| list.is_empty())
+    }
+
+    pub fn selects(&self, state: &State, vm: &Vm) -> bool {
+        let is_named = vm.spec.tags.iter().any(|tag| lists(&self.spec.tag, tag))
+            || vm.name.as_ref().is_some_and(|name| lists(&self.spec.vms, name))
+            || state.volumes.attached_to(vm).any(|volume| lists(&self.spec.volumes, &volume.name));
+        (self.selects_all() || is_named) && vm.actual != ActualState::Deleting
+    }
+
+    /// An attached volume is saved with its VM.
+    pub fn selects_detached(&self, volume: &NamedVolume) -> bool {
+        volume.vm.is_none()
+            && !volume.settings.skips_backups
+            && (self.selects_all() || lists(&self.spec.volumes, &volume.name))
+    }
+
+    /// The attributes that save nothing, as after a typo or a rename.
+    pub fn unmatched(&self, state: &State) -> Vec<String> {
+        let check = |key: &str, list: &str, matches: &dyn Fn(&str) -> bool| {
+            Vec::from_iter(list.split_terminator(',').filter(|item| !matches(item)).map(|item| format!("{key}={item}")))
+        };
+        let is_saved = |name: &str| state.volumes.named(name).is_some_and(|volume| !volume.settings.skips_backups);
+        [
+            check("tag", &self.spec.tag, &|tag| state.vms.iter().any(|vm| vm.spec.tags.iter().any(|own| own == tag))),
+            check("vms", &self.spec.vms, &|name| state.vms.named(name).is_some()),
+            check("volumes", &self.spec.volumes, &is_saved),
+        ]
+        .concat()
+    }
+}
+
+fn lists(list: &str, item: &str) -> bool {
+    list.split(',').any(|listed| listed == item)
+}
+
+impl Vm {
+    /// When a plan last saved it.
+    pub fn last_backup_ms(&self) -> Option<u64> {
+        self.backups.iter().filter_map(|record| record.last_success_ms).max()
+    }
+
+    pub fn backup_error(&self) -> Option<&str> {
+        self.backups.iter().find_map(|record| record.error.as_deref())
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plans {
+    all: OrdMap<PlanId, Arc<Plan>>,
+    last_id: u64,
+}
+
+impl Plans {
+    pub fn get(&self, id: PlanId) -> Option<&Plan> {
+        self.all.get(&id).map(AsRef::as_ref)
+    }
+
+    /// In id order.
+    pub fn iter(&self) -> impl Iterator<Item = &Plan> {
+        self.all.values().map(AsRef::as_ref)
+    }
+
+    pub fn named(&self, name: &str) -> Result<&Plan, Refusal> {
+        let missing = || Refusal::not_found(format!("plan '{}' was not found: see backups/list", shown(name)));
+        self.iter().find(|plan| *plan.name == *name).ok_or_else(missing)
+    }
+
+    /// Those that have failed or are overdue.
+    pub fn failed_count(&self) -> usize {
+        self.iter().filter(|plan| plan.has_failed() || plan.is_overdue()).count()
+    }
+
+    /// Pauses every plan. The restored cluster may be a rehearsal, whose backups would make the real ones expire.
+    pub(crate) fn restore(&mut self, seq: u64, now: HybridTime) {
+        for mut plan in Vec::from_iter(self.iter().cloned()) {
+            plan.backup.run = None;
+            plan.verify.run = None;
+            self.all
+                .insert(plan.id, Plan { is_paused: true, mount: None, changed: now, changed_seq: seq, ..plan }.into());
+        }
+    }
+}

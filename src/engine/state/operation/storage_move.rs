@@ -1,0 +1,231 @@
+//! Moves a VM's disk or volume to another storage. Its node makes a copy, and one entry of the log switches to that.
+//!
+//! ```text
+//!   move ─▶ copying ──Copied──▶ switched ──Cleaned──▶ done
+//!              └─error, cancel, start, stop─▶ failed ──Cleaned──▶ failed
+//! ```
+//!
+//! A running guest's I/O waits from `Copied` until its node has applied the decision, so both copies are equal then.
+
+use super::admit::check_present;
+use super::{OperationKind, VmOperations, Work, admit};
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
+use crate::volume::location::check_storage;
+use crate::volume::named::attach::check_volume_failover;
+use crate::volume::named::placement::free_bytes;
+use crate::volume::named::settle::store_volume;
+use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VolumeId, storage};
+use blixard_text::{Refusal, size};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageMove {
+    /// The entry that started it, which identifies the new copy.
+    pub copy: u64,
+    /// None for the first disk.
+    pub volume: Option<VolumeId>,
+    pub from: Option<Arc<str>>,
+    pub to: Option<Arc<str>>,
+    /// The copy is valid only while the VM keeps these three.
+    pub node: NodeId,
+    pub generation: u64,
+    pub is_live: bool,
+    pub phase: MovePhase,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MovePhase {
+    Copying,
+    Switched,
+    Failed(Arc<str>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveReport {
+    Copied {
+        uses_image: bool,
+    },
+    Failed(String),
+    /// The copy that is not used has been closed, and deleted if possible.
+    Cleaned,
+}
+
+impl VmOperations {
+    pub fn storage_move(&self) -> Option<&StorageMove> {
+        self.iter().find_map(|held| if let Work::MoveStorage(disk) = &held.work { Some(disk) } else { None })
+    }
+
+    /// The first decision holds.
+    fn decide_move(&mut self, phase: MovePhase) {
+        if let Some(Work::MoveStorage(disk)) = self.get_mut(OperationKind::MoveStorage).map(|held| &mut held.work)
+            && disk.phase == MovePhase::Copying
+        {
+            disk.phase = phase;
+        }
+    }
+}
+
+/// The verb `move`.
+pub(crate) fn begin(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    storage: &str,
+    volume: Option<&str>,
+) -> Result<VmTransition, Refusal> {
+    let to = tx.state.storage_id(Some(storage))?;
+    let volume = volume.map(|name| attached(tx.state, vm, name)).transpose()?;
+    if volume.is_none() {
+        vm.check_has_disk()?;
+    }
+    admit(tx.state, vm, OperationKind::MoveStorage)?;
+    let from = volume.as_ref().map_or(&vm.volume.shared_storage, |volume| &volume.shared_storage).clone();
+    if from == to {
+        return Ok(VmTransition::Unchanged);
+    }
+    check_allowed(vm, volume.as_ref(), &to)?;
+    vm.operations.last.disk_job_error = None;
+    if volume.as_ref().map_or(vm.volume.is_missing() || vm.node.is_none(), |volume| volume.contents.search().is_some())
+    {
+        // There is nothing to copy. The disk is looked for, restored or created on the new storage.
+        assign(tx, vm, volume, to);
+        return Ok(VmTransition::Changed(EventKind::Set));
+    }
+    check_present(vm)?;
+    let node = vm.volume_node()?;
+    let is_live = !vm.is_stopped();
+    check_copyable(vm, volume.as_ref(), is_live)?;
+    check_fits(tx.state, node, &to, volume.as_ref().map_or(vm.volume_bytes(), NamedVolume::space_bytes))?;
+    vm.volume.release_bases(|_| true);
+    let volume = volume.map(|volume| volume.id);
+    vm.operations.begin(Work::MoveStorage(StorageMove {
+        copy: tx.cx.seq,
+        volume,
+        from,
+        to,
+        node,
+        generation: vm.generation,
+        is_live,
+        phase: MovePhase::Copying,
+    }));
+    Ok(VmTransition::Changed(EventKind::Set))
+}
+
+fn attached(state: &State, vm: &Vm, name: &str) -> Result<NamedVolume, Refusal> {
+    let volume = Some(state.volumes.existing_named(name)?).filter(|volume| volume.vm == Some(vm.id));
+    volume.cloned().ok_or_else(|| Refusal::invalid(format!("invalid volume={name}: attach it to this VM first")))
+}
+
+fn check_allowed(vm: &Vm, volume: Option<&NamedVolume>, to: &Option<Arc<str>>) -> Result<(), Refusal> {
+    [&vm.spec, vm.effective_spec()].into_iter().try_for_each(|spec| match volume {
+        Some(volume) => check_volume_failover(spec, &NamedVolume { shared_storage: to.clone(), ..volume.clone() }),
+        None => check_storage(spec, to.as_ref()),
+    })
+}
+
+fn check_copyable(vm: &Vm, volume: Option<&NamedVolume>, is_live: bool) -> Result<(), Refusal> {
+    volume.map_or(Ok(()), NamedVolume::check_usable)?;
+    let has_snapshots = match volume {
+        Some(volume) => volume.layers.iter().any(|layer| !layer.is_temporary),
+        None => vm.volume.snapshots.iter().any(|snapshot| !snapshot.is_temporary),
+    };
+    let reason = if has_snapshots {
+        "snapshots cannot move to another storage; remove them first"
+    } else if is_live && !is_running(vm) {
+        "it is starting or stopping; wait for that"
+    } else if is_live && volume.is_none() && vm.effective_spec().has_tpm() {
+        "its TPM cannot move while it runs; stop it first"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())))
+}
+
+fn check_fits(state: &State, node: NodeId, to: &Option<Arc<str>>, bytes: u64) -> Result<(), Refusal> {
+    let node = state.nodes.existing(node)?;
+    let name = storage::name_of(to.as_deref());
+    let problem = match free_bytes(state, &node, to.as_ref()) {
+        _ if !state.can_reach(&node, to.as_deref()) => {
+            format!("{} cannot use it; see storage/{name}/status", node.name)
+        }
+        free if free < bytes => format!("the disk needs {}, and {} is left", size::print(bytes), size::print(free)),
+        _ => return Ok(()),
+    };
+    Err(Refusal::no_space(format!("no capacity on storage '{name}': {problem}")))
+}
+
+fn is_running(vm: &Vm) -> bool {
+    matches!(vm.actual, ActualState::Running | ActualState::Paused)
+}
+
+fn assign(tx: &mut Transaction<'_>, vm: &mut Vm, volume: Option<NamedVolume>, to: Option<Arc<str>>) {
+    if let Some(mut volume) = volume {
+        volume.contents.repeat_search(tx.cx.seq);
+        return store_volume(tx, NamedVolume { shared_storage: to, found_as: None, ..volume }, Some(EventKind::Set));
+    }
+    Arc::make_mut(&mut vm.spec).storage = Some(storage::name_of(to.as_deref()).to_owned());
+    vm.volume.contents.repeat_search(tx.cx.seq);
+    vm.volume.shared_storage = to;
+    vm.volume.found_as = None;
+}
+
+pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report: &MoveReport) -> VmTransition {
+    let Some(disk) = vm.operations.storage_move().filter(|disk| disk.copy == copy).cloned() else {
+        return VmTransition::Unchanged;
+    };
+    match (report, &disk.phase) {
+        (MoveReport::Copied { uses_image }, MovePhase::Copying) => {
+            switch(tx, vm, disk, *uses_image).unwrap_or_else(|refusal| fail(vm, &refusal.message))
+        }
+        (MoveReport::Failed(reason), MovePhase::Copying) => fail(vm, reason),
+        (MoveReport::Cleaned, MovePhase::Switched) => {
+            vm.operations.end(OperationKind::MoveStorage, Ok(()));
+            VmTransition::Changed(EventKind::DiskMoved)
+        }
+        (MoveReport::Cleaned, MovePhase::Failed(reason)) => {
+            vm.operations.end(OperationKind::MoveStorage, Err(reason));
+            vm.record_disk_job_error(&format!(
+                "moving to storage {} failed: {reason}",
+                storage::name_of(disk.to.as_deref())
+            ))
+        }
+        _ => VmTransition::Unchanged,
+    }
+}
+
+fn switch(tx: &mut Transaction<'_>, vm: &mut Vm, disk: StorageMove, uses_image: bool) -> Result<VmTransition, Refusal> {
+    let mut volume = disk.volume.map(|id| tx.state.volumes.existing(id)).transpose()?;
+    // The spec may have changed meanwhile.
+    check_allowed(vm, volume.as_ref(), &disk.to)?;
+    match &mut volume {
+        Some(volume) => {
+            volume.check_usable()?;
+            volume.copy.copy = disk.copy;
+        }
+        None => {
+            vm.volume.id.copy = disk.copy;
+            vm.volume.is_self_contained = !uses_image;
+        }
+    }
+    assign(tx, vm, volume, disk.to);
+    vm.operations.decide_move(MovePhase::Switched);
+    Ok(VmTransition::Changed(EventKind::Set))
+}
+
+pub(super) fn fail(vm: &mut Vm, reason: &str) -> VmTransition {
+    vm.operations.decide_move(MovePhase::Failed(truncate_message(reason, EVENT_MESSAGE_BYTES_MAX)));
+    VmTransition::Changed(EventKind::Set)
+}
+
+/// Fails a move whose copy may miss the guest's writes.
+pub(super) fn follow(vm: &mut Vm) {
+    let Some(disk) = vm.operations.storage_move() else { return };
+    let is_as_before = if disk.is_live { is_running(vm) } else { vm.is_stopped() };
+    if vm.node.is_none() {
+        vm.operations.end(OperationKind::MoveStorage, Err("the VM has lost its node"));
+    } else if !is_as_before || vm.generation != disk.generation || vm.node != Some(disk.node) {
+        fail(vm, "the VM was started or stopped; move it again");
+    }
+}

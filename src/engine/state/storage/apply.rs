@@ -1,0 +1,136 @@
+//! Creates, changes and deletes Ceph storages, and records what the nodes report about them.
+
+use super::{BUILT_IN, CephChanges, CephSpec, CephStorage, PoolUsage};
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::machine::transaction::Transaction;
+use crate::scheduler::capacity::capacity_freed;
+use crate::{EventKind, ObjectKind, Reply, State, Subject};
+use blixard_text::{Refusal, name};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Every node probes each of them.
+const STORAGES_MAX: usize = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageVerb {
+    New(CephChanges),
+    Set(CephChanges),
+    Delete,
+    /// Whether the submitting node can use the pool with the spec of this entry.
+    Probed {
+        spec_seq: u64,
+        problem: Option<String>,
+    },
+    Measured(PoolUsage),
+}
+
+pub(crate) fn storage_verb(tx: &mut Transaction<'_>, name: &str, verb: &StorageVerb) -> Result<Reply, Refusal> {
+    if BUILT_IN.contains(&name) {
+        return Err(Refusal::invalid(format!(
+            "invalid request: '{name}' is built in; the nodes' configuration sets it"
+        )));
+    }
+    let mut storage = match verb {
+        StorageVerb::New(_) => draft(tx, name)?,
+        _ => tx.state.storages.existing(name)?.clone(),
+    };
+    let number = storage.number;
+    let subject = Subject::Storage(storage.name.clone());
+    let event = match verb {
+        StorageVerb::New(changes) => set(tx, &mut storage, changes).map(|()| Some(EventKind::Created))?,
+        StorageVerb::Set(changes) => set(tx, &mut storage, changes).map(|()| Some(EventKind::Set))?,
+        StorageVerb::Delete => {
+            check_unused(tx.state, &storage)?;
+            tx.state.storages.all.remove(&number);
+            tx.cx.event(subject, EventKind::Removed);
+            return Ok(Reply::Done);
+        }
+        StorageVerb::Probed { spec_seq, .. } if *spec_seq != storage.spec_seq => return Ok(Reply::Unchanged),
+        StorageVerb::Probed { problem, .. } => probed(tx, &mut storage, problem.as_deref()),
+        StorageVerb::Measured(usage) => {
+            storage.usage = Some(*usage);
+            None
+        }
+    };
+    tx.state.storages.all.insert(number, CephStorage { changed: tx.cx.now, changed_seq: tx.cx.seq, ..storage }.into());
+    match event {
+        Some(event) => tx.cx.event(subject, event),
+        None => tx.cx.touch(ObjectKind::Storage),
+    }
+    capacity_freed(tx);
+    Ok(if matches!(verb, StorageVerb::New(_)) { Reply::Created(number) } else { Reply::Done })
+}
+
+fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<CephStorage, Refusal> {
+    name::check(name)?;
+    let storages = &mut tx.state.storages;
+    if storages.named(name).is_some() {
+        return Err(Refusal::exists(format!("storage '{name}' already exists")));
+    }
+    if storages.all.len() >= STORAGES_MAX {
+        return Err(Refusal::no_space(format!("no capacity: the limit of {STORAGES_MAX} storages is reached")));
+    }
+    storages.created += 1;
+    Ok(CephStorage {
+        number: BUILT_IN.len() as u64 + storages.created,
+        name: name.into(),
+        spec: CephSpec::default(),
+        spec_seq: 0,
+        probes: Default::default(),
+        usage: None,
+        changed: tx.cx.now,
+        changed_seq: 0,
+    })
+}
+
+fn set(tx: &Transaction<'_>, storage: &mut CephStorage, changes: &CephChanges) -> Result<(), Refusal> {
+    if changes.pool.as_ref().is_some_and(|pool| *pool != storage.spec.pool) {
+        check_unused(tx.state, storage)?;
+    }
+    CephSpec::ATTRIBUTES.apply(&mut storage.spec, changes);
+    storage.spec.check()?;
+    changes.secret.iter().try_for_each(|secret| tx.state.secret_for(tx.user(), secret).map(drop))?;
+    storage.spec_seq = tx.cx.seq;
+    storage.probes.clear();
+    Ok(())
+}
+
+/// Only the first node with a problem causes an event, and the last one to recover.
+fn probed(tx: &mut Transaction<'_>, storage: &mut CephStorage, problem: Option<&str>) -> Option<EventKind> {
+    let had_problem = storage.problems(tx.state).next().is_some();
+    storage.probes.insert(tx.cx.node, problem.map(|problem| truncate_message(problem, EVENT_MESSAGE_BYTES_MAX)));
+    tx.cx
+        .unsettled_volumes
+        .extend(tx.state.volumes.iter().filter(|volume| volume.node.is_none()).map(|volume| volume.id));
+    (storage.problems(tx.state).next().is_some() != had_problem)
+        .then(|| EventKind::trouble(problem.unwrap_or_default()))
+}
+
+fn check_unused(state: &State, storage: &CephStorage) -> Result<(), Refusal> {
+    let id = Some(storage.id());
+    let moves = state.vms.iter().filter_map(|vm| vm.operations.storage_move());
+    match state.disks_on(&storage.name).count() + moves.filter(|disk| disk.from == id || disk.to == id).count() {
+        0 => Ok(()),
+        count => Err(Refusal::busy(format!(
+            "storage '{}' is busy: it has {count} disks; move or delete them first",
+            storage.name
+        ))),
+    }
+}
+
+impl fmt::Display for StorageVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StorageVerb::New(changes) => {
+                f.write_str("new").and_then(|()| CephSpec::ATTRIBUTES.print_changes(changes, f))
+            }
+            StorageVerb::Set(changes) => {
+                f.write_str("set").and_then(|()| CephSpec::ATTRIBUTES.print_changes(changes, f))
+            }
+            StorageVerb::Delete => f.write_str("delete"),
+            StorageVerb::Probed { problem, .. } => f.write_str(if problem.is_some() { "unusable" } else { "usable" }),
+            StorageVerb::Measured(usage) => write!(f, "measured used={} free={}", usage.used_bytes, usage.free_bytes),
+        }
+    }
+}

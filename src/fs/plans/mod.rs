@@ -1,0 +1,187 @@
+//! `/backups`: backup plans, and the backups in their directories.
+
+mod render;
+mod requests;
+
+pub(crate) use requests::RESTORE_USAGE;
+
+use crate::access::privacy::Readers;
+use crate::core::qid::kind;
+use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::{json, streams};
+use crate::vms::attrs::parse_name;
+use blixard_engine_state::attr_table::Names;
+use blixard_engine_state::backup::{PlanChanges, PlanSpec, Task};
+use blixard_engine_state::job::cron::Cron;
+use blixard_engine_state::{Command, ObjectKind, Permission, PlanId, PlanVerb, State};
+use blixard_fs_tree::OpenMode;
+use blixard_text::{Attr, Refusal};
+
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "new",
+        content: FileContent::New(&CloneFile { right: Permission::Administer, command: new, usage }),
+        readers: Readers::ANYONE,
+        help: "write attributes to add a backup plan",
+    },
+    FileDef {
+        number: 2,
+        name: "list",
+        content: FileContent::Live(render::list),
+        readers: Readers::USERS,
+        help: "one line per backup plan",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        readers: Readers::USERS,
+        help: "the same as a JSON array",
+    },
+];
+
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "ctl",
+        content: FileContent::Ctl(VERBS),
+        readers: Readers::ANYONE,
+        help: "control verbs; read it to list them",
+    },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Live(render::status),
+        readers: Readers::USERS,
+        help: "its state, last runs and attributes, as `key value` lines",
+    },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Live(render::json),
+        readers: Readers::USERS,
+        help: "its status as a JSON object",
+    },
+    FileDef {
+        number: 4,
+        name: "wait",
+        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        readers: Readers::USERS,
+        help: "blocks until it has no run, then gives ok or failed",
+    },
+    FileDef {
+        number: 5,
+        name: "list",
+        content: FileContent::Stream(requests::open_list, None),
+        readers: Readers::USERS,
+        help: "the backups in its directory: your own, or all for an admin",
+    },
+    FileDef {
+        number: 6,
+        name: "restore",
+        content: FileContent::Stream(requests::open_restore, Some(Permission::Create)),
+        readers: Readers::USERS,
+        help: "restores one of those while it is open; read it for the request",
+    },
+];
+
+pub(super) static KIND: KindTable = KindTable {
+    number: kind::PLANS,
+    name: "backups",
+    parent: None,
+    files: FILES,
+    object_files: OBJECT_FILES,
+    subdirectories: &[],
+    numbered: false,
+    find: |state, name| Some(state.plans.named(name).ok()?.id.0),
+    object: |state, id| {
+        let plan = state.plans.get(PlanId(id))?;
+        Some(ObjectMeta {
+            name: Some(plan.name.to_string()),
+            owner: None,
+            changed: plan.changed,
+            changed_seq: plan.changed_seq,
+        })
+    },
+    after: |state, after| {
+        Box::new(state.plans.iter().filter(move |plan| plan.id.0 > after).map(|plan| (plan.id.0, Some(&*plan.name))))
+    },
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    entity: ObjectKind::Plan,
+    delete: |state, id| {
+        Some(Command::Plan { name: state.plans.get(PlanId(id))?.name.to_string(), verb: PlanVerb::Delete })
+    },
+};
+
+static SETTABLE: Names = PlanSpec::ATTRIBUTES.settable_names();
+
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "run",
+        attributes: &[],
+        help: "back up, prune and copy off-site now",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Start(Task::Backup))),
+    },
+    Verb {
+        name: "verify",
+        attributes: &[],
+        help: "check every chunk in its directory now",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Start(Task::Verify))),
+    },
+    Verb {
+        name: "cancel",
+        attributes: &[],
+        help: "end its runs; the backups that are complete stay",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Cancel)),
+    },
+    Verb {
+        name: "pause",
+        attributes: &[],
+        help: "stop following its schedules",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Pause)),
+    },
+    Verb {
+        name: "resume",
+        attributes: &[],
+        help: "follow them again, with one run for all that were missed",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Resume)),
+    },
+    Verb {
+        name: "set",
+        attributes: SETTABLE.as_slice(),
+        help: "change attributes; an empty value removes one",
+        action: VerbAction::Command(|request, line| verb(request, PlanVerb::Set(changes(request, line)?))),
+    },
+    Verb {
+        name: "delete",
+        attributes: &[],
+        help: "remove the plan; its backups stay",
+        action: VerbAction::Command(|request, _| verb(request, PlanVerb::Delete)),
+    },
+];
+
+fn usage(_state: &State) -> String {
+    "# Creates a backup plan. Each run also saves the cluster's own state.\n".to_owned() + &PlanSpec::ATTRIBUTES.usage()
+}
+
+fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+    let attributes = Attributes::new(attrs, PlanSpec::ATTRIBUTES.names().as_slice(), "a backup plan")?;
+    let name =
+        attributes.parsed("name", parse_name)?.ok_or_else(|| Refusal::invalid("invalid plan: name= is missing"))?;
+    Ok(Command::Plan { name, verb: PlanVerb::New(changes(request, &attributes)?) })
+}
+
+fn changes(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Box<PlanChanges>, Refusal> {
+    let mut changes = PlanChanges::default();
+    PlanSpec::ATTRIBUTES.parse_given(&mut changes, attributes.all())?;
+    for schedule in changes.every.iter().chain(&changes.verify_every).filter(|schedule| !schedule.is_empty()) {
+        Cron::parse(schedule, request.state.now().millis())?;
+    }
+    Ok(changes.into())
+}
+
+fn verb(request: &RequestContext<'_>, verb: PlanVerb) -> Result<Command, Refusal> {
+    Ok(Command::Plan { name: render::plan(request)?.name.to_string(), verb })
+}

@@ -1,0 +1,138 @@
+//! `backups/NAME/list` and `restore`, which the node with the plan's directory answers.
+
+use super::render;
+use crate::core::handles::OpenContext;
+use crate::core::table::RequestContext;
+use crate::core::verbs::Attributes;
+use crate::forward;
+use crate::vms::attrs::parse_name;
+use blixard_engine::local::backup_job::{Action, PlanRequest};
+use blixard_engine_state::PlanId;
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::{Code, Refusal, attrs, yes_no};
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::{Mutex, oneshot};
+
+pub(crate) const RESTORE_USAGE: &str = "\
+# Open this for reading and writing, and write one line. A read then waits for the restore, and a close cancels it.
+# The reply ends with the VM's number or the volume's name, or is 'error' and the reason.
+# backup=NAME   a line of 'list', or a VM's name for its newest backup; required
+# name=NAME     restores a copy under this name
+# replace=yes   replaces the disks of the existing, stopped VM
+";
+
+struct RequestHandle {
+    open: OpenContext,
+    can_read: bool,
+    exchange: Arc<Mutex<Exchange>>,
+}
+
+struct Exchange {
+    /// The next read sends it.
+    action: Option<Action>,
+    /// It outlasts a read that a signal interrupts.
+    pending: Option<oneshot::Receiver<Result<String, String>>>,
+    is_listing: bool,
+    unread: Bytes,
+}
+
+pub(super) fn open_list(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    open(
+        request,
+        mode,
+        "list",
+        Exchange { action: Some(Action::List), pending: None, is_listing: true, unread: Bytes::new() },
+    )
+}
+
+pub(super) fn open_restore(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    open(
+        request,
+        mode,
+        "restore",
+        Exchange { action: None, pending: None, is_listing: false, unread: RESTORE_USAGE.into() },
+    )
+}
+
+fn open(
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    file: &str,
+    exchange: Exchange,
+) -> Result<Arc<dyn Handle>, Refusal> {
+    let plan = render::plan(request)?;
+    let unreachable = || format!("the backups are on node '{}', which is down or gone", plan.spec.node);
+    let node = request.state.nodes.named(&plan.spec.node).ok_or_else(|| Refusal::new(Code::HostDown, unreachable()))?;
+    if node.id != request.server.node() && mode.read {
+        return forward::open_at(request, node, format!("backups/{}/{file}", plan.name), mode, None, unreachable);
+    }
+    Ok(Arc::new(RequestHandle {
+        open: OpenContext::of(request),
+        can_read: mode.read,
+        exchange: Arc::new(Mutex::new(exchange)),
+    }))
+}
+
+fn parse_restore(data: &[u8]) -> Result<Action, Refusal> {
+    let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
+    let attributes = Attributes::new(&words, &["backup", "name", "replace"], "a restore")?;
+    Ok(Action::Restore {
+        backup: attributes
+            .text("backup")
+            .ok_or_else(|| Refusal::invalid("invalid restore: backup= is missing"))?
+            .to_owned(),
+        name: attributes.parsed("name", parse_name)?,
+        replace: attributes.parsed("replace", yes_no::parse)?.unwrap_or_default(),
+    })
+}
+
+impl Exchange {
+    async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
+        let busy = || Refusal::again("interrupted: this node is serving too many backups; try again");
+        if let Some(requests) = open.server.plan_requests().filter(|_| self.action.is_some()) {
+            let slot = requests.try_reserve().map_err(|_| busy())?;
+            let (reply, pending) = oneshot::channel();
+            if let Some(action) = self.action.take() {
+                slot.send(PlanRequest { plan: PlanId(open.object), user: open.caller.user.clone(), action, reply });
+            }
+            self.pending = Some(pending);
+        }
+        if let Some(pending) = &mut self.pending {
+            let reply = pending.await;
+            self.pending = None;
+            self.unread = match reply.map_err(|_| busy())? {
+                Ok(text) => text.into(),
+                Err(reason) if self.is_listing => return Err(Refusal::fault(reason)),
+                // Only an errno would reach a client on another node.
+                Err(reason) => format!("error {reason}\n").into(),
+            };
+        }
+        Ok(self.unread.split_to(count.min(self.unread.len())))
+    }
+}
+
+impl Handle for RequestHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let open = self.open.clone();
+        let exchange = self.exchange.clone();
+        Completion::Later(Box::pin(async move {
+            let read = exchange.lock().await.read(&open, count).await;
+            open.record_error(read)
+        }))
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        let written = parse_restore(&data).and_then(|action| {
+            if !self.can_read {
+                return Err(Refusal::invalid(
+                    "invalid write: open it for reading too, or use 'blixard restore-vm --plan'",
+                ));
+            }
+            let idle = self.exchange.try_lock().ok().filter(|exchange| exchange.pending.is_none());
+            idle.ok_or_else(|| Refusal::busy("busy: a restore is under way; read its reply"))?.action = Some(action);
+            Ok(data.len())
+        });
+        Completion::Now(self.open.record_error(written))
+    }
+}

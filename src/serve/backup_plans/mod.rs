@@ -1,0 +1,216 @@
+//! Runs the backup plans whose directories are on this node.
+//!
+//! A child process does all work in a directory, so a mount that hangs holds no thread of the daemon, and a cancel is
+//! a SIGKILL. It uses the tree as `blixard backup` does, with the rights of the plan's owner or of the requesting user.
+
+mod timer;
+
+use crate::drivers::own_executable;
+use blixard_engine::Engine;
+use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Selection};
+use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report};
+use blixard_engine_host::sandbox::spawn_unconfined;
+use blixard_engine_state::backup::{PlanReport, Task};
+use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
+use blixard_fs::Server;
+use blixard_fs_tree::Credential;
+use blixard_text::{Refusal, duration};
+use blixard_util::supervisor::{RestartPolicy, Supervisor};
+use futures::{StreamExt, stream};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, mpsc};
+use tokio_util::sync::CancellationToken;
+
+/// The listings and restores that run at once. As many again may wait.
+const REQUESTS_MAX: usize = 8;
+const LIST_TIMEOUT_MS: u64 = 60_000;
+
+struct Runner {
+    engine: Engine,
+    node: NodeId,
+    server: Server,
+    keys: Arc<KeyStore>,
+    requests: Mutex<mpsc::Receiver<PlanRequest>>,
+}
+
+pub(super) fn start(
+    supervisor: &Supervisor,
+    engine: &Engine,
+    node: NodeId,
+    server: &Server,
+    keys: Arc<KeyStore>,
+) -> Result<(), String> {
+    let (sender, requests) = mpsc::channel(REQUESTS_MAX);
+    server.set_plan_requests(sender);
+    let runner =
+        Arc::new(Runner { engine: engine.clone(), node, server: server.clone(), keys, requests: Mutex::new(requests) });
+    supervisor.start("backups", RestartPolicy::VITAL, move |stop: CancellationToken| {
+        let runner = runner.clone();
+        async move {
+            let all =
+                futures::future::try_join3(timer::run(&runner.engine), runner.follow_runs(), runner.serve_requests());
+            stop.run_until_cancelled(all).await.transpose().map(drop)
+        }
+    })
+}
+
+impl Runner {
+    fn plan(&self, id: PlanId) -> Option<Plan> {
+        self.engine.state().plans.get(id).cloned()
+    }
+
+    fn is_admin(&self, user: &str) -> bool {
+        self.engine.state().may(user, AccessTarget::Cluster, Permission::Administer)
+    }
+
+    async fn follow_runs(&self) -> Result<(), String> {
+        let runs = |state: &State| {
+            let own = state
+                .plans
+                .iter()
+                .filter(|plan| state.nodes.named(&plan.spec.node).is_some_and(|node| node.id == self.node));
+            own.flat_map(|plan| Task::ALL.iter().filter_map(|task| Some((plan.id, *task, plan.task(*task).run?.id))))
+                .collect()
+        };
+        for_each_key(&self.engine, ObjectKind::Plan, runs, |(id, task, run)| self.run(id, task, run)).await
+    }
+
+    async fn run(&self, id: PlanId, task: Task, run: u64) {
+        let Some(plan) = self.plan(id) else { return };
+        let action =
+            if task == Task::Backup { Action::Backup(self.selection(&plan, run).await) } else { Action::Verify };
+        let outcome = match self.is_admin(&plan.owner) {
+            true => self.work(&plan, &plan.owner, action, Some((task, run))).await,
+            false => {
+                Err(format!("user '{}' is no longer an admin; write 'set' to its ctl to take it over", plan.owner))
+            }
+        };
+        self.report(&plan, (task, run), PlanReport::Ended { error: outcome.err() }).await;
+    }
+
+    async fn report(&self, plan: &Plan, (task, run): (Task, u64), what: PlanReport) {
+        let command = Command::Plan { name: plan.name.to_string(), verb: PlanVerb::Report { task, run, report: what } };
+        let _deleted = report(&self.engine, &[command]).await;
+    }
+
+    async fn selection(&self, plan: &Plan, run: u64) -> Selection {
+        let offsite = self.offsite_access(plan).await;
+        let state = self.engine.state();
+        // A run that a restart has interrupted goes on with the rest.
+        let is_saved = |vm: &Vm| {
+            vm.backups.iter().any(|record| (record.plan, record.run) == (plan.id, run) && record.error.is_none())
+        };
+        let mut vms = Vec::from_iter(state.vms.iter().filter(|vm| plan.selects(&state, vm) && !is_saved(vm)));
+        // Runs that keep timing out must not always miss the same VMs.
+        vms.sort_by_key(|vm| {
+            vm.backups.iter().find(|record| record.plan == plan.id).and_then(|record| record.last_success_ms)
+        });
+        let unmatched = plan.unmatched(&state).into_iter().map(|attribute| format!("{attribute} selects nothing"));
+        Selection {
+            vms: vms.iter().map(|vm| vm.id).collect(),
+            detached_volumes: state
+                .volumes
+                .iter()
+                .filter(|volume| plan.selects_detached(volume))
+                .map(|volume| volume.name.to_string())
+                .collect(),
+            errors: unmatched.chain(offsite.as_ref().err().map(|refusal| refusal.message.clone())).collect(),
+            trusts_directory: plan.verify.error.is_none(),
+            offsite: offsite.unwrap_or_default(),
+        }
+    }
+
+    async fn offsite_access(&self, plan: &Plan) -> Result<Option<OffsiteAccess>, Refusal> {
+        let spec = &plan.spec;
+        if spec.offsite.is_empty() {
+            return Ok(None);
+        }
+        let credentials = if spec.credentials.is_empty() {
+            String::new()
+        } else {
+            open_setting(&self.keys, &spec.credentials).await?
+        };
+        Ok(Some(OffsiteAccess {
+            password: open_setting(&self.keys, &spec.password).await?,
+            credentials,
+            may_create: plan.offsite.is_none(),
+        }))
+    }
+
+    async fn serve_requests(&self) -> Result<(), String> {
+        let mut requests = self.requests.lock().await;
+        stream::poll_fn(|context| requests.poll_recv(context))
+            .for_each_concurrent(REQUESTS_MAX, |request| self.serve(request))
+            .await;
+        Ok(())
+    }
+
+    async fn serve(&self, PlanRequest { plan, user, action, mut reply }: PlanRequest) {
+        let Some(plan) = self.plan(plan) else { return };
+        tokio::select! {
+            () = reply.closed() => {}
+            outcome = self.work(&plan, &user, action, None) => drop(reply.send(outcome)),
+        }
+    }
+
+    /// Returns the text that the process has printed.
+    async fn work(&self, plan: &Plan, user: &str, action: Action, run: Option<(Task, u64)>) -> Result<String, String> {
+        let limit_ms = if matches!(action, Action::List) { LIST_TIMEOUT_MS } else { plan.spec.timeout_ms };
+        let job = BackupJob {
+            plan: plan.name.to_string(),
+            key: plan.key(),
+            spec: plan.spec.clone(),
+            mount: plan.mount.as_deref().map(str::to_owned),
+            owner: (!self.is_admin(user)).then(|| user.to_owned()),
+            action,
+        };
+        let done = tokio::time::timeout(Duration::from_millis(limit_ms), self.run_process(plan, user, &job, run)).await;
+        done.map_err(|_| format!("it did not end within {}", duration::print(limit_ms)))?
+            .map_err(|error| error.to_string())
+    }
+
+    async fn run_process(
+        &self,
+        plan: &Plan,
+        user: &str,
+        job: &BackupJob,
+        run: Option<(Task, u64)>,
+    ) -> io::Result<String> {
+        let (socket, child_socket) = std::os::unix::net::UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+        let mut socket = UnixStream::from_std(socket)?;
+        let program = own_executable();
+        let spawned =
+            spawn_unconfined(&program.to_string_lossy(), &["run-backup"], &[], OwnedFd::from(child_socket).into())
+                .await;
+        let (process, output) = spawned.map_err(io::Error::other)?;
+        let job = serde_json::to_vec(job)?;
+        socket.write_u32(job.len() as u32).await?;
+        socket.write_all(&job).await?;
+
+        let name = self.engine.state().nodes.get(self.node).map(|node| node.name.clone()).unwrap_or_default();
+        let credential = Credential::Node { name, number: Some(self.node.0), user: user.to_owned() };
+        let serve = blixard_fs_ninep::serve_channel_as(Arc::new(self.server.clone()), socket, credential);
+        let follow = async {
+            let mut lines = BufReader::new(output).lines();
+            let mut text = String::new();
+            while let Some(line) = lines.next_line().await? {
+                match (serde_json::from_str(&line), run) {
+                    (Ok(PlanReport::Ended { error }), _) => {
+                        return error.map_or(Ok(text), |error| Err(io::Error::other(error)));
+                    }
+                    (Ok(progress), Some(run)) => self.report(plan, run, progress).await,
+                    (Err(_), Some(_)) => blixard_util::info!(plan = %plan.name, line, "a backup reports"),
+                    (_, None) => text.extend([&line, "\n"]),
+                }
+            }
+            Err(process.wait().await.map_or_else(io::Error::other, |()| io::ErrorKind::UnexpectedEof.into()))
+        };
+        futures::future::join(serve, follow).await.1
+    }
+}

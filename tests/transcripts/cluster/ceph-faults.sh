@@ -1,0 +1,44 @@
+$ ceph-authtool --gen-print-key | blixard secret set wrong; echo nonsense | blixard secret set malformed
+$ try() { blixard storage create bad "$@"; blixard storage delete bad; }
+$ try pool=vms monitors=10.98.0.1 secret=wrong; try pool=vms monitors=10.98.0.1 secret=malformed
+blixard: ...rejects the key...
+blixard: ...'ceph auth get-key'
+$ try pool=none monitors=10.98.0.1 secret=ceph-key; try pool=vms monitors=10.98.0.2 secret=ceph-key
+blixard: ...Ceph has no pool 'none'
+blixard: ...cannot connect to the monitors 10.98.0.2...
+$ launch db disk=32M node=alpha $STORAGE; stamp db one; blixard storage delete fast; blixard secret rm ceph-key
+blixard: ...it has 1 disks...
+blixard: ...busy...
+
+# A hung Ceph holds up only the guests that use it.
+$ write_records db; eventually grep -a 'record 5\.' vms/db/log; kill -STOP $(<$SCRATCH/ceph/osd.pid)
+$ echo 'snapshot name=hung' >vms/db/ctl; eventually has storage/fast health unhealthy; value storage/fast error
+on alpha: Ceph did not respond within 10s
+$ launch other disk=8M storage=local node=alpha; ctl other snapshot; ctl other kill; value . storage-degraded
+1
+$ kill -CONT $(<$SCRATCH/ceph/osd.pid); eventually has storage/fast health healthy; cat vms/db/wait
+running
+
+# So does a full pool.
+$ ceph osd pool set-quota vms max_bytes 1 2>/dev/null; eventually grep "pool 'vms' is full" storage/fast/status
+$ eventually has storage/fast health unhealthy; blixard volume create data size=8M $STORAGE
+blixard: ...storage/list
+$ ceph osd pool set-quota vms max_bytes 0 2>/dev/null; eventually has storage/fast health healthy
+$ has_records db $(guest db '[ ! -e /stopped ]; touch /stop; until cat /stopped 2>/dev/null; do sleep 1; done')
+
+# A restored cluster finds the disks, and their newer snapshots.
+$ blixard volume create data size=8M $STORAGE; ctl db 'attach volume=data'; blixard cat backup >$SCRATCH/cluster
+$ blixard cluster key export --out $SCRATCH/key >/dev/null; stamp db two; ctl db snapshot; stamp db three; ctl db kill
+$ lab kill beta; lab kill alpha; cd $SCRATCH/alpha; mv data old
+$ blixard restore ../cluster --key ../key --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; lab start alpha
+$ eventually has volumes/data state ready; eventually ls vms/db/snapshots/found-*; ctl db start; stamps db
+: three
+data: data three
+
+# A disk that someone has removed is not replaced with an empty one.
+$ blixard backup db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_ceph db)
+$ (rbd snap purge $disk; eventually rbd rm $disk) 2>/dev/null; ctl db start >/dev/null; value vms/db disk-missing
+yes
+$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db; clean_up
+: three
+data: data three

@@ -1,0 +1,59 @@
+# Ann's VM runs on alpha, and the directory is on beta.
+$ as ann launch tiny db memory=128M disk=16M node=alpha $STORAGE >/dev/null 2>&1
+$ for name in data spare; do as ann volume create $name size=8M $STORAGE; ctl db "attach volume=$name"; done
+$ stamp db one; ctl db 'detach volume=spare'; scribble db 1 2 3; dir=$SCRATCH/backups
+$ export RESTIC_PASSWORD=sesame RESTIC_REPOSITORY=$SCRATCH/offsite RESTIC_CACHE_DIR=$SCRATCH/cache
+$ echo sesame | blixard secret set restic-key
+$ blixard plan create nightly dir=$dir node=beta keep-last=2 offsite=$RESTIC_REPOSITORY password=restic-key
+$ echo run >backups/nightly/ctl; cat backups/nightly/{wait,list}; value vms/db last-backup
+ok
+backup ...
+db@...Z ...16M ...image=tiny...
+volume_spare@...Z ...8M...
+20...Z
+
+# Later runs follow writes, zeros, snapshots, reverts and migrations. A full backup has the same indexes.
+$ indexes() { tail -n +2 $(ls $1/manifests/db@* | tail -1) | jq '.disk, .volumes'; }
+$ run() { blixard plan run nightly; blixard backup db $SCRATCH/full >/dev/null; diff <(indexes $dir) <(indexes $SCRATCH/full); }
+$ scribble db 2; ctl db 'snapshot name=one'; scribble db 5; guest db 'dd if=/dev/zero of=/dev/vda bs=1M seek=1 count=1 conv=fsync 2>/dev/null'; run
+$ ctl db 'revert name=one'; ctl db start; scribble db 6; run
+$ scribble db 7; ctl db 'remove-snapshot name=one'; ctl db 'set node='; ctl db 'migrate node=beta'; scribble db 4; run
+$ ls $dir/manifests | cut -d@ -f1 | xargs; ls $dir/clusters | wc -l; restic snapshots --json | jq length
+db db volume_spare volume_spare
+2
+1
+
+# An incremental run does not read an unchanged chunk. A verification does, and the next run repairs it.
+$ chunk=$( (echo one; cat /dev/zero) | head -c 1M | sha256sum | cut -c -64); echo damage >$dir/chunks/${chunk::2}/$chunk
+$ blixard plan run nightly; value backups/nightly offsite-held; blixard plan verify nightly; value . backups-failed
+1
+blixard: ...is damaged...
+1
+$ blixard plan run nightly; blixard plan verify nightly; value backups/nightly offsite-held
+0
+
+# Only its owner and admins see a VM's backups.
+$ before=$(sums db); scribble db 3; ctl db kill; as bob restore-vm --plan nightly --list | wc -l
+1
+$ as bob restore-vm --plan nightly --backup db --name stolen
+blixard: the backup 'db' was not found...
+$ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
+1
+$ as ann restore-vm --plan nightly --backup volume_spare --name copy; ctl db 'attach volume=copy'; stamps db | grep copy
+copy
+copy: spare one
+
+# An emptied directory does not expire the off-site copy, from which one VM is fetched.
+$ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
+$ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
+1
+.../one/manifests/db@...Z
+$ blixard backup-dir prune $SCRATCH/one; blixard restore-vm $SCRATCH/one >/dev/null; ctl db start; diff <(sums db) - <<<$before
+freed-bytes 0
+
+# A directory that was made by hand is pruned by a command.
+$ blixard backup-dir prune $SCRATCH/full --keep-last 1 | grep -v 'bytes 0'; blixard restore-vm $SCRATCH/full --check; clean_up
+expired db@...
+expired db@...
+freed-bytes ...
+db@... ok
