@@ -57,8 +57,8 @@ fn with_token() -> (Cluster, Key) {
 
 pub fn add_secret(cluster: &mut Cluster, name: &str) {
     let key = add_key(cluster);
-    for node in Vec::from_iter(cluster.state.nodes.iter().map(|node| node.id)) {
-        submit_from(cluster, node.0, key_verb(KeyVerb::Held { ids: vec![key.id()] })).unwrap();
+    for node in 2..=cluster.state.nodes.iter().count() as u64 {
+        submit_from(cluster, node, key_verb(KeyVerb::Held { ids: vec![key.id()] })).unwrap();
     }
     cluster.submit_ok(user("root"), secret(name, SecretVerb::Create));
     set(cluster, "root", &key, name, &[b"value"]).unwrap();

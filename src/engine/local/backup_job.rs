@@ -25,7 +25,7 @@ pub enum Action {
     Backup(Selection),
     Verify,
     List,
-    Restore { backup: String, name: Option<String>, replace: bool },
+    Restore { backup: String, name: Option<String>, replace: bool, attributes: Vec<String> },
 }
 
 #[derive(Serialize, Deserialize)]

@@ -140,6 +140,7 @@ pub use vm::table::Vms;
 pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, Vm, VmIdentity};
 pub use volume::location::DiskMove;
 pub use volume::named::{NamedVolume, NamedVolumes, VolumeChanges, VolumeReport, VolumeSource, VolumeVerb};
+pub use volume::search::Search;
 pub use volume::snapshot::{FoundSnapshot, Snapshot, SnapshotOrigin, SnapshotPhase};
 pub use volume::{Contents, DeletedVolumes, DiskId, FoundVolume, Volume};
 

@@ -5,12 +5,15 @@
 use crate::{Result, SnapshotReader, VolumeError};
 use async_trait::async_trait;
 use blixard_engine_host::sandbox::Sandboxed;
+use blixard_util::task::TaskKind;
 use bytes::{Buf, BufMut, Bytes};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
+
+static SERVER_EXIT: TaskKind = TaskKind::new("nbd-exit");
 
 /// The time for the handshake or for one request.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -55,7 +58,18 @@ pub(crate) struct NbdReader {
     extents: Extents,
     connection: Connection,
     disk_bytes: u64,
-    _server: Sandboxed,
+    /// Taken only by `drop`.
+    server: Option<Sandboxed>,
+}
+
+/// The server exits when the connection closes. If it were killed, Ceph would wait for it in every operation on that
+/// image for the next 30 s.
+impl Drop for NbdReader {
+    fn drop(&mut self) {
+        if let (Some(server), Ok(runtime)) = (self.server.take(), tokio::runtime::Handle::try_current()) {
+            SERVER_EXIT.spawn_on(&runtime, async { tokio::time::timeout(EXIT_TIMEOUT, server.wait()).await }).detach();
+        }
+    }
 }
 
 impl NbdReader {
@@ -67,7 +81,7 @@ impl NbdReader {
         socket.set_nonblocking(true)?;
         let mut connection = Connection(BufReader::new(UnixStream::from_std(socket)?));
         match with_timeout(connection.handshake(extents)).await {
-            Ok(disk_bytes) => Ok(NbdReader { extents, connection, disk_bytes, _server: server }),
+            Ok(disk_bytes) => Ok(NbdReader { extents, connection, disk_bytes, server: Some(server) }),
             Err(error) => {
                 tokio::time::timeout(EXIT_TIMEOUT, server.wait()).await.unwrap_or(Ok(()))?;
                 Err(error)

@@ -7,6 +7,7 @@ use crate::core::handles::{OpenContext, submit};
 use crate::core::table::RequestContext;
 use crate::core::verbs::{ParsedLine, Verb, parse_verb, usage};
 use blixard_engine_state::operation::CLIENT_TIMEOUT_MS;
+use blixard_engine_state::storage::name_of;
 use blixard_engine_state::volume::named::SavedVolume;
 use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, Snapshot, State, Work};
 use blixard_fs_tree::{Completion, Handle, gone};
@@ -92,7 +93,7 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
     let is_included = |volume: &&NamedVolume| {
         vm.operations.restore().map_or(!volume.settings.skips_backups, |restore| restore.volumes.contains(&volume.id))
     };
-    let saved = |NamedVolume { id, name, settings, .. }: &NamedVolume| {
+    let saved = |NamedVolume { id, name, settings, shared_storage, .. }: &NamedVolume| {
         let serial = vm.plug_of(*id)?.name().to_owned();
         Some(SavedVolume {
             name: name.to_string(),
@@ -100,6 +101,8 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
             size: settings.bytes,
             iops: settings.iops,
             bandwidth: settings.bandwidth,
+            storage: (*shared_storage != vm.volume.shared_storage)
+                .then(|| name_of(shared_storage.as_deref()).to_owned()),
         })
     };
     let volumes = Vec::from_iter(state.volumes.attached_to(vm).filter(is_included).filter_map(saved));

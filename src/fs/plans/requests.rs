@@ -20,6 +20,7 @@ pub(crate) const RESTORE_USAGE: &str = "\
 # backup=NAME   a line of 'list', or a VM's name for its newest backup; required
 # name=NAME     restores a copy under this name
 # replace=yes   replaces the disks of the existing, stopped VM
+# spec='...'    attributes that replace the saved ones; ATTR= leaves one out
 ";
 
 struct RequestHandle {
@@ -76,8 +77,10 @@ fn open(
 
 fn parse_restore(data: &[u8]) -> Result<Action, Refusal> {
     let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
-    let attributes = Attributes::new(&words, &["backup", "name", "replace"], "a restore")?;
+    let attributes = Attributes::new(&words, &["backup", "name", "replace", "spec"], "a restore")?;
+    let spec = attrs::parse_words(attributes.text("spec").unwrap_or_default())?;
     Ok(Action::Restore {
+        attributes: spec.into_iter().map(|attr| format!("{}={}", attr.key, attr.value.unwrap_or_default())).collect(),
         backup: attributes
             .text("backup")
             .ok_or_else(|| Refusal::invalid("invalid restore: backup= is missing"))?

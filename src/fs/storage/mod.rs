@@ -106,9 +106,15 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Command(|request, line| verb(request, StorageVerb::Set(changes(line)?))),
     },
     Verb {
+        name: "forget",
+        attributes: &[],
+        help: "declare its disks missing after the loss of its pool; deletes nothing",
+        action: VerbAction::Command(|request, _| verb(request, StorageVerb::Forget)),
+    },
+    Verb {
         name: "delete",
         attributes: &[],
-        help: "forget a Ceph storage; fails while it has disks",
+        help: "remove a Ceph storage; fails while it has disks",
         action: VerbAction::Command(|request, _| verb(request, StorageVerb::Delete)),
     },
 ];

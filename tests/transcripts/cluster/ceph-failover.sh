@@ -1,7 +1,7 @@
 # Two guests run on beta. One writes records. The other has never written, and so holds no lock.
 $ launch busy disk=8M node=beta ha=restart $STORAGE & launch idle disk=8M node=beta ha=restart $STORAGE; wait
 $ ctl busy 'set node='; ctl idle 'set node='; echo cordon >nodes/alpha/ctl; log=$SCRATCH/beta/data/vms
-$ busy_log=$log/$(value vms/busy id)/console.log idle_log=$log/$(value vms/idle id)/console.log
+$ busy_log=$log/$(value vms/busy id)/*/console.out idle_log=$log/$(value vms/idle id)/*/console.out
 $ write_records busy; eventually grep -a 'record 20\.' vms/busy/log
 $ guest idle 'setsid sh -c "sleep 20; echo stale | dd of=/dev/vda conv=sync,fsync; echo status \$?" >/dev/console 2>&1 &'
 

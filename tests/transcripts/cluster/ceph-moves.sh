@@ -16,7 +16,7 @@ local
 
 # A cancel leaves the disk where it was.
 $ lab hold beta storage-move-report; echo 'move storage=fast' >vms/db/ctl; lab await
-$ echo cancel >operations/$(value vms/db operations)/ctl; cat vms/db/wait; lab release; value vms/db storage-name
+$ echo cancel >operations/$(value vms/db operations)/ctl; lab release; cat vms/db/wait; value vms/db storage-name
 running
 local
 
@@ -35,4 +35,10 @@ stopped
 $ tour; tour volume=data; ctl db start; has_records db $count; stamps db
 : one
 data: data one
-$ eventually has_no_leaks; rbd namespace ls vms; clean_up
+$ eventually has_no_leaks; rbd namespace ls vms
+
+# A copy that a move has left behind is not taken for a missing disk.
+$ ctl db kill; ctl db 'move storage=shared'; cp -a $SCRATCH/shared/vms $SCRATCH/stale; ctl db 'move storage=local'
+$ cp -a $SCRATCH/stale/* $SCRATCH/shared/vms; rm $SCRATCH/*/data/vms/1/disk.qcow2; ctl db start >/dev/null
+$ ctl db 'move storage=shared' >/dev/null; ctl db start >/dev/null; value vms/db disk-missing
+yes

@@ -23,7 +23,7 @@ guest() { timeout 120 cat "vms/$1/ready" >/dev/null && blixard exec -n "$1" -- s
 eventually() {
     local deadline=$((SECONDS + ${PATIENCE:-120}))
     until "$@" >/dev/null 2>&1; do
-        [ $SECONDS -lt $deadline ] || { echo "never true: $*"; "$@"; grep error -- */*/status; exit 1; }
+        [ $SECONDS -lt $deadline ] || { echo "never true: $*"; "$@"; grep '^[a-z-]*error ' -- */*/status; exit 1; }
         sleep 0.3
     done
 }

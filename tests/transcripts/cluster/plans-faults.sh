@@ -42,7 +42,7 @@ $ export RESTIC_PASSWORD=sesame RESTIC_REPOSITORY=$SCRATCH/offsite RESTIC_CACHE_
 $ echo wrong | blixard secret set key; blixard plan set nightly offsite=$RESTIC_REPOSITORY password=key; blixard plan run nightly
 blixard: the off-site copy: ...wrong password...
 $ mkfifo $SCRATCH/pipe; restic backup -q --stdin <>$SCRATCH/pipe & eventually compgen -G "$RESTIC_REPOSITORY/locks/*"
-$ { kill -KILL $!; wait; } 2>/dev/null; echo sesame | blixard secret set key; blixard plan run nightly; blixard plan run nightly
+$ disown; kill -KILL $!; eventually test ! -e /proc/$!; echo sesame | blixard secret set key; blixard plan run nightly; blixard plan run nightly
 $ rm -r $RESTIC_REPOSITORY; blixard plan run nightly; blixard plan set nightly offsite=
 blixard: the off-site copy: ...Is there a repository...
 

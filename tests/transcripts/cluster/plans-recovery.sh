@@ -1,7 +1,7 @@
 # docs/recovery.md, with an S3 server on loopback.
-$ mkdir -p $SCRATCH/{s3/lab,safe}; rclone serve s3 $SCRATCH/s3 --addr 127.0.0.1:9000 --auth-key id,key --config= >/dev/null 2>&1 &
+$ mkdir -p $SCRATCH/{s3/lab,safe}; rclone serve s3 $SCRATCH/s3 --addr 127.0.0.1:9000 --auth-key tester,password --config= >/dev/null 2>&1 &
 $ trap "kill $!" EXIT; export RESTIC_CACHE_DIR=$SCRATCH/cache; echo sesame >$SCRATCH/safe/restic-key
-$ printf 'AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=key\n' >$SCRATCH/safe/s3-keys
+$ printf 'AWS_ACCESS_KEY_ID=tester\nAWS_SECRET_ACCESS_KEY=password\n' >$SCRATCH/safe/s3-keys
 $ here="s|https://s3.example|http://127.0.0.1:9000|; s|/srv|$SCRATCH|; s/NAME/alpha/; s/HOST/10.98.0.1/"
 $ follow() { documented recovery.md $1 | sed "$here" | env -C $SCRATCH/safe sh -e >$SCRATCH/output 2>&1 || cat $SCRATCH/output; }
 $ launch web disk=8M node=alpha; launch db disk=8M node=beta; ctl db 'set node='

@@ -39,6 +39,9 @@ $ as bob restore-vm --plan nightly --backup db --name stolen
 blixard: the backup 'db' was not found...
 $ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
 1
+$ as ann restore-vm --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory
+2
+64M
 $ as ann restore-vm --plan nightly --backup volume_spare --name copy; ctl db 'attach volume=copy'; stamps db | grep copy
 copy
 copy: spare one

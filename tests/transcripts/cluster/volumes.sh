@@ -49,8 +49,12 @@ device-error ...release...
 running
 2
 
-# A backup in format 2, which is never regenerated.
-$ blixard restore-vm ${BASH_ENV%/*}/../../support/vm_backup_2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
+# Backups in formats 3 and 2, which are never regenerated.
+$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_3; cp volumes/alone/data $SCRATCH/out
+alone
+$ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 9 1M 4k' $SCRATCH/out; value volumes/alone iops
+200
+$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 7 1M 4k' $SCRATCH/out; value volumes/saved iops; sha256sum <vms/old/tpm
 100
 9b49df1efa7dc85e...

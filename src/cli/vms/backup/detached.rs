@@ -44,6 +44,11 @@ impl VolumeJson {
     }
 }
 
+/// The start of the names of its backups. No VM has an underscore in its name.
+pub(super) fn subject(name: &str) -> String {
+    format!("volume_{name}")
+}
+
 /// A volume that has been deleted, or has no data yet, needs no backup.
 pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
     read(client, "sync").await?;
@@ -53,8 +58,7 @@ pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPla
     if volume.vm.is_some() || volume.state == "missing" {
         return Err(Failure::Vm("it is missing, or was attached during the run".to_owned()));
     }
-    // No VM has an underscore in its name.
-    let subject = format!("volume_{name}");
+    let subject = subject(name);
     let version = volume.data_version();
     let is_whole = |disk: &Disk| disk.indexes.keys().all(|segment| reusable_index(store, disk, *segment).is_some());
     let previous = store.find_version(&subject, &version).filter(|_| plan.is_incremental);
@@ -63,7 +67,14 @@ pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPla
         None => Download::open(client, store, format!("volumes/{name}/chunks")).await?.disk(None).await?,
     };
     let VolumeJson { size, iops, bandwidth, .. } = volume;
-    let settings = SavedVolume { name: name.to_owned(), serial: name.to_owned(), size, iops, bandwidth };
+    let settings = SavedVolume {
+        name: name.to_owned(),
+        serial: name.to_owned(),
+        size,
+        iops,
+        bandwidth,
+        storage: Some(volume.storage_name),
+    };
     let manifest = Manifest {
         created: now(),
         identity: Some(volume.directory),
@@ -71,7 +82,6 @@ pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPla
         volumes: vec![Volume { settings, disk }],
         plan: Some(plan.key.to_owned()),
         version: Some(version),
-        storage: Some(volume.storage_name),
         ..Manifest::default()
     };
     store.add_manifest(&backup_name(&subject, &manifest.created), &manifest)
@@ -88,10 +98,10 @@ pub(super) async fn restore(
     let saved = manifest.detached_volume().ok_or(Failure::InvalidArguments("the backup is not of a volume"))?;
     let directory = format!("volumes/{name}");
     match VolumeJson::read(client, name).await? {
-        None => create(client, manifest, &saved.settings, name, manifest.owner.as_deref()).await?,
+        None => create(client, &saved.settings, name, manifest.owner.as_deref()).await?,
         Some(old) if old.state == "missing" && (replace || manifest.identity.as_ref() == Some(&old.directory)) => {
             client.remove(&directory).await.map_err(at(&directory))?;
-            create(client, manifest, &saved.settings, name, Some(&old.owner)).await?;
+            create(client, &saved.settings, name, Some(&old.owner)).await?;
         }
         Some(old) if replace || old.state == "failed" && manifest.owner.as_ref() == Some(&old.owner) => {}
         Some(_) => {
@@ -110,13 +120,7 @@ pub(super) async fn restore(
     }
 }
 
-async fn create(
-    client: &Client,
-    manifest: &Manifest,
-    settings: &SavedVolume,
-    name: &str,
-    owner: Option<&str>,
-) -> Result<(), Failure> {
+async fn create(client: &Client, settings: &SavedVolume, name: &str, owner: Option<&str>) -> Result<(), Failure> {
     let mut line = format!(
         "name={} data=later size={} iops={} bandwidth={}",
         quote(name),
@@ -124,7 +128,7 @@ async fn create(
         settings.iops,
         size::print(settings.bandwidth)
     );
-    if let Some(storage) = &manifest.storage
+    if let Some(storage) = &settings.storage
         && Object::read_if_exists(client, &format!("storage/{storage}"))
             .await?
             .is_some_and(|status| status.get("health") == "healthy")

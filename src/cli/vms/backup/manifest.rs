@@ -76,9 +76,6 @@ pub(super) struct Manifest {
     /// Identifies the data that was read, so that the next backup can build on this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) version: Option<String>,
-    /// Where a detached volume was.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) storage: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +191,9 @@ pub(super) struct SavedVolume {
     pub(super) size: u64,
     pub(super) iops: u32,
     pub(super) bandwidth: u64,
+    /// None for that of its VM's first disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) storage: Option<String>,
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::fs;
 use serde::Deserialize;
 
 use super::manifest::{ChunkId, Manifest, subject_of};
+use super::note;
 use super::operation::parse_json;
 use super::prune::used_chunks;
 use super::restic::{HOST, Restic};
@@ -37,11 +38,12 @@ struct Message {
 /// Returns the id of the new copy. Its tag is the plan's key.
 pub(super) fn copy(restic: &Restic, key: &str, may_create: bool) -> Result<String, Failure> {
     // This removes only the locks of processes that have ended.
-    if let Err(failure) = restic.run("unlock", [])
-        && (!may_create || restic.run("init", []).is_err())
-    {
-        return Err(failure);
-    }
+    match restic.run("unlock", []) {
+        Err(failure) if may_create => {
+            restic.run("init", []).map_err(|init| Failure::Vm(format!("{failure}; {init}")))?
+        }
+        unlocked => unlocked?,
+    };
     let output =
         restic.run("backup", ["--json", "--quiet", HOST, "--tag", key, CHUNKS, MANIFESTS, CLUSTERS, EXPIRED])?;
     let summary: Message = parse_json("restic backup", output.lines().last().unwrap_or_default().as_bytes())?;
@@ -111,6 +113,9 @@ pub(super) fn fetch(
 fn newest_copy(restic: &Restic) -> Result<String, Failure> {
     let mut complete = restic.snapshots()?;
     complete.retain(|snapshot| snapshot.tags.iter().any(|tag| tag == COMPLETE));
+    if complete.len() > 1 {
+        note("warning: older copies have something that the newest lacks; see 'restic snapshots' and --snapshot");
+    }
     let problem = match complete.last() {
         Some(newest) if complete.iter().all(|other| other.tags == newest.tags) => return Ok(newest.id.clone()),
         Some(_) => "has copies from several plans",

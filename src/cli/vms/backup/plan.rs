@@ -23,7 +23,7 @@ use super::manifest::{backup_name, now, subject_of};
 use super::restic::{Restic, parse_credentials};
 use super::restore::{RestoreVm, restore};
 use super::retention::Retention;
-use super::save::{ByPlan, Saved, save};
+use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
 use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
 use super::verify::{list, select, verify};
 use super::vm_json::VmJson;
@@ -71,10 +71,15 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::Verify => report(&PlanReport::Started { mount }).and_then(|()| verify_all(&readable())),
         Action::List => list(&readable()),
-        Action::Restore { backup, name, replace } => {
+        Action::Restore { backup, name, replace, attributes } => {
             let store = readable();
-            restore(client, &store, &RestoreVm::with_target(name.clone(), *replace), select(&store, Some(backup))?)
-                .await
+            restore(
+                client,
+                &store,
+                &RestoreVm::with_target(name.clone(), *replace, attributes.clone()),
+                select(&store, Some(backup))?,
+            )
+            .await
         }
     }
 }
@@ -179,7 +184,7 @@ impl Run<'_> {
         let Saved { backup, transfer, .. } = saved?;
         note(format!("saved {backup}: {} of {} chunks were new", transfer.fetched, transfer.chunks));
         // The merge of the previous snapshot counts as one of the VMs at once.
-        let _shown_in_its_status = VmJson::when_idle(client, id).await;
+        let _shown_in_its_status = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await;
         Ok(())
     }
 

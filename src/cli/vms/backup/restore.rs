@@ -12,7 +12,7 @@ use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
 use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
 use crate::failure::{Failure, at};
-use crate::files::cat;
+use crate::files::{cat, quote_attribute};
 use crate::json::Object;
 use crate::output::print;
 use crate::progress::with_spinner;
@@ -37,11 +37,10 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, Args)]
 pub struct RestoreVm {
     /// A directory that 'blixard backup' or a plan has written
-    #[arg(required_unless_present = "plan")]
-    dir: Option<PathBuf>,
-    /// Use the directory of this backup plan, on its node
-    #[arg(long, value_parser = parse_name, conflicts_with_all = ["dir", "check", "missing"])]
-    plan: Option<String>,
+    dir: PathBuf,
+    /// DIR is the name of a backup plan, whose node does the work
+    #[arg(long, conflicts_with_all = ["check", "missing"])]
+    plan: bool,
     /// Attributes that replace the saved ones, such as memory=2G; ATTR= leaves one out
     #[arg(value_name = "ATTR=VALUE", conflicts_with_all = ["list", "check"])]
     attrs: Vec<String>,
@@ -68,7 +67,7 @@ pub struct RestoreVm {
 impl RestoreVm {
     /// Runs `--list` or `--check`. Returns `None` for a restore, which needs a node.
     pub(crate) fn run_offline(&self) -> Option<Result<(), Failure>> {
-        let store = Store::open(self.dir.as_ref().filter(|_| self.list || self.check)?);
+        let store = (!self.plan && (self.list || self.check)).then(|| Store::open(&self.dir))?;
         Some(
             store
                 .check_has_backups()
@@ -76,8 +75,8 @@ impl RestoreVm {
         )
     }
 
-    pub(super) fn with_target(name: Option<String>, replace: bool) -> RestoreVm {
-        RestoreVm { name, replace, ..RestoreVm::default() }
+    pub(super) fn with_target(name: Option<String>, replace: bool, attrs: Vec<String>) -> RestoreVm {
+        RestoreVm { name, replace, attrs, ..RestoreVm::default() }
     }
 
     /// Has the plan's node do the work.
@@ -87,7 +86,9 @@ impl RestoreVm {
         }
         let backup = self.backup.as_deref().ok_or(Failure::InvalidArguments("--plan needs --backup or --list"))?;
         let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
-        let line = format!("backup={} replace={}{name}\n", quote(backup), yes_no::print(self.replace));
+        let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
+        let line =
+            format!("backup={} spec={} replace={}{name}\n", quote(backup), quote(&spec), yes_no::print(self.replace));
         let path = format!("backups/{plan}/restore");
         let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
         file.write(0, line.as_bytes()).await.map_err(at(&path))?;
@@ -111,10 +112,10 @@ struct Created {
 }
 
 pub(in crate::vms) async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
-    let Some(dir) = &arguments.dir else {
-        return arguments.request(client, arguments.plan.as_deref().unwrap_or_default()).await;
-    };
-    let store = Store::open(dir);
+    if arguments.plan {
+        return arguments.request(client, &arguments.dir.to_string_lossy()).await;
+    }
+    let store = Store::open(&arguments.dir);
     store.check_has_backups()?;
     if !arguments.missing {
         return restore(client, &store, arguments, select(&store, arguments.backup.as_deref())?).await;
@@ -158,6 +159,11 @@ async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(
     let volumes = read_if_exists(client, "volumes/json").await?;
     let mut volumes: Vec<VolumeJson> =
         volumes.map_or(Ok(Vec::new()), |json| parse_json("volumes/json", json.as_bytes()))?;
+    // An interrupted restore leaves a detached volume without data, and with a new identity.
+    let interrupted = volumes.iter().filter(|volume| volume.state == "failed" && volume.vm.is_none());
+    let interrupted = Vec::from_iter(interrupted.filter_map(|volume| {
+        Some((format!("volume {}", volume.name), Some(select(store, Some(&detached::subject(&volume.name))).ok()?)))
+    }));
     volumes.retain(|volume| volume.state == "missing" && volume.backup);
     let lacks_volume = |vm: &VmJson| volumes.iter().any(|volume| volume.vm == Some(vm.id));
     // A VM may have had its first start after the cluster's backup.
@@ -167,7 +173,7 @@ async fn newest_of_missing_disks(client: &Client, store: &Store) -> Result<Vec<(
     let vms = vms.iter().map(|vm| (vm, newest(vm.identity.as_ref()))).filter(is_wanted);
     let detached = volumes.iter().filter(|volume| volume.vm.is_none());
     let detached = detached.map(|volume| (format!("volume {}", volume.name), newest(Some(&volume.directory))));
-    Ok(vms.map(|(vm, backup)| (format!("VM {}", vm.id), backup)).chain(detached).collect())
+    Ok(vms.map(|(vm, backup)| (format!("VM {}", vm.id), backup)).chain(detached).chain(interrupted).collect())
 }
 
 pub(super) async fn restore(

@@ -16,6 +16,10 @@ use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::path::PathBuf;
 
+/// How long a backup waits for other work on the disks, and for its own snapshot.
+const IDLE_MINUTES_MAX: u64 = 60;
+pub(super) const SNAPSHOT_MINUTES_MAX: u64 = 10;
+
 #[derive(Debug, Clone, Args)]
 pub struct Backup {
     /// The VM's name or number
@@ -110,7 +114,8 @@ async fn save_disks(
 ) -> Result<(String, Transfer), Failure> {
     let (operation, subject) = start(client, id, plan).await?;
     let snapshot = subject.snapshot.unwrap_or_default();
-    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
+    let vm =
+        VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
     if vm.snapshot_state(&snapshot) != Some("ready") {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
     }
@@ -143,7 +148,8 @@ async fn save_disks(
 }
 
 async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
-    let vm = VmJson::when_idle(client, id).await?;
+    // A plan retries instead, and so learns at once of a storage that is down.
+    let vm = VmJson::within(client, id, IDLE_MINUTES_MAX, |vm| vm.is_idle() || plan.is_some()).await?;
     if operation::is_supported(client).await? {
         let plan = [("plan", plan.map(|plan| plan.name))];
         let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &plan).await?;

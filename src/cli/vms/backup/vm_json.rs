@@ -12,7 +12,6 @@ use std::time::Duration;
 
 /// A stopped VM has no event when its node goes down.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Deserialize)]
 pub(super) struct VmJson {
@@ -78,10 +77,18 @@ impl VmJson {
         }
     }
 
-    /// Waits until the VM's disks and devices have no work.
-    pub(super) async fn when_idle(client: &Client, id: &str) -> Result<VmJson, Failure> {
-        let stalled = |_| Failure::Vm(format!("the disks of VM {id} have been busy for an hour; see its status"));
-        tokio::time::timeout(IDLE_TIMEOUT, VmJson::when(client, id, VmJson::is_idle)).await.map_err(stalled)?
+    /// Like [`VmJson::when`], but gives up on a storage that hangs.
+    pub(super) async fn within(
+        client: &Client,
+        id: &str,
+        minutes: u64,
+        is_done: impl Fn(&VmJson) -> bool,
+    ) -> Result<VmJson, Failure> {
+        let stalled =
+            |_| Failure::Vm(format!("the disks of VM {id} have been busy for {minutes} minutes; see its status"));
+        tokio::time::timeout(Duration::from_secs(minutes * 60), VmJson::when(client, id, is_done))
+            .await
+            .map_err(stalled)?
     }
 
     /// False if the user may not see the node.

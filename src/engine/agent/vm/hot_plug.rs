@@ -126,6 +126,11 @@ impl LiveVm<'_> {
                 self.check_unused(plug.name()).await?;
             }
             hot_plug.unplug(&name).await?;
+            if let Some(id) = plug.volume()
+                && let Err(error) = self.shared.volumes.revoke_key(id).await
+            {
+                blixard_util::warn!(vm = %self.vm.id, %error, "its key for a volume stays valid until that is used again");
+            }
         }
         record.machine.devices.list.retain(|device| device.name != name);
         self.shared.records.write(&record).map_err(unfinished)?;

@@ -4,7 +4,7 @@ use super::Volumes;
 use crate::options::AgentOptions;
 use crate::secrets::{KeyStore, open_setting};
 use blixard_engine_state::storage::{CephStorage, is_ceph};
-use blixard_engine_state::{NamedVolume, NodeId, State, Vm, VmId};
+use blixard_engine_state::{NamedVolume, NodeId, State, Vm, VmId, VolumeId};
 use blixard_engine_volumes::ceph::{Pool, PoolLimits};
 use blixard_engine_volumes::{Locks, Result, VolumeError, VolumeRef};
 use blixard_text::Refusal;
@@ -92,6 +92,14 @@ impl Volumes {
             return Ok(());
         }
         Err(Refusal::again("interrupted: the VM has moved to another node").into())
+    }
+
+    /// Takes the key of a volume from the process that has closed it.
+    pub(crate) async fn revoke_key(&self, id: VolumeId) -> Result<()> {
+        let place = self.reach_named(&self.named(id)?).await?;
+        let Some(namespace) = &place.ceph else { return Ok(()) };
+        self.confirm_assigned(&place).await?;
+        namespace.revoke().await
     }
 
     /// Follows a VM that has left this node. A record that stays costs only an entry in Ceph's blocklist.

@@ -1,7 +1,7 @@
 //! Answers the cluster's searches for missing volumes. It changes no file.
 
 use super::{Volumes, damaged_snapshots};
-use blixard_engine_state::{DiskId, FoundSnapshot, FoundVolume, Vm, VmId, VmReport};
+use blixard_engine_state::{FoundSnapshot, FoundVolume, Search, Vm, VmId, VmReport};
 use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError, VolumeRef};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::StreamExt;
@@ -46,8 +46,8 @@ async fn answer(volumes: &Volumes, id: VmId) {
 }
 
 async fn find_disk(volumes: &Volumes, vm: &Vm) -> Result<Option<FoundVolume>> {
-    let wanted = vm.volume.search().map(|search| search.wanted);
-    let found = find(volumes, volumes.reach(vm).await, vm.created.0, wanted).await?;
+    let Some(search) = vm.volume.search() else { return Ok(None) };
+    let found = find(volumes, volumes.reach(vm).await, vm.created.0, search).await?;
     Ok(found.map(|found| FoundVolume { snapshots: found_snapshots(vm, found.snapshots), ..found }))
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn find(
     volumes: &Volumes,
     reached: Result<VolumeRef>,
     created: u64,
-    wanted: Option<DiskId>,
+    search: &Search,
 ) -> Result<Option<FoundVolume>> {
     let volume = match reached {
         Err(VolumeError::NoStorage(_)) => return Ok(None),
@@ -65,7 +65,9 @@ pub(super) async fn find(
     let copy = volumes.inspect(&volume).await?;
     let id = match copy.label {
         // An incoming copy looks whole long before it is. Only the log knows that it was completed.
-        Labelled::As(label) if label.is_incoming && Some(label.disk) != wanted => return Ok(None),
+        Labelled::As(label) if label.is_incoming && label.disk != search.wanted => return Ok(None),
+        Labelled::As(label) if volume.is_shared() && label.disk >= search.wanted => None,
+        _ if volume.is_shared() && search.former_storage.is_some() => return Ok(None),
         _ if volume.is_shared() => None,
         Labelled::No => None,
         Labelled::As(label) if label.vm_created == created => Some(label.disk),

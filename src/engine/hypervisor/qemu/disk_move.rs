@@ -1,6 +1,6 @@
 //! Moves a disk of a running QEMU to another storage with `blockdev-mirror`.
 //!
-//! As in a merge, the job is finalized by hand. While it is pending both copies are equal, so the log can choose either.
+//! As in a merge, the job is finalized by hand. While it is pending both copies are equal, and the log chooses one.
 
 use super::block_job::{create_mirror, find, transient, wait_for};
 use super::devices::flash::{VARS_NODE, file_node};

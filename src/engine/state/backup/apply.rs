@@ -70,7 +70,12 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
             plan.task_mut(*task).scheduled_ms = tx.cx.now.millis().max(*due_ms);
             request(tx, plan.task_mut(*task));
         }
-        PlanVerb::Cancel => Task::ALL.iter().for_each(|task| end(tx, &mut plan, *task, Some("it was cancelled"))),
+        PlanVerb::Cancel => {
+            end(tx, &mut plan, Task::Backup, Some("it was cancelled"));
+            // A verification that has not ended says nothing about the directory.
+            plan.verify.run = None;
+            emit(tx, &plan, EventKind::Set);
+        }
         PlanVerb::Pause | PlanVerb::Resume => {
             plan.is_paused = *verb == PlanVerb::Pause;
             emit(tx, &plan, EventKind::Set);
@@ -170,6 +175,9 @@ fn reported(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, run: u64, rep
             }
         }
         PlanReport::CopiedOffsite { held } => {
+            if *held > plan.offsite.map_or(0, |copy| copy.held) {
+                emit(tx, plan, PlanEvent::OffsiteHeld.with("its directory has lost something that an older copy has"));
+            }
             plan.offsite = Some(OffsiteCopy { at_ms: tx.cx.now.millis(), held: *held })
         }
         PlanReport::Ended { error } => end(tx, plan, task, error.as_deref()),

@@ -37,6 +37,7 @@ words!(
         BackupDone = "backup-done",
         BackupFailed = "backup-failed",
         BackupOverdue = "backup-overdue",
+        OffsiteHeld = "offsite-held",
         VerifyDone = "verify-done",
         VerifyFailed = "verify-failed",
     }

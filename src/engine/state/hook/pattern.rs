@@ -29,7 +29,10 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
     ),
     ("volume", "created set ready attached detached moving disk-moved disk-write disk-found restoring trouble removed"),
     ("storage", "created set trouble trouble-over removed"),
-    ("plan", "created set backup-done backup-failed backup-overdue verify-done verify-failed removed"),
+    (
+        "plan",
+        "created set run-started backup-done backup-failed backup-overdue offsite-held verify-done verify-failed removed",
+    ),
     ("image", "created set ready failed removed"),
     ("pool", "created set removed"),
     ("user", "created set removed"),

@@ -17,6 +17,7 @@ pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId, plan: Option<PlanId>) ->
         tx.check_permission(AccessTarget::Cluster, Permission::Administer, "plan=")?;
     }
     vm.check_has_disk()?;
+    tx.state.check_pools_usable(&vm)?;
     admit(tx.state, &vm, OperationKind::Backup)?;
     // An older client, or a removal that failed, may have left the snapshot of an earlier backup.
     let left = vm

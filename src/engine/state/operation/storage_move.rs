@@ -97,7 +97,12 @@ pub(crate) fn begin(
     let node = vm.volume_node()?;
     let is_live = !vm.is_stopped();
     check_copyable(vm, volume.as_ref(), is_live)?;
-    check_fits(tx.state, node, &to, volume.as_ref().map_or(vm.volume_bytes(), NamedVolume::space_bytes))?;
+    check_fits(
+        tx.state,
+        node,
+        &to,
+        volume.as_ref().map_or(vm.spec.disk_bytes.unwrap_or_default(), |volume| volume.settings.bytes),
+    )?;
     vm.volume.release_bases(|_| true);
     let volume = volume.map(|volume| volume.id);
     vm.operations.begin(Work::MoveStorage(StorageMove {
@@ -161,12 +166,13 @@ fn is_running(vm: &Vm) -> bool {
 }
 
 fn assign(tx: &mut Transaction<'_>, vm: &mut Vm, volume: Option<NamedVolume>, to: Option<Arc<str>>) {
+    let name = storage::name_of(to.as_deref());
     if let Some(mut volume) = volume {
-        volume.contents.repeat_search(tx.cx.seq);
+        volume.contents.redirect_search(storage::name_of(volume.shared_storage.as_deref()), name, tx.cx.seq);
         return store_volume(tx, NamedVolume { shared_storage: to, found_as: None, ..volume }, Some(EventKind::Set));
     }
-    Arc::make_mut(&mut vm.spec).storage = Some(storage::name_of(to.as_deref()).to_owned());
-    vm.volume.contents.repeat_search(tx.cx.seq);
+    Arc::make_mut(&mut vm.spec).storage = Some(name.to_owned());
+    vm.volume.contents.redirect_search(storage::name_of(vm.volume.shared_storage.as_deref()), name, tx.cx.seq);
     vm.volume.shared_storage = to;
     vm.volume.found_as = None;
 }

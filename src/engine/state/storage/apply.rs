@@ -4,7 +4,10 @@ use super::{BUILT_IN, CephChanges, CephSpec, CephStorage, PoolUsage};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::{EventKind, ObjectKind, Reply, State, Subject};
+use crate::vm::VmTransition;
+use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::volume::named::settle::store_volume;
+use crate::{ActualState, EventKind, HealthState, ObjectKind, Reply, State, Subject, Vm};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -23,6 +26,8 @@ pub enum StorageVerb {
         problem: Option<String>,
     },
     Measured(PoolUsage),
+    /// Declares its disks missing, so that they can be restored elsewhere.
+    Forget,
 }
 
 pub(crate) fn storage_verb(tx: &mut Transaction<'_>, name: &str, verb: &StorageVerb) -> Result<Reply, Refusal> {
@@ -46,6 +51,7 @@ pub(crate) fn storage_verb(tx: &mut Transaction<'_>, name: &str, verb: &StorageV
             tx.cx.event(subject, EventKind::Removed);
             return Ok(Reply::Done);
         }
+        StorageVerb::Forget => forget(tx, &storage).map(|()| Some(EventKind::Set))?,
         StorageVerb::Probed { spec_seq, .. } if *spec_seq != storage.spec_seq => return Ok(Reply::Unchanged),
         StorageVerb::Probed { problem, .. } => probed(tx, &mut storage, problem.as_deref()),
         StorageVerb::Measured(usage) => {
@@ -85,7 +91,9 @@ fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<CephStorage, Refusal> {
 }
 
 fn set(tx: &Transaction<'_>, storage: &mut CephStorage, changes: &CephChanges) -> Result<(), Refusal> {
-    if changes.pool.as_ref().is_some_and(|pool| *pool != storage.spec.pool) {
+    if changes.pool.as_ref().is_some_and(|pool| *pool != storage.spec.pool)
+        && !has_only_missing_disks(tx.state, storage)
+    {
         check_unused(tx.state, storage)?;
     }
     CephSpec::ATTRIBUTES.apply(&mut storage.spec, changes);
@@ -105,6 +113,46 @@ fn probed(tx: &mut Transaction<'_>, storage: &mut CephStorage, problem: Option<&
         .extend(tx.state.volumes.iter().filter(|volume| volume.node.is_none()).map(|volume| volume.id));
     (storage.problems(tx.state).next().is_some() != had_problem)
         .then(|| EventKind::trouble(problem.unwrap_or_default()))
+}
+
+/// No data is deleted, and a search finds the disks again if the pool comes back.
+fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal> {
+    let id = Some(storage.id());
+    let busy = |reason: &str| Err(Refusal::busy(format!("storage '{}' is busy: {reason}", storage.name)));
+    if storage.health(tx.state) != HealthState::Unhealthy {
+        return busy("some node can still use it");
+    }
+    let is_on_it = |vm: &Vm| !vm.is_diskless() && vm.volume.shared_storage == id;
+    let volumes = Vec::from_iter(tx.state.volumes.iter().filter(|volume| volume.shared_storage == id).cloned());
+    let users = tx.state.vms.iter().filter(|vm| is_on_it(vm) || volumes.iter().any(|volume| volume.vm == Some(vm.id)));
+    let users = Vec::from_iter(users.map(|vm| Vm::clone(vm)));
+    if let Some(vm) = users.iter().find(|vm| vm.is_active()) {
+        return busy(&format!("{} uses it; kill that first", vm.display_name()));
+    }
+    let cause = format!("storage '{}' was forgotten", storage.name);
+    for mut volume in volumes {
+        let event = volume.mark_missing(&cause, tx.moment());
+        store_volume(tx, volume, Some(event));
+    }
+    for mut vm in users.into_iter().filter(is_on_it) {
+        vm.abandon_operations(&cause);
+        let change = if vm.actual == ActualState::Deleting {
+            VmTransition::Remove
+        } else {
+            vm.mark_missing(vm.actual == ActualState::Defined, tx.moment());
+            VmTransition::Changed(EventKind::trouble(&cause))
+        };
+        apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)?;
+    }
+    Ok(())
+}
+
+fn has_only_missing_disks(state: &State, storage: &CephStorage) -> bool {
+    let id = Some(storage.id());
+    state.vms.iter().all(|vm| {
+        (vm.is_diskless() || vm.volume.shared_storage != id || vm.volume.is_missing())
+            && vm.operations.storage_move().is_none()
+    }) && state.volumes.iter().all(|volume| volume.shared_storage != id || volume.contents.search().is_some())
 }
 
 fn check_unused(state: &State, storage: &CephStorage) -> Result<(), Refusal> {
@@ -128,6 +176,7 @@ impl fmt::Display for StorageVerb {
             StorageVerb::Set(changes) => {
                 f.write_str("set").and_then(|()| CephSpec::ATTRIBUTES.print_changes(changes, f))
             }
+            StorageVerb::Forget => f.write_str("forget"),
             StorageVerb::Delete => f.write_str("delete"),
             StorageVerb::Probed { problem, .. } => f.write_str(if problem.is_some() { "unusable" } else { "usable" }),
             StorageVerb::Measured(usage) => write!(f, "measured used={} free={}", usage.used_bytes, usage.free_bytes),

@@ -8,7 +8,7 @@ mod spec;
 pub use apply::StorageVerb;
 pub use spec::{CephChanges, CephSpec, parse_monitor};
 
-use crate::{HealthState, Node, NodeId, State, Volume};
+use crate::{HealthState, Node, NodeId, State, Vm, Volume};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -139,6 +139,15 @@ impl State {
         let vms = self.vms.iter().filter(move |vm| !vm.is_diskless() && is_here(&vm.volume.shared_storage));
         let volumes = self.volumes.iter().filter(move |volume| is_here(&volume.shared_storage));
         vms.map(|vm| vm.volume_bytes()).chain(volumes.map(|volume| volume.space_bytes()))
+    }
+
+    /// Fails if the VM's node cannot use a Ceph pool that has one of its disks.
+    pub(crate) fn check_pools_usable(&self, vm: &Vm) -> Result<(), Refusal> {
+        let ids = self.volumes.attached_to(vm).map(|volume| &volume.shared_storage).chain([&vm.volume.shared_storage]);
+        let mut pools = ids.flatten().filter_map(|id| self.storages.with_id(id));
+        let problem = pools
+            .find_map(|pool| Some(format!("storage '{}' cannot be used: {}", pool.name, pool.problem_on(vm.node?)?)));
+        problem.map_or(Ok(()), |problem| Err(Refusal::fault(problem)))
     }
 
     pub(crate) fn can_reach(&self, node: &Node, id: Option<&str>) -> bool {

@@ -24,6 +24,9 @@ pub struct Search {
     pub wanted: DiskId,
     /// It had not been created, as far as the log knows. If no node has it, a start creates it.
     pub(super) may_be_blank: bool,
+    /// The storage that it was on, if it has been given another since. An earlier move may have left a copy there.
+    #[serde(default)]
+    pub former_storage: Option<String>,
     answered: Vec<NodeId>,
     newest: Option<(NodeId, FoundVolume)>,
 }
@@ -49,7 +52,14 @@ impl Search {
     }
 
     pub(super) fn begin(wanted: DiskId, may_be_blank: bool, round: u64) -> Contents {
-        Contents::Missing(Arc::new(Search { round, wanted, may_be_blank, answered: Vec::new(), newest: None }))
+        Contents::Missing(Arc::new(Search {
+            round,
+            wanted,
+            may_be_blank,
+            former_storage: None,
+            answered: Vec::new(),
+            newest: None,
+        }))
     }
 
     /// True until all live nodes have answered.
@@ -104,8 +114,19 @@ impl Contents {
 
     /// Asks all nodes again.
     pub(crate) fn repeat_search(&mut self, seq: u64) {
-        if let Some(search) = self.search() {
-            *self = Search::begin(search.wanted, search.may_be_blank, seq);
+        if let Some(search) = self.search_mut() {
+            search.round = seq;
+            search.answered.clear();
+            search.newest = None;
+        }
+    }
+
+    /// Looks on another storage.
+    pub(crate) fn redirect_search(&mut self, from: &str, to: &str, seq: u64) {
+        self.repeat_search(seq);
+        if let Some(search) = self.search_mut() {
+            search.former_storage.get_or_insert_with(|| from.to_owned());
+            search.former_storage.take_if(|former| former == to);
         }
     }
 }
@@ -188,6 +209,7 @@ impl Vm {
     pub(crate) fn missing_disk_remedy(&self) -> String {
         let copy = match self.has_local_disk() {
             true => format!("copy vms/{} into a node's data directory", self.id),
+            false if self.volume.is_on_ceph() => "make its Ceph pool available".to_owned(),
             false => "mount its shared storage".to_owned(),
         };
         format!("{copy} and start the vm, use 'blixard restore-vm', or write 'blank-disk' to its ctl for an empty disk")
@@ -197,11 +219,12 @@ impl Vm {
     pub(crate) fn mark_missing(&mut self, may_be_blank: bool, at: Moment) {
         self.node = None;
         let volume = &mut self.volume;
-        let (wanted, may_be_blank) = match volume.search() {
-            Some(search) => (search.wanted, search.may_be_blank),
-            None => (volume.found_as.take().unwrap_or(volume.id), may_be_blank || volume.contents == Contents::Blank),
-        };
-        volume.contents = Search::begin(wanted, may_be_blank, at.seq);
+        if volume.search().is_some() {
+            volume.contents.repeat_search(at.seq);
+        } else {
+            let may_be_blank = may_be_blank || volume.contents == Contents::Blank;
+            volume.contents = Search::begin(volume.found_as.take().unwrap_or(volume.id), may_be_blank, at.seq);
+        }
         volume.id = volume.id.successor(at.now);
     }
 

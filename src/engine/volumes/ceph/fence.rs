@@ -13,13 +13,11 @@
 
 use super::image::Client;
 use super::namespace::{DISK, Namespace, UEFI_VARS};
-use super::pool::BLOCKLIST_SECONDS;
+use super::pool::{BLOCKLIST_SECONDS, BRIEF_SECONDS};
 use crate::error::Result;
 
 /// A record's key is `writer HOST ADDRESS`.
 const WRITER: &str = "writer ";
-/// A process that this node has killed can only have writes in flight, so a day is enough.
-const KILLED_SECONDS: &str = "86400";
 
 /// The processes that may still write a volume.
 pub struct Writers {
@@ -69,9 +67,14 @@ impl Namespace {
     pub async fn fence(&self, Writers { recorded, of_disk, of_vars }: Writers) -> Result<()> {
         let (own, foreign): (Vec<_>, Vec<_>) = recorded.iter().partition(|(host, _)| *host == self.pool.host);
         let mut entries = Vec::from_iter(foreign.iter().map(|(_, address)| (address.as_str(), BLOCKLIST_SECONDS)));
-        for Client { address, .. } in of_disk.iter().chain(&of_vars) {
+        for client @ Client { address, .. } in of_disk.iter().chain(&of_vars) {
             let is_in = |records: &[&(String, String)]| records.iter().any(|(_, recorded)| recorded == address);
-            entries.push((address, if is_in(&own) && !is_in(&foreign) { KILLED_SECONDS } else { BLOCKLIST_SECONDS }));
+            // Any other client only reads, as for a backup.
+            if is_in(&own) && !is_in(&foreign) {
+                entries.push((address, BRIEF_SECONDS));
+            } else if client.locker.is_some() {
+                entries.push((address, BLOCKLIST_SECONDS));
+            }
         }
         self.pool.blocklist(entries).await?;
         self.image(DISK).break_locks(&of_disk).await?;

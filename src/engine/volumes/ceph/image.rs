@@ -1,7 +1,7 @@
 //! One RBD image.
 
 use super::namespace::Namespace;
-use super::pool::{BLOCKLIST_SECONDS, Pool, TIMEOUT, copy_timeout, parse};
+use super::pool::{BRIEF_SECONDS, Pool, TIMEOUT, copy_timeout, parse};
 use crate::error::{Result, VolumeError};
 use blixard_engine_state::{FoundSnapshot, SnapshotId};
 use futures::stream::{self, BoxStream};
@@ -43,7 +43,7 @@ pub(crate) struct Parent {
 pub(super) struct Client {
     pub(super) address: String,
     id: Option<String>,
-    locker: Option<String>,
+    pub(super) locker: Option<String>,
 }
 
 impl Namespace {
@@ -134,8 +134,10 @@ impl Image<'_> {
 
     /// Writes pieces of data at their offsets, in the format of `rbd export-diff`.
     pub(crate) async fn write(&self, mut pieces: BoxStream<'_, Result<(u64, Vec<u8>)>>) -> Result<()> {
+        // rbd would split a write at each run of zeros.
+        let sparse = if self.name.starts_with(PARTIAL) { "--sparse-size=4K" } else { "--sparse-size=4M" };
         let (mut process, _output) =
-            self.pool.spawn(&["rbd", "import-diff", "--no-progress", "-", &self.path], Stdio::piped()).await?;
+            self.pool.spawn(&["rbd", "import-diff", "--no-progress", sparse, "-", &self.path], Stdio::piped()).await?;
         let mut input = process.take_input()?;
         let mut sent = input.write_all(b"rbd diff v1\n").await;
         while sent.is_ok()
@@ -169,9 +171,14 @@ impl Image<'_> {
         if contents.is_empty() {
             return self.remove().await;
         }
+        let data = stream::iter([Ok((0, contents.to_vec()))]).boxed();
+        if self.info().await?.is_some_and(|info| info.size == contents.len() as u64) {
+            self.evict_clients().await?;
+            return self.write(data).await;
+        }
         let partial = self.namespace.partial().await?;
         partial.create(contents.len() as u64).await?;
-        partial.write(stream::iter([Ok((0, contents.to_vec()))]).boxed()).await?;
+        partial.write(data).await?;
         self.remove().await?;
         partial.rename(&self.name).await
     }
@@ -181,13 +188,18 @@ impl Image<'_> {
             // An interrupted removal leaves an image that cannot be opened.
             return self.pool.try_run(&["rbd", "rm", "--no-progress", &self.path]).await.map(drop);
         };
-        let clients = self.clients().await?;
-        self.pool.blocklist(Vec::from_iter(clients.iter().map(|client| (&*client.address, BLOCKLIST_SECONDS)))).await?;
-        self.break_locks(&clients).await?;
+        self.evict_clients().await?;
         if info.snapshot_count > 0 {
             self.pool.run_long(info.size, &["rbd", "snap", "purge", "--no-progress", &self.path]).await?;
         }
         self.pool.run_within(copy_timeout(info.size), &["rbd", "rm", "--no-progress", &self.path], &[]).await.map(drop)
+    }
+
+    /// A process that was killed keeps its lock, which makes the image read-only.
+    pub(crate) async fn evict_clients(&self) -> Result<()> {
+        let clients = self.clients().await?;
+        self.pool.blocklist(Vec::from_iter(clients.iter().map(|client| (&*client.address, BRIEF_SECONDS)))).await?;
+        self.break_locks(&clients).await
     }
 
     /// None if the image does not exist. A client that has been silent for 30 s is not listed.

@@ -1,8 +1,7 @@
 //! The namespace of one volume or disk image, with its records and its key.
 
 use super::pool::{Pool, TIMEOUT};
-use crate::error::Result;
-use crate::error::VolumeError;
+use crate::error::{Result, VolumeError};
 use blixard_engine_hypervisor::{CephKey, RbdImage};
 use blixard_engine_state::VmId;
 use std::fmt;
@@ -47,21 +46,17 @@ impl Namespace {
 
     /// Removes its user and its records, and itself unless an image is left.
     pub(crate) async fn remove(&self) -> Result<()> {
-        self.remove_user(&self.record(USER).await?).await?;
-        self.pool.try_run(&self.rados(&["rm", &self.name])).await?;
+        self.revoke().await?;
+        self.pool.try_run(&self.pool.rados(&["rm", &self.name])).await?;
         if self.image_names().await?.is_empty() {
             self.pool.try_run(&["rbd", "namespace", "remove", &self.to_string()]).await?;
         }
         Ok(())
     }
 
-    fn rados<'a>(&'a self, command: &[&'a str]) -> Vec<&'a str> {
-        [&["rados", "--pool", &self.pool.spec.pool, "--namespace", "blixard"], command].concat()
-    }
-
     /// Empty if it does not exist.
     pub(crate) async fn record(&self, key: &str) -> Result<Vec<u8>> {
-        let frame = match self.pool.try_run(&self.rados(&["getomapval", &self.name, key, "/dev/stdout"])).await {
+        let frame = match self.pool.try_run(&self.pool.rados(&["getomapval", &self.name, key, "/dev/stdout"])).await {
             // rados has no error message for a missing key.
             Err(VolumeError::Sandbox(_)) if self.keys().await?.iter().all(|known| known != key) => None,
             read => read?,
@@ -72,10 +67,10 @@ impl Namespace {
     /// An empty value removes it. Values are compressed, because UEFI variables are large and mostly blank.
     pub(crate) async fn set_record(&self, key: &str, value: &[u8]) -> Result<()> {
         if value.is_empty() {
-            return self.pool.try_run(&self.rados(&["rmomapkey", &self.name, key])).await.map(drop);
+            return self.pool.try_run(&self.pool.rados(&["rmomapkey", &self.name, key])).await.map(drop);
         }
         let frame = zstd::bulk::compress(value, zstd::DEFAULT_COMPRESSION_LEVEL)?;
-        let written = self.pool.run_within(TIMEOUT, &self.rados(&["setomapval", &self.name, key]), &frame).await?;
+        let written = self.pool.run_within(TIMEOUT, &self.pool.rados(&["setomapval", &self.name, key]), &frame).await?;
         written.map(drop).ok_or_else(|| self.pool.unavailable("its pool is gone"))
     }
 
@@ -84,7 +79,7 @@ impl Namespace {
     }
 
     pub(super) async fn keys(&self) -> Result<Vec<String>> {
-        let output = self.pool.try_run(&self.rados(&["listomapkeys", &self.name])).await?.unwrap_or_default();
+        let output = self.pool.try_run(&self.pool.rados(&["listomapkeys", &self.name])).await?.unwrap_or_default();
         Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
     }
 
@@ -120,6 +115,11 @@ impl Namespace {
             user,
             key: Some(CephKey(String::from_utf8_lossy(&key).trim().to_owned())),
         })
+    }
+
+    /// Deletes the key that was granted last.
+    pub async fn revoke(&self) -> Result<()> {
+        self.remove_user(&self.record(USER).await?).await
     }
 
     async fn remove_user(&self, user: &[u8]) -> Result<()> {

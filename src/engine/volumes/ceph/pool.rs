@@ -21,9 +21,12 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This bounds the processes that a hung cluster holds.
 const COMMANDS_MAX: usize = 16;
+const NO_CONNECTION: &str = "cannot connect to the monitors";
 const OUTPUT_BYTES_MAX: u64 = 32 << 20;
 /// Ten years. A frozen client that outlasted its entry in the blocklist would overwrite its successor.
 pub(super) const BLOCKLIST_SECONDS: &str = "315360000";
+/// A day is enough for a client that has been killed, or whose image is removed.
+pub(super) const BRIEF_SECONDS: &str = "86400";
 /// Without the first, a wrong key is retried for 30 s. Clones across namespaces need format 2.
 const OPTIONS: &str = "--no-mon-config --keyring=/dev/null --client-mount-timeout=8 --err-to-stderr=false \
                        --log-to-stderr=false --rbd-default-clone-format=2";
@@ -79,6 +82,11 @@ impl Pool {
 
     pub(super) fn monitors(&self) -> Vec<(String, u16)> {
         self.spec.monitors.split(',').filter_map(parse_monitor).map(|(host, port)| (host.to_owned(), port)).collect()
+    }
+
+    /// A command on the objects that hold the records.
+    pub(super) fn rados<'a>(&'a self, command: &[&'a str]) -> Vec<&'a str> {
+        [&["rados", "--pool", &self.spec.pool, "--namespace", "blixard"], command].concat()
     }
 
     /// The key is in the environment, which other users cannot read.
@@ -151,8 +159,8 @@ impl Pool {
             format!("Ceph has no pool '{pool}'")
         } else if has(&["Permission denied", "permission denied", "not permitted", "access denied"]) {
             format!("Ceph rejects the key or the rights of user '{user}': {stderr}")
-        } else if has(&["connect", "monitors"]) {
-            format!("cannot connect to the monitors {monitors}: {stderr}")
+        } else if has(&["couldn't connect", "error connecting", "of monitors", "no monitors"]) {
+            format!("{NO_CONNECTION} {monitors}: {stderr}")
         } else if has(&["No such", "does not exist"]) {
             return None;
         } else {
@@ -163,8 +171,17 @@ impl Pool {
 
     /// Why this node cannot use the pool. It takes no slot, so that it is not held up by the commands that hang.
     pub async fn probe(&self) -> Option<String> {
-        let listed = self.run_within(PROBE_TIMEOUT, &["rbd", "namespace", "ls", &self.spec.pool], &[]).await;
-        Some(match listed.err()? {
+        // This is a write, and leaves nothing behind.
+        let written = self.run_within(PROBE_TIMEOUT, &self.rados(&["rm", "probe"]), &[]).await;
+        Some(match written.err()? {
+            // A wrong key looks like a timeout.
+            VolumeError::PoolUnavailable { reason, .. } if reason.starts_with(NO_CONNECTION) => match self
+                .has_listening_monitor()
+                .await
+            {
+                true => format!("Ceph rejects the key of user '{}', or its monitors have no quorum", self.spec.user),
+                false => reason,
+            },
             // A full pool blocks its clients.
             _ if self.is_full().await == Some(true) => {
                 format!("pool '{}' is full; add space, or raise its quota", self.spec.pool)
@@ -172,6 +189,14 @@ impl Pool {
             VolumeError::PoolUnavailable { reason, .. } => reason,
             other => other.to_string(),
         })
+    }
+
+    async fn has_listening_monitor(&self) -> bool {
+        let connect = |monitor| tokio::time::timeout(PROBE_TIMEOUT / 5, tokio::net::TcpStream::connect(monitor));
+        futures::future::join_all(self.monitors().into_iter().map(connect))
+            .await
+            .iter()
+            .any(|tried| matches!(tried, Ok(Ok(_))))
     }
 
     async fn is_full(&self) -> Option<bool> {

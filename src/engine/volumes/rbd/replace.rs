@@ -23,6 +23,8 @@ pub(super) async fn install(volume: &VolumeRef, id: Option<OperationId>, keeps_o
     if upload.info().await?.is_none() {
         return Ok(!namespace.record(&name(PREPARED, id)).await?.is_empty());
     }
+    // The data may be that of a new owner.
+    namespace.revoke().await?;
     namespace.mark(&name(PREPARED, id)).await?;
     // Two renames are not atomic. If the second never comes, the old disk must not look like a temporary one.
     let old = if keeps_old { set_aside(volume).await.map(|()| None)? } else { rename_aside(volume, DISK).await? };
@@ -50,5 +52,6 @@ async fn rename_aside(volume: &VolumeRef, image: &str) -> Result<Option<String>>
     let names = namespace.image_names().await?;
     let unused = (1..=names.len()).map(|number| format!("{ASIDE}{number}-{image}")).find(|name| !names.contains(name));
     let Some(aside) = unused.filter(|_| names.iter().any(|name| name == image)) else { return Ok(None) };
+    namespace.image(image).evict_clients().await?;
     namespace.image(image).rename(&aside).await.map(|()| Some(aside))
 }

@@ -2,8 +2,7 @@
 
 use super::shared_storage;
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_hypervisor, wait_for};
-use crate::cluster::processes::Leftovers;
-use crate::cluster::processes::qemu_processes;
+use crate::cluster::processes::{Leftovers, qemu_processes};
 use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::failpoint::Failpoint;
 use crate::support::python::python;
@@ -165,6 +164,11 @@ mod soak {
         #[test]
         fn disks_move_between_all_storages() {
             run(shared, 2, "ceph ceph-moves");
+        }
+
+        #[test]
+        fn a_move_does_not_hold_up_a_failover() {
+            run(shared, 3, "ceph ceph-move-failover");
         }
 
         #[test]

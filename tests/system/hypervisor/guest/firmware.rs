@@ -5,10 +5,9 @@ use crate::hypervisor::{Fixture, parts};
 use crate::support::boot_counter;
 use crate::support::wait::with_timeout;
 use blixard::engine::host::command::run;
-use blixard::engine::hypervisor::VarStore;
 use blixard::engine::hypervisor::{
     BackingImage, Boot, FirmwareBoot, FirstLayout, Hypervisor, ImageFormat, Instance, LaunchSpec, Qcow2Chain,
-    ROOT_DISK, VcpuState, VmExit,
+    ROOT_DISK, VarStore, VcpuState, VmExit,
 };
 use std::path::Path;
 

@@ -87,7 +87,7 @@ async fn visit(worker: &Worker, id: VolumeId, directory_name: String) {
 async fn answer_search(worker: &Worker, volume: &NamedVolume) -> Result<()> {
     let volumes = &worker.volumes;
     let Some(search) = volume.contents.search().filter(|search| search.awaits(volumes.node)) else { return Ok(()) };
-    let found = find(volumes, volumes.reach_named(volume).await, volume.created.0, Some(search.wanted)).await;
+    let found = find(volumes, volumes.reach_named(volume).await, volume.created.0, search).await;
     let found = found.inspect_err(|error| blixard_util::warn!(volume = %volume.name, %error, "its copy is not usable"));
     volumes
         .report_named(volume.id, VolumeReport::Searched { round: search.round, found: found.unwrap_or_default() })

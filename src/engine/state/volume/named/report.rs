@@ -164,14 +164,14 @@ impl NamedVolume {
         EventKind::trouble(message)
     }
 
-    pub(super) fn mark_missing(&mut self, reason: &str, at: Moment) -> EventKind {
+    pub(crate) fn mark_missing(&mut self, reason: &str, at: Moment) -> EventKind {
         self.node = None;
         self.work = None;
         // The empty files that a restore has yet to replace must not pass for the volume.
-        if self.contents != Contents::Blank {
-            let last_known = self.found_as.take().unwrap_or(self.copy);
-            let wanted = self.contents.search().map_or(last_known, |search| search.wanted);
-            self.contents = Search::begin(wanted, false, at.seq);
+        match self.contents {
+            Contents::Blank => {}
+            Contents::Missing(_) => self.contents.repeat_search(at.seq),
+            _ => self.contents = Search::begin(self.found_as.take().unwrap_or(self.copy), false, at.seq),
         }
         self.copy = self.copy.successor(at.now);
         self.record_error(reason)

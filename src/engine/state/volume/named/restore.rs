@@ -17,6 +17,9 @@ pub struct SavedVolume {
     pub size: u64,
     pub iops: u32,
     pub bandwidth: u64,
+    /// None for that of the VM's first disk, which also replaces one that cannot be used.
+    #[serde(default)]
+    pub storage: Option<String>,
 }
 
 /// The VM's volume with the saved serial.
@@ -48,7 +51,11 @@ pub(crate) fn reserve_volume(
     }
     let name = old.as_ref().map_or(&*saved.name, |old| &old.name);
     let mut volume = NamedVolume { contents: Contents::Blank, ..create::draft_for(tx, vm, name, &saved.serial)? };
-    volume.shared_storage = old.as_ref().map_or(&vm.volume.shared_storage, |old| &old.shared_storage).clone();
+    let node = tx.state.nodes.existing(vm.volume_node()?)?;
+    let storage = saved.storage.as_deref().and_then(|name| tx.state.storage_id(Some(name)).ok());
+    let storage = storage.filter(|id| tx.state.can_reach(&node, id.as_deref()));
+    volume.shared_storage =
+        old.as_ref().map(|old| &old.shared_storage).or(storage.as_ref()).unwrap_or(&vm.volume.shared_storage).clone();
     displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
     let settings = VolumeChanges {
         bytes: Some(saved.size),
@@ -58,7 +65,7 @@ pub(crate) fn reserve_volume(
     };
     settings.apply(tx, &mut volume)?;
     check_volume_failover(&vm.spec, &volume)?;
-    create::start(tx, volume, VolumeOrigin::Empty, vm.volume_node()?).map(Some)
+    create::start(tx, volume, VolumeOrigin::Empty, node.id).map(Some)
 }
 
 fn reserve_intact(tx: &mut Transaction<'_>, volume: &NamedVolume, saved: &SavedVolume) -> Result<VolumeId, Refusal> {
