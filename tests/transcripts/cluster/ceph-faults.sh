@@ -40,12 +40,13 @@ $ blixard backup db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_cep
 $ (rbd snap purge $disk; eventually rbd rm $disk) 2>/dev/null; ctl db start >/dev/null; value vms/db disk-missing
 yes
 $ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db
+blixard: volume 'data' is not missing...
 : three
 data: data three
 
 # The pool is lost. A plan saves the rest, and the VM is restored on another storage.
 $ kill -KILL $(cat $SCRATCH/ceph/*.pid); eventually has storage/fast health unhealthy
-$ blixard plan create nightly dir=$SCRATCH/plan vms=db; blixard plan run nightly; ls $SCRATCH/plan/clusters
+$ blixard plan create nightly dir=$SCRATCH/plan vms=db; blixard plan run nightly; ls $SCRATCH/plan/clusters; rmdir backups/nightly
 blixard: vm 1: ...storage 'fast' cannot be used...
 nightly-...
 $ ctl db kill >/dev/null; blixard storage forget fast; for disk in '' volume=data; do blixard vm move db storage=local $disk; done

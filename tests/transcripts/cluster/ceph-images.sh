@@ -34,4 +34,4 @@ $ for to in local fast; do ctl e "move storage=$to"; [ "$(vars)" = "$before" ] |
 $ ctl e resume; blixard migrate e >/dev/null; ctl e 'snapshot name=one'; ctl e 'revert name=one'; ctl e start
 $ blixard cat vms/e/efivars | tr -d '\0' | grep -aom 1 BootOrder | head -1; clean_up; blixard image rm counter
 BootOrder
-$ eventually sh -c '! rbd namespace ls vms | grep .'; ceph auth ls 2>/dev/null | grep blixard-; blixard storage delete fast
+$ eventually sh -c '! rbd namespace ls vms | grep .'; ceph auth ls 2>/dev/null | grep ^client.blixard-; blixard storage delete fast
