@@ -40,6 +40,7 @@ fn attempt_spec(dir: &Path, job: u64, command: &[&str]) -> AttemptSpec {
         output_bytes_max: 1 << 20,
         input: false,
         boot: None,
+        container: None,
         shared_vm_dir: None,
         run_dir,
     }

@@ -11,12 +11,13 @@ die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 
 # Debian packages needed to run a node, and in addition to build, to test and to benchmark.
 RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificates cpio gzip zstd lz4 xz-utils kmod
-    bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base swtpm util-linux"
+    bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base swtpm util-linux e2fsprogs squashfs-tools"
 BUILD_PACKAGES="gcc libc6-dev make"
 STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic"
-TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck
+TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod faketime grub-rescue-pc ipxe nftables shellcheck
     zsh dash procps python3-venv systemd rsync vim less tmux curl jq ansible-core $STORAGE_PACKAGES
-    python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml"
+    python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
+    docker-registry libcap2-bin skopeo umoci"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 

@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Client commands use nothing but the tree.
     ("cli", &["ninep", "userdata"]),
     ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
-    ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "serve"]),
+    ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "oci", "serve"]),
     ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
     ("cli::guest_access::ssh", &["cli", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["fs::reference"]),
@@ -40,7 +40,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),
-    ("tar", &["cli", "engine::agent::jobs"]),
+    ("tar", &["cli", "engine::agent::images::registry", "engine::agent::jobs", "oci"]),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
 ];
@@ -94,8 +94,12 @@ const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core
 
 /// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap and
 /// freeze a file system.
-const UNSAFE: &[&str] =
-    &["engine::adapters::process::sandbox::fork", "engine::host::net::tap", "guest::agent::file_system"];
+const UNSAFE: &[&str] = &[
+    "engine::adapters::process::sandbox::fork",
+    "engine::adapters::process::sandbox::loop_device",
+    "engine::host::net::tap",
+    "guest::agent::file_system",
+];
 
 /// The modules that may spawn tasks and threads directly. Both count what they spawn.
 const SPAWNERS: &[&str] = &["fs::fuse::spawn", "util::task"];

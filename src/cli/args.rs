@@ -109,6 +109,8 @@ pub(super) enum Internal {
     RunQuery,
     /// Do the job of a backup plan that the node sends on stdin
     RunBackup,
+    /// Turn the container image in /input into the disk /output
+    ConvertContainer { bytes_max: u64, tag: Option<String> },
     /// Run a job in its own VM: boot the VM and run the command in it
     Machine {
         /// Use the existing channel of a running VM instead of booting one

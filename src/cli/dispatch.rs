@@ -90,6 +90,10 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
         Internal::RunBackup => exit_code(client::block_on(async {
             super::vms::backup::plan::main().await.map_err(|failure| failure.to_string())
         })),
+        Internal::ConvertContainer { bytes_max, tag } => exit_code(
+            blixard_oci::convert(Path::new("/input"), "/output", tag.as_deref(), bytes_max)
+                .map_err(|error| error.to_string()),
+        ),
         Internal::RunQuery => archive::query_main(),
         Internal::Machine { command, .. } => runner::run(&command),
         Internal::PowerOffGuests(flags) => exit_code(

@@ -21,13 +21,24 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Writes are multiples of this size, so that the node finds aligned blocks of zeros.
 const BLOCK_BYTES: usize = 64 << 10;
 /// A first argument that starts with one of these is an attribute, not a source.
-const ATTRIBUTES: &[&str] =
-    &["url=", "catalogue=", "mirror=", "from=", "sha256=", "sha512=", "member=", "size=", "firmware=", "users="];
+const ATTRIBUTES: &[&str] = &[
+    "url=",
+    "catalogue=",
+    "mirror=",
+    "from=",
+    "sha256=",
+    "sha512=",
+    "member=",
+    "size=",
+    "firmware=",
+    "users=",
+    "secret=",
+];
 
 /// The subcommands of `blixard image`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ImageCommand {
-    /// Import a disk image or an ISO and wait until it is ready
+    /// Import a disk image, an ISO or a container image and wait until it is ready
     #[command(override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
     Import(Import),
 }
@@ -38,7 +49,7 @@ pub struct Import {
     /// The name of the new image. Without a source it is looked up in the catalogue, as debian-12; 'tiny' is built
     /// on the node's host from the distribution's packages
     name: String,
-    /// A file, an HTTP(S) URL or '-' for standard input; then attributes such as sha256=HASH and firmware=uefi.
+    /// A file, an HTTP(S) URL, oci://REGISTRY/NAME:TAG or '-' for standard input; then attributes such as sha256=HASH.
     /// `blixard cat images/new` shows them all
     #[arg(value_name = "SOURCE | ATTR=VALUE")]
     words: Vec<String>,

@@ -20,9 +20,10 @@ use tokio::time::timeout;
 
 pub(super) const NAME: &str = "tiny";
 
-const SCRIPTS: [(&str, &str); 3] = [
+const SCRIPTS: [(&str, &str); 4] = [
     ("make-tiny", include_str!("../../setup/make-tiny")),
     ("image.sh", include_str!("../../setup/image.sh")),
+    ("guest/container", include_str!("../../setup/guest/container")),
     ("guest/init", include_str!("../../setup/guest/init")),
 ];
 /// Enough to download a kernel over a slow link.

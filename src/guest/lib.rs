@@ -26,6 +26,7 @@
 
 pub mod client;
 pub mod cloud_init;
+pub mod container;
 pub mod exec_protocol;
 pub mod handshake;
 pub mod script;

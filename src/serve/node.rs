@@ -236,16 +236,7 @@ impl NodeRuntime<'_> {
         sandbox_ids: Option<(u32, u32)>,
     ) -> Result<Arc<blixard_engine_agent::ImageStore>, ServeError> {
         let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data_dir));
-        let (node, disks) = (NodeId(self.member.node), Arc::new(agent.clone()));
-        let store = blixard_engine_agent::ImageStore::open(
-            self.engine.clone(),
-            node,
-            self.data_dir,
-            sandbox_ids,
-            read_peer,
-            disks,
-            agent.image_verifier(),
-        );
+        let store = agent.open_image_store(sandbox_ids, read_peer);
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);
         let reconciler = store.clone();
         let run = move |stop| reconciler.clone().run(stop);

@@ -81,6 +81,9 @@ pub struct AttemptSpec {
     pub input: bool,
     /// The image to boot, if the job gets its own VM.
     pub boot: Option<JobBootImage>,
+    /// The disk of the container image that it runs in.
+    #[serde(default)]
+    pub container: Option<PathBuf>,
     /// The run directory of the VM, if the job runs in one that it shares with other jobs.
     #[serde(rename = "visits")]
     pub shared_vm_dir: Option<PathBuf>,

@@ -381,6 +381,7 @@ mod tests {
             output_bytes_max: 1 << 20,
             input: false,
             boot: None,
+            container: None,
             shared_vm_dir: None,
             run_dir: PathBuf::new(),
         }

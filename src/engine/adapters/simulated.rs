@@ -365,6 +365,7 @@ mod tests {
             output_bytes_max: 1 << 20,
             input: true,
             boot: None,
+            container: None,
             shared_vm_dir: None,
             run_dir: run_dir.to_owned(),
         }

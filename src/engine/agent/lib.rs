@@ -63,7 +63,9 @@ pub use follow::for_each_key;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
-pub use images::{ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, catalogue, parse_url};
+pub use images::{
+    ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, catalogue, parse_source_url, parse_url,
+};
 pub use inputs::{InputRead, InputStore, read_input};
 pub use operations::transfer::OpenRemoteDisk;
 pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
@@ -210,7 +212,8 @@ impl Agent {
             .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
             .await
             .map_err(AgentError::Refused)?;
-        let jobs = JobRunner::start(&engine, &options, &images, &supervisor, host.guest_ids(0)).await?;
+        let jobs =
+            JobRunner::start(&engine, &options, &images, &volumes.images, &supervisor, host.guest_ids(0)).await?;
         let instances = Instances::default();
         let network = GuestNetwork::new(engine.clone(), host.clone(), instances.clone(), records.clone(), &options);
         let meters = Meters {
@@ -291,8 +294,20 @@ impl Agent {
         Ok(())
     }
 
-    pub fn image_verifier(&self) -> Arc<ImageVerifier> {
-        self.0.volumes.images.clone()
+    pub fn open_image_store(
+        &self,
+        sandbox_ids: Option<(u32, u32)>,
+        read_peer: images::PeerReader,
+    ) -> std::io::Result<ImageStore> {
+        let AgentShared { engine, options, volumes, .. } = &*self.0;
+        ImageStore::open(
+            engine.clone(),
+            options,
+            sandbox_ids,
+            read_peer,
+            Arc::new(self.clone()),
+            volumes.images.clone(),
+        )
     }
 
     /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep

@@ -203,7 +203,7 @@ fn classify(program: String, status: ExitStatus, stderr: &str) -> SandboxError {
     let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     if status.code() == Some(EXIT_SETUP) || stderr.starts_with("unshare:") {
         SandboxError::Setup { program, stderr }
-    } else if stderr.contains("File too large") {
+    } else if stderr.contains("File too large") || format!("{status}{stderr}").contains("SIGXFSZ") {
         SandboxError::OutputTooLarge { program, stderr }
     } else {
         SandboxError::Failed { program, status, stderr }

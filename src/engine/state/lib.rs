@@ -89,7 +89,7 @@ pub use health::HealthState;
 pub use hook::HookVerb;
 pub use hook::table::Hooks;
 pub use image::table::Images;
-pub use image::{DiskFormat, DiskImage, Firmware, Image};
+pub use image::{CONTAINER_KERNEL, DiskFormat, DiskImage, Firmware, Image};
 pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
 pub use job::arrays::ArrayCounts;
 pub use job::eviction::{EvictedJob, JobSummary};

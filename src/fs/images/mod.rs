@@ -187,7 +187,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("error", image.failure())
         .optional_line("format", format(image))
         .optional_line("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
-        .optional_line("firmware", disk.map(|disk| disk.firmware))
+        .optional_line("firmware", disk.filter(|_| !image.is_container()).map(|disk| disk.firmware))
         .optional_line("owner", import.map(|import| &import.owner))
         .optional_line("users", (!image.users.is_empty()).then(|| image.users.join(",")))
         .optional_line("source", import.map(|import| &import.request.source))

@@ -3,7 +3,7 @@
 use crate::core::table::{CloneFile, RequestContext};
 use crate::core::verbs::Attributes;
 use crate::vms::attrs::snapshot_path;
-use blixard_engine_agent::{catalogue, parse_url};
+use blixard_engine_agent::{catalogue, parse_source_url, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::image::{ImageSource, ImportRequest};
 use blixard_engine_state::user::names;
@@ -14,17 +14,26 @@ use blixard_text::{Attr, Refusal, size};
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
 /// The attributes that the file accepts.
-pub(crate) fn attribute_docs() -> [AttributeDoc; 11] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 12] {
     [
         AttributeDoc::new("name", "NAME", "required"),
-        AttributeDoc::new("url", "URL", "the node downloads it over HTTP or HTTPS; admins only"),
+        AttributeDoc::new(
+            "url",
+            "URL",
+            "the node downloads it over HTTP or HTTPS, or pulls oci://REGISTRY/NAME:TAG; admins only",
+        ),
+        AttributeDoc::new("secret", "NAME", "a secret with USER:PASSWORD for that registry"),
         AttributeDoc::new("catalogue", "NAME", "the node downloads this entry of /catalogue/list, such as debian-13"),
         AttributeDoc::new("mirror", "URL", "replaces the server of a built-in entry; admins only"),
         AttributeDoc::new("from", "VM/NAME", "copies a snapshot of a VM; firmware= defaults to the VM's"),
         AttributeDoc::new("sha256", "HASH", "of the file as it is sent; the import fails if it differs"),
         AttributeDoc::new("sha512", "HASH", "like sha256="),
         AttributeDoc::new("users", "USER,...", "only they, you and admins may boot it; without it, every operator may"),
-        AttributeDoc::new("member", "PATH", "the file to take from an archive that has several disks"),
+        AttributeDoc::new(
+            "member",
+            "PATH",
+            "the file to take from an archive that has several disks, or the tag of a container image",
+        ),
         AttributeDoc::new(
             "size",
             "SIZE",
@@ -60,6 +69,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         size_follows,
         sha512: attributes.text("sha512").map(str::to_ascii_lowercase),
         users: attributes.parsed("users", names::parse)?.unwrap_or_default(),
+        secret: attributes.text("secret").map(str::to_owned),
         member: attributes.text("member").map(str::to_owned),
         firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
     };
@@ -74,7 +84,7 @@ fn snapshot_source(state: &State, from: &str) -> Result<(ImageSource, Firmware),
 
 fn source(state: &State, attributes: &Attributes<'_>) -> Result<(ImageSource, Firmware), Refusal> {
     let url = |key| attributes.parsed(key, |text| parse_url(text).map(String::from));
-    match (url("url")?, attributes.text("catalogue"), url("mirror")?) {
+    match (attributes.parsed("url", parse_source_url)?, attributes.text("catalogue"), url("mirror")?) {
         (None, None, None) => Ok((ImageSource::Upload, Firmware::default())),
         (Some(url), None, None) => Ok((ImageSource::Url { url }, Firmware::default())),
         (None, Some(entry), Some(_)) if state.images.catalogue().contains_key(entry) => {

@@ -37,7 +37,7 @@ pub(crate) fn parse_job_request(
     let attributes = Attributes::new(attrs, ATTRIBUTES, context)?;
     let now_ms = request.server.now()?.millis();
     if context != EXPLAIN {
-        check_one_command(&attributes)?;
+        check_one_command(request.state, &attributes)?;
     }
     let mut job = JobRequest {
         input_given: attributes.text("in").is_some(),
@@ -59,8 +59,11 @@ pub(crate) fn parse_job_request(
 }
 
 /// Checks that exactly one of `cmd=` and `argv=` is given.
-fn check_one_command(attributes: &Attributes<'_>) -> Result<(), Refusal> {
+fn check_one_command(state: &State, attributes: &Attributes<'_>) -> Result<(), Refusal> {
+    let image = attributes.text("image").and_then(|name| state.images.named(name));
     match (attributes.text("cmd"), attributes.text("argv")) {
+        // It stands for the image's own command.
+        (Some(""), None) if image.is_some_and(|image| image.is_container()) => Ok(()),
         (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(
             "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; read jobs/new for its usage",
         )),

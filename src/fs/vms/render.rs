@@ -239,6 +239,7 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
         ("identity", (!vm.is_diskless()).then(|| vm.identity().to_string().into())),
+        ("container", vm.is_container().then_some(true.into())),
         ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
         ("disk_missing", vm.volume.is_lost().then_some(true.into())),
         ("operations", Some(operation_ids(vm)).filter(|ids| !ids.is_empty()).map(Value::from)),

@@ -1,7 +1,9 @@
 //! A command running in the guest: its processes, standard streams and exit status.
 
+use super::container;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
+use blixard_guest::container::ContainerConfig;
 use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason, GuestUsage};
 use blixard_guest::session::{SessionSpec, WindowSize};
 use blixard_text::{Code, Refusal};
@@ -14,7 +16,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::unix::pipe;
@@ -257,8 +259,9 @@ impl SpawnedJob {
         static SPAWN_COUNT: AtomicU64 = AtomicU64::new(0);
         create_work_dir(spec)?;
         let (program, args) = spec.argv.split_first().ok_or_else(|| io::Error::other("no program was given"))?;
-        let mut process = Command::new(program);
+        let mut process = container::command(program);
         process.args(args).env_clear().envs(DEFAULT_ENV.iter().copied()).env("HOME", &spec.dir);
+        process.envs(container::CONFIG.iter().flat_map(ContainerConfig::variables));
         let number = format!("{}-{}", std::process::id(), SPAWN_COUNT.fetch_add(1, Ordering::Relaxed));
         process
             .envs(spec.env.iter().map(|(name, value)| (name, value)))
@@ -294,6 +297,7 @@ fn create_work_dir(spec: &GuestCommandSpec) -> io::Result<()> {
         let options = std::ffi::CString::new(format!("mode=0755,size={}", bytes.max(1)))?;
         let flags = rustix::mount::MountFlags::NOSUID | rustix::mount::MountFlags::NODEV;
         rustix::mount::mount("tmpfs", dir, "tmpfs", flags, options.as_c_str())?;
+        container::give_to_user(dir)?;
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Finds the guest's writable file systems on block devices, and freezes or thaws one.
+//! Finds the guest's writable file systems on block devices, and freezes, thaws or grows one.
 
 use blixard_util::mountinfo::{self, Mount};
 use rustix::fs::{Mode, OFlags};
-use rustix::ioctl::{NoArg, Opcode, ioctl, opcode};
+use rustix::ioctl::{NoArg, Opcode, Setter, ioctl, opcode};
 use std::ffi::c_int;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,6 +11,7 @@ use std::path::PathBuf;
 // From linux/fs.h.
 const FIFREEZE: Opcode = opcode::read_write::<c_int>(b'X', 119);
 const FITHAW: Opcode = opcode::read_write::<c_int>(b'X', 120);
+const EXT4_IOC_RESIZE_FS: Opcode = opcode::write::<u64>(b'f', 16);
 
 /// A superblock, open through one of its mount points. That mount stays busy meanwhile.
 #[derive(Debug)]
@@ -56,6 +57,15 @@ impl FileSystem {
         unsafe {
             ioctl(&self.root, NoArg::<FITHAW>::new())
         }
+    }
+}
+
+/// Grows a mounted ext4 file system to this many blocks.
+pub(super) fn grow_ext4(root: &std::fs::File, blocks: u64) -> rustix::io::Result<()> {
+    // SAFETY: the kernel reads one 64-bit number for this request.
+    #[allow(unsafe_code)]
+    unsafe {
+        ioctl(root, Setter::<EXT4_IOC_RESIZE_FS, u64>::new(blocks))
     }
 }
 

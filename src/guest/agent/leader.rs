@@ -15,12 +15,12 @@ use std::process::{Command, ExitCode, ExitStatus};
 /// The first argument of a leader. It is followed by the mode, the directory and the command.
 const FLAG: &str = "--session-leader";
 /// This path works even if the agent's file has been deleted or unmounted.
-const OWN_BINARY: &str = "/proc/self/exe";
+pub(super) const OWN_BINARY: &str = "/proc/self/exe";
 const MODE_TERMINAL: &str = "terminal";
 const MODE_PIPES: &str = "pipes";
 
 /// Exit statuses as env(1) defines them.
-const EXIT_SETUP_FAILED: u8 = 125;
+pub(super) const EXIT_SETUP_FAILED: u8 = 125;
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
@@ -64,10 +64,14 @@ fn lead(has_terminal: bool, cwd: &OsString, program: &OsString, args: &[OsString
     command.args(args);
     match if has_terminal { supervise(&mut command) } else { Err(command.exec()) } {
         Ok(status) => exit_like(status),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            fail(EXIT_NOT_FOUND, &format!("{}: command not found", program.display()))
-        }
-        Err(error) => fail(EXIT_NOT_EXECUTABLE, &format!("{}: {error}", program.display())),
+        Err(error) => exec_failed(program, &error),
+    }
+}
+
+pub(super) fn exec_failed(program: &OsString, error: &io::Error) -> ExitCode {
+    match error.kind() {
+        io::ErrorKind::NotFound => fail(EXIT_NOT_FOUND, &format!("{}: command not found", program.display())),
+        _ => fail(EXIT_NOT_EXECUTABLE, &format!("{}: {error}", program.display())),
     }
 }
 
@@ -103,7 +107,7 @@ fn exit_like(status: ExitStatus) -> ExitCode {
     ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_SETUP_FAILED))
 }
 
-fn fail(code: u8, message: &str) -> ExitCode {
+pub(super) fn fail(code: u8, message: &str) -> ExitCode {
     // The exit status still reports the failure if this write fails.
     let _ = io::stderr().write_all(format!("blixard-guest: {message}\n").as_bytes());
     ExitCode::from(code)

@@ -7,6 +7,7 @@
 
 mod cloud_init;
 mod command;
+mod container;
 mod disks;
 mod file_system;
 mod freeze;
@@ -39,7 +40,9 @@ const PORT_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves the host until the guest shuts down.
 pub fn run() -> ExitCode {
-    if let Some(code) = leader::run_if_requested().or_else(service::run_if_requested) {
+    if let Some(code) =
+        leader::run_if_requested().or_else(service::run_if_requested).or_else(container::run_if_requested)
+    {
         return code;
     }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == blixard_guest::cloud_init::WAIT_ARGUMENT) {

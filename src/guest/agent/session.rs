@@ -134,6 +134,12 @@ fn set_login_environment(command: &mut Command) {
     command.env_clear().envs([("PATH", PATH), ("HOME", home), ("SHELL", shell)]);
     command.envs([("USER", "root"), ("LOGNAME", "root"), ("LANG", "C.UTF-8")]);
     command.current_dir(if Path::new(home).is_dir() { home } else { "/" });
+    if let Some(config) = &*super::container::CONFIG {
+        command.envs(config.variables());
+        if Path::new(&config.dir).is_dir() {
+            command.current_dir(&config.dir);
+        }
+    }
 }
 
 /// Root's home directory and shell.

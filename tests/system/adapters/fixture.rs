@@ -128,6 +128,7 @@ impl Fixture {
             output_bytes_max: 4 * MIB,
             input: false,
             boot: self.boot.clone(),
+            container: None,
             shared_vm_dir: None,
             run_dir,
         }

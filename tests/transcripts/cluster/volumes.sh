@@ -50,7 +50,7 @@ running
 2
 
 # Backups in formats 3 and 2, which are never regenerated.
-$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_3; cp volumes/alone/data $SCRATCH/out
+$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
 alone
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 9 1M 4k' $SCRATCH/out; value volumes/alone iops
 200

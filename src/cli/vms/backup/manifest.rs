@@ -12,7 +12,8 @@ const MAGIC: &str = "blixard-vm-backup";
 /// A backup takes the oldest format that holds it, because a reader ignores the keys that it does not know.
 const FORMAT_ONE_DISK: u32 = 1;
 const FORMAT_VOLUMES_AND_TPM: u32 = 2;
-const FORMAT_DETACHED_VOLUME: u32 = 3;
+/// A detached volume, or the VM of a container image.
+const FORMAT_LATEST: u32 = 3;
 /// The largest `disk=`.
 const DISK_BYTES_MAX: u64 = 16 << 40;
 
@@ -76,6 +77,9 @@ pub(super) struct Manifest {
     /// Identifies the data that was read, so that the next backup can build on this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) version: Option<String>,
+    /// Its image is a container image, so firmware cannot boot its disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) container: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +122,8 @@ impl Manifest {
     pub(super) fn encode(&self) -> Result<String, serde_json::Error> {
         let body = serde_json::to_string_pretty(self)? + "\n";
         let version = match self.detached_volume() {
-            Some(_) => FORMAT_DETACHED_VOLUME,
+            Some(_) => FORMAT_LATEST,
+            None if self.container => FORMAT_LATEST,
             None if self.volumes.is_empty() && self.tpm.is_none() => FORMAT_ONE_DISK,
             None => FORMAT_VOLUMES_AND_TPM,
         };
@@ -131,9 +136,9 @@ impl Manifest {
         let (first_line, body) = text.split_once('\n').unwrap_or_default();
         let words = Vec::from_iter(first_line.split(' '));
         match (words.as_slice(), words.get(1).and_then(|version| version.parse().ok())) {
-            ([MAGIC, _, checksum], Some(FORMAT_ONE_DISK..=FORMAT_DETACHED_VOLUME))
+            ([MAGIC, _, checksum], Some(FORMAT_ONE_DISK..=FORMAT_LATEST))
                 if *checksum == ChunkId::of(body.as_bytes()).as_str() => {}
-            ([MAGIC, ..], Some(version)) if version > FORMAT_DETACHED_VOLUME => {
+            ([MAGIC, ..], Some(version)) if version > FORMAT_LATEST => {
                 return Err(format!("has format {version}, which needs a newer release"));
             }
             _ => return Err("is damaged: its checksum is wrong".to_owned()),

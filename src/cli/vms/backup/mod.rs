@@ -17,6 +17,7 @@ pub(super) mod restore;
 mod restore_spec;
 mod retention;
 pub(super) mod save;
+mod stand_in;
 mod store;
 mod upload;
 mod verify;

@@ -3,34 +3,28 @@
 use super::detached::{self, VolumeJson};
 use super::manifest::Manifest;
 use super::operation::{self, Operation, parse_json};
-use super::qcow2::Layout;
 use super::restore_spec::RestoreSpec;
 use super::save::remove_snapshots_of_backups;
 use super::store::{ChunkSet, Store};
-use super::upload::{Upload, write_disk, write_userdata, write_volumes};
+use super::upload::{write_disk, write_userdata, write_volumes};
 use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
-use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle};
+use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle, stand_in};
 use crate::failure::{Failure, at};
 use crate::files::{cat, quote_attribute};
-use crate::json::Object;
 use crate::output::print;
 use crate::progress::with_spinner;
 use crate::vms::{launch, parse_name, write};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::attrs::quote;
-use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_text::{Code, size, yes_no};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 const RESTORE_FILE: &str = "operations/restore";
-/// An empty disk image for VMs whose own is missing. A restored disk is complete, and never reads from its image.
-const STAND_IN_IMAGE: &str = "restored-disk";
 /// How long a failed restore waits for its VM to be deleted.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -107,7 +101,7 @@ impl RestoreVm {
 /// What a restore has created, and must remove if it fails.
 #[derive(Default)]
 struct Created {
-    has_image: bool,
+    image: Option<&'static str>,
     vm: Option<String>,
 }
 
@@ -310,8 +304,8 @@ impl Restore<'_> {
         let mut created = Created::default();
         let restored = async {
             if needs_stand_in {
-                interruptible(client, &mut signals, import_stand_in(client, &mut created)).await?;
-                self.spec.set_image(STAND_IN_IMAGE);
+                let importing = stand_in::import(client, self.manifest.container, &mut created.image);
+                self.spec.set_image(interruptible(client, &mut signals, importing).await?);
             }
             let advice = "change a saved attribute with ATTR=VALUE, or leave it out with ATTR=";
             // Not interruptible: the VM's number must be known in order to delete it.
@@ -359,26 +353,6 @@ impl Restore<'_> {
     }
 }
 
-async fn import_stand_in(client: &Client, created: &mut Created) -> Result<(), Failure> {
-    note(format!("the VM's disk image was not found in this cluster; using the empty image '{STAND_IN_IMAGE}'"));
-    let directory = format!("images/{STAND_IN_IMAGE}");
-    let status = Object::read_if_exists(client, &directory).await?;
-    if status.is_none_or(|status| status.get("state") == "failed") {
-        let image: Vec<u8> = Layout::new(CHUNK_BYTES, &BTreeMap::new()).metadata().flatten().collect();
-        let request = format!("name={STAND_IN_IMAGE} size={}\n", image.len());
-        Upload::open(client, "images/new").await?.send(request.as_bytes()).await?;
-        created.has_image = true;
-        Upload::open(client, &format!("{directory}/data")).await?.send(&image).await?;
-    }
-    match settle(client, &directory).await?.as_str() {
-        "ready" => Ok(()),
-        _ => {
-            let status = Object::read(client, &directory).await?;
-            Err(Failure::Image { name: STAND_IN_IMAGE.to_owned(), reason: status.get("error").to_owned() })
-        }
-    }
-}
-
 async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Failure {
     if let Some(id) = created.vm {
         // The end of its operation deletes it too, and may have done so already.
@@ -392,9 +366,9 @@ async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Fail
         // The deletion proceeds whether or not this sees its end.
         let _deleted = tokio::time::timeout(DELETE_TIMEOUT, settle(client, &format!("vms/{id}"))).await;
     }
-    if created.has_image {
+    if let Some(image) = created.image {
         // An empty image that stays does no harm.
-        let _removed = client.remove(&format!("images/{STAND_IN_IMAGE}")).await;
+        let _removed = client.remove(&format!("images/{image}")).await;
     }
     Failure::Vm(format!("{failure}; no VM was created"))
 }

@@ -84,6 +84,7 @@ pub(super) async fn save(
         created: now(),
         spec: String::from_utf8_lossy(&read(client, &format!("vms/{id}/spec")).await?).trim().to_owned(),
         image_sha256: vm.image_sha256,
+        container: vm.container,
         userdata: store.add_unless_empty(&read(client, &format!("vms/{id}/userdata")).await?)?,
         identity: vm.identity,
         instance_id: vm.instance_id,

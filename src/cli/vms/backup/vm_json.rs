@@ -26,6 +26,8 @@ pub(super) struct VmJson {
     pub(super) spec: SpecJson,
     #[serde(default)]
     pub(super) disk_missing: bool,
+    #[serde(default)]
+    pub(super) container: bool,
     pub(super) disk_job: Option<String>,
     pub(super) disk_job_error: Option<String>,
     pub(super) volumes: Option<IgnoredAny>,

@@ -105,6 +105,7 @@ impl ProcessAdapter {
             output_bytes_max: 4 << 10,
             input: false,
             boot: None,
+            container: None,
             shared_vm_dir: None,
             run_dir: self.dir.join(format!("{PROBE_PREFIX}{attempt}")),
         }

@@ -70,10 +70,12 @@ impl VmAdapter {
             kernel: "/image/kernel",
             initrd: "/image/initrd",
             cmdline: &boot.cmdline,
+            disk: spec.container.as_ref().map(|_| "/image/disk"),
             network: spec.network,
         };
         let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.job_command(&job)).collect();
-        let files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
+        let mut files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
+        files.extend(spec.container.clone().map(|disk| (disk, "disk".to_owned())));
         let device = self.qemu.kvm().map(|(path, group)| (path.to_owned(), group));
         let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(spec.memory_bytes);
         VmProcessSpec { arguments, files, device, socket: None, memory_bytes }

@@ -33,6 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct WarmVmShape {
     boot: JobBootImage,
+    container: Option<PathBuf>,
     /// The size and mtime of the kernel and the initrd, since an image can be replaced.
     files: [Option<(u64, SystemTime)>; 2],
     cpus: u32,
@@ -48,7 +49,7 @@ impl WarmVmShape {
         let file = move |path: &Path| std::fs::metadata(path).and_then(|file| Ok((file.len(), file.modified()?))).ok();
         let [kernel, initrd] = [&boot.kernel, &boot.initrd].map(PathBuf::clone);
         let files = blocking::run(move || [file(&kernel), file(&initrd)]).await.ok()?;
-        Some(WarmVmShape { boot, files, cpus, memory_bytes, disk_bytes, network })
+        Some(WarmVmShape { boot, container: spec.container.clone(), files, cpus, memory_bytes, disk_bytes, network })
     }
 }
 
@@ -170,6 +171,7 @@ impl PoolAdapter {
             output_bytes_max: 0,
             input: true,
             boot: Some(shape.boot.clone()),
+            container: shape.container.clone(),
             shared_vm_dir: None,
             run_dir: run_dir.clone(),
         };

@@ -13,8 +13,6 @@ const LISTED_MAX: usize = 8;
 const OTHER_KINDS: &[(&str, &str)] = &[
     ("etc/passwd", "a container's root file system"),
     ("rootfs/etc/passwd", "a container's root file system"),
-    ("oci-layout", "a container image"),
-    ("repositories", "a container image"),
     ("ova.xml", "an XVA of XenServer; export the disk as VHD instead"),
 ];
 
@@ -55,6 +53,15 @@ pub(super) enum NoDisk {
     Checkpoints,
     #[error("choose one file of the archive with member=: {0}")]
     Ambiguous(String),
+}
+
+/// An archive of a disk may have a `manifest.json` too.
+pub(super) fn is_container(listing: &str, wanted: Option<&str>) -> bool {
+    let members = || listing.lines().filter_map(Member::parse);
+    members().any(|member| matches!(member.name, "oci-layout" | "manifest.json"))
+        && !members().any(|member| {
+            member.has_extension(DISK_EXTENSIONS) || member.has_extension(&["iso"]) || Some(member.name) == wanted
+        })
 }
 
 /// The member with the wanted name, or else the only disk.

@@ -6,7 +6,7 @@ use blixard_engine_state::image::public_url;
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, IF_RANGE, LAST_MODIFIED, RANGE};
+use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, IF_RANGE, LAST_MODIFIED, RANGE, WWW_AUTHENTICATE};
 use reqwest::{Response, StatusCode, Url};
 use std::time::Duration;
 use xxhash_rust::xxh3::Xxh3;
@@ -20,9 +20,15 @@ const FIRST_RETRIES_MAX: u32 = 3;
 
 /// Starts the download of an image.
 pub(super) async fn open(url: &str) -> Result<Source, Refusal> {
+    open_with(url, HeaderMap::new()).await
+}
+
+/// A redirect to another server drops the credentials among the headers.
+pub(super) async fn open_with(url: &str, headers: HeaderMap) -> Result<Source, Refusal> {
     let url = http::parse_url(url)?;
     let mut download = Box::new(Download {
         url,
+        headers,
         response: None,
         version: None,
         total_bytes: None,
@@ -37,22 +43,52 @@ pub(super) async fn open(url: &str) -> Result<Source, Refusal> {
     Ok(Source { chunks: stream::iter(first.map(Ok)).chain(rest).boxed(), total_bytes, checksum: None })
 }
 
+/// The `WWW-Authenticate` header with which a server answers a request without credentials.
+pub(super) async fn challenge(url: &Url) -> Result<String, Refusal> {
+    let mut backoff = RETRY_BACKOFF;
+    let mut retries = FIRST_RETRIES_MAX;
+    loop {
+        let error = match http::get(url, HeaderMap::new()).await {
+            Ok(response) if HttpError::Status(response.status()).may_pass() => HttpError::Status(response.status()),
+            Ok(response) => {
+                return Ok(response
+                    .headers()
+                    .get(WWW_AUTHENTICATE)
+                    .and_then(|value| value.to_str().ok())
+                    .unwrap_or_default()
+                    .to_owned());
+            }
+            Err(error) => error,
+        };
+        if retries == 0 || !error.may_pass() {
+            return Err(Refusal::again(format!("cannot reach {url}: {error}")));
+        }
+        retries -= 1;
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
 /// Downloads a small text file.
 pub(super) async fn text(url: &str) -> Result<String, Refusal> {
-    let mut chunks = open(url).await?.chunks;
+    Ok(String::from_utf8_lossy(&whole(url, HeaderMap::new(), TEXT_BYTES_MAX).await?).into_owned())
+}
+
+pub(super) async fn whole(url: &str, headers: HeaderMap, bytes_max: usize) -> Result<Vec<u8>, Refusal> {
+    let mut chunks = open_with(url, headers).await?.chunks;
     let mut text = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         text.extend_from_slice(&chunk.data);
-        if text.len() > TEXT_BYTES_MAX {
+        if text.len() > bytes_max {
             let url = public_url(url);
-            return Err(Refusal::invalid(format!("invalid checksum file {url}: it exceeds {TEXT_BYTES_MAX} bytes")));
+            return Err(Refusal::invalid(format!("invalid file {url}: it exceeds {bytes_max} bytes")));
         }
     }
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    Ok(text)
 }
 
 struct Download {
     url: Url,
+    headers: HeaderMap,
     response: Option<Response>,
     /// The file's ETag or date. Without one, a range could come from another version of it.
     version: Option<HeaderValue>,
@@ -85,10 +121,10 @@ impl Download {
                 Ok(chunk) => return Ok(chunk),
                 Err(error) if error.may_pass() && retries > 0 => retries -= 1,
                 Err(error) => {
-                    let code = if matches!(error, HttpError::Status(StatusCode::NOT_FOUND)) {
-                        Code::NotFound
-                    } else {
-                        Code::Again
+                    let code = match error {
+                        HttpError::Status(StatusCode::NOT_FOUND) => Code::NotFound,
+                        HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Code::Denied,
+                        _ => Code::Again,
                     };
                     return Err(Refusal::new(
                         code,
@@ -127,7 +163,7 @@ impl Download {
 
     async fn request(&mut self) -> Result<Response, HttpError> {
         let offset = self.delivered.bytes;
-        let mut headers = HeaderMap::new();
+        let mut headers = self.headers.clone();
         if let (Some(version), Ok(range), 1..) = (&self.version, format!("bytes={offset}-").parse(), offset) {
             headers.extend([(IF_RANGE, version.clone()), (RANGE, range)]);
         }

@@ -1,7 +1,8 @@
-//! Refusals for failures of the blob store.
+//! Refusals for bad images and for failures of the blob store.
 
 use blixard_engine::storage::blobs::RESERVE_BYTES;
 use blixard_text::{Refusal, size};
+use std::fmt::Display;
 use std::io;
 
 pub(super) fn storage_error(error: io::Error) -> Refusal {
@@ -12,4 +13,8 @@ pub(super) fn storage_error(error: io::Error) -> Refusal {
         )),
         _ => Refusal::fault(format!("cannot store the image: {error}")),
     }
+}
+
+pub(super) fn invalid(reason: impl Display) -> Refusal {
+    Refusal::invalid(format!("invalid image: {reason}"))
 }

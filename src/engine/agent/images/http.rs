@@ -59,7 +59,7 @@ fn check_address(address: IpAddr) -> Result<(), String> {
     Ok(())
 }
 
-fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String> {
+pub(super) fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String> {
     if previous.len() > REDIRECTS_MAX {
         return Err(format!("more than {REDIRECTS_MAX} redirects"));
     }

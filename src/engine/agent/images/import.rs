@@ -1,17 +1,18 @@
 //! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
 
-use super::catalogue;
 use super::checksum::Checksum;
 use super::error::storage_error;
 use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
-use super::{download, snapshot, unpack};
+use super::{catalogue, download, registry, snapshot, unpack};
 use crate::report::report;
+use crate::secrets::open_setting;
 use blixard_engine::storage::blobs::{BlobPin, StagedBlob};
 use blixard_engine_state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
 use blixard_engine_state::{Command, DiskImage};
 use blixard_text::{Refusal, duration, size};
+use futures::future::OptionFuture;
 use futures::stream::TryStreamExt;
 use std::time::Duration;
 
@@ -93,6 +94,11 @@ impl Importer<'_> {
                 Ok(Source { chunks, total_bytes: None, checksum: None })
             }
             ImageSource::Snapshot { vm, name } => snapshot::open(self.store, *vm, name).await,
+            ImageSource::Url { url } if self.request.source.is_registry() => {
+                let secret = self.store.keys.as_ref().zip(self.request.secret.as_ref());
+                let credentials = OptionFuture::from(secret.map(|(keys, name)| open_setting(keys, name))).await;
+                registry::open(url, credentials.transpose()?).await
+            }
             ImageSource::Url { url } => download::open(url).await,
             ImageSource::Catalogue { entry, mirror } => {
                 catalogue::open(&self.store.engine.state(), entry, mirror.as_deref()).await

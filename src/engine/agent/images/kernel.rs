@@ -3,8 +3,8 @@
 use super::watch::ImagesWatch;
 use blixard_engine_adapters::JobBootImage;
 use blixard_engine_hypervisor::HypervisorError;
-use blixard_text::hex;
-use blixard_text::name;
+use blixard_engine_state::CONTAINER_KERNEL;
+use blixard_text::{hex, name};
 use blixard_util::blocking;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -80,6 +80,18 @@ impl KernelImages {
         let read = self.run_blocking(READ_TIMEOUT, move || read(&dir, &name)).await;
         let (file, dir) = read.map_err(HypervisorError::Transient)??;
         Ok(JobBootImage { kernel: dir.join(file.kernel), initrd: dir.join(file.initrd), cmdline: file.cmdline })
+    }
+
+    /// The kernel for a container image, which must be the guest's first disk.
+    pub(crate) async fn for_container(&self) -> Result<JobBootImage, HypervisorError> {
+        let image = self.read(CONTAINER_KERNEL).await?;
+        let marker = self.dir.join(CONTAINER_KERNEL).join("boots-containers");
+        if !self.run_blocking(READ_TIMEOUT, move || marker.exists()).await.map_err(HypervisorError::Transient)? {
+            return Err(HypervisorError::Transient(format!(
+                "this node's '{CONTAINER_KERNEL}' is too old for container images; import it again"
+            )));
+        }
+        Ok(JobBootImage { cmdline: format!("{} blixard.container", image.cmdline), ..image })
     }
 
     /// Scans all images, using the hash cache in `data_dir`. Fails if the directory stops responding.

@@ -3,8 +3,8 @@
 //! - Kernel images: `kernel` scans the images directory, `watch` reports changes to it, and `registration` keeps the
 //!   log in line with it.
 //! - Imported disk images: `reconciler` compares the `store` with the state and runs `import` and `fetch`. An import
-//!   reads a `source` from `upload`, `download`, `catalogue` or `snapshot`, and `unpack` turns the result into the
-//!   stored file.
+//!   reads a `source` from `upload`, `download`, `catalogue`, `registry` or `snapshot`, and `unpack` turns the result
+//!   into the stored file.
 
 mod archive;
 pub mod catalogue;
@@ -17,6 +17,7 @@ mod import;
 mod kernel;
 mod reconciler;
 mod registration;
+mod registry;
 mod snapshot;
 mod source;
 mod store;
@@ -28,6 +29,7 @@ mod watch;
 pub use http::parse_url;
 pub(super) use kernel::KernelImages;
 pub(super) use registration::{Registration, scan_images};
+pub use registry::parse_source_url;
 pub use store::{ImageStore, ImportProgress, PeerReader};
 pub use upload::Upload;
 pub use verify::ImageVerifier;

@@ -97,7 +97,7 @@ impl ImageStore {
         }
     }
 
-    /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
+    /// The images that this node lacks and that its VMs or jobs use, that a drain hands to it, or that it has found.
     fn fetch_tasks(&self, state: &State) -> Vec<ImageTask> {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
         // A VM with a shared disk may fail over to this node when the only other copy of its image is lost.
@@ -115,6 +115,8 @@ impl ImageStore {
                 image.damaged.contains(&self.node)
                     || state.image_handover_target(image) == Some(self.node)
                     || vms().any(|vm| vm.uses_image(&image.name))
+                    || image.is_container()
+                        && state.jobs.on_node(self.node).any(|job| job.spec.image.as_deref() == Some(&image.name))
             }
         };
         let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };

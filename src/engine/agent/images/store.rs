@@ -2,6 +2,8 @@
 
 use super::upload::{self, Upload, UploadInput};
 use super::verify::ImageVerifier;
+use crate::options::AgentOptions;
+use crate::secrets::KeyStore;
 use blixard_engine::Engine;
 use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::storage::blobs::Blobs;
@@ -15,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 
@@ -58,6 +60,7 @@ pub struct ImageStore {
     pub(super) vms_dir: PathBuf,
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
+    pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) disks: Arc<dyn VmDisks>,
     pub(super) verifier: Arc<ImageVerifier>,
     pub(super) import_slots: Semaphore,
@@ -72,18 +75,19 @@ impl ImageStore {
     ///
     /// # Errors
     /// The blob store cannot be opened.
-    pub fn open(
+    pub(crate) fn open(
         engine: Engine,
-        node: NodeId,
-        data_dir: &Path,
+        options: &AgentOptions,
         sandbox_ids: Option<(u32, u32)>,
         read_peer: PeerReader,
         disks: Arc<dyn VmDisks>,
         verifier: Arc<ImageVerifier>,
     ) -> io::Result<ImageStore> {
+        let data_dir = &options.data_dir;
         Ok(ImageStore {
             engine,
-            node,
+            node: options.node,
+            keys: options.key_store.clone(),
             blobs: Blobs::open(data_dir)?,
             vms_dir: data_dir.join("vms"),
             sandbox_ids,

@@ -3,12 +3,13 @@
 //! The programs that do this run in a sandbox. Their output is as untrusted as their input and is inspected again.
 
 use super::archive;
-use super::error::storage_error;
+use super::error::{invalid, storage_error};
 use super::store::ImageStore;
 use blixard_engine::storage::blobs::StagedBlob;
 use blixard_engine_host::command::package;
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
 use blixard_engine_state::image::IMAGE_BYTES_MAX;
+use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{DiskFormat, DiskImage};
 use blixard_engine_volumes::dir::format::{self, DetectedFormat};
 use blixard_text::Refusal;
@@ -56,7 +57,15 @@ pub(super) async fn unpack(
         let layer = Layer { store, inputs: [("input", blob.path())], bytes, limit };
         blob = match detected {
             DetectedFormat::Compressed(program) => layer.decompress(program).await?,
-            DetectedFormat::Archive => layer.extract(&mut member).await?,
+            DetectedFormat::Archive => {
+                let listing = layer.run("bsdtar", &["--numeric-owner", "-tvf", "/input"], read_listing).await?;
+                if archive::is_container(&listing, member) {
+                    let disk = layer.convert_container(member).await?;
+                    let bytes = disk.size_bytes;
+                    return Ok((disk, DiskFormat::Oci, bytes));
+                }
+                layer.extract(&listing, &mut member).await?
+            }
             _ if member.is_some() => return Err(invalid("no archive has the file that member= names")),
             DetectedFormat::Foreign(format) => {
                 let output = store.blobs.temp_file().map_err(storage_error)?;
@@ -92,14 +101,13 @@ impl Layer<'_> {
     }
 
     /// Takes `wanted` if this archive has it. Otherwise it may be in an inner one.
-    async fn extract(&self, wanted: &mut Option<&str>) -> Result<StagedBlob, Refusal> {
-        let listing = self.run("bsdtar", &["--numeric-owner", "-tvf", "/input"], read_listing).await?;
-        let member = match archive::choose(&listing, *wanted) {
+    async fn extract(&self, listing: &str, wanted: &mut Option<&str>) -> Result<StagedBlob, Refusal> {
+        let member = match archive::choose(listing, *wanted) {
             Ok(member) => {
                 *wanted = None;
                 member
             }
-            Err(error) => archive::choose(&listing, None).map_err(|_| invalid(error))?,
+            Err(error) => archive::choose(listing, None).map_err(|_| invalid(error))?,
         };
         let arguments = ["-xOnf", "/input", "--", &member.pattern()];
         let blob = self.run("bsdtar", &arguments, |output| stage(self.store, output, self.limit)).await?;
@@ -134,19 +142,54 @@ impl Layer<'_> {
         let needed = self.run("qemu-img", &["map", "--output=json", "--image-opts", &source], end_of_data).await?;
         format::check_length(needed, self.bytes, format).map_err(invalid)?;
 
+        self.write(self.sandbox(), output, "qemu-img", &["convert", "-O", "qcow2", "--image-opts", &source, "/output"])
+            .await?
+            .map_err(|error| damaged(&error))
+    }
+
+    async fn convert_container(&self, tag: Option<&str>) -> Result<StagedBlob, Refusal> {
+        if self.store.engine.state().rules() < RULES_VOLUMES {
+            return Err(invalid("a container image needs every node to be upgraded first"));
+        }
+        let output = self.store.blobs.temp_file().map_err(storage_error)?;
+        // An upgrade may have replaced the file.
+        let program = std::env::current_exe().map_err(storage_error)?.display().to_string();
+        let [input] = self.inputs;
+        let sandbox = Sandbox {
+            inputs: &[input, ("blixard", Path::new(program.trim_end_matches(" (deleted)")))],
+            ..self.sandbox()
+        };
+        let limit = self.limit.to_string();
+        let arguments = Vec::from_iter(["convert-container", "--", &limit].into_iter().chain(tag));
+        self.write(sandbox, output.path(), "/blixard", &arguments).await?.map_err(|error| match error {
+            SandboxError::Failed { stderr, .. } if !stderr.is_empty() => {
+                invalid(stderr.trim_start_matches("blixard: "))
+            }
+            other => invalid(other),
+        })?;
+        stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await
+    }
+
+    /// Runs a program that writes `/output`. The inner error is the program's own.
+    async fn write(
+        &self,
+        sandbox: Sandbox<'_>,
+        output: &Path,
+        program: &str,
+        arguments: &[&str],
+    ) -> Result<Result<(), SandboxError>, Refusal> {
         if let Some((uid, gid)) = self.store.sandbox_ids {
             std::os::unix::fs::chown(output, Some(uid), Some(gid)).map_err(storage_error)?;
         }
         let available = self.store.blobs.available_bytes().map_err(storage_error)?;
-        let sandbox = Sandbox { output: Some((output, available.min(self.limit))), ..self.sandbox() };
-        let converted = sandbox.run("qemu-img", &["convert", "-O", "qcow2", "--image-opts", &source, "/output"]).await;
-        converted.map(drop).map_err(|error| match error {
-            SandboxError::OutputTooLarge { .. } if available < self.limit => {
-                storage_error(io::ErrorKind::StorageFull.into())
+        let sandbox = Sandbox { output: Some((output, available.min(self.limit))), ..sandbox };
+        match sandbox.run(program, arguments).await {
+            Err(SandboxError::OutputTooLarge { .. }) if available < self.limit => {
+                Err(storage_error(io::ErrorKind::StorageFull.into()))
             }
-            SandboxError::OutputTooLarge { .. } => bomb(self.limit),
-            other => damaged(&other),
-        })
+            Err(SandboxError::OutputTooLarge { .. }) => Err(bomb(self.limit)),
+            ended => Ok(ended.map(drop)),
+        }
     }
 
     fn sandbox(&self) -> Sandbox<'_> {
@@ -192,10 +235,6 @@ fn options(format: &str) -> String {
 fn is_harmless(error: &SandboxError) -> bool {
     let SandboxError::Failed { program, status, .. } = error else { return false };
     status.code().is_some_and(|code| HARMLESS_EXITS.contains(&(program, code)))
-}
-
-fn invalid(reason: impl Display) -> Refusal {
-    Refusal::invalid(format!("invalid image: {reason}"))
 }
 
 fn bomb(limit: u64) -> Refusal {

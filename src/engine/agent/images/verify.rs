@@ -67,9 +67,13 @@ impl ImageVerifier {
         report(&self.engine, &[lost]).await.map(|()| false)
     }
 
+    pub(crate) fn path(&self, sha256: &str) -> PathBuf {
+        blobs::path(&self.data_dir, sha256)
+    }
+
     /// Whether a blob's hash differs from its name. False if it cannot be read, which its reader reports.
     pub(super) async fn is_damaged(&self, sha256: &str) -> bool {
-        let blob = blobs::path(&self.data_dir, sha256);
+        let blob = self.path(sha256);
         let slot = {
             let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
             if verdicts.len() > FILES_MAX {

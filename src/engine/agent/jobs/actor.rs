@@ -2,14 +2,15 @@
 //! removes obsolete attempts. It can be interrupted at any point and restarted.
 
 use super::feed::{Feed, FeedError};
-use super::{JobsShared, RunningGuard};
+use super::{JobsShared, RunningGuard, environment};
 use crate::secrets::job_secrets;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
 use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
 use blixard_engine_state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
-use blixard_text::{Code, Refusal, size};
+use blixard_guest::container::ContainerConfig;
+use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use std::path::PathBuf;
@@ -139,7 +140,8 @@ impl JobActor {
     async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
         let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
         let secrets = job_secrets(self.shared.key_store.as_deref(), job).await;
-        // The job may have been cancelled or moved during that wait, or while the adapter was searching for it.
+        let container = environment::await_container(&self.shared, job).await;
+        // The job may have been cancelled or moved during those waits, or while the adapter was searching for it.
         let current = self.shared.engine.state().jobs.get(self.id).cloned();
         let Some(job) = current.filter(|now| self.shared.is_active_here(now.summary()) && now.attempt == job.attempt)
         else {
@@ -149,15 +151,12 @@ impl JobActor {
         if job.stop_reason.is_some() {
             return self.report(job.attempt, refused("it was cancelled before it started".to_owned(), true)).await;
         }
-        let started = match (self.attempt_spec(job).await, secrets) {
-            (Ok(attempt_spec), Ok(secrets)) => {
-                let candidates = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
-                self.shared.adapters.start(&candidates, AttemptSpec { secrets, ..attempt_spec }).await
-            }
-            (Err(reason), _) => Err(AdapterError::Failed(reason)),
-            (_, Err(error)) => Err(error),
+        let started = async {
+            let attempt_spec = self.attempt_spec(job, container?).await.map_err(AdapterError::Failed)?;
+            let candidates = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
+            self.shared.adapters.start(&candidates, AttemptSpec { secrets: secrets?, ..attempt_spec }).await
         };
-        match started {
+        match started.await {
             Ok(launched) => self.supervise(&launched, job).await,
             Err(error) => {
                 // The attempt may have started. Record that first, so that a restarted daemon that finds no trace of it
@@ -181,10 +180,17 @@ impl JobActor {
     }
 
     /// Builds the attempt spec for the adapter.
-    async fn attempt_spec(&self, job: &Job) -> Result<AttemptSpec, String> {
+    async fn attempt_spec(
+        &self,
+        job: &Job,
+        container: Option<(PathBuf, ContainerConfig)>,
+    ) -> Result<AttemptSpec, String> {
         let spec = &job.spec;
-        let boot = match boot_image(spec) {
-            Some(image) => Some(self.shared.images.read(image).await.map_err(|error| error.to_string())?),
+        let (container, config) = container.unzip();
+        let boot = match &spec.image {
+            _ if spec.isolation == Isolation::Process => None,
+            Some(_) if container.is_some() => Some(self.shared.images.for_container().await),
+            Some(image) => Some(self.shared.images.read(image).await),
             None => None,
         };
         Ok(AttemptSpec {
@@ -192,8 +198,8 @@ impl JobActor {
             attempt: job.attempt,
             index: job.index,
             scheduled_ms: job.run_for_ms,
-            argv: argv_of(spec),
-            env: spec.env.to_vec(),
+            argv: environment::argv(spec, config.as_ref()),
+            env: config.iter().flat_map(ContainerConfig::variables).chain(spec.env.iter().cloned()).collect(),
             secrets: Vec::new(),
             cpus: spec.cpus,
             memory_bytes: spec.memory_bytes,
@@ -203,7 +209,8 @@ impl JobActor {
             grace_ms: spec.grace_ms,
             output_bytes_max: spec.output_bytes,
             input: spec.input != InputMode::None,
-            boot,
+            boot: boot.transpose().map_err(|error| error.to_string())?,
+            container,
             shared_vm_dir: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
             run_dir: PathBuf::new(),
         })
@@ -242,7 +249,12 @@ impl JobActor {
         };
         // An unresponsive VM is no evidence about the adapter's health.
         if job.spec.vm.is_none() {
-            let boot_key = boot_image(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
+            let boot_key = job
+                .spec
+                .image
+                .as_deref()
+                .filter(|_| job.spec.isolation != Isolation::Process)
+                .map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
             self.shared.adapters.record_outcome(adapter, &exit.outcome, boot_key);
         }
         // The start is always reported before the exit, however short the run.
@@ -328,25 +340,6 @@ pub(super) async fn remove_attempts(adapters: &AdapterRegistry, job: JobId, keep
         adapters.remove(job.0, attempt).await.map_err(|error| format!("attempt {attempt} of job {job}: {error}"))?;
     }
     Ok(())
-}
-
-/// The image that the job boots. A process job uses the node's own files and boots nothing.
-fn boot_image(spec: &JobSpec) -> Option<&str> {
-    spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process)
-}
-
-/// The command to run. With `in=files`, it first unpacks the input with the tar(1) of the job's environment.
-fn argv_of(spec: &JobSpec) -> Vec<String> {
-    if spec.input != InputMode::Files {
-        return spec.argv.to_vec();
-    }
-    // tar's own message about a full directory does not name the attribute that sets its size.
-    let mut hint = "blixard: cannot unpack the files, so the command did not run".to_owned();
-    if spec.vm.is_none() {
-        hint += &format!("; if there was no space, raise disk={}", size::print(spec.disk_bytes));
-    }
-    let script = format!("tar -xof - || {{ code=$?; echo '{hint}' >&2; exit $code; }}; exec \"$@\" </dev/null");
-    ["/bin/sh", "-c", script.as_str(), "sh"].map(str::to_owned).into_iter().chain(spec.argv.iter().cloned()).collect()
 }
 
 fn exit_report(exit: AttemptExit) -> JobReport {

@@ -3,11 +3,12 @@
 
 mod actor;
 mod archive;
+mod environment;
 mod feed;
 mod files;
 mod timer;
 
-use super::images::KernelImages;
+use super::images::{ImageVerifier, KernelImages};
 use super::inputs::InputStore;
 use super::secrets::KeyStore;
 use super::{AgentError, AgentOptions};
@@ -67,6 +68,7 @@ struct JobsShared {
     node: NodeId,
     adapters: AdapterRegistry,
     images: KernelImages,
+    verifier: Arc<ImageVerifier>,
     input_store: Option<Arc<InputStore>>,
     key_store: Option<Arc<KeyStore>>,
     /// The uid and gid for programs that process untrusted input.
@@ -154,6 +156,7 @@ impl JobRunner {
         engine: &Engine,
         options: &AgentOptions,
         images: &KernelImages,
+        verifier: &Arc<ImageVerifier>,
         supervisor: &Supervisor,
         sandbox_ids: Option<(u32, u32)>,
     ) -> Result<JobRunner, AgentError> {
@@ -167,6 +170,7 @@ impl JobRunner {
             node,
             adapters,
             images: images.clone(),
+            verifier: verifier.clone(),
             input_store: options.input_store.clone(),
             key_store: options.key_store.clone(),
             sandbox_ids,

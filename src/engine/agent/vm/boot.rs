@@ -8,8 +8,12 @@ use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
 
 pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) -> Result<Boot, HypervisorError> {
-    let Some(image) = &vm.boot else {
-        let image = kernels.read(&vm.spec.image).await?;
+    let Some(image) = vm.boot.as_ref().filter(|_| vm.has_firmware()) else {
+        let mut image =
+            if vm.is_container() { kernels.for_container().await? } else { kernels.read(&vm.spec.image).await? };
+        image
+            .cmdline
+            .extend(vm.name.as_ref().filter(|_| vm.is_container()).map(|name| format!(" blixard.host={name}")));
         return Ok(Boot::Kernel(KernelBoot { kernel: image.kernel, initrd: image.initrd, cmdline: image.cmdline }));
     };
     let volume = volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;

@@ -68,6 +68,10 @@ pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> 
     args.add("-device", "virtio-serial-pci,max_ports=2");
     args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
     args.add("-chardev", "file,id=console,path=/dev/fd/1").add("-serial", "chardev:console");
+    if let Some(disk) = job.disk {
+        args.add("-blockdev", format!("driver=file,node-name=disk,read-only=on,locking=off,filename={disk}"));
+        args.add("-device", "virtio-blk-pci,drive=disk");
+    }
     if job.network {
         // User-mode networking with QEMU's default addresses.
         args.add("-netdev", "user,id=net").add("-device", "virtio-net-pci,netdev=net,romfile=");
@@ -274,7 +278,15 @@ mod tests {
 
     #[test]
     fn no_guest_gets_nested_virtualisation() {
-        let job = JobVmSpec { cpus: 1, memory_bytes: 1 << 30, kernel: "k", initrd: "i", cmdline: "", network: false };
+        let job = JobVmSpec {
+            cpus: 1,
+            memory_bytes: 1 << 30,
+            kernel: "k",
+            initrd: "i",
+            cmdline: "",
+            disk: None,
+            network: false,
+        };
         let lines = [
             arguments(&LaunchSpec::default(), Accelerator::Kvm, None),
             for_job(&job, Accelerator::Kvm),

@@ -82,8 +82,8 @@ async fn end_job(monitor: &Monitor, should_switch: bool) -> Result<()> {
     match find(monitor, JOB).await?.map(|job| job.status) {
         None => return Ok(()),
         Some(JobStatus::Concluded) => {}
-        Some(JobStatus::Pending) if should_switch => drop(monitor.execute(qmp::JobFinalize { id: JOB }).await?),
-        Some(_) => drop(monitor.execute(qmp::BlockJobCancel { device: JOB, force: true }).await?),
+        Some(JobStatus::Pending) if should_switch => monitor.execute(qmp::JobFinalize { id: JOB }).await.map(drop)?,
+        Some(_) => monitor.execute(qmp::BlockJobCancel { device: JOB, force: true }).await.map(drop)?,
     }
     wait_for(monitor, JOB, &[]).await?;
     monitor.execute(qmp::JobDismiss { id: JOB }).await.map(drop)

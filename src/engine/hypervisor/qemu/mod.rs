@@ -168,6 +168,8 @@ pub struct JobVmSpec<'a> {
     pub initrd: &'a str,
     /// The image's kernel arguments.
     pub cmdline: &'a str,
+    /// The path of a raw, read-only disk.
+    pub disk: Option<&'a str>,
     /// Whether the VM has a network card. The guest can reach any address that QEMU can.
     pub network: bool,
 }

@@ -97,6 +97,7 @@ pub(crate) fn import_image(
     name::check(image_name)?;
     request.check()?;
     tx.state.users.check_known(&request.users)?;
+    request.secret.iter().try_for_each(|secret| tx.state.secret_for(tx.user(), secret).map(drop))?;
     let node = importing_node(tx, &request.source)?;
     let previous = tx.state.images.named(image_name).cloned();
     previous.as_ref().map(|image| check_replaceable(tx, image)).transpose()?;
@@ -125,6 +126,9 @@ fn importing_node(tx: &Transaction<'_>, source: &ImageSource) -> Result<NodeId, 
     let ImageSource::Snapshot { vm: id, name } = source else { return Ok(tx.cx.node) };
     let vm = tx.state.vms.existing(*id)?;
     tx.check_permission(AccessTarget::Vm(*id), Permission::Control, format_args!("vm {id}"))?;
+    if vm.is_container() {
+        return Err(Refusal::invalid("invalid from=: the VM of a container image cannot become an image; clone it"));
+    }
     vm.snapshot_to_copy(tx.state, name).map(|(node, _)| node)
 }
 

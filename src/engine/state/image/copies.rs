@@ -2,7 +2,9 @@
 
 use super::ImportStatus;
 use crate::machine::context::Context;
-use crate::{EventKind, Image, Images, Node, NodeId, NodeScheduleState, State, Vm};
+use crate::{
+    CONTAINER_KERNEL, EventKind, Image, Images, Isolation, JobSpec, Node, NodeId, NodeScheduleState, State, Vm,
+};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -78,6 +80,17 @@ impl Images {
 }
 
 impl State {
+    /// The container image of a job, which any node can fetch.
+    pub fn container_of(&self, spec: &JobSpec) -> Option<&Image> {
+        self.images.named(spec.image.as_deref()?).filter(|image| image.is_container())
+    }
+
+    /// The kernel image that a job boots.
+    pub fn kernel_of<'s>(&self, spec: &'s JobSpec) -> Option<&'s str> {
+        let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process)?;
+        Some(self.container_of(spec).map_or(image, |_| CONTAINER_KERNEL))
+    }
+
     /// An imported image that the node must fetch before it launches the VM.
     pub fn image_missing_on(&self, vm: &Vm, node: NodeId) -> Option<&Image> {
         let can_fetch = |image: &Image| image.nodes.iter().filter_map(|id| self.nodes.get(*id)).any(Node::is_live);

@@ -38,7 +38,7 @@ pub enum ImageSource {
     Upload,
     /// The node downloads them.
     Url {
-        /// An HTTP or HTTPS URL.
+        /// An HTTP or HTTPS URL, or an image in a registry.
         url: String,
     },
     /// The node downloads a vendor's image and its checksum file.
@@ -73,6 +73,9 @@ pub struct ImportRequest {
     /// The first value of [`Image::users`].
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub users: Vec<String>,
+    /// The secret with `USER:PASSWORD` for a registry.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub secret: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +116,12 @@ pub enum ImportReport {
     },
     /// The import failed and left nothing on the node.
     Failed { reason: String },
+}
+
+impl ImageSource {
+    pub fn is_registry(&self) -> bool {
+        matches!(self, ImageSource::Url { url } if url.starts_with("oci"))
+    }
 }
 
 impl Import {
@@ -160,12 +169,13 @@ impl Image {
         }
     }
 
-    /// Refuses an imported image where only a kernel image works.
+    /// Refuses a disk image.
     pub(crate) fn check_for_job(&self) -> Result<(), Refusal> {
         match self.import {
             None => Ok(()),
+            Some(_) if self.is_container() => Ok(()),
             Some(_) => Err(Refusal::invalid(format!(
-                "invalid image={}: jobs boot only kernel images, and this is a disk image; create a VM from it and \
+                "invalid image={}: jobs boot only kernel images and ready container images; create a VM from a disk image, and \
                  run the job there with vm=",
                 self.name
             ))),
@@ -187,6 +197,7 @@ impl ImportRequest {
     /// The rules that it needs.
     pub(crate) fn since(&self) -> u8 {
         match self.source {
+            _ if self.source.is_registry() || self.secret.is_some() => RULES_VOLUMES,
             _ if self.sha512.is_some() || self.member.is_some() || !self.users.is_empty() => RULES_VOLUMES,
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
             ImageSource::Snapshot { .. } => RULES_SNAPSHOTS,
@@ -198,6 +209,14 @@ impl ImportRequest {
         self.sha512.iter().try_for_each(|hash| check_hash("sha512", hash, 2 * SHA256_DIGITS))?;
         if self.member.as_ref().is_some_and(|member| !(1..=MEMBER_BYTES_MAX).contains(&member.len())) {
             return Err(Refusal::invalid(format!("invalid member=: give a name of up to {MEMBER_BYTES_MAX} bytes")));
+        }
+        if self.secret.is_some() && !self.source.is_registry() {
+            return Err(Refusal::invalid("invalid secret=: it is only for url=oci://"));
+        }
+        if self.source.is_registry() && (self.sha256.is_some() || self.sha512.is_some()) {
+            return Err(Refusal::invalid(
+                "invalid hash: give a container image's digest in its URL, as NAME@sha256:HASH",
+            ));
         }
         self.size_bytes.map(check_size).transpose()?;
         match &self.source {
@@ -263,7 +282,9 @@ impl fmt::Display for ImportRequest {
         if self.source != ImageSource::Upload {
             write!(f, " {}", self.source)?;
         }
-        for (key, value) in [("sha256", &self.sha256), ("sha512", &self.sha512), ("member", &self.member)] {
+        for (key, value) in
+            [("sha256", &self.sha256), ("sha512", &self.sha512), ("member", &self.member), ("secret", &self.secret)]
+        {
             value.iter().try_for_each(|value| write!(f, " {key}={}", quote(value)))?;
         }
         if !self.users.is_empty() {

@@ -17,6 +17,8 @@ use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+/// The kernel image that boots container images.
+pub const CONTAINER_KERNEL: &str = "tiny";
 /// The most images in a cluster.
 pub const IMAGES_MAX: usize = 4_096;
 /// The length of a SHA-256 in hexadecimal.
@@ -65,6 +67,8 @@ words!(
         Raw = "raw",
         /// An ISO 9660 image, attached as a CD-ROM.
         Iso = "iso",
+        /// A raw disk that a node has built from a container image. Only such a one is ever mounted on a host.
+        Oci = "oci",
     }
 );
 
@@ -93,6 +97,10 @@ pub struct DiskImage {
 }
 
 impl Image {
+    pub fn is_container(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.format == DiskFormat::Oci)
+    }
+
     /// True if the node has the image, or can fetch it from another node.
     pub fn is_available_on(&self, node: NodeId) -> bool {
         self.nodes.contains(&node) || self.disk.is_some() && !self.nodes.is_empty()

@@ -4,7 +4,7 @@ use super::{CatalogueEntry, IMAGES_MAX};
 use crate::format::stored::stored_as;
 use crate::machine::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
-use crate::{DiskImage, EventKind, Image, ImageId, Subject};
+use crate::{CONTAINER_KERNEL, DiskImage, EventKind, Image, ImageId, Subject};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, nearest};
 use imbl::OrdMap;
@@ -70,6 +70,18 @@ impl Images {
             some => format!("available images: {}{more}", some.get(..LISTED_MAX).unwrap_or(some).join(", ")),
         };
         Err(Refusal::not_found(format!("image '{}' was not found: {hint}{available}", shown(image))))
+    }
+
+    /// Checks that the cluster can boot this image, if it is a container image.
+    pub(crate) fn check_container_kernel(&self, name: &str) -> Result<(), Refusal> {
+        if !self.named(name).is_some_and(Image::is_container)
+            || self.named(CONTAINER_KERNEL).is_some_and(|kernel| kernel.import.is_none())
+        {
+            return Ok(());
+        }
+        Err(Refusal::not_found(format!(
+            "the kernel for container images was not found: run 'blixard image import {CONTAINER_KERNEL}' on each node"
+        )))
     }
 
     pub(super) fn existing(&self, image_name: &str) -> Result<Image, Refusal> {

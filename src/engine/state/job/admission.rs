@@ -53,6 +53,12 @@ fn check_job_image(tx: &Transaction<'_>, spec: &JobSpec) -> Result<(), Refusal> 
         )));
     }
     match &spec.image {
+        Some(image) if spec.vm.is_some() && tx.state.images.named(image).is_some_and(Image::is_container) => {
+            Err(Refusal::invalid("invalid job: with vm= it runs in that VM's own image; leave out image="))
+        }
+        Some(image) if boots_vm => {
+            tx.state.images.check_ready(image).and(tx.state.images.check_container_kernel(image))
+        }
         Some(image) => tx.state.images.check_ready(image),
         None if boots_vm => {
             Err(Refusal::invalid(format!("invalid job: isolation={} requires image=; see images/list", spec.isolation)))

@@ -6,8 +6,7 @@ use super::capacity::free_capacity_given;
 use super::filter_reason::{FilterReason, ReservationHolder};
 use crate::queue::dispatch::{QueueKey, SchedulingClass};
 use crate::{
-    AccessTarget, ActualState, Allocation, Isolation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Permission, State,
-    Vm, VmId,
+    AccessTarget, ActualState, Allocation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Permission, State, Vm, VmId,
 };
 use sha2::{Digest, Sha256};
 use std::cmp::Reverse;
@@ -162,8 +161,7 @@ fn node_mismatch<'s>(node: &Node, spec: &'s JobSpec) -> Option<FilterReason<'s>>
 }
 
 fn missing_image_or_label<'s>(state: &State, node: &Node, spec: &'s JobSpec) -> Option<FilterReason<'s>> {
-    // A process job uses the node's own files and boots no image.
-    let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
+    let image = state.kernel_of(spec);
     let has_image = |image: &&str| {
         state.images.named(image).is_some_and(|known| known.import.is_none() && known.nodes.contains(&node.id))
     };
@@ -274,7 +272,7 @@ mod tests {
             JobSpec { adapter: Some("x".into()), ..JobSpec::default() },
             JobSpec { nodes: text().into_iter().collect(), ..JobSpec::default() },
             JobSpec { need: text().into_iter().collect(), ..JobSpec::default() },
-            JobSpec { isolation: Isolation::Shared, ..JobSpec::default() },
+            JobSpec { isolation: crate::Isolation::Shared, ..JobSpec::default() },
             JobSpec { vm: Some(VmId(1)), ..JobSpec::default() },
             JobSpec { cpus: JobSpec::default().cpus + 1, ..JobSpec::default() },
             JobSpec { memory_bytes: JobSpec::default().memory_bytes + 1, ..JobSpec::default() },

@@ -2,12 +2,14 @@
 
 use super::VmTransition;
 use super::spec::UNIT_BYTES;
-use crate::{DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
+use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
 use blixard_text::{Refusal, size};
 use std::sync::Arc;
 
 /// The size of the empty disk of a VM that boots from an ISO and has no `disk=`: enough to install a server.
 const ISO_DISK_BYTES: u64 = 10 << 30;
+/// The room for the changes of a container without `disk=`.
+const CONTAINER_FREE_BYTES: u64 = 4 << 30;
 /// The least memory for UEFI. With too little, OVMF stops before it prints anything.
 const UEFI_MEMORY_BYTES_MIN: u64 = 128 << 20;
 
@@ -15,10 +17,16 @@ const UEFI_MEMORY_BYTES_MIN: u64 = 128 << 20;
 pub(super) fn resolve_boot(images: &Images, spec: &VmSpec) -> Result<(VmSpec, Option<DiskImage>), Refusal> {
     let stand_in = spec.is_ejected().then(ejected_iso);
     let Some(image) = images.disk_image(&spec.image).or(stand_in.as_ref()) else { return Ok((spec.clone(), None)) };
-    let default_bytes = if image.format == DiskFormat::Iso { ISO_DISK_BYTES } else { smallest_disk(image) };
+    let default_bytes = match image.format {
+        DiskFormat::Iso => ISO_DISK_BYTES,
+        DiskFormat::Oci => smallest_disk(image).saturating_add(CONTAINER_FREE_BYTES),
+        DiskFormat::Qcow2 | DiskFormat::Raw => smallest_disk(image),
+    };
+    images.check_container_kernel(&spec.image)?;
+    let firmware = if spec.has_secure_boot() { Firmware::Uefi } else { image.firmware };
     let spec = VmSpec {
         disk_bytes: spec.disk_bytes.or(Some(default_bytes)),
-        firmware: spec.firmware.or(Some(if spec.has_secure_boot() { Firmware::Uefi } else { image.firmware })),
+        firmware: spec.firmware.or((image.format != DiskFormat::Oci).then_some(firmware)),
         ..spec.clone()
     };
     Ok((spec, Some(image.clone())))
@@ -37,7 +45,8 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
         return Err(Refusal::invalid(format!("invalid cdrom={cdrom}: it is not an imported ISO; see images/list")));
     }
     let name = &spec.image;
-    let Some(image) = boot else {
+    if boot.is_none_or(|image| image.format == DiskFormat::Oci) {
+        let kind = if boot.is_some() { "container" } else { "kernel" };
         let attributes = [
             ("firmware", spec.firmware.is_some()),
             ("ssh-key", !spec.ssh_keys.is_empty()),
@@ -45,14 +54,15 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
             ("secure-boot", spec.has_secure_boot()),
             ("ejected", spec.is_ejected()),
             ("boot-order", spec.boot_order.is_some()),
+            ("disk-bus", boot.is_some() && spec.disk_bus == Some(super::device::DiskBus::Sata)),
         ];
-        return match attributes.iter().find(|(_, is_given)| *is_given) {
-            Some((key, _)) => Err(Refusal::invalid(format!(
-                "invalid {key}=: it needs a disk image, and '{name}' is a kernel image; leave it out"
-            ))),
-            None => Ok(()),
-        };
-    };
+        if let Some((key, _)) = attributes.iter().find(|(_, is_given)| *is_given) {
+            return Err(Refusal::invalid(format!(
+                "invalid {key}=: it needs a disk image, and '{name}' is a {kind} image; leave it out"
+            )));
+        }
+    }
+    let Some(image) = boot else { return Ok(()) };
     if spec.has_secure_boot() && spec.firmware != Some(Firmware::Uefi) {
         return Err(Refusal::invalid("invalid secure-boot=yes: it needs firmware=uefi"));
     }
@@ -90,7 +100,16 @@ impl Vm {
         let is_in_pool = self.volume.is_on_ceph() && self.volume.contents == crate::Contents::Present;
         let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !is_in_pool && !self.spec.is_ejected();
         let image = is_needed.then_some(self.spec.image.as_str());
-        image.into_iter().chain(self.spec.cdrom.as_deref())
+        image.into_iter().chain(self.spec.cdrom.as_deref()).chain(self.is_container().then_some(CONTAINER_KERNEL))
+    }
+
+    pub fn is_container(&self) -> bool {
+        self.boot.as_ref().is_some_and(|image| image.format == DiskFormat::Oci)
+    }
+
+    /// True if firmware boots it, and it gets a cloud-init seed.
+    pub fn has_firmware(&self) -> bool {
+        self.boot.is_some() && !self.is_container()
     }
 
     /// The names of the images that it needs, and of the ISOs that it is given if a node has them.
@@ -115,7 +134,7 @@ impl Vm {
 
     /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
     pub fn disk_to_grow(&self) -> Option<u64> {
-        self.spec.disk_bytes.filter(|bytes| self.boot.is_some() && self.effective_spec().disk_bytes < Some(*bytes))
+        self.spec.disk_bytes.filter(|bytes| self.has_firmware() && self.effective_spec().disk_bytes < Some(*bytes))
     }
 
     /// Its node has grown the root disk of the running VM.

@@ -47,7 +47,7 @@ impl Vm {
     /// revert is about to kill is not ready.
     pub fn is_ready(&self) -> bool {
         let has_finished = self.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
-        self.run.guest_ready && (self.boot.is_none() || has_finished) && !self.operations.has(OperationKind::Revert)
+        self.run.guest_ready && (!self.has_firmware() || has_finished) && !self.operations.has(OperationKind::Revert)
     }
 
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.
@@ -57,12 +57,13 @@ impl Vm {
 
     /// Fails with EINVAL for a VM of a kernel image, which cannot have user data.
     pub fn check_takes_userdata(&self) -> Result<(), Refusal> {
-        if self.boot.is_some() {
+        if self.has_firmware() {
             return Ok(());
         }
         let image = &self.spec.image;
+        let kind = if self.is_container() { "container" } else { "kernel" };
         Err(Refusal::invalid(format!(
-            "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a kernel image"
+            "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a {kind} image"
         )))
     }
 

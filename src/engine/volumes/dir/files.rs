@@ -98,7 +98,8 @@ impl Files {
         // QEMU ignores this name; the blob sweep and an operator's tools read it. It is relative so that the data
         // directory can move.
         let name = format!("../../blobs/{}", image.sha256);
-        Some((path.clone(), Backing { name, format: image.format.to_string() }))
+        let format = if image.format == DiskFormat::Oci { DiskFormat::Raw } else { image.format };
+        Some((path.clone(), Backing { name, format: format.to_string() }))
     }
 
     /// False for a volume that was written whole: the image must not show through its holes.

@@ -110,6 +110,16 @@ fn a_plan_saves_prunes_copies_and_restores() {
     run(local, 2, "plans");
 }
 
+#[test]
+fn container_images_are_pulled_merged_and_checked() {
+    run(local, 1, "registry container-imports");
+}
+
+#[test]
+fn container_images_run_as_jobs_and_vms() {
+    run(local, 2, "registry containers");
+}
+
 mod soak {
     use super::*;
 

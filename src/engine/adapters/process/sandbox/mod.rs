@@ -5,6 +5,7 @@
 pub(super) mod cgroup;
 pub(super) mod exec;
 pub(super) mod fork;
+mod loop_device;
 mod network;
 pub(super) mod prebuilt;
 mod program;
@@ -38,6 +39,10 @@ pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> 
     }
     let private_namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
     match (&plan.machine, prebuilt.root) {
+        (None, _) if let Some(disk) = &plan.order.container => {
+            unshare(private_namespaces).map_err(with_context("new namespaces"))?;
+            rootfs::build_container(disk)?;
+        }
         (None, Some(root)) => {
             setns(root, CloneFlags::CLONE_NEWNS).map_err(with_context("the root"))?;
             unshare(private_namespaces).map_err(with_context("new namespaces"))?;

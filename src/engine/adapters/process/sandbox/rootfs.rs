@@ -4,8 +4,10 @@
 //! mounted on top. A job in a VM needs more files and builds its own. No unmounting is needed: the kernel removes the
 //! mounts with the namespace.
 
+use super::loop_device;
 use crate::process::limits;
 use crate::process::plan::VmProcessSpec;
+use blixard_guest::container::{ROOT_OFFSET, TOOLS_DIR};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount, unmount,
@@ -34,6 +36,9 @@ const ETC_BYTES_MAX: u64 = 64 << 10;
 const DEVICES: &[&str] = &["null", "zero", "full", "random", "urandom"];
 /// The socket of a shared VM, relative to the job's root.
 const CHANNEL: &str = "image/channel";
+/// From busybox-static, so it needs no library of the image.
+const BUSYBOX: &str = "/bin/busybox";
+const BUSYBOX_BYTES_MAX: u64 = 8 << 20;
 /// The mount point on which the root is built. It exists on every host, and the build needs nothing in it.
 const BUILD_DIR: &str = "/sys";
 
@@ -41,21 +46,54 @@ pub(super) const BASE_MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFl
 
 /// Builds the root and pivots into it. This process must already have its own mount namespace.
 pub(crate) fn build(machine: Option<&VmProcessSpec>) -> io::Result<()> {
-    // Do not propagate the following mounts.
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).map_err(with_context("/"))?;
-    let options = format!("mode=0755,size={},nr_inodes={}", limits::ROOT_BYTES, limits::ROOT_FILES);
-    mount_tmpfs(BUILD_DIR, &options)?;
-    rustix::process::chdir(BUILD_DIR).map_err(with_context(BUILD_DIR))?;
+    begin(limits::ROOT_BYTES)?;
     add_programs()?;
+    add_skeleton()?;
     add_etc()?;
-    add_devices()?;
+    bind_devices()?;
     if let Some(machine) = machine {
         add_image(machine)?;
     }
-    for dir in ["proc", "run", "var", "tmp", "work"] {
-        make_dir(dir)?;
+    pivot()
+}
+
+/// Like [`build`], with a container image between two layers: mount points above it, and a shell below.
+///
+/// No path is resolved in the image before the pivot, because its links would lead to the host's files.
+pub(super) fn build_container(disk: &Path) -> io::Result<()> {
+    let (device, _open) = File::open(disk)
+        .and_then(|disk| loop_device::attach(&disk, ROOT_OFFSET))
+        .map_err(with_context("a loop device"))?;
+    begin(limits::ROOT_BYTES + BUSYBOX_BYTES_MAX)?;
+    let tools = format!("above{TOOLS_DIR}");
+    ["above", &tools, "image", "below", "below/bin", "below/usr", "below/usr/bin", "root"]
+        .into_iter()
+        .try_for_each(make_dir)?;
+    std::fs::copy(BUSYBOX, format!("{tools}/busybox")).map_err(with_context(BUSYBOX))?;
+    for link in ["below/bin/sh", "below/usr/bin/sh", &format!("{tools}/tar")] {
+        symlink(format!("{TOOLS_DIR}/busybox"), link)?;
     }
-    symlink("/tmp", "var/tmp").map_err(with_context("var/tmp"))?;
+    rustix::process::chdir("above")?;
+    add_skeleton()?;
+    rustix::process::chdir("..")?;
+    let flags = BASE_MOUNT_FLAGS | MountFlags::RDONLY;
+    mount(device, "image", "squashfs", flags, None).map_err(with_context("squashfs"))?;
+    mount("overlay", "root", "overlay", flags, c"lowerdir=above:image:below").map_err(with_context("overlayfs"))?;
+    rustix::process::chdir("root")?;
+    bind_devices()?;
+    pivot()
+}
+
+/// Changes to an empty file system of this size.
+fn begin(bytes: u64) -> io::Result<()> {
+    // Do not propagate the following mounts.
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).map_err(with_context("/"))?;
+    let options = format!("mode=0755,size={bytes},nr_inodes={}", limits::ROOT_FILES);
+    mount_tmpfs(BUILD_DIR, &options)?;
+    rustix::process::chdir(BUILD_DIR).map_err(with_context(BUILD_DIR))
+}
+
+fn pivot() -> io::Result<()> {
     rustix::process::pivot_root(".", ".").map_err(with_context("the new root"))?;
     // The old root is now stacked on top of the new one (pivot_root(2)).
     unmount(".", UnmountFlags::DETACH).map_err(with_context("the old root"))?;
@@ -141,7 +179,6 @@ fn add_programs() -> io::Result<()> {
 }
 
 fn add_etc() -> io::Result<()> {
-    make_dir("etc")?;
     make_dir("etc/ssl")?;
     for name in ETC_MOUNTED {
         let host = etc_path(name);
@@ -164,23 +201,31 @@ fn add_etc() -> io::Result<()> {
     if let Ok(target) = std::fs::read_link(LOCALTIME) {
         symlink(target, "etc/localtime").map_err(with_context("etc/localtime"))?;
     }
+    Ok(())
+}
+
+/// The mount points and links of every root.
+fn add_skeleton() -> io::Result<()> {
+    for dir in ["dev", "etc", "proc", "run", "var", "tmp", "work"] {
+        make_dir(dir)?;
+    }
+    symlink("/tmp", "var/tmp").map_err(with_context("var/tmp"))?;
     make_dir(JOB_ETC_DIR.trim_start_matches('/'))?;
     for name in ETC_PER_JOB {
         symlink(format!("{JOB_ETC_DIR}/{name}"), format!("etc/{name}")).map_err(with_context(name))?;
     }
-    Ok(())
-}
-
-fn add_devices() -> io::Result<()> {
-    make_dir("dev")?;
-    for name in DEVICES {
-        bind_device(&Path::new("/dev").join(name), name)?;
-    }
+    DEVICES.iter().try_for_each(|name| write(&format!("dev/{name}"), b""))?;
     let links = [("/proc/self/fd", "fd"), ("fd/0", "stdin"), ("fd/1", "stdout"), ("fd/2", "stderr"), ("/tmp", "shm")];
     for (target, name) in links {
         symlink(target, format!("dev/{name}")).map_err(with_context(name))?;
     }
     Ok(())
+}
+
+fn bind_devices() -> io::Result<()> {
+    DEVICES
+        .iter()
+        .try_for_each(|name| mount_bind(format!("/dev/{name}"), format!("dev/{name}")).map_err(with_context(name)))
 }
 
 fn bind_device(host: &Path, name: &str) -> io::Result<()> {

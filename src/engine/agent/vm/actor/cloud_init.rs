@@ -27,7 +27,7 @@ impl VmActor {
         if std::mem::replace(&mut owned.ssh_key_round, round) != round {
             owned.cloud_init = None;
         }
-        if vm.boot.is_some() && vm.run.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
+        if vm.has_firmware() && vm.run.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
             let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.generation };
             owned.cloud_init = Some(Arc::new(CLOUD_INIT.link(follower.run())));

@@ -98,6 +98,11 @@ impl JobSpec {
     /// The attributes of `jobs/new`.
     pub const ATTRIBUTES: Table<JobSpec, JobRequest> = Table(table::ROWS);
 
+    /// The value of `cmd=`.
+    pub fn shell_line(&self) -> Option<&str> {
+        syntax::shell_line(&self.argv)
+    }
+
     /// The argv that runs a shell command line.
     pub fn shell(line: &str) -> Box<[String]> {
         syntax::shell_argv(line)

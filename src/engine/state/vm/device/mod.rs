@@ -126,7 +126,7 @@ impl Devices {
         let mut list = Vec::new();
         list.extend(spec.disk_bytes.map(|_| Device { address: disk_address, kind: DeviceKind::Disk }));
         list.push(pci(nic_slot, DeviceKind::Nic { mac }));
-        list.extend(vm.boot.as_ref().map(|_| pci(nic_slot + 3, DeviceKind::Seed)));
+        list.extend(vm.has_firmware().then(|| pci(nic_slot + 3, DeviceKind::Seed)));
         list.extend((0..drives).map(cdrom));
         // In System Management Mode, which Secure Boot needs, Debian 13's GRUB hangs without a VGA card.
         list.extend((spec.has_display() || spec.has_secure_boot()).then(|| pci(9, DeviceKind::Display)));

@@ -110,7 +110,8 @@ fn resolve(
         VolumeSource::Image(name) => {
             state.images.check_ready(name)?;
             tx.check_may_boot(name)?;
-            let disk = state.images.disk_image(name).filter(|disk| disk.format != DiskFormat::Iso);
+            let disk =
+                state.images.disk_image(name).filter(|disk| matches!(disk.format, DiskFormat::Qcow2 | DiskFormat::Raw));
             let disk = disk.ok_or_else(|| Refusal::invalid(format!("invalid image={name}: it is not a disk image")))?;
             let has_copy = |node: &Node| state.images.named(name).is_some_and(|image| image.nodes.contains(&node.id));
             let bytes = disk.virtual_bytes.div_ceil(UNIT_BYTES).saturating_mul(UNIT_BYTES);

@@ -1,0 +1,221 @@
+//! Pulls a container image from a registry, as the stream of an OCI archive. The conversion verifies its blobs.
+//!
+//! The oci-client crate takes no resolver or redirect policy, so a registry could send it to a metadata service.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use blixard_oci::OciError;
+use blixard_oci::manifest::{DOCUMENT_BYTES_MAX, Digest, Document, INDEXES_MAX, LAYERS_MAX, choose_platform};
+use blixard_text::{Code, Refusal};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use reqwest::Url;
+use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
+use serde_json::{Value, json};
+
+use super::error::invalid;
+use super::source::{Chunk, Source};
+use super::{download, http};
+
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+const TAR_BLOCK_BYTES: u64 = 512;
+
+type Chunks = BoxStream<'static, Result<Chunk, Refusal>>;
+
+/// Checks the `url=` of an import.
+pub fn parse_source_url(text: &str) -> Result<String, Refusal> {
+    if text.starts_with("oci") {
+        Reference::parse(text).map(|_| text.to_owned())
+    } else {
+        http::parse_url(text).map(String::from)
+    }
+}
+
+#[derive(Debug)]
+struct Reference {
+    api: Url,
+    repository: String,
+    tag: String,
+    digest: Option<Digest>,
+}
+
+impl Reference {
+    fn parse(text: &str) -> Result<Reference, Refusal> {
+        let malformed = || {
+            Refusal::invalid(
+                "invalid URL: expected oci://REGISTRY/NAME[:TAG][@sha256:HASH], such as oci://docker.io/python:3.13, \
+                 or oci+http:// for a registry without TLS",
+            )
+        };
+        let (scheme, rest) = match text.split_once("://") {
+            Some(("oci", rest)) => ("https", rest),
+            Some(("oci+http", rest)) => ("http", rest),
+            _ => return Err(malformed()),
+        };
+        let (host, name) = rest.split_once('/').ok_or_else(malformed)?;
+        let (name, digest) =
+            name.split_once('@').map_or((name, None), |(name, digest)| (name, Some(digest.to_owned())));
+        let (name, tag) = name.split_once(':').unwrap_or((name, "latest"));
+        let is_word = |word: &str| {
+            !word.is_empty()
+                && !word.starts_with('.')
+                && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        };
+        if !name.split('/').chain([tag]).all(is_word) {
+            return Err(malformed());
+        }
+        let is_hub = matches!(host, "docker.io" | "index.docker.io");
+        Ok(Reference {
+            api: http::parse_url(&format!("{scheme}://{}/v2/", if is_hub { "registry-1.docker.io" } else { host }))?,
+            repository: if is_hub && !name.contains('/') { format!("library/{name}") } else { name.to_owned() },
+            tag: tag.to_owned(),
+            digest: digest.map(Digest::try_from).transpose().map_err(|_| malformed())?,
+        })
+    }
+}
+
+struct Registry {
+    reference: Reference,
+    challenge: String,
+    /// `USER:PASSWORD`.
+    credentials: Option<String>,
+}
+
+pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<Source, Refusal> {
+    let reference = Reference::parse(url)?;
+    let registry = Arc::new(Registry { challenge: download::challenge(&reference.api).await?, reference, credentials });
+    let (manifest, blobs) = registry.manifest().await.map_err(|refusal| match refusal.code {
+        Code::NotFound => Refusal::not_found(format!("{url} was not found: check its name and its tag or digest")),
+        Code::Denied => Refusal::denied(format!(
+            "the registry denies access to {url}: check its name, and give secret= with USER:PASSWORD"
+        )),
+        _ => refusal,
+    })?;
+    let digest = Digest::of(&manifest);
+    let index = json!({"manifests": [{"digest": digest.to_string(), "size": manifest.len()}]}).to_string();
+    let mut archive = TarStream { chunks: Vec::new(), bytes: 0 };
+    for (name, data) in [("oci-layout", b"{}".to_vec()), ("index.json", index.into()), (&digest.path(), manifest)] {
+        archive.add(name, data.len() as u64, at(0, data.into()))?;
+    }
+    for (digest, bytes) in blobs {
+        let name = digest.path();
+        archive.add(&name, bytes, stream::once(registry.clone().blob(digest)).try_flatten().boxed())?;
+    }
+    let total_bytes = archive.bytes.saturating_add(2 * TAR_BLOCK_BYTES);
+    Ok(Source {
+        chunks: stream::iter(archive.chunks).flatten().chain(at(total_bytes, Bytes::new())).boxed(),
+        total_bytes: Some(total_bytes),
+        checksum: None,
+    })
+}
+
+impl Registry {
+    fn url(&self, kind: &str, name: &dyn Display) -> String {
+        format!("{}{}/{kind}/{name}", self.reference.api, self.reference.repository)
+    }
+
+    /// The manifest for this platform, and the sizes of its blobs.
+    async fn manifest(&self) -> Result<(Vec<u8>, BTreeMap<Digest, u64>), Refusal> {
+        let mut headers = self.authorization().await?;
+        headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
+        let mut digest = self.reference.digest.clone();
+        for _ in 0..=INDEXES_MAX {
+            let name = digest.as_ref().map_or_else(|| self.reference.tag.clone(), Digest::to_string);
+            let bytes = download::whole(&self.url("manifests", &name), headers.clone(), DOCUMENT_BYTES_MAX).await?;
+            digest.iter().try_for_each(|digest| digest.check(&bytes)).map_err(invalid)?;
+            match serde_json::from_slice(&bytes).map_err(invalid)? {
+                Document::Index { manifests } => {
+                    digest = Some(choose_platform(&manifests).map_err(invalid)?.digest.clone())
+                }
+                Document::Manifest { layers, .. } if layers.len() > LAYERS_MAX => {
+                    return Err(invalid(OciError::Limit(LAYERS_MAX, "layers")));
+                }
+                Document::Manifest { config, layers } => {
+                    return Ok((
+                        bytes,
+                        layers.into_iter().chain([config]).map(|blob| (blob.digest, blob.size)).collect(),
+                    ));
+                }
+            }
+        }
+        Err(invalid(OciError::Limit(INDEXES_MAX, "nested indexes")))
+    }
+
+    /// Each gets a new token, because one lasts only minutes.
+    async fn blob(self: Arc<Self>, digest: Digest) -> Result<Chunks, Refusal> {
+        Ok(download::open_with(&self.url("blobs", &digest), self.authorization().await?).await?.chunks)
+    }
+
+    async fn authorization(&self) -> Result<HeaderMap, Refusal> {
+        let header = |value: String| {
+            HeaderValue::try_from(value).map(|value| HeaderMap::from_iter([(AUTHORIZATION, value)])).map_err(invalid)
+        };
+        let basic = self.credentials.as_ref().map(|text| header(format!("Basic {}", STANDARD.encode(text.trim()))));
+        let basic = basic.transpose()?.unwrap_or_default();
+        if !self.challenge.to_ascii_lowercase().starts_with("bearer ") {
+            return Ok(basic);
+        }
+        let parameter = |key: &str| self.challenge.split_once(&format!("{key}=\""))?.1.split('"').next();
+        let mut realm = http::parse_url(parameter("realm").unwrap_or_default())?;
+        http::check_redirect(std::slice::from_ref(&self.reference.api), &realm).map_err(invalid)?;
+        realm
+            .query_pairs_mut()
+            .append_pair("scope", &format!("repository:{}:pull", self.reference.repository))
+            .extend_pairs(parameter("service").map(|service| ("service", service)));
+        let reply: Value = serde_json::from_slice(&download::whole(realm.as_str(), basic, DOCUMENT_BYTES_MAX).await?)
+            .unwrap_or_default();
+        let token = ["token", "access_token"].iter().find_map(|key| reply.get(key)?.as_str());
+        header(format!("Bearer {}", token.ok_or_else(|| Refusal::denied("the registry gave no token"))?))
+    }
+}
+
+/// The gaps between chunks are the padding.
+struct TarStream {
+    chunks: Vec<Chunks>,
+    bytes: u64,
+}
+
+impl TarStream {
+    fn add(&mut self, name: &str, bytes: u64, data: Chunks) -> Result<(), Refusal> {
+        let mut header = tar::Header::new_ustar();
+        header.set_path(name).map_err(invalid)?;
+        header.set_size(bytes);
+        header.set_mode(0o444);
+        header.set_cksum();
+        let start = self.bytes.saturating_add(TAR_BLOCK_BYTES);
+        let place = move |Chunk { offset, data }| match offset + data.len() as u64 <= bytes {
+            true => Ok(Chunk { offset: start.saturating_add(offset), data }),
+            false => Err(invalid("a blob is larger than its manifest says")),
+        };
+        self.chunks.extend([
+            at(self.bytes, header.as_bytes().to_vec().into()),
+            data.map(move |chunk| chunk.and_then(place)).boxed(),
+        ]);
+        self.bytes = start.saturating_add(bytes.div_ceil(TAR_BLOCK_BYTES).saturating_mul(TAR_BLOCK_BYTES));
+        Ok(())
+    }
+}
+
+fn at(offset: u64, data: Bytes) -> Chunks {
+    stream::iter([Ok(Chunk { offset, data })]).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reference_follows_dockers_defaults_and_the_address_rules() {
+        let Reference { api, repository, tag, .. } = Reference::parse("oci://docker.io/python").unwrap();
+        assert_eq!([api.as_str(), &repository, &tag], ["https://registry-1.docker.io/v2/", "library/python", "latest"]);
+        for rest in ["python:3", "a/../b", "a/b@md5:0", "ann:secret@a/b", "169.254.169.254/b"] {
+            assert!(Reference::parse(&format!("oci://{rest}")).is_err(), "{rest}");
+        }
+    }
+}

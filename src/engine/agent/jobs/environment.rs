@@ -1,0 +1,79 @@
+//! What an attempt runs, and in which container image.
+
+use std::path::PathBuf;
+
+use blixard_engine_adapters::AdapterError;
+use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
+use blixard_guest::container::ContainerConfig;
+use blixard_text::size;
+use blixard_util::blocking;
+
+use super::JobsShared;
+use crate::follow::until;
+
+/// Waits until the image store has an intact copy of the job's container image, if it has one.
+pub(super) async fn await_container(
+    shared: &JobsShared,
+    job: &Job,
+) -> Result<Option<(PathBuf, ContainerConfig)>, AdapterError> {
+    let Some(name) = job.spec.image.as_deref() else { return Ok(None) };
+    let refused = |reason: &str| Err(AdapterError::Refused(format!("its image '{name}' {reason}")));
+    let is_fetching = |state: &State| {
+        state.jobs.get(job.id).is_some_and(|now| now.stop_reason.is_none() && shared.is_active_here(now.summary()))
+            && state
+                .container_of(&job.spec)
+                .is_some_and(|image| image.failure().is_none() && !image.nodes.contains(&shared.node))
+    };
+    loop {
+        until(&shared.engine, || !is_fetching(&shared.engine.state())).await;
+        let state = shared.engine.state();
+        let image = match state.images.named(name) {
+            Some(image) if image.is_container() && image.nodes.contains(&shared.node) => image,
+            Some(image) if image.import.is_none() => return Ok(None),
+            None if job.spec.isolation != Isolation::Process => return Ok(None),
+            // It must not run with the node's own programs instead.
+            _ => return refused("was deleted, or is not ready"),
+        };
+        // The name may have passed to another user's image since the job was submitted.
+        if !image.users.is_empty()
+            && image.users.iter().all(|user| **user != *job.owner)
+            && !state.may(&job.owner, AccessTarget::Image(image.id), Permission::Control)
+        {
+            return refused("is no longer shared with its owner");
+        }
+        if shared.verifier.verify(name, &image.sha256).await.map_err(|refusal| AdapterError::Failed(refusal.message))? {
+            let path = shared.verifier.path(&image.sha256);
+            let read = blocking::run(move || {
+                ContainerConfig::read(&path).map(|config| Some((path, config))).map_err(|error| error.to_string())
+            });
+            return read.await.flatten().map_err(AdapterError::Failed);
+        }
+    }
+}
+
+/// With `in=files`, the command first unpacks the input with the tar(1) of the job's environment, and stays there.
+pub(super) fn argv(spec: &JobSpec, container: Option<&ContainerConfig>) -> Vec<String> {
+    let command = match (container, spec.shell_line()) {
+        (Some(image), Some("")) => image.argv(&[]),
+        (Some(image), None) => image.argv(&spec.argv),
+        _ => spec.argv.to_vec(),
+    };
+    let (script, name) = match container.filter(|image| !image.dir.is_empty()) {
+        _ if command.is_empty() => {
+            ("echo 'blixard: the image has no command; give one' >&2; exit 127".to_owned(), "sh")
+        }
+        _ if spec.input == InputMode::Files => (unpacking_script(spec), "sh"),
+        Some(image) => (r#"cd "$0" && exec "$@""#.to_owned(), image.dir.as_str()),
+        None => return command,
+    };
+    ["/bin/sh", "-c", &script, name].map(str::to_owned).into_iter().chain(command).collect()
+}
+
+fn unpacking_script(spec: &JobSpec) -> String {
+    // tar's own message about a full directory does not name the attribute that sets its size.
+    let mut hint = "blixard: cannot unpack the files, so the command did not run".to_owned();
+    if spec.vm.is_none() {
+        hint += &format!("; if there was no space, raise disk={}", size::print(spec.disk_bytes));
+    }
+    format!("tar -xof - || {{ code=$?; echo '{hint}' >&2; exit $code; }}; exec \"$@\" </dev/null")
+}
