@@ -49,7 +49,8 @@ impl LiveDevices {
 
     /// The open layers of a disk, newest first.
     async fn layers(&self, name: &str) -> Result<Vec<String>> {
-        let mut nodes = self.monitor.execute(qmp::QueryNamedBlockNodes { flat: true }).await?;
+        // A flat reply gives every node the depth 0.
+        let mut nodes = self.monitor.execute(qmp::QueryNamedBlockNodes { flat: false }).await?;
         nodes.sort_by_key(|node| std::cmp::Reverse(node.depth));
         Ok(nodes.into_iter().map(|node| node.node_name).filter(|node| is_layer_of(name, node)).collect())
     }
