@@ -10,7 +10,7 @@ use syn::visit::Visit;
 /// Modules that may import less than their crate could, with what they may import besides themselves, `text` and
 /// `util`. The longest match applies.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("engine::adapters", &["engine::host"]),
+    ("engine::adapters", &["engine::host", "guest::container"]),
     ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
     ("engine::commit", &["engine::failure", "engine::log", "engine::state", "engine::storage"]),
     (

@@ -89,7 +89,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "chunks",
         content: FileContent::Restricted(super::vms::chunks::open_volume),
         readers: Readers::OWNER,
-        help: "the hashes and chunks of a detached volume, for backups; read it for its requests",
+        help: "the chunks of a detached volume, for backups; read it for its requests",
     },
 ];
 

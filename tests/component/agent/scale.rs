@@ -63,6 +63,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
         "leftovers",
         "platform",
         "reconciler",
+        "storage",
         "volume-search",
         "volumes",
     ]

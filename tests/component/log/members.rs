@@ -284,7 +284,8 @@ async fn forwarded_requests_move_on_when_the_leader_changes() {
     assert!(matches!(clock, Err(AppendError::NotDone(_))), "{clock:?}");
     follower.append(vec![bytes(3)]).await.unwrap();
     assert_eq!(follower.newest().await, Ok(3));
-    assert_eq!(follower.read(0, 9).await.unwrap(), records(1..=3));
+    // A follower may learn of the commit later.
+    assert_eq!(fixture.log(fixture.leader().await).read(0, 9).await.unwrap(), records(1..=3));
 }
 
 /// A joint-consensus change takes two entries, and the requester writes the second.

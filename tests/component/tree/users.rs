@@ -121,6 +121,15 @@ const TABLE: &str = "
 /images/tiny/ctl    rw  r   r   r   -
 /images/tiny/data   rw  0   0   0   -
 /images/tiny/*      r   r   r   r   -
+/storage            l   l   l   l   -
+/storage/new        rw  r   r   r   -
+/storage/local      ld  l   l   l   -
+/storage/local/ctl  rw  r   r   r   -
+/storage/local/*    r   r   r   r   -
+/storage/*          r   r   r   r   -
+/backups            l   l   l   l   -
+/backups/new        rw  r   r   r   -
+/backups/*          r   r   r   r   -
 /volumes            l   l   l   l   -
 /volumes/new        rw  rw  r   r   -
 /volumes/events     rw  rw  rw  rw  -

@@ -31,7 +31,7 @@ fn an_earlier_disk_stays_local_and_cannot_fail_over() {
     let later = cluster.create_vm(fenced);
     assert_eq!([earlier, later].map(|vm| cluster.expect_vm(vm).has_local_disk()), [true, false]);
     let fence = set(SpecChanges { ha: Some(HaPolicy::Restart), ..SpecChanges::default() });
-    assert_refused(&mut cluster, earlier, fence, Code::Invalid, "[storage] shared");
+    assert_refused(&mut cluster, earlier, fence, Code::Invalid, "storage/list");
 }
 
 #[test]

@@ -303,6 +303,7 @@ fn every_file_follows_its_format() {
             "ctl" | "new" | "save" | "restore" | "dial" | "apply" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
             }
+            "wait" if path.starts_with("storage") => assert_eq!(text, "healthy\n"),
             "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),
             "wait" => assert!(["running\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),

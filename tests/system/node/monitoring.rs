@@ -132,6 +132,7 @@ fn populated(receiver: &TcpListener) -> Node {
     node.write("jobs/queues/new", "name=batch").unwrap();
     node.write("hooks/new", &format!("url=http://{}/ allow-private=yes", receiver.local_addr().unwrap())).unwrap();
     node.write("hooks/1/ctl", "pause").unwrap();
+    node.write("backups/new", &format!("name=nightly dir={}", node.dir().join("backups").display())).unwrap();
     node.write("users/new", "name=prometheus role=viewer").unwrap();
     node
 }
@@ -176,7 +177,12 @@ fn prometheus_scrapes_every_metric_that_the_rules_dashboard_and_docs_name() {
     });
     let series = prometheus.query(r#"{job="blixard"}"#);
     let scraped: BTreeSet<&str> = series.iter().map(|series| series["metric"]["__name__"].as_str().unwrap()).collect();
-    let is_scraped = |name: &str| scraped.contains(name) || name == "blixard_node_commit_duration_seconds";
+    // ceph-failover.sh checks the metrics that need a Ceph cluster.
+    let is_scraped = |name: &str| {
+        scraped.contains(name)
+            || name == "blixard_node_commit_duration_seconds"
+            || name.starts_with("blixard_cluster_storage_")
+    };
     for path in ["setup/monitoring/alerts.yml", "setup/monitoring/dashboard.json", "docs/monitoring.md"] {
         let text = read_source(path);
         let names = metric_names(&text);

@@ -4,6 +4,10 @@ $ ctl busy 'set node='; ctl idle 'set node='; echo cordon >nodes/alpha/ctl; log=
 $ busy_log=$log/$(value vms/busy id)/*/console.out idle_log=$log/$(value vms/idle id)/*/console.out
 $ write_records busy; eventually grep -a 'record 20\.' vms/busy/log
 $ guest idle 'setsid sh -c "sleep 20; echo stale | dd of=/dev/vda conv=sync,fsync; echo status \$?" >/dev/console 2>&1 &'
+$ eventually grep ^blixard_cluster_storage_free metrics; grep -o '^blixard_cluster_storage_[a-z_]*' metrics
+blixard_cluster_storage_healthy
+blixard_cluster_storage_used_bytes
+blixard_cluster_storage_free_bytes
 
 # Their processes and fences freeze, and the daemon dies. They stay frozen until Ceph has forgotten them.
 $ lab qemu beta; old=$REPLY fences=$(ps -o ppid= $REPLY); kill -STOP $fences $old; lab partition gamma; lab kill beta

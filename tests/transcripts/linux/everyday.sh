@@ -24,6 +24,7 @@ $ ls -l vms/$id/ctl vms/$id/state
 $ ls -lR . > /tmp/listing && grep -c '^total' /tmp/listing
 ...
 $ find . -name state -o -name new | sort
+./backups/new
 ./hooks/new
 ./images/new
 ./ipam/new
@@ -31,6 +32,7 @@ $ find . -name state -o -name new | sort
 ./jobs/queues/new
 ./nodes/new
 ./secrets/new
+./storage/new
 ./tofu/new
 ./users/new
 ...
