@@ -116,6 +116,9 @@ pub(super) enum Internal {
         /// Use the existing channel of a running VM instead of booting one
         #[arg(long)]
         visit: bool,
+        /// Write a template of the VM to the standard output instead of running a job
+        #[arg(long)]
+        save: bool,
         /// The hypervisor's command line
         #[arg(last = true, required_unless_present = "visit")]
         command: Vec<OsString>,

@@ -95,7 +95,7 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
                 .map_err(|error| error.to_string()),
         ),
         Internal::RunQuery => archive::query_main(),
-        Internal::Machine { command, .. } => runner::run(&command),
+        Internal::Machine { command, save, .. } => runner::run(&command, save),
         Internal::PowerOffGuests(flags) => exit_code(
             load_config(flags)
                 .and_then(|config| blixard_serve::power_off_guests(&config).map_err(|error| error.to_string())),

@@ -243,6 +243,15 @@ pub(super) const KEYS: &[ConfigKey] = &[
         get: |config| config.dns_upstream.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(","),
     },
     ConfigKey {
+        name: "limits.job_templates",
+        flag: None,
+        kind: ValueKind::Number,
+        is_list: false,
+        allowed: "a number from 0 to 255",
+        set: |config, texts| set_scalar(&mut config.limits.job_templates, texts, parse_template_count),
+        get: |config| config.limits.job_templates.to_string(),
+    },
+    ConfigKey {
         name: "http.listen",
         flag: Some("--http"),
         kind: ValueKind::Text,
@@ -455,6 +464,10 @@ fn parse_log_keep(text: &RawValue) -> Result<u64, String> {
         let (min, max) = (LOG_KEEP.start(), LOG_KEEP.end());
         format!("invalid number '{}': must be from {min} to {max}", text.text.escape_debug())
     })
+}
+
+fn parse_template_count(text: &RawValue) -> Result<u8, String> {
+    text.text.parse().map_err(|_| format!("invalid number '{}': must be from 0 to 255", text.text.escape_debug()))
 }
 
 /// Parses a duration, in milliseconds, and checks its range.

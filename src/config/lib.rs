@@ -88,6 +88,8 @@ pub struct LimitsConfig {
     pub log_keep: u64,
     /// The Raft heartbeat interval, which is also the longest supported round trip between members.
     pub heartbeat_ms: u64,
+    /// The most templates of job VMs.
+    pub job_templates: u8,
 }
 
 /// The minimum lease length, in heartbeats.
@@ -136,6 +138,7 @@ pub struct Config {
     pub lease: LeaseConfig,
     /// The resolvers that guests' DNS queries are forwarded to. Empty means the host's.
     pub dns_upstream: Vec<std::net::SocketAddr>,
+
     pub http: HttpConfig,
     /// The directory for disks that this node shares with others, absolute.
     pub shared_dir: Option<PathBuf>,
@@ -244,10 +247,12 @@ impl Config {
                 cpus: None,
                 drift_max_ms: DRIFT_MAX_MS,
                 log_keep: DEFAULT_LOG_KEEP,
+                job_templates: 8,
                 heartbeat_ms: DEFAULT_HEARTBEAT_MS,
             },
             lease: DEFAULT_LEASE,
             dns_upstream: Vec::new(),
+
             http: HttpConfig::default(),
             shared_dir: None,
             sources: BTreeMap::new(),

@@ -96,6 +96,15 @@ impl GuestClient {
         self.0.open("ctl", open::WRITE_ONLY).await?.write_with_timeout(Some(REQUEST_TIMEOUT), 0, verb.as_bytes()).await
     }
 
+    /// Gives a guest that was loaded from saved memory new random numbers.
+    ///
+    /// # Errors
+    /// EINVAL if the agent is too old for that.
+    pub async fn reseed(&self) -> Result<(), ClientError> {
+        let seed = handshake::random_hex::<32>().map_err(|error| ClientError::Closed(error.to_string()))?;
+        self.write_ctl(&format!("reseed {seed}")).await
+    }
+
     /// Flushes and freezes the guest's writable file systems. The guest thaws them by itself when `deadline` has passed
     /// since the request, or when this connection closes. Call [`GuestClient::thaw`] even if this fails. A file system
     /// that has no freeze operation, such as the FAT of an EFI partition, is only flushed.

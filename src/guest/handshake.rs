@@ -42,9 +42,7 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(45);
 /// # Errors
 /// The channel closed, the peer sent only garbage or another version, or the guest stopped responding halfway.
 pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool) -> io::Result<BufReader<S>> {
-    let mut nonce = [0_u8; 16];
-    rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
-    let nonce = hex(nonce);
+    let nonce = random_hex::<16>()?;
     let mut stream = BufReader::new(stream);
     if resumes {
         stream.write_all(&vec![0; MSIZE as usize]).await?;
@@ -64,6 +62,12 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the guest agent did not complete the handshake");
     tokio::time::timeout(ECHO_TIMEOUT, skip_to_line(&mut stream, |line| line == hello)).await.map_err(timed_out)??;
     Ok(stream)
+}
+
+pub(crate) fn random_hex<const BYTES: usize>() -> io::Result<String> {
+    let mut bytes = [0_u8; BYTES];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
+    Ok(hex(bytes))
 }
 
 /// Performs the guest's side of the handshake. Resolves when a host has sent its hello.

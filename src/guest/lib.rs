@@ -2,7 +2,8 @@
 //! and treats every response as untrusted.
 //!
 //! ```text
-//!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970
+//!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970;
+//!                  reseed TEXT: rekey the kernel's random generator with this seed
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
 //!   /exec/new      write a command, then read its number from the same open file

@@ -41,7 +41,10 @@ impl HostDrivers {
                 match processes {
                     Ok(processes) => {
                         let processes = Arc::new(processes);
-                        let vm = Arc::new(VmAdapter::new(processes.clone(), hypervisor.clone()));
+                        let vm = Arc::new(
+                            VmAdapter::new(processes.clone(), hypervisor.clone())
+                                .with_templates(&jobs, config.limits.job_templates.into()),
+                        );
                         let pool = Arc::new(PoolAdapter::new(vm.clone(), &jobs));
                         let shared = Arc::new(SharedVmAdapter::new(processes.clone()));
                         adapters.extend([processes as Arc<dyn Adapter>, vm, pool, shared]);

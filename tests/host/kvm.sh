@@ -9,6 +9,7 @@ STEPS=(
     a_plugged_card_reaches_only_its_vlan
     the_remedy_for_ufw_is_whole
     a_live_snapshot_restores_the_disk
+    a_fork_has_the_memory_and_its_own_address
 )
 
 the_daemon_finds_kvm_when_its_module_loads() {
@@ -81,4 +82,13 @@ a_live_snapshot_restores_the_disk() {
     on alpha 'blixard stop web; blixard snapshot revert web first; blixard start web'
     await_guest web
     expect before read_disk web
+}
+
+a_fork_has_the_memory_and_its_own_address() {
+    in_guest web 'echo remembered > /tmp/note'
+    on alpha 'blixard suspend web; blixard start --ready web; blixard snapshot create web warm --memory
+        blixard fork web/warm name=copy'
+    expect remembered in_guest copy 'cat /tmp/note'
+    expect '*kvm-vcpu*' on alpha "readlink /proc/$(status vms/copy pid)/fd/*"
+    in_guest web "ping -c 1 -W 30 $(status vms/copy ip)"
 }

@@ -507,7 +507,10 @@ impl Model {
             | VmVerb::Revert { .. }
             | VmVerb::RemoveSnapshot { .. }
             | VmVerb::Clone { .. }
-            | VmVerb::CloneCurrent { .. } => {
+            | VmVerb::CloneCurrent { .. }
+            | VmVerb::Suspend
+            | VmVerb::SnapshotMemory { .. }
+            | VmVerb::Fork { .. } => {
                 panic!("snapshots have their own tests")
             }
         };
@@ -598,7 +601,9 @@ impl Model {
             | VmReport::VolumeMissing { .. }
             | VmReport::SnapshotsFound { .. }
             | VmReport::Migration { .. } => panic!("migration has its own model"),
-            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => panic!("snapshots have their own tests"),
+            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue => {
+                panic!("snapshots have their own tests")
+            }
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",
             VmReport::Failed { may_retry: true, .. } => "failed",

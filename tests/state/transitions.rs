@@ -214,7 +214,10 @@ fn table_is_complete_and_closed() {
         | VmVerb::Revert { .. }
         | VmVerb::RemoveSnapshot { .. }
         | VmVerb::Clone { .. }
-        | VmVerb::CloneCurrent { .. } => {}
+        | VmVerb::CloneCurrent { .. }
+        | VmVerb::Suspend
+        | VmVerb::SnapshotMemory { .. }
+        | VmVerb::Fork { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {
@@ -226,7 +229,7 @@ fn table_is_complete_and_closed() {
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
-        VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => {}
+        VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue => {}
         VmReport::Hardware(_)
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }

@@ -4,7 +4,7 @@ import { me } from "../live/connection.js";
 
 const ADMIN_KINDS = ["users", "ipam", "storage", "backups"];
 /** What the users of a shared VM may do. */
-const SHARED_VERBS = ["start", "stop", "kill", "restart", "pause", "resume", "snapshot"];
+const SHARED_VERBS = ["start", "stop", "kill", "restart", "pause", "suspend", "resume", "snapshot"];
 
 /** @typedef {(status: Fields) => unknown} Condition */
 
@@ -20,17 +20,18 @@ const CONDITIONS = {
   vms: {
     start: isOff,
     stop: is("waiting starting running paused failed"),
-    kill: is("starting running paused stopping"),
+    kill: (vm) => is("starting running paused stopping")(vm) || vm["saved-memory"],
     restart: is("running paused"),
     pause: (vm) => vm.state === "running" && !isMoving(vm),
-    resume: is("paused"),
-    delete: (vm) => isOff(vm) && !vm.protect,
+    suspend: (vm) => vm.state === "running" && vm.disk && !isMoving(vm),
+    resume: is("paused suspended"),
+    delete: (vm) => is("defined stopped failed suspended")(vm) && !vm.protect,
     address: isOff,
     snapshot: (vm) => vm.disk && vm.node && !isMoving(vm),
     revert: (vm) => vm.snapshots,
     "remove-snapshot": (vm) => vm.snapshots,
     clone: () => mayCreate("vms"),
-    migrate: (vm) => is("running stopped")(vm) && !isMoving(vm),
+    migrate: (vm) => is("running stopped suspended")(vm) && !isMoving(vm),
     "migrate-cancel": isMoving,
     "blank-disk": (vm) => vm["disk-missing"],
     move: (vm) => (vm.disk || vm.volumes) && !isMoving(vm),

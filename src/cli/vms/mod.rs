@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 mod clone;
 pub(super) mod describe;
+mod fork;
 pub(super) mod group;
 mod launch;
 mod migrate;
@@ -32,9 +33,11 @@ pub enum VmCommand {
     Restart(power::Start),
     /// Stop VMs at once, without a shutdown of the guest
     Kill(power::Targets),
-    /// Suspend the CPUs of VMs, which keep their memory
+    /// Stop the CPUs of VMs, which keep their memory
     Pause(power::Targets),
-    /// Let paused VMs run again
+    /// Save the memory of VMs to disk, and free it
+    Suspend(power::Targets),
+    /// Let paused or suspended VMs run again
     Resume(power::Targets),
     /// Give a VM another name
     Rename {
@@ -54,6 +57,8 @@ pub enum VmCommand {
     Snapshot(snapshot::SnapshotCommand),
     /// Copy a VM or a snapshot to a new, stopped VM, and print its number
     Clone(clone::CloneArgs),
+    /// Start copies of a snapshot with memory, and print their numbers
+    Fork(fork::Fork),
     /// Move a VM to another node without stopping it, and print that node
     Migrate(migrate::Migrate),
 }
@@ -70,6 +75,8 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Backup(arguments) => backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::RestoreVm(arguments) => backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Pause(targets) => power::run(client, "pause", targets, wait::Goal::Paused).await,
+        VmCommand::Suspend(targets) => power::run(client, "suspend", targets, wait::Goal::Suspended).await,
+        VmCommand::Fork(arguments) => fork::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Resume(targets) => power::run(client, "resume", targets, wait::Goal::Running).await,
         VmCommand::Rename { vm, name } => {
             write(client, vm, "ctl", &format!("set name={name}\n")).await.map(|()| ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! `blixard start`, `stop`, `restart`, `kill`, `pause` and `resume`.
+//! `blixard start`, `stop`, `restart`, `kill`, `pause`, `suspend` and `resume`.
 
 use super::group::Group;
 use super::wait::{self, Goal};
@@ -70,8 +70,12 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
         exit_code = ExitCode::FAILURE;
     };
     // A group may have VMs in any state, and these verbs are for the running ones.
-    let needs_guest = matches!(line, "restart" | "pause" | "resume");
-    let applies = |vm: &Object| !needs_guest || matches!(vm.get("state"), "starting" | "running" | "paused");
+    let applies = |vm: &Object| match (line, vm.get("state")) {
+        ("suspend", state) => state == "running",
+        ("resume", "suspended") => true,
+        ("restart" | "pause" | "resume", state) => matches!(state, "starting" | "running" | "paused"),
+        _ => true,
+    };
     let selected = targets.group.select(client, applies).await?;
     let mut accepted = Vec::new();
     for vm in targets.vms.iter().chain(&selected) {

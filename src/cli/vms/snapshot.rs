@@ -19,6 +19,9 @@ pub enum SnapshotCommand {
         /// Default: snap-N
         #[arg(value_parser = parse_name)]
         name: Option<String>,
+        /// Also save the memory of the running VM, for reverts and forks
+        #[arg(long)]
+        memory: bool,
     },
     /// List a VM's snapshots, oldest first
     List {
@@ -59,15 +62,16 @@ pub struct Target {
 
 pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Create { target, name } => create(client, target, name.as_deref()).await,
+        SnapshotCommand::Create { target, name, memory } => create(client, target, name.as_deref(), *memory).await,
         SnapshotCommand::List { vm } => print(list(client, vm).await?.as_bytes()),
         SnapshotCommand::Revert { target, name } => revert(client, target, name).await,
         SnapshotCommand::Rm { target, name } => remove(client, target, name).await,
     }
 }
 
-async fn create(client: &Client, target: &Target, name: Option<&str>) -> Result<(), Failure> {
-    let line = name.map_or_else(|| "snapshot\n".to_owned(), |name| format!("snapshot name={name}\n"));
+async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bool) -> Result<(), Failure> {
+    let verb = if memory { "snapshot memory=yes" } else { "snapshot" };
+    let line = name.map_or_else(|| format!("{verb}\n"), |name| format!("{verb} name={name}\n"));
     let status = request(client, target, &line).await?;
     let vm = Object::of_vm(client, &target.vm).await?;
     let failed = status.as_ref().filter(|status| status.get("disk_job_error").starts_with("taking"));

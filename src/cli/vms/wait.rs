@@ -17,6 +17,7 @@ pub(super) enum Goal {
     Running,
     Ready,
     Paused,
+    Suspended,
     Stopped,
 }
 
@@ -26,8 +27,13 @@ impl Goal {
     }
 
     fn is_reached_by(self, state: &str) -> bool {
-        matches!((self, state), (Goal::Running, "running") | (Goal::Ready, "ready") | (Goal::Paused, "paused"))
-            || self == Goal::Stopped && matches!(state, "stopped" | "defined")
+        matches!(
+            (self, state),
+            (Goal::Running, "running")
+                | (Goal::Ready, "ready")
+                | (Goal::Paused, "paused")
+                | (Goal::Suspended | Goal::Stopped, "suspended")
+        ) || self == Goal::Stopped && matches!(state, "stopped" | "defined")
     }
 }
 
@@ -53,6 +59,9 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
     }
     if goal == Goal::Ready && !status.get("cloud_init_warnings").is_empty() {
         warn(format!("cloud-init in VM {}: {}", status.label(), status.get("cloud_init_warnings")));
+    }
+    if goal == Goal::Suspended && state != "suspended" && status.text("disk_job_error").is_some() {
+        return Err(Failure::Vm(format!("VM {vm} is {state}: {}", status.message("disk_job_error"))));
     }
     let cloud_init_failed = goal == Goal::Ready && status.get("cloud_init") == "error";
     if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(Failure::Vm(explain(&status))) }

@@ -5,7 +5,7 @@
 //!   The actors of one VM on two nodes carry out its live migration.
 //! - Volumes: decides which copy of a disk is a VM's own, answers searches, and does the work of named volumes.
 //! - Operations: snapshots, clones, writes, transfers and backups of those volumes.
-//! - Snapshot timer: reports when a scheduled snapshot of one of this host's VMs is due.
+//! - Timers: report when a scheduled snapshot or the expiry of a VM is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Inputs: stores, copies and removes job input that is too large for the state.
 //! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
@@ -48,12 +48,13 @@ mod record;
 mod report;
 mod retention;
 mod secrets;
-mod snapshot_timer;
 mod stats;
+mod timers;
 mod usage;
 mod vm;
 mod volumes;
 
+use blixard_engine_volumes::Locks;
 use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 pub use condition::is_write_blocked;
 pub use copy_detection::check_origin;
@@ -80,7 +81,7 @@ use blixard_engine::Engine;
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{Capabilities, Hypervisor};
 use blixard_engine_state::node::NO_HYPERVISOR;
-use blixard_engine_state::{Command, Principal, State, VmId};
+use blixard_engine_state::{Command, Principal, SnapshotId, State, VmId};
 use blixard_text::{Refusal, hex};
 use images::{KernelImages, Registration, scan_images};
 use instances::Instances;
@@ -146,6 +147,7 @@ struct AgentShared {
     instances: Instances,
     usage: usage::UsageHistory,
     migrations: vm::migration::Migrations,
+    templates: Locks<(VmId, SnapshotId), vm::resume::SharedTemplate>,
 }
 
 /// The pools that may have a bridge of their own.
@@ -253,6 +255,7 @@ impl Agent {
             instances,
             usage: usage::UsageHistory::default(),
             migrations: vm::migration::Migrations::default(),
+            templates: Locks::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0.network, &supervisor).map_err(AgentError::Task)?;

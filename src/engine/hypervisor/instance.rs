@@ -5,6 +5,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use blixard_guest::client::GuestClient;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::UnixStream;
@@ -73,6 +74,10 @@ pub trait Instance: Power + GuestLink + Migratable + 'static {
     }
     /// Connects or disconnects the network card of a guest that uses user-mode networking (idempotent).
     async fn set_link(&self, _up: bool) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+    /// Like [`Instance::set_link`], for all cards that have a tap.
+    async fn set_tap_links(&self, _up: bool) -> Result<(), HypervisorError> {
         Ok(())
     }
     /// The VM's resource usage.
@@ -148,7 +153,7 @@ pub trait Screen: Send + Sync {
     async fn viewer(&self) -> Result<UnixStream, HypervisorError>;
 }
 
-/// Both sides of a live migration.
+/// Both sides of a live migration, and of saving memory.
 #[async_trait]
 pub trait Migratable: Send + Sync {
     /// Sends the guest's memory and the active layer of its disk, at most at `bandwidth` bytes a second until the guest
@@ -161,6 +166,15 @@ pub trait Migratable: Send + Sync {
         _bandwidth: Option<u64>,
         _progress: ProgressCallback<'_>,
     ) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
+    }
+    /// Writes the state of a paused guest to a socket, and closes that. Its disks can then not be changed until it is
+    /// resumed, which needs [`Migratable::abort_migration`] first.
+    async fn save_memory(&self, _to: OwnedFd) -> Result<(), HypervisorError> {
+        Err(migration_unsupported())
+    }
+    /// Reads that state from a file into a process that was launched with `is_resumed`. The guest stays paused.
+    async fn load_memory(&self, _from: OwnedFd) -> Result<(), HypervisorError> {
         Err(migration_unsupported())
     }
     /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a
@@ -184,5 +198,5 @@ pub struct Console {
 }
 
 fn migration_unsupported() -> HypervisorError {
-    HypervisorError::Permanent("this hypervisor does not support live migration".to_owned())
+    HypervisorError::Permanent("this hypervisor does not support live migration or saved memory".to_owned())
 }

@@ -69,9 +69,21 @@ pub struct LaunchSpec {
     /// The process does not boot the guest, but waits for [`Migratable::receive_migration`].
     #[serde(default)]
     pub is_incoming: bool,
+    /// With `is_incoming`: it waits for [`Migratable::load_memory`] instead, and no other process has its disks.
+    #[serde(default)]
+    pub is_resumed: bool,
+    /// A file that the guest's memory maps copy-on-write.
+    #[serde(default)]
+    pub template: Option<PathBuf>,
     /// Distinguishes the processes that one generation has as it migrates. Opaque to the hypervisor.
     #[serde(default)]
     pub migration_epoch: u64,
+}
+
+impl LaunchSpec {
+    pub fn is_migration_target(&self) -> bool {
+        self.is_incoming && !self.is_resumed
+    }
 }
 
 /// The settings of the fence that kills a VM when its node's lease expires.

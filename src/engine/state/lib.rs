@@ -141,7 +141,9 @@ pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, Vm, VmIdenti
 pub use volume::location::DiskMove;
 pub use volume::named::{NamedVolume, NamedVolumes, VolumeChanges, VolumeReport, VolumeSource, VolumeVerb};
 pub use volume::search::Search;
-pub use volume::snapshot::{FoundSnapshot, Snapshot, SnapshotOrigin, SnapshotPhase};
+pub use volume::snapshot::{
+    FoundSnapshot, MemoryFile, Resume, ResumeCause, SavedMemory, Snapshot, SnapshotOrigin, SnapshotPhase,
+};
 pub use volume::{Contents, DeletedVolumes, DiskId, FoundVolume, Volume};
 
 use blixard_ipam::Ipam;

@@ -17,6 +17,10 @@ impl ChunkSet {
         self.0.extend(extent.start / CHUNK_BYTES..extent.end.div_ceil(CHUNK_BYTES));
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn offsets_in(&self, segment: u64) -> impl Iterator<Item = u64> {
         self.0
             .range(segment / CHUNK_BYTES..segment.saturating_add(SEGMENT_BYTES) / CHUNK_BYTES)

@@ -378,7 +378,7 @@ async fn changes_include_writes_zeros_and_discards_across_other_snapshots() {
             disk.change(Change::Snapshot(SnapshotId(id))).await;
         }
         for _ in 0..2 {
-            let changes = disk.driver.changes(&disk.volume, SnapshotId(1), SnapshotId(3)).await.unwrap().unwrap();
+            let changes = disk.driver.changes(&disk.volume, SnapshotId(1), Some(SnapshotId(3))).await.unwrap().unwrap();
             let changed = Vec::from_iter(changes.offsets_in(0).map(|offset| offset >> 20));
             assert!([5, 8, 9, 10, 11, 13, 17, 30].iter().all(|mib| changed.contains(mib)), "{changed:?}");
             assert!((changed.contains(&0) || !kind.has_image()) && !changed.contains(&21), "{changed:?}");

@@ -11,12 +11,14 @@ use blixard_engine_state::{DiskImage, VmId, VolumeId};
 use blixard_util::{atomic_file, disk_reserve};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The parent of the directories of named volumes.
 pub const NAMED_DIR: &str = "volumes";
+/// The sticky bit marks a directory that must stay closed to other users.
+const RESTRICTED_MODE: u32 = 0o1710;
 const SETTLE_READS_MAX: usize = 100;
 /// The prefix of the TPM state of a migration's target.
 const INCOMING_TPM: &str = "tpm.incoming-";
@@ -246,6 +248,13 @@ impl VolumeRef {
         Ok(create_searchable(&directory)?)
     }
 
+    /// Lets only the VM's own process traverse the directory.
+    pub(crate) fn restrict_directory(&self) -> Result<()> {
+        std::os::unix::fs::chown(self.directory(), None, self.owner.map(|(_, gid)| gid))?;
+        let mode = if self.owner.is_some() { RESTRICTED_MODE } else { RESTRICTED_MODE & !0o010 };
+        Ok(fs::set_permissions(self.directory(), PermissionsExt::from_mode(mode))?)
+    }
+
     /// Moves the data and the companions to a new directory. It gets no label, so that an operator can give it to any
     /// VM.
     pub(crate) fn move_files_aside(&self) -> Result<()> {
@@ -253,7 +262,7 @@ impl VolumeRef {
         self.remove_marker()?;
         if holds_data(&directory)? {
             let aside = unused_aside_path(&directory)?;
-            disk_reserve::retry(0, || fs::create_dir(&aside))?;
+            disk_reserve::retry(0, || fs::DirBuilder::new().mode(0o700).create(&aside))?;
             for name in names_in(&directory)?.iter().filter(|name| is_data(name) || is_companion(name)) {
                 fs::rename(directory.join(name), aside.join(name))?;
             }
@@ -288,6 +297,9 @@ pub fn markers_dir(root: &Path) -> PathBuf {
 /// The VM's uid can traverse the directory to reach its disk, but cannot list it.
 pub fn create_searchable(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
+    if directory.metadata()?.permissions().mode() & 0o7777 | 0o010 == RESTRICTED_MODE {
+        return Ok(());
+    }
     fs::set_permissions(directory, PermissionsExt::from_mode(0o711))
 }
 

@@ -30,7 +30,7 @@ pub use directory::{
 };
 pub use error::{Result, VolumeError};
 pub use label::{LABEL_FILE, Label, Labelled};
-pub use live::LiveDisk;
+pub use live::{LiveDisk, flush_guest};
 pub use locks::Locks;
 pub use memory::MemoryDriver;
 pub use rbd::RbdDriver;
@@ -40,6 +40,7 @@ pub use transfer::{Chunks, Reader, Transfer, read_chunks};
 use async_trait::async_trait;
 use blixard_engine_hypervisor::{BlockSource, Instance};
 use blixard_engine_state::{FoundSnapshot, OperationId, SnapshotId};
+use std::fs::File;
 use std::ops::Range;
 
 /// Stores volumes. Every call can be dropped or fail at any point, and then be repeated. None blocks its thread.
@@ -53,6 +54,11 @@ pub trait VolumeDriver: Send + Sync + 'static {
     async fn adopt(&self, volume: &VolumeRef, taken: Vec<SnapshotId>) -> Result<()>;
     /// Creates the volume atomically.
     async fn create(&self, volume: &VolumeRef, from: Origin<'_>) -> Result<()>;
+    /// Like [`Origin::Snapshot`], but the volume may have that snapshot too, as a layer that it shares with its
+    /// siblings. Returns the size of that layer, or 0.
+    async fn fork(&self, volume: &VolumeRef, source: &VolumeRef, id: SnapshotId) -> Result<u64> {
+        self.create(volume, Origin::Snapshot(source, id)).await.map(|()| 0)
+    }
     /// Readies a whole volume for a new process of its VM.
     async fn activate(&self, volume: &VolumeRef, access: Access) -> Result<BlockSource>;
 
@@ -78,9 +84,21 @@ pub trait VolumeDriver: Send + Sync + 'static {
     async fn export(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Option<(Reader, u64)>>;
     /// Reads the same in place. The reader is invalid once the removal of this or an older snapshot has begun.
     async fn read(&self, volume: &VolumeRef, at: Option<SnapshotId>) -> Result<Box<dyn SnapshotReader>>;
-    /// The parts in which a snapshot may differ from an older one. None if the driver cannot tell.
-    async fn changes(&self, _volume: &VolumeRef, _base: SnapshotId, _at: SnapshotId) -> Result<Option<ChunkSet>> {
+    /// The parts in which a snapshot or the volume may differ from an older snapshot; None if that is unknown.
+    async fn changes(
+        &self,
+        _volume: &VolumeRef,
+        _base: SnapshotId,
+        _at: Option<SnapshotId>,
+    ) -> Result<Option<ChunkSet>> {
         Ok(None)
+    }
+    /// Stores a guest's memory durably with a snapshot. It is transferred and removed with that.
+    async fn store_memory(&self, _volume: &VolumeRef, _id: SnapshotId, _data: Chunks<'_>) -> Result<()> {
+        Err(VolumeError::invalid("a simulated disk cannot store memory"))
+    }
+    async fn open_memory(&self, _volume: &VolumeRef, _id: SnapshotId) -> Result<File> {
+        Err(VolumeError::invalid("a simulated disk has no memory"))
     }
     /// Encodes the volume for another node.
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader>;

@@ -41,3 +41,8 @@ pub(crate) async fn while_frozen<E>(
     });
     done.map(|()| was_frozen)
 }
+
+/// Has the guest write out its caches, so that its disks are of use without its memory.
+pub async fn flush_guest(instance: &dyn Instance) {
+    let Ok(_was_flushed) = while_frozen::<std::convert::Infallible>(instance, async { Ok(()) }).await;
+}

@@ -56,13 +56,18 @@ impl ScratchFile {
         &self.0
     }
 
-    pub(crate) async fn into_reader(mut self) -> Result<(Reader, u64)> {
+    pub(crate) async fn into_file(mut self) -> Result<File> {
         off_thread(move || {
             let file = File::open(self.path())?;
             fs::remove_file(std::mem::take(&mut self.0))?;
-            with_length(file)
+            Ok(file)
         })
         .await
+    }
+
+    pub(crate) async fn into_reader(self) -> Result<(Reader, u64)> {
+        let file = self.into_file().await?;
+        off_thread(|| with_length(file)).await
     }
 }
 

@@ -10,8 +10,7 @@ use super::table::RequestContext;
 use super::verbs::Attributes;
 use blixard_engine::Engine;
 use blixard_engine_agent::is_write_blocked;
-use blixard_engine_state::{ActualState, State, VmId};
-use blixard_engine_state::{DesiredState, Vm};
+use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
@@ -258,8 +257,8 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         // The user may have to free space first, and must learn whether removing a snapshot has done so.
-        Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.actual.to_string()),
-        Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.actual.to_string()),
+        Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.state_name()),
+        Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.state_name()),
     })
 }
 
@@ -267,9 +266,9 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) if has_exited(vm) => Some(vm.actual.to_string()),
+        Some(vm) if has_exited(vm) => Some(vm.state_name()),
         Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
-        Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.actual.to_string()),
+        Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.state_name()),
     })
 }
 

@@ -15,12 +15,16 @@ pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
 pub(crate) const SETTABLE: &[&str] =
     VmSpec::ATTRIBUTES.settable_names().with("owner").with("version").with("id").as_slice();
 
+/// The attributes of a line of `new` that creates a fork.
+const FORKING: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("fork").with("id").as_slice();
+
 /// The usage text of `vms/new`.
 pub(crate) fn usage(state: &State) -> String {
     let images: Vec<&str> = state.images.iter().map(|image| image.name.as_str()).collect();
     let images = if images.is_empty() { "none yet".to_owned() } else { images.join(" ") };
     format!(
         "# Write attr=value here, one VM per line; read its number back from the same open file.\n\
+         # fork=VM/SNAPSHOT, in place of image=, starts a copy of a snapshot with memory.\n\
          # Available images: {images}\n{}",
         VmSpec::ATTRIBUTES.usage()
     )
@@ -40,6 +44,16 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     VmSpec::ATTRIBUTES.parse(&mut spec, attrs)?;
     spec.check()?;
     Ok(Command::VmNew { name, spec, key: attributes.text("id").map(str::to_owned) })
+}
+
+/// Parses a line of `new` with `fork=`.
+pub(super) fn fork(request: &RequestContext<'_>, attrs: &[Attr]) -> Result<Command, Refusal> {
+    let attributes = Attributes::new(attrs, FORKING, "a fork")?;
+    let (source, snapshot) = snapshot_path(request.state, attributes.text("fork").unwrap_or_default())?;
+    let mut changes = Box::<SpecChanges>::default();
+    VmSpec::ATTRIBUTES.parse_given(&mut changes, attrs)?;
+    let verb = VmVerb::Fork { snapshot: parse_name(snapshot)?, name: attributes.parsed("name", parse_name)?, changes };
+    Ok(Command::Vm { vm: source.id, verb, conditions: attributes.conditions()? })
 }
 
 /// Parses the verb `set`.
@@ -65,9 +79,10 @@ pub(super) fn address_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusa
     Ok(VmVerb::Address { pool: attributes.parsed("pool", parse_name)?, ip: attributes.parsed("ip", parse_address)? })
 }
 
-/// Splits `from=VM/SNAPSHOT` into the VM and the rest.
+/// Splits `VM/SNAPSHOT` into the VM and the rest.
 pub(crate) fn snapshot_path<'s, 't>(state: &'s State, from: &'t str) -> Result<(&'s Vm, &'t str), Refusal> {
-    let malformed = || Refusal::invalid(format!("invalid from={}: write VM/SNAPSHOT, as in web/nightly", shown(from)));
+    let malformed =
+        || Refusal::invalid(format!("invalid snapshot '{}': write VM/SNAPSHOT, as in web/nightly", shown(from)));
     let (vm, name) = from.split_once('/').ok_or_else(malformed)?;
     let found = vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id)));
     let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;

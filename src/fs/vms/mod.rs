@@ -64,7 +64,10 @@ static FILES: &[FileDef] = &[
 
 static CLONE_FILE: CloneFile = CloneFile {
     right: Permission::Create,
-    command: |request, attrs, mode| publish::checked(request, attrs::new(request, attrs, mode)?),
+    command: |request, attrs, mode| {
+        let is_fork = attrs.iter().any(|attr| attr.key == "fork");
+        publish::checked(request, if is_fork { attrs::fork(request, attrs) } else { attrs::new(request, attrs, mode) }?)
+    },
     usage: attrs::usage,
 };
 
@@ -287,7 +290,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "kill",
         attributes: CONDITIONS,
-        help: "stop it immediately, without asking the guest",
+        help: "stop it immediately, without asking the guest; a suspended VM loses its memory",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Kill)),
     },
     Verb {
@@ -299,13 +302,19 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "pause",
         attributes: CONDITIONS,
-        help: "suspend its CPUs; it keeps its memory",
+        help: "stop its CPUs; it keeps its memory",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Pause)),
+    },
+    Verb {
+        name: "suspend",
+        attributes: CONDITIONS,
+        help: "save its memory beside its disk, and end its process",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Suspend)),
     },
     Verb {
         name: "resume",
         attributes: CONDITIONS,
-        help: "resume its CPUs",
+        help: "continue after a pause or a suspend",
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Resume)),
     },
     Verb {
@@ -330,8 +339,8 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "snapshot",
-        attributes: &["name", "origin", "version", "id"],
-        help: "take a snapshot of its disk and volumes, whether it is running or not",
+        attributes: &["name", "memory", "origin", "version", "id"],
+        help: "take a snapshot of its disk and volumes, running or not; memory=yes adds its memory",
         action: VerbAction::Command(snapshots::take),
     },
     Verb {

@@ -16,6 +16,10 @@ pub(crate) fn checked(request: &RequestContext<'_>, mut command: Command) -> Res
             let Some((vm, forwards)) = state.vms.get(*vm).zip(changes.publish.as_mut()) else { return Ok(command) };
             (state.ipam.pool(vm.spec.pool()), forwards, vm.node.filter(|_| vm.is_active()))
         }
+        Command::Vm { vm, verb: VmVerb::Fork { changes, .. }, .. } => {
+            let Some((source, forwards)) = state.vms.get(*vm).zip(changes.publish.as_mut()) else { return Ok(command) };
+            (state.ipam.pool(source.spec.pool()), forwards, source.node)
+        }
         _ => return Ok(command),
     };
     let Some(network) = pool.map(|pool| pool.network().ip()) else { return Ok(command) };

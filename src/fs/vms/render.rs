@@ -65,6 +65,10 @@ fn storage_name(vm: &Vm) -> Option<&str> {
     vm.spec.disk_bytes.map(|_| blixard_engine_state::storage::name_of(vm.volume.shared_storage.as_deref()))
 }
 
+fn saved_memory(vm: &Vm) -> Option<u64> {
+    vm.resume.as_ref().map(|resume| resume.memory.bytes())
+}
+
 fn last_backup(vm: &Vm) -> Option<String> {
     vm.backups.first().map(|_| vm.last_backup_ms().map_or("never".to_owned(), rfc3339))
 }
@@ -103,7 +107,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let text = KeyValues::new()
         .line("id", vm.id)
         .optional_line("name", vm.name.as_deref())
-        .line("state", vm.actual)
+        .line("state", vm.state_name())
         .line("desired", vm.desired)
         .optional_line("uncommitted", vm.is_uncommitted().then_some("yes"))
         .optional_line("node", node_name(request.state, vm))
@@ -159,6 +163,8 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
         .optional_line("protect", vm.spec.is_protected().then_some("yes"))
+        .optional_line("expires", vm.expires_at_ms.map(rfc3339))
+        .optional_line("saved-memory", saved_memory(vm).map(size::print))
         .line("owner", &vm.owner)
         .optional_line("users", comma_list(&vm.spec.users))
         .optional_line("tags", comma_list(&vm.spec.tags))
@@ -175,7 +181,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", vm(request)?.actual))
+    Ok(format!("{}\n", vm(request)?.state_name()))
 }
 
 /// The `why` file. Its text can change with the nodes while the VM does not.
@@ -197,7 +203,7 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
     let mut json = json!({
         "id": vm.id.0,
         "name": vm.name,
-        "state": vm.actual.to_string(),
+        "state": vm.state_name(),
         "desired": vm.desired.to_string(),
         "node": node_name(state, vm),
         "moving_to": vm.operations.reserved().and_then(|id| state.nodes.get(id)).map(|node| node.name.as_str()),
@@ -243,6 +249,8 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
         ("disk_missing", vm.volume.is_lost().then_some(true.into())),
         ("operations", Some(operation_ids(vm)).filter(|ids| !ids.is_empty()).map(Value::from)),
+        ("expires", vm.expires_at_ms.map(rfc3339).map(Value::from)),
+        ("saved_memory", saved_memory(vm).map(Value::from)),
         ("snapshots", snapshots),
         ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),
@@ -274,6 +282,7 @@ fn snapshot_json(snapshot: &Snapshot) -> Value {
         "disk": snapshot.disk_bytes,
         "stored": snapshot.stored_bytes,
         "id": snapshot.id.0,
+        "memory": snapshot.memory.as_ref().map(|memory| memory.bytes()),
     })
 }
 
@@ -329,7 +338,7 @@ fn row(state: &State, vm: &Vm) -> Vec<String> {
     vec![
         vm.id.to_string(),
         vm.name.as_deref().unwrap_or_default().to_owned(),
-        vm.actual.to_string(),
+        vm.state_name(),
         node_name(state, vm).unwrap_or_default().to_owned(),
         vm.ip.map(|ip| ip.to_string()).unwrap_or_default(),
         rfc3339(vm.created.millis()),

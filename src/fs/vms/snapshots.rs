@@ -5,7 +5,7 @@ use crate::access::privacy::{Reader, Readers};
 use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339};
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339, yes_no};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 24,
@@ -80,9 +80,9 @@ fn removal(object: u64, name: String) -> Command {
 }
 
 /// The columns of `list`, which are also the keys of `status`.
-const FIELDS: [&str; 8] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id"];
+const FIELDS: [&str; 9] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory"];
 
-fn fields(snapshot: &Snapshot) -> [String; 8] {
+fn fields(snapshot: &Snapshot) -> [String; 9] {
     [
         snapshot.name.to_string(),
         snapshot.phase.to_string(),
@@ -92,6 +92,7 @@ fn fields(snapshot: &Snapshot) -> [String; 8] {
         size::print(snapshot.disk_bytes),
         size::print(snapshot.stored_bytes),
         snapshot.id.to_string(),
+        snapshot.memory.as_ref().map_or("no".to_owned(), |memory| size::print(memory.bytes())),
     ]
 }
 
@@ -114,7 +115,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 /// The verb `snapshot`.
 pub(super) fn take(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let origin = attributes.parsed("origin", str::parse::<SnapshotOrigin>)?.unwrap_or(SnapshotOrigin::User);
-    verb(request, attributes, VmVerb::Snapshot { name: given_name(attributes)?, origin })
+    let name = given_name(attributes)?;
+    match (attributes.parsed("memory", yes_no::parse)?, origin) {
+        (Some(true), SnapshotOrigin::User) => verb(request, attributes, VmVerb::SnapshotMemory { name }),
+        (Some(true), _) => Err(Refusal::invalid("invalid origin=: a snapshot with memory has the origin 'user'")),
+        _ => verb(request, attributes, VmVerb::Snapshot { name, origin }),
+    }
 }
 
 /// The verb `revert`.

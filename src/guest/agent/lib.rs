@@ -15,6 +15,7 @@ mod leader;
 mod output_buffer;
 mod port;
 mod power;
+mod random;
 mod service;
 mod session;
 mod tree;

@@ -1,4 +1,4 @@
-//! The verbs of the guest's `/ctl`: ping, power off and set the clock.
+//! The verbs of the guest's `/ctl`.
 
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
@@ -66,7 +66,13 @@ pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
             let now = Timespec { tv_sec: ms / 1_000, tv_nsec: ms % 1_000 * 1_000_000 };
             clock_settime(ClockId::Realtime, now).map_err(kernel_error)
         }
+        ("reseed", seed) => {
+            super::random::reseed(seed).map_err(|error| Refusal::fault(format!("cannot reseed: {error}")))
+        }
         ("unused", serial) => super::disks::check_unused(serial),
-        _ => Err(Refusal::invalid(format!("invalid verb '{}': expected ping, poweroff, clock or unused", shown(verb)))),
+        _ => Err(Refusal::invalid(format!(
+            "invalid verb '{}': expected ping, poweroff, clock, reseed or unused",
+            shown(verb)
+        ))),
     }
 }

@@ -107,3 +107,12 @@ documented() { awk -v RS= -v wanted="$2" '/^    / && ++seen == wanted' "$REPOSIT
 
 # disk_in_ceph VM: prints the RBD image.
 disk_in_ceph() { echo "vms/$(rbd namespace ls vms | grep -o "^vm-$(value "vms/$1" id)-[^ ]*")/disk"; }
+
+# start_counter VM: starts a process that has a number only in its memory.
+start_counter() {
+    guest "$1" "mkfifo /dev/count /dev/counted; setsid sh -c 'n=0; while read -r _ </dev/count; do echo \$((n += 1)) >/dev/counted
+        done' >/dev/null 2>&1 &"
+}
+
+# count VM: has that process add one, and prints the number.
+count() { guest "$1" 'echo >/dev/count; cat /dev/counted'; }

@@ -16,6 +16,7 @@ const COLUMNS = [
   { key: "state", title: "State", cell: ({ state }) => badge(state) },
   { key: "created", title: "Created", isOptional: true, cell: ({ created }) => dateTime(created) },
   { key: "origin", title: "Origin", isOptional: true },
+  { key: "memory", title: "Memory", isOptional: true, cell: ({ memory }) => (memory === "no" ? "no" : "yes") },
   { key: "stored", title: "Stored", isOptional: true, cell: ({ stored }) => stored && bytes(parseSize(stored)) },
 ];
 

@@ -30,6 +30,7 @@ const TABS = new Map(
 const VERBS_BY_STATE = {
   running: ["stop", "restart", "pause", "migrate"],
   paused: ["resume", "stop"],
+  suspended: ["resume"],
   starting: ["stop"],
   waiting: ["stop"],
   stopping: ["kill"],

@@ -250,7 +250,8 @@ impl Restore<'_> {
         let vms: Vec<VmJson> = parse_json("vms/json", &read(self.client, "vms/json").await?)?;
         let same = vms.iter().find(|vm| identity.is_some() && vm.identity.as_deref() == identity);
         let target = same.or_else(|| vms.iter().find(|vm| vm.name.is_some() && vm.name == self.spec.name));
-        if let Some(vm) = target.filter(|vm| matches!(&*vm.state, "stopped" | "failed") && !vm.disk_missing)
+        if let Some(vm) =
+            target.filter(|vm| matches!(&*vm.state, "stopped" | "suspended" | "failed") && !vm.disk_missing)
             && let Err(failure) = remove_snapshots_of_backups(self.client, vm).await
         {
             note(format!("warning: {failure}"));

@@ -39,7 +39,9 @@ impl RestoreSpec {
         // An address belongs to its pool.
         let is_replaced = |key: &str| given.iter().any(|(given, _)| given == key || given == "pool" && key == "ip");
         let saved = attrs::parse_words(&manifest.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
-        let saved = saved.into_iter().filter(|attr| attr.key != "id" && attr.key != "name" && !is_replaced(&attr.key));
+        let saved = saved
+            .into_iter()
+            .filter(|attr| !matches!(&*attr.key, "id" | "name" | "expires") && !is_replaced(&attr.key));
         let saved = saved.map(|attr| (attr.key, attr.value.unwrap_or_default())).collect();
         given.retain(|(_, value)| !value.is_empty());
         let vm_name = new_name.or(manifest.name.as_deref());

@@ -6,10 +6,13 @@
 //! asked for one, no network.
 
 mod files;
+mod job_vm;
 pub mod pool;
 pub mod runner;
 mod secrets;
+mod shape;
 pub mod shared;
+mod templates;
 
 pub use pool::PoolAdapter;
 pub use shared::SharedVmAdapter;
@@ -26,6 +29,8 @@ use shared::ChannelClaim;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use templates::{Template, Templates};
+use tokio_util::sync::CancellationToken;
 
 /// The file in the run directory that holds the exec request for the guest. It is sent as the first line of input to
 /// `blixard machine`.
@@ -40,13 +45,20 @@ const OVERHEAD_BYTES: u64 = (128 + TCG_CACHE_MIB) << 20;
 /// The adapter that runs each job in a dedicated VM.
 #[derive(Debug)]
 pub struct VmAdapter {
+    templates: Templates,
     process: Arc<ProcessAdapter>,
     qemu: Arc<Qemu>,
 }
 
 impl VmAdapter {
     pub fn new(process: Arc<ProcessAdapter>, qemu: Arc<Qemu>) -> VmAdapter {
-        VmAdapter { process, qemu }
+        VmAdapter { process, qemu, templates: Templates::default() }
+    }
+
+    /// Keeps up to `limit` templates in `dir`, which holds the run directories of jobs.
+    #[must_use]
+    pub fn with_templates(self, dir: &Path, limit: usize) -> VmAdapter {
+        VmAdapter { templates: Templates::new(dir, limit), ..self }
     }
 
     /// Validates the spec for a VM and returns its boot image.
@@ -63,7 +75,7 @@ impl VmAdapter {
         Ok(boot)
     }
 
-    fn process_spec(&self, spec: &AttemptSpec, boot: &JobBootImage) -> VmProcessSpec {
+    fn process_spec(&self, spec: &AttemptSpec, boot: &JobBootImage, template: Option<&Template>) -> VmProcessSpec {
         let job = JobVmSpec {
             cpus: spec.cpus,
             memory_bytes: spec.memory_bytes,
@@ -76,6 +88,7 @@ impl VmAdapter {
         let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.job_command(&job)).collect();
         let mut files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
         files.extend(spec.container.clone().map(|disk| (disk, "disk".to_owned())));
+        files.extend(template.map(|template| (template.file(), "template".to_owned())));
         let device = self.qemu.kvm().map(|(path, group)| (path.to_owned(), group));
         let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(spec.memory_bytes);
         VmProcessSpec { arguments, files, device, socket: None, memory_bytes }
@@ -111,12 +124,16 @@ impl Adapter for VmAdapter {
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         let boot = self.check(spec)?;
+        let template = self.templates.get(spec).await;
         let line = exec_request(spec).print() + "\n";
         std::fs::write(spec.run_dir.join(REQUEST_FILE), line)
             .map_err(|error| request_file_error(&spec.run_dir, &error))?;
         let attempt = self
             .process
-            .start_attempt(&AttemptSpec { input: true, ..spec.clone() }, Some(self.process_spec(spec, boot)))
+            .start_attempt(
+                &AttemptSpec { input: true, ..spec.clone() },
+                Some(self.process_spec(spec, boot, template.as_deref())),
+            )
             .await?;
         VmAttempt::send_request(attempt, &spec.run_dir, None).await
     }
@@ -131,6 +148,10 @@ impl Adapter for VmAdapter {
 
     async fn remove(&self, run_dir: &Path) -> Result<(), AdapterError> {
         self.process.remove(run_dir).await
+    }
+
+    async fn run_background(&self, stop: CancellationToken) {
+        self.templates.run(self, stop).await;
     }
 
     async fn output(&self, run_dir: &Path, stream: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {

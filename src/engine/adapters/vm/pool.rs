@@ -4,22 +4,20 @@
 //! VMs of a shape are kept warm from the first job that needs one until some time after the last. A warm VM belongs to
 //! this run of the daemon: its shim stops it when the daemon exits for any reason.
 
+use super::shape::{Shape, WARM_PREFIX};
 use super::{REQUEST_FILE, VmAdapter, exec_request, request_file_error};
 use crate::process::WarmVmGuard;
-use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobBootImage, JobOutput, OutputStream, daemon_run_id};
+use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream, daemon_run_id};
 use async_trait::async_trait;
-use blixard_util::blocking;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The name prefix of warm VMs' directories.
-const WARM_PREFIX: &str = "warm-";
 /// The number of warm VMs per shape.
 const WARM_PER_SHAPE: usize = 2;
 /// The total guest memory of all warm VMs. The scheduler does not account for it; it comes out of the host's reserve.
@@ -29,34 +27,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay after a failure to start a warm VM.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The properties in which a warm VM must match a job.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct WarmVmShape {
-    boot: JobBootImage,
-    container: Option<PathBuf>,
-    /// The size and mtime of the kernel and the initrd, since an image can be replaced.
-    files: [Option<(u64, SystemTime)>; 2],
-    cpus: u32,
-    memory_bytes: u64,
-    disk_bytes: u64,
-    network: bool,
-}
-
-impl WarmVmShape {
-    async fn of(spec: &AttemptSpec) -> Option<WarmVmShape> {
-        let AttemptSpec { cpus, memory_bytes, disk_bytes, network, .. } = *spec;
-        let boot = spec.boot.clone()?;
-        let file = move |path: &Path| std::fs::metadata(path).and_then(|file| Ok((file.len(), file.modified()?))).ok();
-        let [kernel, initrd] = [&boot.kernel, &boot.initrd].map(PathBuf::clone);
-        let files = blocking::run(move || [file(&kernel), file(&initrd)]).await.ok()?;
-        Some(WarmVmShape { boot, container: spec.container.clone(), files, cpus, memory_bytes, disk_bytes, network })
-    }
-}
-
 /// A booted VM that waits for a job.
 #[derive(Debug)]
 struct WarmVm {
-    shape: WarmVmShape,
+    shape: Shape,
     run_dir: PathBuf,
     guard: WarmVmGuard,
 }
@@ -64,25 +38,23 @@ struct WarmVm {
 #[derive(Debug, Default)]
 struct WarmPoolState {
     /// The shapes in demand, each with its expiry.
-    shapes: Vec<(WarmVmShape, Instant)>,
+    shapes: Vec<(Shape, Instant)>,
     warm: Vec<WarmVm>,
-    /// The number of warm VMs started so far.
-    started_count: u64,
 }
 
 impl WarmPoolState {
     /// A shape that needs another warm VM and fits in the memory limit.
-    fn shape_to_fill(&self) -> Option<WarmVmShape> {
+    fn shape_to_fill(&self) -> Option<Shape> {
         let bytes: u64 = self.warm.iter().map(|warm| warm.shape.memory_bytes).sum();
-        let count_of = |shape: &WarmVmShape| self.warm.iter().filter(|warm| warm.shape == *shape).count();
-        let fits = |shape: &&WarmVmShape| {
+        let count_of = |shape: &Shape| self.warm.iter().filter(|warm| warm.shape == *shape).count();
+        let fits = |shape: &&Shape| {
             bytes.saturating_add(shape.memory_bytes) <= POOL_BYTES_MAX && count_of(shape) < WARM_PER_SHAPE
         };
         self.shapes.iter().map(|(shape, _)| shape).find(fits).cloned()
     }
 
     /// The next shape to start, and the next expiry.
-    fn next_work(&self) -> (Option<WarmVmShape>, Option<Instant>) {
+    fn next_work(&self) -> (Option<Shape>, Option<Instant>) {
         (self.shape_to_fill(), self.shapes.iter().map(|(_, until)| *until).min())
     }
 
@@ -119,7 +91,7 @@ impl PoolAdapter {
     }
 
     /// Takes a matching VM, if there is one, and records the demand for its shape.
-    fn take(&self, shape: &WarmVmShape) -> Option<WarmVm> {
+    fn take(&self, shape: &Shape) -> Option<WarmVm> {
         let mut state = self.state();
         // Drop shapes whose image has been replaced.
         state.shapes.retain(|(known, _)| known != shape && (known.boot != shape.boot || known.files == shape.files));
@@ -143,39 +115,10 @@ impl PoolAdapter {
         self.vm.adopt(&spec.run_dir).await?.ok_or(AdapterError::Ended)
     }
 
-    async fn start_warm(&self, shape: WarmVmShape) -> Result<(), AdapterError> {
-        let number = {
-            let mut state = self.state();
-            state.started_count += 1;
-            state.started_count
-        };
-        let run_id = daemon_run_id();
-        let run_dir = self.dir.join(format!("{WARM_PREFIX}{run_id}-{number}"));
-        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&run_dir);
-        created.map_err(|error| request_file_error(&run_dir, &error))?;
-        let spec = AttemptSpec {
-            // A number that no real job has, so that the VM gets its own user and cgroup.
-            job: u64::MAX - ((u64::from(run_id) << 24) | number),
-            attempt: 0,
-            index: None,
-            scheduled_ms: None,
-            argv: vec!["true".to_owned()],
-            env: Vec::new(),
-            secrets: Vec::new(),
-            cpus: shape.cpus,
-            memory_bytes: shape.memory_bytes,
-            disk_bytes: shape.disk_bytes,
-            network: shape.network,
-            timeout_ms: None,
-            grace_ms: 0,
-            output_bytes_max: 0,
-            input: true,
-            boot: Some(shape.boot.clone()),
-            container: shape.container.clone(),
-            shared_vm_dir: None,
-            run_dir: run_dir.clone(),
-        };
-        match self.vm.process.start_warm_vm(&spec, self.vm.process_spec(&spec, &shape.boot)).await {
+    async fn start_warm(&self, shape: Shape) -> Result<(), AdapterError> {
+        let spec = shape.idle_attempt(&self.dir)?;
+        let run_dir = spec.run_dir.clone();
+        match self.vm.process.start_warm_vm(&spec, self.vm.process_spec(&spec, &shape.boot, None)).await {
             Ok(guard) => {
                 self.state().warm.push(WarmVm { shape, run_dir, guard });
                 Ok(())
@@ -231,7 +174,7 @@ impl Adapter for PoolAdapter {
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         self.vm.check(spec)?;
         // Secrets enter a sandbox when it is created, so a warm VM cannot take them.
-        let shape = WarmVmShape::of(spec).await.filter(|_| spec.secrets.is_empty());
+        let shape = Shape::of(spec).await.filter(|_| spec.secrets.is_empty());
         while let Some(warm) = shape.as_ref().and_then(|shape| self.take(shape)) {
             match self.hand_over(warm, spec).await {
                 Err(error @ AdapterError::Indeterminate(_)) => return Err(error),

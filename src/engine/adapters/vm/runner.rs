@@ -9,7 +9,7 @@
 //! The exec request is the first line of its input, so a VM can boot before its job is known. It runs as the job's user
 //! in the job's sandbox, which also confines any code that escapes from the guest.
 
-use super::{files, secrets};
+use super::{files, job_vm, secrets};
 use crate::AttemptOutcome;
 use crate::process::VmExitReport;
 use blixard_guest::client::{GuestClient, GuestCommandHandle};
@@ -18,35 +18,31 @@ use blixard_ninep::client::ClientError;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::process::{ExitCode, ExitStatus, Stdio};
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
-use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::timeout;
 
-/// The time for the guest agent to respond: enough for an emulated VM on a busy host.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
-/// How much of the end of the console is included in an error message.
-const CONSOLE_BYTES_MAX: usize = 2_048;
 /// The longest exec request that a guest accepts.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
-/// The socket of a shared VM, inside the job's sandbox.
-const CHANNEL: &str = "/image/channel";
 /// The same on every Linux architecture.
 const SIGTERM: u8 = 15;
 /// The size of one read.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Runs the job in the VM that the QEMU `command` starts or, if that is empty, in the shared VM behind the sandbox's
-/// socket.
-pub fn run(command: &[OsString]) -> ExitCode {
+/// socket. With `saves`, it writes a template of that VM to its output instead.
+pub fn run(command: &[OsString], saves: bool) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| RunnerError::Host(error.to_string()));
-    let ended = runtime.and_then(|runtime| runtime.block_on(run_job(command)));
+    let ended = runtime.and_then(|runtime| {
+        if saves {
+            runtime.block_on(job_vm::save(command)).map(|()| (VmExitReport::default(), 0)).map_err(RunnerError::Host)
+        } else {
+            runtime.block_on(run_job(command))
+        }
+    });
     let (mut report, code) = match ended {
         Ok(done) => done,
         // A failure after the command has exited does not change its outcome.
@@ -91,8 +87,11 @@ enum RunnerError {
 
 async fn run_job(command: &[OsString]) -> Result<RunnerExit, RunnerError> {
     let mut sigterm = signal(SignalKind::terminate()).map_err(|error| RunnerError::Host(error.to_string()))?;
-    let (mut vm, guest) = connect_guest(command, &mut sigterm).await.map_err(RunnerError::Host)?;
-    let is_shared = vm.qemu.is_none();
+    let (mut vm, guest) = tokio::select! {
+        connected = job_vm::connect(command) => connected.map_err(RunnerError::Host)?,
+        _ = sigterm.recv() => return Err(RunnerError::Host("the job was stopped before its VM was up".to_owned())),
+    };
+    let is_shared = command.is_empty();
     let mut input = BufReader::new(
         duplicate_fd(std::io::stdin().as_fd())
             .and_then(pipe::Receiver::from_owned_fd)
@@ -136,29 +135,6 @@ async fn read_request(input: &mut BufReader<pipe::Receiver>) -> Result<GuestComm
     let mut line = String::new();
     input.take(REQUEST_BYTES_MAX).read_line(&mut line).await.map_err(|error| RunnerError::Host(error.to_string()))?;
     GuestCommandSpec::parse(line.trim_end_matches('\n')).map_err(|refusal| RunnerError::Refused(refusal.message))
-}
-
-/// Boots the VM or connects to the shared one, and waits for the guest agent's handshake.
-async fn connect_guest(command: &[OsString], sigterm: &mut Signal) -> Result<(JobVm, GuestClient), String> {
-    let (mut vm, stream) = if command.is_empty() {
-        let stream = UnixStream::connect(CHANNEL).await;
-        let stream = stream.map_err(|error| format!("cannot connect to the VM's job channel: {error}"))?;
-        (JobVm { qemu: None, console: Vec::new() }, stream)
-    } else {
-        spawn_qemu(command).map_err(|error| format!("cannot start QEMU: {error}"))?
-    };
-    let is_shared = vm.qemu.is_none();
-    // Another job may occupy a shared VM's channel for as long as it runs.
-    let boot_timeout = if is_shared { Duration::MAX } else { BOOT_TIMEOUT };
-    tokio::select! {
-        handshake = timeout(boot_timeout, GuestClient::connect(stream, is_shared)) => match handshake {
-            Ok(Ok(guest)) => Ok((vm, guest)),
-            Ok(Err(error)) => Err(vm.describe_failure(&error.to_string()).await),
-            Err(_elapsed) => Err(vm.describe_failure("the guest does not respond").await),
-        },
-        status = vm.wait_for_exit() => Err(vm.describe_failure(&format!("QEMU exited ({status})")).await),
-        _ = sigterm.recv() => Err("the job was stopped before its VM was up".to_owned()),
-    }
 }
 
 /// Runs the command to completion and fetches its files.
@@ -245,54 +221,4 @@ async fn relay_output(running: &GuestCommandHandle, is_stdout: bool) -> Result<(
 
 fn duplicate_fd(fd: std::os::fd::BorrowedFd<'_>) -> io::Result<OwnedFd> {
     fd.try_clone_to_owned()
-}
-
-/// The QEMU process, which is `None` for a shared VM, and the end of the guest's console output.
-struct JobVm {
-    qemu: Option<Child>,
-    console: Vec<u8>,
-}
-
-/// Starts QEMU, with the guest channel as its stdin and the console as its stdout.
-fn spawn_qemu(command: &[OsString]) -> io::Result<(JobVm, UnixStream)> {
-    let (program, arguments) = command.split_first().ok_or_else(|| io::Error::other("the QEMU command is empty"))?;
-    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-    ours.set_nonblocking(true)?;
-    let mut qemu = Command::new(program);
-    qemu.args(arguments).stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::piped()).stderr(Stdio::piped());
-    Ok((JobVm { qemu: Some(qemu.spawn()?), console: Vec::new() }, UnixStream::from_std(ours)?))
-}
-
-impl JobVm {
-    /// Waits for QEMU to exit. Drains the console meanwhile, because a full pipe would block the guest.
-    async fn wait_for_exit(&mut self) -> String {
-        let Some(qemu) = &mut self.qemu else { return std::future::pending().await };
-        let mut chunk = vec![0; CHUNK_BYTES];
-        while let Some(console) = &mut qemu.stdout {
-            match console.read(&mut chunk).await {
-                Ok(read) if read > 0 => self.console.extend_from_slice(chunk.get(..read).unwrap_or_default()),
-                _ => break,
-            }
-            let excess = self.console.len().saturating_sub(CONSOLE_BYTES_MAX);
-            self.console.drain(..excess);
-        }
-        qemu.wait().await.map_or_else(|error| error.to_string(), |status: ExitStatus| status.to_string())
-    }
-
-    /// Kills QEMU and builds an error message that includes its stderr and the console.
-    async fn describe_failure(&mut self, cause: &str) -> String {
-        let mut errors = Vec::new();
-        if let Some(qemu) = &mut self.qemu {
-            let _ = qemu.start_kill();
-            self.wait_for_exit().await;
-        }
-        if let Some(stderr) = self.qemu.as_mut().and_then(|qemu| qemu.stderr.take()) {
-            let _ = stderr.take(CONSOLE_BYTES_MAX as u64).read_to_end(&mut errors).await;
-        }
-        let one_line = |bytes: &[u8]| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
-        let (errors, console) = (one_line(&errors), one_line(&self.console));
-        let errors = if errors.is_empty() { String::new() } else { format!("; QEMU's stderr: {errors}") };
-        let console = if console.is_empty() { String::new() } else { format!("; last console output: {console}") };
-        format!("the job's VM is unusable: {cause}{errors}{console}")
-    }
 }

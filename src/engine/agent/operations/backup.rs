@@ -67,7 +67,7 @@ impl Backup {
                     self.named.is_none_or(|id| volumes.named(id).is_ok_and(|named| named.layer(vm.id, *base).is_some()))
                 };
                 if let Some(base) = self.base.take().filter(has_layer) {
-                    let changes = driver.changes(&place, base, *snapshot).await;
+                    let changes = driver.changes(&place, base, Some(*snapshot)).await;
                     self.changes = changes
                         .inspect_err(
                             |error| blixard_util::info!(vm = %vm.id, %error, "the backup reads the whole disk"),

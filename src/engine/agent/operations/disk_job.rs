@@ -1,13 +1,14 @@
 //! Disk jobs: taking, removing and reverting to a snapshot, which share their steps, and the dispatch of a clone.
 
-use super::clone;
+use super::{clone, memory};
+use crate::vm::hardware::Hardware;
 use crate::volumes::Volumes;
 use crate::volumes::named::device_name;
-use blixard_engine_hypervisor::ROOT_DISK;
+use blixard_engine_hypervisor::{ROOT_DISK, VcpuState};
 use blixard_engine_state::{
     DiskJob, DiskJobOutcome, Operation, SnapshotId, State, Vm, VmReport, VolumeId, VolumeReport,
 };
-use blixard_engine_volumes::{Change, Data, LiveDisk, Progress, Result, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Change, Data, Layout, LiveDisk, Progress, Result, VolumeError, VolumeRef, flush_guest};
 use blixard_text::Refusal;
 use blixard_util::failpoint;
 use futures::FutureExt;
@@ -21,6 +22,8 @@ pub(crate) struct JobRun<'a> {
     pub(crate) members: &'a [VolumeId],
     pub(crate) operation: &'a Operation,
     pub(crate) live: Option<LiveDisk<'a>>,
+    /// That of the process, for a snapshot with memory. The run then leaves the guest paused.
+    pub(crate) hardware: Option<Hardware>,
     /// Ends the run, but not within a step that holds up the guest.
     pub(crate) interrupt: &'a CancellationToken,
 }
@@ -53,18 +56,18 @@ impl JobRun<'_> {
 
     async fn advance(&self, volume: &VolumeRef) -> Result<VmReport> {
         let JobRun { volumes, vm, operation, .. } = *self;
-        let done = || self.outcome(DiskJobOutcome::Done { stored_bytes: 0, was_frozen: false });
+        let done = |stored_bytes| self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen: false });
         let change = match self.job {
             DiskJob::Take(id) => Change::Snapshot(id),
             // The records of a lost disk can be removed.
             DiskJob::Remove(_) if matches!(volumes.driver(volume).inspect(volume).await, Ok(Data::Absent)) => {
-                return Ok(done());
+                return Ok(done(0));
             }
             // Older rules would offer the snapshot again after a failure.
             DiskJob::Remove(id) => Change::Remove { id, may_damage: operation.id.is_some() },
             DiskJob::Revert(id) => Change::Revert(id),
             DiskJob::CloneFrom { vm: source, snapshot } => {
-                return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(|()| done());
+                return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(done);
             }
         };
         let classify = |error| match error {
@@ -92,7 +95,7 @@ impl JobRun<'_> {
                 return Ok(VmReport::Irreversible { operation });
             }
         }
-        self.apply(volume, &disks, change).await
+        self.apply(volume, &layout, &disks, change).await
     }
 
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
@@ -109,13 +112,17 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    async fn apply(&self, root: &VolumeRef, disks: &[VolumeRef], change: Change) -> Result<VmReport> {
+    async fn apply(&self, root: &VolumeRef, layout: &Layout, disks: &[VolumeRef], change: Change) -> Result<VmReport> {
         if matches!(change, Change::Revert(_)) && self.live.is_some() {
             return Err(VolumeError::unfinished(Refusal::busy("the guest is still running")));
         }
         self.interruptible(failpoint::reach(&root.data_dir, "disk-job-irreversible").map(Ok)).await?;
         if let Change::Snapshot(id) = change {
-            return self.take_snapshot(root, disks, id).await;
+            if self.vm.is_saving_memory() {
+                return self.take_with_memory(root, layout, disks, id).await;
+            }
+            let (stored_bytes, was_frozen) = self.take_snapshot(root, disks, id).await?;
+            return Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen }));
         }
         for named in disks.iter().skip(1) {
             self.apply_to(named, change).await?;
@@ -123,20 +130,49 @@ impl JobRun<'_> {
         self.apply_to(root, change).await
     }
 
-    async fn take_snapshot(&self, root: &VolumeRef, disks: &[VolumeRef], layer: SnapshotId) -> Result<VmReport> {
+    /// The disks come first, because QEMU lets go of them once it has saved the guest.
+    async fn take_with_memory(
+        &self,
+        root: &VolumeRef,
+        layout: &Layout,
+        disks: &[VolumeRef],
+        id: SnapshotId,
+    ) -> Result<VmReport> {
+        // The guest may have run since an earlier attempt froze the disks.
+        let is_first_attempt = layout.snapshots.iter().all(|snapshot| snapshot.id != id);
+        let guest = match self.live.zip(self.hardware.as_ref()).filter(|_| is_first_attempt) {
+            Some((LiveDisk { instance, .. }, hardware)) if instance.vcpu_state().await? == VcpuState::Running => {
+                flush_guest(instance).await;
+                instance.pause().await.map(|()| Some((instance, hardware)))?
+            }
+            _ => None,
+        };
+        let (stored_bytes, _) = self.take_snapshot(root, disks, id).await?;
+        let memory = match guest {
+            Some((instance, hardware)) => self
+                .interruptible(memory::save(self.volumes.driver(root), root, id, instance, hardware))
+                .await
+                .map_err(|error| error.to_string()),
+            None => Err("it was interrupted before the memory was saved; try again".to_owned()),
+        };
+        failpoint::reach(&root.data_dir, "memory-saved").await;
+        Ok(self.outcome(DiskJobOutcome::Saved { stored_bytes, memory }))
+    }
+
+    /// Returns the size of the first disk's layer, and whether the guest's file systems were frozen.
+    async fn take_snapshot(&self, root: &VolumeRef, disks: &[VolumeRef], layer: SnapshotId) -> Result<(u64, bool)> {
         // Only Ceph's driver can take the snapshot of a mixed set.
         let driver = self.volumes.driver(disks.iter().find(|disk| disk.ceph.is_some()).unwrap_or(root));
         let names = Vec::from_iter(self.members.iter().copied().map(device_name));
         let disks = Vec::from_iter(disks.iter().zip([ROOT_DISK].into_iter().chain(names.iter().map(String::as_str))));
         let taken = driver.take_snapshot(&disks, layer, self.live.map(|live| live.instance)).await?;
         let mut sizes = taken.stored_bytes.into_iter();
-        let outcome =
-            DiskJobOutcome::Done { stored_bytes: sizes.next().unwrap_or_default(), was_frozen: taken.was_frozen };
+        let root_bytes = sizes.next().unwrap_or_default();
         for (id, stored_bytes) in self.members.iter().zip(sizes) {
             let report = self.volumes.report_named(*id, VolumeReport::Taken { layer, stored_bytes });
             self.interruptible(report).await.map_err(VolumeError::unfinished)?;
         }
-        Ok(self.outcome(outcome))
+        Ok((root_bytes, taken.was_frozen))
     }
 
     async fn apply_to(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {

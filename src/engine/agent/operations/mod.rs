@@ -6,5 +6,6 @@
 pub(crate) mod backup;
 mod clone;
 pub(crate) mod disk_job;
+pub(crate) mod memory;
 pub(crate) mod transfer;
 pub(crate) mod write_disk;

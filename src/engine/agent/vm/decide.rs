@@ -114,7 +114,10 @@ pub(crate) fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> 
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
 /// unless a user stops the VM.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
-    if vm.generation == generation || vm.actual == ActualState::Stopping {
+    if vm.resume.is_some() {
+        // A shutdown would change the disks under the saved memory.
+        0
+    } else if vm.generation == generation || vm.actual == ActualState::Stopping {
         vm.run.stop_grace_ms
     } else {
         vm.spec.grace_ms
@@ -154,13 +157,15 @@ pub(crate) fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 
 fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
     match vm.actual {
-        ActualState::Stopping => match (stop_step(stop_phase, vm.run.stop_grace_ms == 0), vm.operations.disk_job()) {
-            // A merge holds the guest's I/O just before its end, and would keep it from shutting down.
-            (VmStep::Wait, Some(job @ DiskJob::Remove(_))) if stop_phase == StopPhase::PowerDown => {
-                VmStep::DiskJob(job)
+        ActualState::Stopping => {
+            match (stop_step(stop_phase, grace_ms(vm, vm.generation) == 0), vm.operations.disk_job()) {
+                // A merge holds the guest's I/O just before its end, and would keep it from shutting down.
+                (VmStep::Wait, Some(job @ DiskJob::Remove(_))) if stop_phase == StopPhase::PowerDown => {
+                    VmStep::DiskJob(job)
+                }
+                (step, _) => step,
             }
-            (step, _) => step,
-        },
+        }
         // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),

@@ -168,6 +168,8 @@ pub(super) fn plan(
         machine_type: None,
         cpu: boot::cpu(&*shared.hypervisor, state, vm),
         is_incoming: false,
+        is_resumed: false,
+        template: None,
         migration_epoch: vm.run.migration_epoch,
         devices: Devices { layout: vm.devices().layout, list: Vec::new() },
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
@@ -231,10 +233,11 @@ pub(super) async fn prepare_device(
     backend: Backend,
 ) -> Result<DeviceKind, HypervisorError> {
     match backend {
-        Backend::Disk => shared.volumes.activate(vm, machine.is_incoming).await.map(DeviceKind::Disk),
-        Backend::Volume { id, serial } => {
-            Ok(DeviceKind::Volume { serial, source: shared.volumes.activate_named(id, machine.is_incoming).await? })
-        }
+        Backend::Disk => shared.volumes.activate(vm, machine.is_migration_target()).await.map(DeviceKind::Disk),
+        Backend::Volume { id, serial } => Ok(DeviceKind::Volume {
+            serial,
+            source: shared.volumes.activate_named(id, machine.is_migration_target()).await?,
+        }),
         Backend::Tap(mut nic, network, card) => {
             let owner = machine.run_as.map(|(uid, _)| uid);
             nic.tap = shared.host.net.create_tap(card, &network, owner).await.map_err(host_failed("its tap"))?;
@@ -249,7 +252,7 @@ pub(super) async fn prepare_device(
         Backend::Display => Ok(DeviceKind::Display),
         Backend::Tpm => {
             let volume = shared.volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
-            Ok(DeviceKind::Tpm(match machine.is_incoming && volume.shared.is_some() {
+            Ok(DeviceKind::Tpm(match machine.is_migration_target() && volume.shared.is_some() {
                 true => volume.incoming_tpm(machine.migration_epoch),
                 false => volume.companion_path(Companion::Tpm),
             }))

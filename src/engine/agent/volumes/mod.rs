@@ -52,6 +52,7 @@ pub(crate) struct Volumes {
     writer_locks: Locks<DiskKey, Mutex<()>>,
     /// Counts the merges that have begun. Readers of snapshots hold it.
     merge_counts: Locks<VmId, RwLock<u64>>,
+    pub(crate) fork_locks: Locks<(VmId, SnapshotId), Mutex<()>>,
 }
 
 /// The name of a VM's volume on shared storage. Other clusters use the same numbers, and so does one that was restored
@@ -97,6 +98,7 @@ impl Volumes {
             io_locks: Locks::default(),
             writer_locks: Locks::default(),
             merge_counts: Locks::default(),
+            fork_locks: Locks::default(),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use super::cpu::host_model;
 use super::devices::{self, INITRD_FD, KERNEL_FD, flash, nic};
+use super::template::MAIN_BLOCK;
 use super::{Accelerator, JobVmSpec, files};
 use crate::{Boot, LaunchSpec};
 use blixard_engine_host::process::command_line::VM_NAME_PREFIX;
@@ -23,7 +24,13 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option
     args.add("-name", format!("{VM_NAME_PREFIX}{}", escape(&spec.run_dir.display().to_string())));
     args.add("-uuid", spec.uuid.clone());
     let padding_bytes = spec.cpu.as_ref().map_or(0, |cpu| cpu.memory_padding_bytes);
-    args.base(accelerator, spec.memory_bytes.saturating_add(padding_bytes), spec.cpus, cpu);
+    let bytes = spec.memory_bytes.saturating_add(padding_bytes);
+    args.base(accelerator, bytes, spec.cpus, cpu);
+    if spec.template.is_some() {
+        let path = format!("/proc/self/fd/{}", devices::template_fd(spec));
+        args.add("-object", format!("memory-backend-file,id={MAIN_BLOCK},size={bytes},share=off,mem-path={path}"));
+        args.add("-machine", format!("memory-backend={MAIN_BLOCK}"));
+    }
     if spec.is_incoming {
         args.flag("-S").add("-incoming", "defer");
     } else if spec.devices.uses_ceph() {

@@ -19,6 +19,7 @@ use blixard_engine_host::net::Port;
 use blixard_engine_host::process::Process;
 use blixard_guest::client::GuestClient;
 use blixard_util::task::{LinkedTask, TaskKind};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -334,6 +335,15 @@ impl Instance for QemuInstance {
         super::network::set_link(&self.monitor, up).await
     }
 
+    async fn set_tap_links(&self, up: bool) -> Result<(), HypervisorError> {
+        for device in self.devices.current().list {
+            if matches!(&device.kind, DeviceKind::Nic(nic) if nic.tap.is_some()) {
+                self.monitor.execute(qmp::SetLink { name: &device.name, up }).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn stats(&self) -> Result<VmStats, HypervisorError> {
         stats::query(&self.monitor, &self.devices.current()).await
     }
@@ -453,6 +463,17 @@ impl Migratable for QemuInstance {
         progress: ProgressCallback<'_>,
     ) -> Result<(), HypervisorError> {
         migration::send(&self.monitor, &self.devices.current(), channels, bandwidth, progress).await
+    }
+
+    async fn save_memory(&self, to: OwnedFd) -> Result<(), HypervisorError> {
+        migration::save(&self.monitor, to).await
+    }
+
+    async fn load_memory(&self, from: OwnedFd) -> Result<(), HypervisorError> {
+        migration::load(&self.monitor, from).await.map_err(|error| match stderr::tail(&self.run_dir) {
+            Some(output) => HypervisorError::Permanent(output),
+            None => error,
+        })
     }
 
     async fn abort_migration(&self) -> Result<(), HypervisorError> {

@@ -7,7 +7,7 @@
 //! - `qmp`, `guest_channel`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
-//! - `migration`: sends and receives a running guest
+//! - `migration`: sends, receives, saves and loads a guest; `template` lets forks share a saved one
 //! - `probe`, `catalog`, `kvm`: the capabilities of this host; `host_watch` notices when they change
 
 mod arguments;
@@ -41,11 +41,14 @@ mod screen;
 mod sockets;
 mod stats;
 mod stderr;
+mod template;
 mod tpm;
 mod write_fault;
 
 pub use arguments::TCG_CACHE_MIB;
 pub use firmware::{check_secure_boot_keys, missing_firmware, uefi_template};
+pub use migration::{resume_job_vm, save_job_vm};
+pub use template::Template;
 
 use super::{
     Capabilities, CpuSpec, Devices, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId,

@@ -234,6 +234,15 @@ impl fmt::Display for VmVerb {
                 write!(f, "clone snapshot={}", quote(snapshot))?;
                 quoted_attr(f, "name", name.as_deref())
             }
+            VmVerb::Suspend => f.write_str("suspend"),
+            VmVerb::SnapshotMemory { name } => {
+                f.write_str("snapshot memory=yes")?;
+                quoted_attr(f, "name", name.as_deref())
+            }
+            VmVerb::Fork { snapshot, name, changes } => {
+                write!(f, "fork snapshot={}{changes}", quote(snapshot))?;
+                quoted_attr(f, "name", name.as_deref())
+            }
             VmVerb::CloneCurrent { name } => {
                 f.write_str("clone")?;
                 quoted_attr(f, "name", name.as_deref())
@@ -333,9 +342,18 @@ impl fmt::Display for VmReport {
             VmReport::DiskGrown { bytes } => write!(f, "disk-grown size={}", size::print(*bytes)),
             VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Health { state, reason } => write!(f, "health state={state} why={}", quote(reason)),
+            VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
-            VmReport::DiskJob { job, outcome: DiskJobOutcome::Done { .. }, .. } => write!(f, "disk-job-done {job}"),
-            VmReport::DiskJob { job, outcome: DiskJobOutcome::Failed(reason), .. } => {
+            VmReport::DiskJob {
+                job,
+                outcome: DiskJobOutcome::Done { .. } | DiskJobOutcome::Saved { memory: Ok(_), .. },
+                ..
+            } => write!(f, "disk-job-done {job}"),
+            VmReport::DiskJob {
+                job,
+                outcome: DiskJobOutcome::Failed(reason) | DiskJobOutcome::Saved { memory: Err(reason), .. },
+                ..
+            } => {
                 write!(f, "disk-job-failed {job} why={}", quote(reason))
             }
             VmReport::Irreversible { operation } => write!(f, "irreversible operation={operation}"),

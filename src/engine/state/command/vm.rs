@@ -94,6 +94,18 @@ pub enum VmVerb {
         storage: String,
         volume: Option<String>,
     },
+    /// Saves the memory of a running VM, and ends its process. The next start continues there.
+    Suspend,
+    /// Takes a snapshot of the disks and the memory.
+    SnapshotMemory {
+        name: Option<String>,
+    },
+    /// Creates a running VM from such a snapshot.
+    Fork {
+        snapshot: String,
+        name: Option<String>,
+        changes: Box<SpecChanges>,
+    },
 }
 
 impl VmVerb {
@@ -104,6 +116,7 @@ impl VmVerb {
             Start | Stop { .. } | Kill | Restart | Pause | Resume | Snapshot { origin: SnapshotOrigin::User, .. } => {
                 Permission::Use
             }
+            VmVerb::Suspend | VmVerb::SnapshotMemory { .. } => Permission::Use,
             _ => Permission::Control,
         }
     }
@@ -120,6 +133,8 @@ impl VmVerb {
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
             VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
+            VmVerb::Suspend | VmVerb::SnapshotMemory { .. } => RULES_VOLUMES,
+            VmVerb::Fork { changes, .. } => changes.since().max(RULES_VOLUMES),
             VmVerb::Address { .. } => RULES_POSITIONAL,
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
             VmVerb::Snapshot { .. } | VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } | VmVerb::Clone { .. } => {
@@ -228,6 +243,8 @@ pub enum VmReport {
     Device { change: DeviceChange, error: Option<String> },
     /// It holds for any generation.
     StorageMove { copy: u64, report: crate::MoveReport },
+    /// Any node's timer for `expires=` has fired. It only advances the cluster's time.
+    ExpiryDue,
 }
 
 impl VmReport {
@@ -256,6 +273,7 @@ impl VmReport {
             | VmReport::VolumeMissing { .. }
             | VmReport::Device { .. }
             | VmReport::StorageMove { .. }
+            | VmReport::ExpiryDue
             | VmReport::SshKeys { .. }
             | VmReport::SnapshotsFound { .. } => RULES_VOLUMES,
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,

@@ -10,7 +10,8 @@ use crate::vm::ssh_keys::SshKeyChanges;
 use crate::vm::{Retries, Run, VmHealth};
 use crate::{
     ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
-    History, Migration, NodeId, Operation, Snapshot, SnapshotId, VirtualHardware, Vm, VmId, VmSpec, Volume, Work,
+    History, Migration, NodeId, Operation, Resume, Snapshot, SnapshotId, VirtualHardware, Vm, VmId, VmSpec, Volume,
+    Work,
 };
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -122,6 +123,14 @@ pub(crate) struct StoredVm {
     device_error: Option<Arc<str>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     backups: Vec<BackupRecord>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    resume: Option<Resume>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    resumed: Option<Resume>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    template: Option<(VmId, SnapshotId)>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    expires_at_ms: Option<u64>,
 }
 
 impl StoredVm {
@@ -165,6 +174,8 @@ impl From<StoredVm> for Vm {
             devices: stored.devices,
             plugs: stored.plugs,
             backups: stored.backups,
+            resume: stored.resume,
+            expires_at_ms: stored.expires_at_ms,
             error: stored.error,
             created: stored.created,
             changed: stored.changed,
@@ -203,6 +214,8 @@ impl From<StoredVm> for Vm {
                 cdrom_drives: stored.cdrom_drives,
                 former_nodes: stored.former_nodes,
                 hardware: stored.hardware,
+                resumed: stored.resumed,
+                template: stored.template,
             },
             retries: Retries {
                 failures: stored.failures,
@@ -240,6 +253,10 @@ impl From<Vm> for StoredVm {
             devices: vm.devices,
             plugs: vm.plugs,
             backups: vm.backups,
+            resume: vm.resume,
+            resumed: vm.run.resumed,
+            template: vm.run.template,
+            expires_at_ms: vm.expires_at_ms,
             device_round: vm.run.device_round,
             cdrom_drives: vm.run.cdrom_drives,
             pid: vm.run.pid,

@@ -41,6 +41,7 @@ use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
 use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
+use crate::vm::expiry::expire_vms;
 use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
 use crate::{AccessTarget, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
@@ -72,6 +73,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         replies.push(reply);
         settle_volumes(tx);
     }
+    expire_vms(tx)?;
     remove_unused_snapshots(tx)?;
     settle_vms(tx)?;
     settle_volumes(tx);

@@ -107,6 +107,9 @@ fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Opti
     if let Some(backup) = vm.operations.iter().find(is_backup) {
         return Some(name(vm, backup));
     }
+    if vm.resume.as_ref().is_some_and(|resume| Some(resume.snapshot) == snapshot) {
+        return Some("it has yet to resume from that snapshot".to_owned());
+    }
     let mut clones = state.vms.unfinished_clones_of(vm.id);
     if let Some(clone) = clones.find(|clone| clone.clone_source().is_some_and(is_wanted)) {
         return Some(format!("vms/{} is copying its snapshot", clone.id));

@@ -8,7 +8,10 @@ use crate::machine::transaction::Transaction;
 use crate::support::keyword_enum::words;
 use crate::vm::{ERROR_BYTES_MAX, VmTransition};
 use crate::volume::snapshot::rotate;
-use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, SnapshotId, SnapshotPhase, Vm, VmId, Work};
+use crate::{
+    ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmId,
+    Work,
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -35,13 +38,15 @@ impl DiskJob {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskJobOutcome {
     Done {
-        /// The size of the layer that was taken, or that a removed one was merged into. Other jobs ignore it.
+        /// The size of the layer that was taken, that a removed one was merged into, or that a fork shares.
         stored_bytes: u64,
         /// Whether the guest's file systems were frozen for a snapshot. Other jobs ignore it.
         was_frozen: bool,
     },
     /// The disk and its snapshots read as before, except for one whose merge has begun. Carries the reason.
     Failed(String),
+    /// The disks of a snapshot with memory have been frozen. Without its memory, the snapshot is removed again.
+    Saved { stored_bytes: u64, memory: Result<MemoryFile, String> },
 }
 
 words!(
@@ -87,11 +92,11 @@ impl Vm {
         self.operations.disk_job().map(|job| Work::Disk(job).describe(self))
     }
 
-    /// The VM and the snapshot that its disk is being copied from.
+    /// The VM and the snapshot that its disk or memory is being copied from.
     pub fn clone_source(&self) -> Option<(VmId, SnapshotId)> {
-        match self.operations.disk_job()? {
-            DiskJob::CloneFrom { vm, snapshot } => Some((vm, snapshot)),
-            DiskJob::Take(_) | DiskJob::Remove(_) | DiskJob::Revert(_) => None,
+        match self.operations.disk_job() {
+            Some(DiskJob::CloneFrom { vm, snapshot }) => Some((vm, snapshot)),
+            _ => self.fork_source(),
         }
     }
 
@@ -166,15 +171,32 @@ impl Vm {
                 }
                 DiskJobEvent::Removed.with(&name)
             }
-            DiskJob::Revert(id) => DiskJobEvent::Reverted.with(&name_of(id)),
-            DiskJob::CloneFrom { vm, .. } => {
+            DiskJob::Revert(id) => {
+                let name = name_of(id);
+                self.revert_memory(id);
+                DiskJobEvent::Reverted.with(&name)
+            }
+            DiskJob::CloneFrom { vm, snapshot } => {
                 self.volume.is_unfinished_clone = false;
                 if tx.moment().has_volumes {
                     self.volume.contents = Contents::Present;
+                    if stored_bytes > 0 {
+                        self.add_shared_layer(tx, snapshot, stored_bytes);
+                    }
                 }
                 DiskJobEvent::Cloned.with(&format!("vms/{vm}"))
             }
         }
+    }
+
+    fn memory_failed(&mut self, id: SnapshotId, reason: &str) -> VmTransition {
+        let message = format!("{} failed: {reason}", self.disk_job_text().unwrap_or_default());
+        self.operations.end(OperationKind::Snapshot, Err(reason));
+        if let Some(snapshot) = self.volume.snapshot_mut(id) {
+            snapshot.memory = None;
+            snapshot.mark_for_removal();
+        }
+        self.record_disk_job_error(&message)
     }
 
     fn disk_job_failed(&mut self, job: DiskJob, reason: &str) -> VmTransition {
@@ -212,6 +234,14 @@ pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, job: DiskJob, outcome:
     let change = match outcome {
         DiskJobOutcome::Done { stored_bytes, was_frozen } => vm.disk_job_done(tx, job, *stored_bytes, *was_frozen),
         DiskJobOutcome::Failed(reason) => vm.disk_job_failed(job, reason),
+        DiskJobOutcome::Saved { stored_bytes, memory } => match (job, memory) {
+            (DiskJob::Take(id), Ok(file)) => {
+                let taken = vm.disk_job_done(tx, job, *stored_bytes, false);
+                vm.memory_saved(id, file).unwrap_or(taken)
+            }
+            (DiskJob::Take(id), Err(reason)) => vm.memory_failed(id, reason),
+            _ => return VmTransition::Unchanged,
+        },
     };
     vm.start_next_removal();
     change

@@ -103,6 +103,11 @@ impl Work {
     pub fn describe(&self, vm: &Vm) -> String {
         let name = |id: &SnapshotId| vm.volume.snapshot(*id).map_or("", |snapshot| &snapshot.name);
         match self {
+            Work::Disk(DiskJob::Take(id))
+                if vm.volume.snapshot(*id).is_some_and(|taken| taken.is_temporary && taken.memory.is_some()) =>
+            {
+                "suspending".to_owned()
+            }
             Work::Disk(DiskJob::Take(id)) => format!("taking snapshot {}", name(id)),
             Work::Disk(DiskJob::Remove(id)) => format!("removing snapshot {}", name(id)),
             Work::Disk(DiskJob::Revert(id)) => format!("reverting to snapshot {}", name(id)),

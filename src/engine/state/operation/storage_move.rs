@@ -138,6 +138,8 @@ fn check_copyable(vm: &Vm, volume: Option<&NamedVolume>, is_live: bool) -> Resul
     };
     let reason = if has_snapshots {
         "snapshots cannot move to another storage; remove them first"
+    } else if vm.resume.is_some() {
+        "its saved memory cannot move to another storage; resume it first"
     } else if is_live && !is_running(vm) {
         "it is starting or stopping; wait for that"
     } else if is_live && volume.is_none() && vm.effective_spec().has_tpm() {

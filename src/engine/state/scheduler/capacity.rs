@@ -1,6 +1,7 @@
 //! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
 
 use crate::machine::transaction::Transaction;
+use crate::volume::snapshot::Template;
 use crate::{ActualState, DesiredState, Job, Node, NodeId, Scheduler, Vm};
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
@@ -117,12 +118,24 @@ fn update_vm_allocation(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<
     }
 }
 
+/// A template is allocated with its first fork, and freed with its last.
+fn update_template_allocation(tx: &mut Transaction<'_>, old: Option<Template>, new: Option<Template>) {
+    if let Some(old) = old.filter(|old| tx.state.vms.users_of(*old) == 0) {
+        tx.state.scheduler.adjust_allocation(old.node, |sum| sum.minus(old.allocation()));
+        capacity_freed(tx);
+    }
+    if let Some(new) = new.filter(|new| old != Some(*new) && tx.state.vms.users_of(*new) == 1) {
+        tx.state.scheduler.adjust_allocation(new.node, |sum| sum.plus(new.allocation()));
+    }
+}
+
 /// Accounts for a VM that was created, changed or removed.
 pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
     if new.is_some_and(Vm::accepts_jobs) && !old.is_some_and(Vm::accepts_jobs) {
         job_capacity_freed(tx);
     }
     update_vm_allocation(tx, old, new);
+    update_template_allocation(tx, old.and_then(Vm::template), new.and_then(Vm::template));
     if let Some(old) = old {
         let freed = old.usage().minus(new.filter(|new| new.owner == old.owner).map(Vm::usage).unwrap_or_default());
         if freed.cpus > 0 || freed.memory_bytes > 0 {

@@ -1,7 +1,7 @@
 //! The filters that compare a VM's virtual hardware and storage with a node's platform.
 
 use super::filter_reason::FilterReason;
-use crate::{Feature, Node, Platform, State, Vm, VmSpec};
+use crate::{Feature, Node, Platform, State, VirtualHardware, Vm, VmSpec};
 use blixard_text::Refusal;
 
 /// Why the VM cannot boot on the node.
@@ -16,6 +16,9 @@ pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Optio
     if let Some(model) = vm.spec.cpu_model.as_ref().filter(|model| !cpu_models.contains(model)) {
         return Some(FilterReason::CpuModel(model));
     }
+    if let Some(resume) = &vm.resume {
+        return hardware_mismatch(node, &resume.memory.hardware);
+    }
     // The pin is a file that moves with a root or shared disk. On its own node, an operator may have removed it.
     let moves_pin =
         (vm.boot.is_some() || vm.volume.shared_storage.is_some()) && vm.disk_node().is_some_and(|at| at != node.id);
@@ -25,7 +28,11 @@ pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Optio
 
 /// Why the running VM cannot continue on the node.
 pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
-    let (platform, hardware) = (&node.platform, vm.run.hardware.as_ref()?);
+    hardware_mismatch(node, vm.run.hardware.as_ref()?)
+}
+
+fn hardware_mismatch<'v>(node: &Node, hardware: &'v VirtualHardware) -> Option<FilterReason<'v>> {
+    let platform = &node.platform;
     let has_cpu = match hardware.cpu_features.is_known() && platform.cpu_features.is_known() {
         true => platform.cpu_features.covers(&hardware.cpu_features),
         false => platform.cpu_models.contains(&hardware.cpu_model),

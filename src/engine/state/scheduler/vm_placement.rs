@@ -300,6 +300,7 @@ impl Vm {
     pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
         (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
             && self.plugs == other.plugs
+            && self.resume == other.resume
             && (&self.run.hardware, &self.volume.shared_storage) == (&other.run.hardware, &other.volume.shared_storage)
     }
 }

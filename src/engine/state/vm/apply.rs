@@ -42,7 +42,12 @@ pub(crate) fn vm_verb(
             VmSpec::check_grace(grace_ms)?;
             vm.stop(grace_ms)
         }
-        VmVerb::Kill => vm.stop(0),
+        VmVerb::Kill => vm.kill(),
+        VmVerb::Suspend => snapshot::suspend(tx, &mut vm),
+        VmVerb::SnapshotMemory { name } => snapshot::take_with_memory(tx, &mut vm, name.as_deref()),
+        VmVerb::Fork { snapshot: from, name, changes } => {
+            return snapshot::fork(tx, &vm, from, name.as_deref(), changes);
+        }
         VmVerb::Restart => vm.restart(),
         VmVerb::Pause => vm.check_not_in(OperationKind::Migrate).and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
@@ -67,6 +72,9 @@ pub(crate) fn vm_verb(
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
     }?;
+    if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
+        vm.check_fits_memory()?;
+    }
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     check_quota(tx.state, &vm, needed)?;
     apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)
@@ -89,6 +97,7 @@ pub(crate) fn vm_report(
     }
     match report {
         VmReport::Migration { id, report } => return migration::reported(tx, vm, *id, report),
+        VmReport::ExpiryDue => return Ok(Reply::Unchanged),
         VmReport::Irreversible { operation } => return make_irreversible(tx, vm, *operation),
         VmReport::VolumeSearched { round, found } => return search::answered(tx, vm, *round, found.as_ref()),
         _ => {}
@@ -130,6 +139,13 @@ pub(crate) fn vm_report(
         VmReport::Device { change, error } => device::plug::reported(tx, &mut vm, *change, error.as_deref()),
         VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
+        // A retry would boot the guest, which only a user may decide.
+        VmReport::Failed { message, .. }
+            if vm.actual == ActualState::Starting && vm.resume.is_some() && !vm.has_suspended_memory() =>
+        {
+            vm.retries.is_held = true;
+            VmTransition::Changed(vm.refuse_start(message))
+        }
         VmReport::Failed { .. }
             if vm.actual == ActualState::Starting && tx.moment().has_volumes && !vm.has_local_disk() =>
         {

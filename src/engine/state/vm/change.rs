@@ -37,7 +37,12 @@ pub(super) fn set_vm(
     };
     let spec = Arc::new(vm.spec.with_changes(changes));
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default())?;
-    let change = vm.set(name, spec)?;
+    let mut change = vm.set(name, spec)?;
+    // Even the same value starts the time again.
+    if changes.expires_ms.is_some() {
+        vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
+        change = VmTransition::Changed(EventKind::Set);
+    }
     let Some(owner) = changes.owner.as_deref().filter(|owner| **owner != *vm.owner) else { return Ok(change) };
     change_owner(tx, vm, owner).map(|()| VmTransition::Changed(EventKind::Set))
 }
@@ -84,6 +89,10 @@ pub(crate) fn redefine(
     }
     prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish })?;
     vm.set(old.name.clone(), spec)?;
+    vm.check_fits_memory()?;
+    if vm.spec.expires_ms != old.spec.expires_ms {
+        vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
+    }
     new_owner.map_or(Ok(()), |owner| change_owner(tx, &mut vm, owner))?;
     check_quota(tx.state, &vm, vm.usage())?;
     apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)

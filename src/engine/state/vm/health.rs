@@ -63,7 +63,10 @@ impl Vm {
 
     /// True if its node should be running its checks.
     pub fn is_checked(&self) -> bool {
-        !self.spec.checks.is_empty() && (self.desired, self.actual) == (DesiredState::Running, ActualState::Running)
+        !self.spec.checks.is_empty()
+            && (self.desired, self.actual) == (DesiredState::Running, ActualState::Running)
+            && !self.is_saving_memory()
+            && self.run.resumed.is_none()
     }
 
     /// Consecutive restarts by `on-unhealthy=restart`.

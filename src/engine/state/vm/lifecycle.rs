@@ -63,6 +63,7 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }
+    vm.follow_resume();
     vm.store_devices(vm.mac());
     plug::track(tx, vm);
     operation::track::track(tx, vm);

@@ -36,6 +36,7 @@ mod cloud_init;
 pub mod constraints;
 pub(super) mod create;
 pub mod device;
+pub(super) mod expiry;
 mod health;
 pub mod health_check;
 mod identity;
@@ -151,6 +152,10 @@ pub struct Vm {
     /// Why it is on its node, or has none. None before its first start.
     pub placement_reason: Option<Arc<str>>,
     pub run: Run,
+    /// The memory that its next start loads.
+    pub resume: Option<crate::Resume>,
+    /// When it is deleted, in cluster time.
+    pub expires_at_ms: Option<u64>,
     pub retries: Retries,
     pub operations: VmOperations,
     /// The last result of its checks; see [`Vm::health`].
@@ -206,6 +211,8 @@ impl Vm {
             node: None,
             placement_reason: None,
             run: Run { stop_grace_ms: spec.grace_ms, ..Run::default() },
+            resume: None,
+            expires_at_ms: spec.expiry_ms(now),
             retries: Retries::default(),
             operations: VmOperations::default(),
             health: None,

@@ -36,10 +36,12 @@ impl Vm {
                 // The agent kills the processes of earlier generations before it starts a new one.
                 self.run.unfenced_before = false;
                 self.retries.failed_starts.clear();
+                self.run.resumed = self.resume.take().filter(|resume| resume.memory.has_agent);
                 Ok(VmTransition::Changed(EventKind::Running { generation }))
             }
             (VmReport::GuestReady, _) if self.run.started.is_some() && !self.run.guest_ready => {
                 (self.run.guest_ready, self.error) = (true, None);
+                self.run.resumed = None;
                 Ok(VmTransition::Changed(EventKind::GuestReady { generation }))
             }
             (VmReport::GuestReset, _) if self.run.guest_ready => {
@@ -107,6 +109,7 @@ impl Vm {
                 VmReport::DiskWrite(_)
                 | VmReport::DiskJob { .. }
                 | VmReport::SnapshotDue { .. }
+                | VmReport::ExpiryDue
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
                 | VmReport::StorageMove { .. }

@@ -21,6 +21,11 @@ impl Vms {
             let mut vm = Vm::clone(vm);
             vm.abandon_operations("the cluster was restored from a backup");
             operations.follow(&mut vm, at);
+            // The deadline may have been lifted after the backup.
+            if vm.expires_at_ms.take().is_some() {
+                Arc::make_mut(&mut vm.spec).expires_ms = None;
+            }
+            vm.resume.take_if(|resume| resume.cause != crate::ResumeCause::Suspend);
             if vm.actual == ActualState::Deleting {
                 // It has no resources in this cluster, so the deletion is complete.
                 self.all.remove(&vm.id);

@@ -36,6 +36,10 @@ pub struct Run {
     pub device_round: Option<u64>,
     /// The CD-ROM drives that it was started with, once their media have changed.
     pub cdrom_drives: u8,
+    /// The memory that it was started from, until the guest has its time and identity. No command runs before that.
+    pub resumed: Option<crate::Resume>,
+    /// The snapshot whose memory a fork shares with its siblings.
+    pub template: Option<(crate::VmId, crate::SnapshotId)>,
 }
 
 impl Run {
@@ -52,6 +56,7 @@ impl Run {
         self.pid = None;
         self.started = None;
         self.guest_ready = false;
+        self.resumed = None;
     }
 }
 

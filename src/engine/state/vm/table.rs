@@ -7,6 +7,7 @@ use crate::format::stored::stored_as;
 use crate::machine::context::Context;
 use crate::support::index::{Counts, Sums, differences, update_index};
 use crate::user::usage::{Usage, UsageByOwner};
+use crate::volume::snapshot::Template;
 use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Subject, Vm, VmId};
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
@@ -47,6 +48,8 @@ pub(super) struct VmCounts {
     with_temporary_snapshot: OrdSet<VmId>,
     migrating: OrdSet<VmId>,
     missing: OrdSet<VmId>,
+    expiring: OrdSet<(u64, VmId)>,
+    by_template: Counts<Template>,
     /// The space of local snapshots on each node. The scheduler's allocations have the disks themselves.
     snapshot_bytes: Sums<NodeId>,
     /// The space of the disks and snapshots on each shared storage.
@@ -71,12 +74,21 @@ impl VmCounts {
             old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
             new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
         }
-        let temporary = |vm: &Vm| vm.volume.snapshots.iter().any(|snapshot| snapshot.is_disposable()).then_some(vm.id);
+        let temporary = |vm: &Vm| {
+            vm.volume
+                .snapshots
+                .iter()
+                .any(|snapshot| snapshot.is_disposable() && snapshot.memory.is_none())
+                .then_some(vm.id)
+        };
         update_index(&mut self.with_temporary_snapshot, old.and_then(temporary), new.and_then(temporary));
         let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
         update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));
         let missing = |vm: &Vm| vm.volume.is_missing().then_some(vm.id);
         update_index(&mut self.missing, old.and_then(missing), new.and_then(missing));
+        let expiring = |vm: &Vm| Some((vm.expires_at_ms?, vm.id));
+        update_index(&mut self.expiring, old.and_then(expiring), new.and_then(expiring));
+        self.by_template.update(old.and_then(Vm::template), new.and_then(Vm::template));
         let local = |vm: &Vm| Some((vm.node.filter(|_| vm.has_local_disk())?, vm.volume.stored_snapshot_bytes()));
         self.snapshot_bytes.update(old.and_then(local), new.and_then(local));
         let shared = |vm: &Vm| Some((vm.node.and(vm.volume.shared_storage.clone())?, vm.volume_bytes()));
@@ -166,6 +178,19 @@ impl Vms {
 
     pub(crate) fn with_temporary_snapshot(&self) -> impl Iterator<Item = &Vm> {
         self.counts.with_temporary_snapshot.iter().filter_map(|id| self.all.get(id)).map(AsRef::as_ref)
+    }
+
+    pub(super) fn expired_at(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Vm>> {
+        self.counts.expiring.range(..=(now_ms, VmId(u64::MAX))).filter_map(|(_, id)| self.all.get(id))
+    }
+
+    /// The first deadline after this time, and its VM.
+    pub fn next_expiry(&self, after_ms: u64) -> Option<(u64, VmId)> {
+        self.counts.expiring.get_next(&(after_ms, VmId(u64::MAX))).copied()
+    }
+
+    pub(crate) fn users_of(&self, template: Template) -> usize {
+        self.counts.by_template.get(&template)
     }
 
     pub(super) fn has_mac(&self, mac: Mac) -> bool {

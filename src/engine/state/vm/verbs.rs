@@ -9,6 +9,9 @@ impl Vm {
     pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
         self.check_not_failed_clone()?;
         self.check_not_in(OperationKind::Restore)?;
+        if self.is_suspending() {
+            self.check_not_in(OperationKind::Snapshot)?;
+        }
         match self.actual {
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
             // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
@@ -67,6 +70,9 @@ impl Vm {
     }
 
     pub(super) fn pause(&mut self) -> Result<VmTransition, Refusal> {
+        if self.is_saving_memory() {
+            self.check_not_in(OperationKind::Snapshot)?;
+        }
         match self.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
                 Ok(self.set_desired(DesiredState::Paused))
@@ -77,6 +83,9 @@ impl Vm {
     }
 
     pub(super) fn resume(&mut self) -> Result<VmTransition, Refusal> {
+        if self.has_suspended_memory() || self.is_suspending() {
+            return self.start();
+        }
         match self.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
                 Ok(self.set_desired(DesiredState::Running))
@@ -96,6 +105,7 @@ impl Vm {
                 (self.desired, self.actual, self.retries.due_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
                 self.release_resources();
                 self.name = None;
+                self.expires_at_ms = None;
                 self.forget_snapshots("the VM was deleted");
                 self.operations.end(OperationKind::Restore, Err("the VM was deleted"));
                 Ok(VmTransition::Changed(EventKind::Deleting))

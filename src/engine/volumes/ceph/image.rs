@@ -111,8 +111,15 @@ impl Image<'_> {
     }
 
     /// The offsets and lengths of the writes and discards between two snapshots.
-    pub(crate) async fn changes(&self, base: SnapshotId, at: SnapshotId) -> Result<Vec<Extent>> {
-        let command = ["rbd", "diff", "--format=json", "--from-snap", &base.to_string(), &self.at(at)];
+    pub(crate) async fn changes(&self, base: SnapshotId, at: Option<SnapshotId>) -> Result<Vec<Extent>> {
+        let command = [
+            "rbd",
+            "diff",
+            "--format=json",
+            "--from-snap",
+            &base.to_string(),
+            &at.map_or(self.path.clone(), |at| self.at(at)),
+        ];
         parse(&self.pool.run_long(self.size().await?, &command).await?)
     }
 

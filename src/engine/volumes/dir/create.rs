@@ -27,18 +27,22 @@ pub(super) async fn copy_image(files: &Files) -> Result<()> {
     publish(files, files.active()).await
 }
 
-/// Copies a snapshot to one file. That is an overlay if the source is one, and the new volume has its image.
 pub(super) async fn from_snapshot(files: &Files, source: Files, id: SnapshotId) -> Result<()> {
-    let chain = source.run(move |source| source.chain(Some(id))).await?;
     for (companion, extension) in Companion::IN_SNAPSHOTS.into_iter().filter(|_| files.volume.named.is_none()) {
         let saved = source.run(move |source| read_small(&source.saved(id, extension))).await?;
         files.volume.set_companion(companion, saved).await?;
     }
-    match chain.image.as_ref().and(files.image()) {
-        Some(_) => chain.write_difference(chain.layers.len(), 0, &files.partial()).await?,
-        None => chain.convert(&files.partial()).await?,
-    }
+    copy_snapshot(files, &source, id).await?;
     publish(files, files.active()).await
+}
+
+/// Copies a snapshot to the partial file. That is an overlay if the source is one, and the new volume has its image.
+pub(super) async fn copy_snapshot(files: &Files, source: &Files, id: SnapshotId) -> Result<()> {
+    let chain = source.run(move |source| source.chain(Some(id))).await?;
+    match chain.image.as_ref().and(files.image()) {
+        Some(_) => chain.write_difference(chain.layers.len(), 0, &files.partial()).await,
+        None => chain.convert(&files.partial()).await,
+    }
 }
 
 /// Creates a layer atomically.

@@ -31,9 +31,9 @@ pub(crate) async fn read_image(volume: &VolumeRef) -> Result<NbdReader> {
 }
 
 /// Whatever the layers above `base` do not hold shows through from it.
-pub(super) async fn changes(files: &Files, base: SnapshotId, at: SnapshotId) -> Result<ChunkSet> {
+pub(super) async fn changes(files: &Files, base: SnapshotId, at: Option<SnapshotId>) -> Result<ChunkSet> {
     let below = files.run(move |files| files.chain(Some(base))).await?.layers.len();
-    let chain = files.run(move |files| files.chain(Some(at))).await?;
+    let chain = files.run(move |files| files.chain(at)).await?;
     let above = Chain { image: None, layers: chain.layers.into_iter().skip(below).collect(), ..chain };
     let mut reader = serve(&above, Extents::Written).await?;
     let mut changed = ChunkSet::default();

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `disk.qcow2` | the active layer |
 //! | `layer-ID.qcow2`, `.efivars`, `.tpm` | the frozen layer, the UEFI variables and the TPM state of a snapshot |
+//! | `layer-ID.memory` | the guest's memory |
+//! | `layer-ID.forked` | the snapshot as one read-only layer, to which its forks have hard links |
 //! | `layer-ID.damaged` | marks a layer into which newer data was merged. The layers above it read as before |
 //! | `disk.after-ID` | the next active layer, while a snapshot is being taken. The guest may already write to it |
 
 use super::chain::{Backing, Chain};
 use super::format::qcow2_check;
-use super::owner::set_owner;
+use super::owner::{is_fork_layer, set_owner};
 use super::qcow2::{self, Header};
 use super::space::stored_bytes;
 use crate::directory::{PARTIAL, PREPARED, holds_data, names_in, remove_matching, sync};
@@ -62,7 +64,17 @@ impl Files {
         self.layer(id).with_extension(extension)
     }
 
+    pub(super) fn memory(&self, id: SnapshotId) -> PathBuf {
+        self.saved(id, "memory")
+    }
+
+    pub(super) fn forked(&self, id: SnapshotId) -> PathBuf {
+        self.saved(id, "forked")
+    }
+
     pub(super) fn remove_saved(&self, id: SnapshotId) -> io::Result<()> {
+        remove_if_exists(&self.memory(id))?;
+        remove_if_exists(&self.forked(id))?;
         Companion::IN_SNAPSHOTS.iter().try_for_each(|(_, extension)| remove_if_exists(&self.saved(id, extension)))
     }
 
@@ -205,7 +217,10 @@ impl Files {
     pub(super) fn take_ownership(&self) -> Result<()> {
         let Some((uid, _)) = self.volume.owner else { return Ok(()) };
         for layer in self.layers()? {
-            if layer.metadata()?.uid() != uid {
+            let metadata = layer.metadata()?;
+            if layer != self.active() && is_fork_layer(&metadata) {
+                self.volume.restrict_directory()?;
+            } else if metadata.uid() != uid {
                 set_owner(&layer, self.volume.owner)?;
             }
         }

@@ -10,6 +10,7 @@
 
 use super::chain::{Backing, Chain, flush};
 use super::files::{Files, is_same_file, layer_name};
+use super::owner::is_fork_layer;
 use super::qcow2;
 use super::space::{check_space, stored_bytes};
 use crate::directory::names_in;
@@ -120,7 +121,7 @@ fn is_private(files: &Files, layer: &Path) -> Result<bool> {
     let entries = |directory: PathBuf| names_in(&directory).into_iter().flatten().map(move |name| directory.join(name));
     let links = entries(files.directory.clone()).flat_map(entries).filter(|link| is_same_file(link, layer));
     let metadata = layer.symlink_metadata()?;
-    Ok(metadata.is_file() && metadata.nlink() <= 1 + links.count() as u64)
+    Ok(metadata.is_file() && !is_fork_layer(&metadata) && metadata.nlink() <= 1 + links.count() as u64)
 }
 
 pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'_>>) -> Result<Progress> {

@@ -8,6 +8,7 @@ mod chain;
 mod create;
 mod export;
 mod files;
+mod fork;
 pub mod format;
 mod merge;
 
@@ -24,7 +25,10 @@ mod upload;
 pub(crate) use chain::create_output;
 pub(crate) use export::read_image;
 pub use files::{bases, is_layer, layer_name};
+pub(crate) use space::write_sparse;
 pub(crate) use upload::read_upload;
+
+use std::fs::File;
 
 use crate::directory::{is_temporary, remove_matching};
 use crate::nbd::Extents;
@@ -67,6 +71,13 @@ impl VolumeDriver for DirDriver {
             Origin::ImageCopy => create::copy_image(&Files::of(volume)).await,
             Origin::Snapshot(source, id) => create::from_snapshot(&Files::of(volume), Files::of(source), id).await,
         }
+    }
+
+    async fn fork(&self, volume: &VolumeRef, source: &VolumeRef, id: SnapshotId) -> Result<u64> {
+        if volume.is_shared() {
+            return self.create(volume, Origin::Snapshot(source, id)).await.map(|()| 0);
+        }
+        fork::create(&Files::of(volume), Files::of(source), id).await
     }
 
     async fn activate(&self, volume: &VolumeRef, access: Access) -> Result<BlockSource> {
@@ -138,8 +149,16 @@ impl VolumeDriver for DirDriver {
         Ok(Box::new(export::serve(&chain, Extents::Data).await?))
     }
 
-    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: SnapshotId) -> Result<Option<ChunkSet>> {
+    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: Option<SnapshotId>) -> Result<Option<ChunkSet>> {
         export::changes(&Files::of(volume), base, at).await.map(Some)
+    }
+
+    async fn store_memory(&self, volume: &VolumeRef, id: SnapshotId, data: Chunks<'_>) -> Result<()> {
+        snapshot::store_memory(&Files::of(volume), id, data).await
+    }
+
+    async fn open_memory(&self, volume: &VolumeRef, id: SnapshotId) -> Result<File> {
+        Files::of(volume).run(move |files| Ok(File::open(files.memory(id))?)).await
     }
 
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader> {

@@ -6,6 +6,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+const FORK_LAYER_MODE: u32 = 0o444;
+
 /// Makes a file private to the user that its VM runs as.
 pub(super) fn set_owner(path: &Path, owner: Option<(u32, u32)>) -> Result<()> {
     let (uid, gid) = owner.unzip();
@@ -18,4 +20,14 @@ pub(super) fn create_private(path: &Path, owner: Option<(u32, u32)>) -> Result<F
     remove_if_exists(path)?;
     let file = File::create_new(path)?;
     set_owner(path, owner).map(|()| file)
+}
+
+/// Every fork reads this layer, and none may write it. The directories that have it keep other users out.
+pub(super) fn make_fork_layer(path: &Path) -> Result<()> {
+    std::os::unix::fs::chown(path, Some(rustix::process::geteuid().as_raw()), None)?;
+    Ok(fs::set_permissions(path, PermissionsExt::from_mode(FORK_LAYER_MODE))?)
+}
+
+pub(super) fn is_fork_layer(metadata: &fs::Metadata) -> bool {
+    metadata.permissions().mode() & 0o777 == FORK_LAYER_MODE
 }

@@ -3,10 +3,11 @@
 use super::chain::Backing;
 use super::create::empty_layer;
 use super::files::{Files, virtual_bytes};
-use super::space::stored_bytes;
+use super::owner::create_private;
+use super::space::{stored_bytes, write_sparse};
 use crate::directory::{read_settled, write_small};
 use crate::live::{block_control, while_frozen};
-use crate::{Companion, Result, Taken, VolumeError};
+use crate::{Chunks, Companion, Result, Taken, VolumeError};
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::Instance;
 use blixard_engine_state::SnapshotId;
@@ -101,4 +102,10 @@ fn begin(files: &Files, id: SnapshotId) -> Result<()> {
         write_small(&files.saved(id, extension), &read_settled(&files.volume.companion_path(companion))?)?;
     }
     files.rename(&overlay(files, id), &files.successor(id))
+}
+
+/// The VM's user cannot change it.
+pub(super) async fn store_memory(files: &Files, id: SnapshotId, data: Chunks<'_>) -> Result<()> {
+    write_sparse(files.run(move |files| create_private(&files.memory(id), None)).await?, data).await?;
+    files.run(Files::sync).await
 }

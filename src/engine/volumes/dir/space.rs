@@ -29,7 +29,7 @@ pub(super) fn stored_bytes(file: &Path) -> u64 {
 }
 
 /// Writes the stream to an empty file, with holes for zeros, and syncs it. After a failure the file is empty again.
-pub(super) async fn write_sparse(file: File, chunks: Chunks<'_>) -> Result<()> {
+pub(crate) async fn write_sparse(file: File, chunks: Chunks<'_>) -> Result<()> {
     let file = Arc::new(file);
     let written = append_all(file.clone(), chunks).await;
     if written.is_err() {

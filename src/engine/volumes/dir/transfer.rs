@@ -4,11 +4,13 @@
 //! layer is the rest of a move's stream.
 //!
 //! The states of a TPM come before the layers, each as [`TPM_MARKER`], the id of its snapshot or 0, and a companion.
+//! A snapshot's memory follows its layer, as [`MEMORY_MARKER`], its length and the file.
 
 use super::chain::Backing;
 use super::create::{empty_layer, publish};
 use super::files::{Files, virtual_bytes};
 use super::owner::create_private;
+use super::snapshot::store_memory;
 use super::space::{RESERVE_BYTES, check_space, stored_bytes, write_sparse};
 use crate::directory::write_small;
 use crate::transfer::{Decoder, Summary, encode_small};
@@ -21,6 +23,7 @@ use std::path::PathBuf;
 /// Neither the start of a qcow2 file nor the length of a companion file.
 const MARKER: &[u8] = b"LAYR";
 const TPM_MARKER: &[u8] = b"TPMS";
+const MEMORY_MARKER: &[u8] = b"MEMO";
 
 /// It blocks. The state allows no disk job during a transfer.
 pub(super) fn send(files: &Files, transfer: Transfer) -> Result<Reader> {
@@ -42,6 +45,12 @@ pub(super) fn send(files: &Files, transfer: Transfer) -> Result<Reader> {
         let header =
             [MARKER, &id.0.to_be_bytes(), &length.to_be_bytes(), &encode_small(&files.saved(id, "efivars"))?].concat();
         encoded = Box::new(encoded.chain(Cursor::new(header)).chain(layer.take(length)));
+        if files.memory(id).try_exists()? {
+            let memory = File::open(files.memory(id))?;
+            let length = memory.metadata()?.len();
+            let header = [MEMORY_MARKER, &length.to_be_bytes()].concat();
+            encoded = Box::new(encoded.chain(Cursor::new(header)).chain(memory.take(length)));
+        }
     }
     let encoded = encoded.chain(Cursor::new(transfer.encode_companions(&files.volume)?));
     Ok(match transfer {
@@ -93,6 +102,11 @@ async fn receive_layer(files: &Files, damaged: &[SnapshotId], decoder: &mut Deco
         create_private(&files.layer(id), files.volume.owner)
     };
     write_sparse(files.run(create).await?, decoder.part(length)).await?;
+    if decoder.peek(MEMORY_MARKER.len()).await?.starts_with(MEMORY_MARKER) {
+        decoder.take(MEMORY_MARKER.len()).await?;
+        let length = decoder.number().await?;
+        store_memory(files, id, decoder.part(length)).await?;
+    }
     Ok(Backing::layer(&files.layer(id)))
 }
 

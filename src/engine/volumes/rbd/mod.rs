@@ -4,6 +4,7 @@
 //! volume that no local process has open.
 
 mod create;
+mod memory;
 mod replace;
 mod snapshot;
 
@@ -137,12 +138,20 @@ impl VolumeDriver for RbdDriver {
         Ok(Box::new(NbdReader::open(client, server, Extents::Data).await?))
     }
 
-    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: SnapshotId) -> Result<Option<ChunkSet>> {
+    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: Option<SnapshotId>) -> Result<Option<ChunkSet>> {
         let mut changed = ChunkSet::default();
         for extent in namespace(volume)?.image(DISK).changes(base, at).await? {
             changed.add(extent.offset..extent.offset.saturating_add(extent.length));
         }
         Ok(Some(changed))
+    }
+
+    async fn store_memory(&self, volume: &VolumeRef, id: SnapshotId, data: Chunks<'_>) -> Result<()> {
+        memory::store(volume, id, data).await
+    }
+
+    async fn open_memory(&self, volume: &VolumeRef, id: SnapshotId) -> Result<std::fs::File> {
+        memory::open(volume, id).await
     }
 
     async fn send(&self, _volume: &VolumeRef, _transfer: Transfer) -> Result<Reader> {

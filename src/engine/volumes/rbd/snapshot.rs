@@ -114,6 +114,7 @@ async fn erase(namespace: &Namespace, id: SnapshotId) -> Result<()> {
 
 pub(super) async fn remove(namespace: &Namespace, id: SnapshotId) -> Result<Progress> {
     erase(namespace, id).await?;
+    namespace.image(&super::memory::image_name(id)).remove().await.map_err(VolumeError::unfinished)?;
     let disk = namespace.image(DISK);
     let above = disk.snapshots().await.map_err(VolumeError::unfinished)?.into_iter().find(|other| other.id > id);
     Ok(Progress::done(match above {

@@ -120,6 +120,21 @@ fn container_images_run_as_jobs_and_vms() {
     run(local, 2, "registry containers");
 }
 
+#[test]
+fn a_process_outlasts_a_suspend() {
+    run(local, 2, "suspend");
+}
+
+#[test]
+fn forks_share_a_past_and_nothing_else() {
+    run(local, 2, "forks");
+}
+
+#[test]
+fn jobs_start_from_a_template() {
+    run(local, 1, "job-templates");
+}
+
 mod soak {
     use super::*;
 
@@ -161,6 +176,30 @@ mod soak {
     #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
+    }
+
+    mod memory {
+        use super::*;
+
+        #[test]
+        fn saved_memory_survives_faults_or_says_why() {
+            run(local, 1, "suspend-faults");
+        }
+
+        #[test]
+        fn memory_is_saved_on_shared_storage() {
+            run(shared, 2, "suspend");
+        }
+
+        #[test]
+        fn memory_is_saved_in_ceph() {
+            run(shared, 2, "ceph suspend");
+        }
+
+        #[test]
+        fn debian_and_containers_are_forked() {
+            run(local, 1, "registry forks-images");
+        }
     }
 
     mod ceph {

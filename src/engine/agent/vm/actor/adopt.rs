@@ -43,6 +43,12 @@ impl VmActor {
             Ok(Some(record)) if !self.is_in_epoch(record.machine.migration_epoch) => {
                 (record.process, SearchScope::Everywhere)
             }
+            // Its guest has not run, and may be partly loaded.
+            Ok(Some(record))
+                if record.machine.is_resumed && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.resume.is_some()) =>
+            {
+                (record.process, SearchScope::Everywhere)
+            }
             Ok(Some(record)) => match self.adopt(&record, stop).await? {
                 Some(scope) => {
                     let fenced = || was_fenced(&record.machine.run_dir).then_some(VmExit::Fenced);

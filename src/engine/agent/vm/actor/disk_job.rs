@@ -3,8 +3,9 @@
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, or_pending};
 use crate::operations::disk_job::{JobRun, members};
 use crate::vm::decide::VmStep;
+use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::ROOT_DISK;
-use blixard_engine_state::{ActualState, DiskJob, Operation, Vm, VmReport};
+use blixard_engine_state::{ActualState, DiskJob, DiskJobOutcome, Operation, Vm, VmReport};
 use blixard_engine_volumes::{LiveDisk, VolumeError};
 use futures::FutureExt;
 use std::sync::Arc;
@@ -19,7 +20,10 @@ impl VmActor {
         let live = instance.as_deref().map(|instance| LiveDisk { instance, device: ROOT_DISK });
         let interrupt = CancellationToken::new();
         let members = &members(&volumes.engine.state(), vm, job);
-        let run = JobRun { volumes: &volumes, vm, job, members, operation, live, interrupt: &interrupt };
+        let pauses = vm.is_saving_memory() && operation.is_irreversible;
+        let record = pauses.then(|| self.shared.records.read(self.id.0).ok()?).flatten();
+        let hardware = record.map(|record| Hardware::of(vm, record.machine));
+        let run = JobRun { volumes: &volumes, vm, job, members, operation, live, hardware, interrupt: &interrupt };
         let mut running = run.run().boxed();
         let mut result = None;
         while result.is_none() {
@@ -31,6 +35,13 @@ impl VmActor {
             self.wait(&current, stop, (&mut running).map(|ended| result = Some(ended))).await?;
         }
         drop(running);
+        if pauses {
+            let is_saved = matches!(
+                result,
+                Some(Ok(VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(_), .. }, .. }))
+            );
+            self.end_save(is_saved && vm.is_suspending() && !stop.is_cancelled()).await?;
+        }
         match result {
             _ if stop.is_cancelled() => return Ok(()),
             Some(Ok(report)) => self.report(vm.generation, report).await?,

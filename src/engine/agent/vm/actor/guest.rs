@@ -32,7 +32,11 @@ impl VmActor {
         let (deadline, grace) = (owned.deadline, owned.grace_ms);
         let needs_resend = owned.needs_power_down_resend();
         owned.power_down_received |= needs_resend;
-        if !vm.plugs.is_empty() {
+        if let Some(resumed) = &vm.run.resumed {
+            if !needs_resend && !self.refresh_guest(vm, resumed, &*instance).await {
+                return Ok(());
+            }
+        } else if !vm.plugs.is_empty() {
             let live = LiveVm { shared: &self.shared, vm, instance: &*instance };
             tokio::select! {
                 biased;

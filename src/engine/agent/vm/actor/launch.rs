@@ -4,6 +4,7 @@ use super::owned::OwnedVm;
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
 use crate::network;
+use crate::vm::resume;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
@@ -22,12 +23,18 @@ impl VmActor {
     ) -> Result<(), String> {
         let planned = plan(&self.shared, &state, vm, lease_epoch);
         drop(state);
+        let template = vm.template().and(vm.fork_source()).map(|source| self.shared.templates.of(source));
         let started = match planned {
             Ok(plan) => {
                 let generation = vm.generation;
                 let cancelled =
                     self.wait_until(move |vm| vm.generation != generation || vm.actual != ActualState::Starting);
-                start(&self.shared, plan, cancelled).await
+                match &vm.resume {
+                    Some(from) => {
+                        Box::pin(resume::start(&self.shared, vm, from, template.as_deref(), plan, cancelled)).await
+                    }
+                    None => start(&self.shared, plan, cancelled).await,
+                }
             }
             Err(error) => Err(error),
         };
@@ -35,6 +42,7 @@ impl VmActor {
             Ok(Some((machine, instance))) => {
                 let pid = instance.record().pid;
                 self.take_ownership(&machine, instance).await;
+                self.owned.iter_mut().for_each(|owned| owned.template = template.clone());
                 self.clear_condition().await?;
                 self.report_hardware().await?;
                 self.report(vm.generation, VmReport::Started { pid }).await

@@ -141,7 +141,7 @@ impl VmActor {
 }
 
 /// On failure the actor restarts, and its adoption tries again.
-async fn abort(instance: &dyn Instance) -> Result<(), String> {
+pub(super) async fn abort(instance: &dyn Instance) -> Result<(), String> {
     match with_timeout(instance.abort_migration()).await {
         Ok(()) | Err(HypervisorError::Gone) => Ok(()),
         Err(error) => Err(format!("cannot abort its migration: {error}")),

@@ -13,6 +13,7 @@ mod disk_job;
 mod guest;
 mod images;
 mod launch;
+mod memory;
 mod migration;
 mod owned;
 mod power;
@@ -23,7 +24,7 @@ use super::decide::{
     ObservedVm, StopPhase, VmStep, decide, grace_ms, next_device_change, replaces_lost_tap, stop_step,
 };
 use crate::{AgentShared, network};
-use blixard_engine_hypervisor::{HypervisorError, VmExit};
+use blixard_engine_hypervisor::{HypervisorError, VcpuState, VmExit};
 use blixard_engine_state::{ActualState, Vm, VmId, VmReport};
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
@@ -220,7 +221,11 @@ impl VmActor {
         let (exit, ready, reset, deadline) = match &self.owned {
             Some(owned) => {
                 let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
-                let unreported = owned.generation == vm.generation && !vm.run.guest_ready && vm.run.pid.is_some();
+                let unreported = owned.generation == vm.generation
+                    && !vm.run.guest_ready
+                    && vm.run.pid.is_some()
+                    && (vm.run.resumed.is_none()
+                        || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
                 let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
                 (
                     Some(async move { watched.exited().await }),

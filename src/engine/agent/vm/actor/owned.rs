@@ -2,6 +2,7 @@
 
 use super::or_pending;
 use crate::vm::decide::StopPhase;
+use crate::vm::resume::SharedTemplate;
 use blixard_engine_hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
 use blixard_engine_state::VirtualHardware;
 use blixard_util::task::LinkedTask;
@@ -51,6 +52,8 @@ pub(super) struct OwnedVm {
     pub(super) device_retry: Option<Box<Instant>>,
     /// A change of its media waits for the image.
     pub(super) awaits_image: bool,
+    /// Keeps the memory that it shares available to further forks.
+    pub(super) template: Option<Arc<SharedTemplate>>,
     pub(super) exit: Option<Box<VmExit>>,
 }
 
@@ -83,6 +86,7 @@ impl OwnedVm {
             has_devices: false,
             device_retry: None,
             awaits_image: false,
+            template: None,
             exit: None,
         }
     }

@@ -94,7 +94,9 @@ impl VmActor {
             };
             let Err(error) = result else {
                 self.owned.iter_mut().for_each(|owned| owned.running = wanted);
-                if wanted == VcpuState::Running {
+                if wanted == VcpuState::Running
+                    && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.run.resumed.is_none())
+                {
                     Box::pin(self.set_clock(&*instance)).await;
                 }
                 return self.clear_condition().await;

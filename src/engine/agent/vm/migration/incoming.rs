@@ -144,23 +144,16 @@ impl Receiver<'_> {
     }
 
     async fn launch(&self, offer: Offer, mut seed: Vec<u8>) -> Result<(LaunchSpec, Arc<dyn Instance>), String> {
-        let Offer { cpus, memory_bytes, machine_type, cpu, mtu, has_tap, absent_devices, .. } = offer;
+        let has_tap = offer.hardware.has_tap;
         // The process runs only after a later entry of the log, so any epoch up to now is safe for its fence.
         let lease_epoch = self.shared.lease.lease_epoch();
         let planned = plan(self.shared, &self.shared.engine.state(), &self.vm, lease_epoch);
-        let mut plan = planned.map_err(|error| error.to_string())?;
-        let migration_epoch = self.id;
-        plan.machine =
-            LaunchSpec { cpus, memory_bytes, machine_type, cpu, is_incoming: true, migration_epoch, ..plan.machine };
-        plan.devices.retain(|device| !absent_devices.contains(&device.name));
-        if plan.devices.len() + absent_devices.len() != self.vm.devices().list.len() + self.vm.plugs.len() {
-            return Err("no node has a good copy of the ISO in its drive; restart the VM".to_owned());
-        }
+        let mut plan =
+            planned.and_then(|plan| offer.hardware.apply(&self.vm, plan)).map_err(|error| error.to_string())?;
+        plan.machine.migration_epoch = self.id;
         for device in &mut plan.devices {
-            match &mut device.backend {
-                Backend::Tap(nic, _, card) if *card == self.vm.id.0 => nic.mtu = mtu,
-                Backend::Seed(planned) => *planned = Seed::Copied(std::mem::take(&mut seed)),
-                _ => {}
+            if let Backend::Seed(planned) = &mut device.backend {
+                *planned = Seed::Copied(std::mem::take(&mut seed));
             }
         }
         let started = start(self.shared, plan, std::future::pending()).await.map_err(|error| error.to_string())?;

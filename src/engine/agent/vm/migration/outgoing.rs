@@ -4,9 +4,9 @@ use super::registry::Inbox;
 use super::wire::{ChannelKind, CopiedDisk, Offer, SendOutcome, write_frame, write_message};
 use crate::AgentShared;
 use crate::operations::transfer::send_frozen;
+use crate::vm::hardware::Hardware;
 use crate::vm::seed::Seed;
 use blixard_engine_hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
-use blixard_engine_state::vm::device::Device;
 use blixard_engine_state::{
     Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
 };
@@ -96,17 +96,7 @@ impl Sender<'_> {
         let record = self.shared.records.read(self.vm.id.0).map_err(|error| format!("cannot read its record: {error}"));
         let machine = record?.ok_or("its record is missing")?.machine;
         let seed = Seed::read(&machine).await.map_err(|error| format!("cannot read its cloud-init seed: {error}"))?;
-        let is_absent = |name: &String| machine.devices.list.iter().all(|device| device.name != *name);
-        let offer = Offer {
-            cpus: machine.cpus,
-            memory_bytes: machine.memory_bytes,
-            mtu: machine.devices.nic().and_then(|nic| nic.mtu),
-            has_tap: machine.devices.tap().is_some(),
-            absent_devices: self.vm.devices().list.iter().map(Device::name).filter(is_absent).collect(),
-            machine_type: machine.machine_type,
-            cpu: machine.cpu,
-            has_log: true,
-        };
+        let offer = Offer { hardware: Hardware::of(self.vm, machine), has_log: true };
         write_message(control, offer).await?;
         write_frame(control, &seed).await
     }

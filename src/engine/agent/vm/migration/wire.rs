@@ -1,8 +1,9 @@
 //! The messages between the daemons. A frame is a big-endian 32-bit length and that many bytes; a message is a frame of
 //! JSON. Nodes of different releases exchange them, so fields are only added.
 
+use crate::vm::hardware::Hardware;
 use crate::volumes::named::device_name;
-use blixard_engine_hypervisor::{Channel, CpuSpec, ROOT_DISK};
+use blixard_engine_hypervisor::{Channel, ROOT_DISK};
 use blixard_engine_state::{State, Vm, VmId, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,18 +61,10 @@ pub(super) struct Header {
     pub(super) kind: ChannelKind,
 }
 
-/// The parts of the source's launch that the target must repeat, and cannot derive from the replicated state.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Offer {
-    pub(super) cpus: u32,
-    pub(super) memory_bytes: u64,
-    pub(super) machine_type: Option<String>,
-    pub(super) cpu: Option<CpuSpec>,
-    pub(super) mtu: Option<u16>,
-    pub(super) has_tap: bool,
-    /// The VM's devices that the guest was started without, such as the drive of a lost ISO.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) absent_devices: Vec<String>,
+    #[serde(flatten)]
+    pub(super) hardware: Hardware,
     /// A frame with the console's log follows a successful [`SendOutcome`].
     #[serde(default)]
     pub(super) has_log: bool,

@@ -86,8 +86,14 @@ pub(super) fn inherited_files(spec: &LaunchSpec) -> Vec<(u32, &Path)> {
         Boot::Kernel(boot) => vec![(KERNEL_FD, boot.kernel.as_path()), (INITRD_FD, boot.initrd.as_path())],
         Boot::Firmware { .. } => Vec::new(),
     };
+    files.extend(spec.template.as_deref().map(|path| (template_fd(spec), path)));
     files.extend(with_fds(spec).filter_map(|(device, fd)| Some((fd, read_only_file(device)?))));
     files
+}
+
+/// No VM has both a kernel and a TPM.
+pub(super) fn template_fd(spec: &LaunchSpec) -> u32 {
+    if spec.boot.firmware().is_some() { KERNEL_FD } else { TPM_FD }
 }
 
 /// Each device with the next free descriptor, which it takes if it has a read-only file.

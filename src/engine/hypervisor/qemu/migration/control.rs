@@ -15,17 +15,18 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A monitor, and its events since the transfer started.
 pub(super) struct Control<'m> {
     pub(super) monitor: &'m Monitor,
+    pub(super) timeout: Duration,
     events: broadcast::Receiver<QmpEvent>,
 }
 
 impl Control<'_> {
     pub(super) fn new(monitor: &Monitor) -> Control<'_> {
-        Control { monitor, events: monitor.events() }
+        Control { monitor, timeout: FLUSH_TIMEOUT, events: monitor.events() }
     }
 
     /// The timeout is long, because QEMU does not respond while it flushes the disks of a guest that it has stopped.
     pub(super) async fn execute<C: qmp::Command>(&self, command: C) -> Result<C::Reply, HypervisorError> {
-        self.monitor.execute_within(FLUSH_TIMEOUT, command).await
+        self.monitor.execute_within(self.timeout, command).await
     }
 
     pub(super) async fn set_capabilities(&self, states: &[(&str, bool)]) -> Result<(), HypervisorError> {

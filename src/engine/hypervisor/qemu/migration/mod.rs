@@ -19,11 +19,14 @@ mod convergence;
 mod mirror;
 mod relay;
 mod reply;
+mod saved;
 mod source;
 mod target;
 mod watchdog;
 mod writeback;
 
 pub(super) use mirror::{SCAN_POLL_INTERVAL, SCAN_TIMEOUT};
+pub(super) use saved::{load, save};
+pub use saved::{resume_job_vm, save_job_vm};
 pub(super) use source::{abort, send};
 pub(super) use target::{announce, receive};

@@ -25,7 +25,7 @@ const THROTTLED_DOWNTIME_MS: u64 = 500;
 /// The first throttle, and each increase. QEMU's defaults need nine steps of two passes each.
 const THROTTLE_STEP_PERCENT: u8 = 25;
 /// In bytes a second. QEMU's default is 128 MiB.
-const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
+pub(super) const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
 /// With its sockets closed, QEMU needs only milliseconds to give up a migration, unless it is flushing the disk.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// QEMU leaves the run state `finish-migrate` just after it has reported the outcome, without an event.

@@ -118,7 +118,7 @@ async fn export_disks(
     Ok(connections)
 }
 
-async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
+pub(super) async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
     // The source may still resume the guest. So until `cont`, QEMU must neither lock and cache a shared disk, nor draw
     // the guest's traffic to this host.
     control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
@@ -127,7 +127,7 @@ async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), Hy
     control.execute(qmp::MigrateIncoming { uri: format!("fd:{MEMORY_FD}") }).await.map(drop)
 }
 
-async fn wait_until_loaded(control: &mut Control<'_>) -> Result<(), HypervisorError> {
+pub(super) async fn wait_until_loaded(control: &mut Control<'_>) -> Result<(), HypervisorError> {
     loop {
         match control.execute(qmp::QueryStatus {}).await?.status {
             RunState::Inmigrate => control.changed().await,

@@ -34,6 +34,7 @@ const CHECK_TIMEOUT_MS: RangeInclusive<u64> = 100..=60_000;
 const CHECK_GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The bounds of `check-rise=` and `check-fall=`.
 const CHECK_ROUNDS: RangeInclusive<u8> = 1..=100;
+const EXPIRES_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
 const SNAPSHOT_EVERY_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
 /// It is below the limit of the chain, because a new snapshot is taken before the oldest is removed.
 const SNAPSHOT_KEEP: RangeInclusive<u8> = 1..=30;
@@ -159,6 +160,9 @@ spec_and_changes! {
         /// The storage that was chosen for its first disk.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub storage: Option<String> = None,
+        /// The time until its deletion, counted from when this was set; 0 is never.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub expires_ms: Option<u64> = None => Option<u64>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -182,6 +186,7 @@ impl VmSpec {
     /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
         VmSpec::ATTRIBUTES.check(self)?;
+        self.check_expiry()?;
         self.check_nics()
     }
 

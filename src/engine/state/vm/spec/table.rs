@@ -267,6 +267,14 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .since(RULES_VOLUMES)
         .default_text("shared if a node has it, else local"),
     row(
+        "expires",
+        settable!(expires_ms, Optional(Duration(super::EXPIRES_MS))),
+        "delete it and its disk this long from now, or with 0 never",
+    )
+    .since(RULES_VOLUMES)
+    .default_text("0")
+    .json_key("expires_ms"),
+    row(
         "id",
         Storage::External { form: "KEY", is_settable: false },
         "idempotency key; repeating the write within a day returns the first VM's number, even if it was deleted",

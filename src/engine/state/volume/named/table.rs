@@ -98,6 +98,11 @@ impl NamedVolumes {
         own.filter_map(move |volume| Some((volume, volume.layer(vm.id, id)?)))
     }
 
+    /// An attached volume that a revert to the snapshot would leave alone.
+    pub fn outside_snapshot<'a>(&'a self, vm: &'a Vm, id: SnapshotId) -> Option<&'a NamedVolume> {
+        self.attached_to(vm).find(|volume| volume.layer(vm.id, id).is_none_or(|layer| layer.was_detached))
+    }
+
     /// True if the log says that the volume with this directory name was deleted.
     pub fn was_deleted(&self, directory_name: &str) -> bool {
         self.records.deleted.iter().any(|name| name == directory_name)

@@ -7,6 +7,7 @@ use crate::scheduler::vm_placement::place;
 use crate::vm::create::admit_vm;
 use crate::vm::device::NicSpec;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::volume::location::check_storage;
 use crate::volume::named::create::clone_volumes;
 use crate::volume::named::settle::settle_volumes;
 use crate::{
@@ -60,22 +61,37 @@ fn create(
     name: Option<&str>,
     from: Option<(NodeId, SnapshotId)>,
 ) -> Result<Reply, Refusal> {
-    // The MAC address, the UUID and the cloud-init instance derive from the new id.
-    let spec = VmSpec {
+    let clone = draft(tx, source, name, &spec_of_copy(&source.spec), from)?;
+    let reply = Reply::Created(clone.id.0);
+    store_vm(tx, clone, EventKind::Created);
+    Ok(reply)
+}
+
+/// The MAC address, the UUID and the cloud-init instance derive from the new id.
+pub(super) fn spec_of_copy(spec: &VmSpec) -> VmSpec {
+    VmSpec {
         ip: None,
         mac: None,
         publish: Vec::new(),
         protect: None,
+        expires_ms: None,
         users: Vec::new(),
-        nics: source.spec.nics.iter().map(|nic| NicSpec { ip: None, ..nic.clone() }).collect(),
-        ..VmSpec::clone(&source.spec)
-    };
-    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, &spec, tx.user())? };
-    let reply = Reply::Created(clone.id.0);
-    let Some((node, snapshot)) = from else {
-        store_vm(tx, clone, EventKind::Created);
-        return Ok(reply);
-    };
+        nics: spec.nics.iter().map(|nic| NicSpec { ip: None, ..nic.clone() }).collect(),
+        ..spec.clone()
+    }
+}
+
+/// A stopped VM with a job that copies the snapshot. The caller stores it.
+pub(super) fn draft(
+    tx: &mut Transaction<'_>,
+    source: &Vm,
+    name: Option<&str>,
+    spec: &VmSpec,
+    from: Option<(NodeId, SnapshotId)>,
+) -> Result<Vm, Refusal> {
+    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, tx.user())? };
+    let Some((node, snapshot)) = from else { return Ok(clone) };
+    check_storage(spec, source.volume.shared_storage.as_ref())?;
     clone.ssh_key_changes.clone_from(&source.ssh_key_changes);
     // The seed's boothook gives such an instance its own machine id.
     clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());
@@ -87,8 +103,7 @@ fn create(
     clone_volumes(tx, &mut clone, source, snapshot)?;
     tx.state.check_user_quota(&clone.owner, clone.usage())?;
     clone.operations.begin(Work::Disk(DiskJob::CloneFrom { vm: source.id, snapshot }));
-    store_vm(tx, clone, EventKind::Created);
-    Ok(reply)
+    Ok(clone)
 }
 
 /// Checks that the node takes new VMs and has space for the disk. The VM's constraints apply when it starts.

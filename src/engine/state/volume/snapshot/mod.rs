@@ -8,13 +8,19 @@
 //! ```
 
 mod clone;
+mod fork;
 mod invariants;
+mod memory;
 mod reconcile;
 mod schedule;
 mod verbs;
 
 pub(crate) use clone::{clone_current, clone_vm, remove_unused_snapshots};
+pub use fork::Template;
+pub(crate) use fork::fork;
 pub(crate) use invariants::snapshot_invariants;
+pub use memory::{MemoryFile, Resume, ResumeCause, SavedMemory};
+pub(crate) use memory::{suspend, take_with_memory};
 pub use reconcile::FoundSnapshot;
 pub use schedule::SNAPSHOT_KEEP_DEFAULT;
 pub(crate) use schedule::{check_schedule, rotate, snapshot_due};
@@ -79,7 +85,7 @@ pub struct Snapshot {
     /// True if the guest's file systems were frozen while it was taken.
     pub was_frozen: bool,
     pub origin: SnapshotOrigin,
-    /// It belongs to a backup or a clone, and is removed when that ends.
+    /// It belongs to a backup, a clone or a suspend, and is removed when that ends.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_temporary: bool,
     /// It was damaged before its current removal, so cancelling that must not make it ready.
@@ -88,6 +94,8 @@ pub struct Snapshot {
     /// It is temporary, but stays as the base of this plan's next backup.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub base_of: Option<crate::PlanId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub memory: Option<Arc<SavedMemory>>,
 }
 
 impl Snapshot {
@@ -112,6 +120,7 @@ impl Snapshot {
             is_temporary: false,
             was_damaged: false,
             base_of: None,
+            memory: None,
         }
     }
 
@@ -126,13 +135,17 @@ impl Snapshot {
         self.phase = SnapshotPhase::Removing;
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.memory.as_ref().map_or(0, |memory| memory.bytes())
+    }
+
     /// Its share of the owner's disk quota. Until its size is known, it counts as a full disk.
     fn charged_bytes(&self) -> u64 {
-        match self.phase {
+        self.memory_bytes().saturating_add(match self.phase {
             _ if self.is_temporary => 0,
             SnapshotPhase::Taking => self.disk_bytes,
             SnapshotPhase::Ready | SnapshotPhase::Removing | SnapshotPhase::Damaged => self.stored_bytes,
-        }
+        })
     }
 }
 
@@ -164,7 +177,10 @@ impl Volume {
 
     /// The space that its snapshots take.
     pub fn stored_snapshot_bytes(&self) -> u64 {
-        self.snapshots.iter().map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add)
+        self.snapshots
+            .iter()
+            .flat_map(|snapshot| [snapshot.stored_bytes, snapshot.memory_bytes()])
+            .fold(0, u64::saturating_add)
     }
 
     /// Takes the next number that no snapshot has, and whose default name is free. Returns it with that name.

@@ -5,7 +5,7 @@ use crate::machine::transaction::Transaction;
 use crate::operation::admit::{admit, check_not_read};
 use crate::vm::VmTransition;
 use crate::volume::named::attach::prepare_snapshot;
-use crate::{ActualState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, Work};
+use crate::{ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, Work};
 use blixard_text::{Refusal, name};
 
 /// Starts to take a snapshot. The caller checks the quota.
@@ -45,7 +45,7 @@ pub(crate) fn take_temporary(
     begin(tx, vm, None, prefix, SnapshotOrigin::Backup, true)
 }
 
-fn begin(
+pub(super) fn begin(
     tx: &Transaction<'_>,
     vm: &mut Vm,
     name: Option<&str>,
@@ -80,6 +80,7 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<Vm
     let id = vm.lasting_snapshot(name)?;
     admit(tx.state, vm, OperationKind::Revert)?;
     tx.state.volumes.attached_to(vm).try_for_each(|volume| volume.check_usable())?;
+    check_memory_revert(tx.state, vm, vm.snapshot_named(name)?)?;
     if vm.is_active() && !tx.moment().has_volumes {
         vm.kill_for_revert();
     }
@@ -88,6 +89,21 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<Vm
     vm.volume.release_bases(|_| true);
     vm.operations.begin(Work::Disk(DiskJob::Revert(id)));
     Ok(DiskJobEvent::Reverting.with(name))
+}
+
+/// A VM that runs gets the snapshot's memory too, which needs the same machine.
+fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Refusal> {
+    let Some(memory) = snapshot.memory.as_ref().filter(|_| vm.desired != DesiredState::Stopped) else { return Ok(()) };
+    let detached = || {
+        Some(format!("volume '{}', which was detached since", state.volumes.outside_snapshot(vm, snapshot.id)?.name))
+    };
+    memory.difference(vm).or_else(detached).map_or(Ok(()), |difference| {
+        Err(Refusal::busy(format!(
+            "{} is busy: the memory of '{}' was saved with {difference}; stop the VM to revert only its disks",
+            vm.display_name(),
+            snapshot.name
+        )))
+    })
 }
 
 /// Queues the removal of a snapshot.
@@ -122,7 +138,7 @@ impl Vm {
     pub(super) fn lasting_snapshot(&self, name: &str) -> Result<SnapshotId, Refusal> {
         match self.ready_snapshot(name)? {
             Snapshot { is_temporary: true, .. } => Err(Refusal::busy(format!(
-                "snapshot '{name}' is busy: it belongs to a backup or a clone; take another one"
+                "snapshot '{name}' is busy: it belongs to a backup, a clone or a suspend; take another one"
             ))),
             snapshot => Ok(snapshot.id),
         }

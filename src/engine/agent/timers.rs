@@ -1,10 +1,11 @@
-//! The timer for `snapshot-every=`: reports to the log when a VM of this node is due for a snapshot.
+//! The timers for `snapshot-every=` and `expires=`. They report to the log when a VM is due.
 
 use super::Agent;
 use crate::report::report;
 use blixard_engine::Engine;
 use blixard_engine_state::{Command, NodeId, State, Vm, VmId, VmReport};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
+use futures::future::try_join;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +16,23 @@ use tokio_util::sync::CancellationToken;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl Agent {
-    /// Starts the task that triggers scheduled snapshots.
+    /// Starts the task that triggers scheduled snapshots and expiries.
     pub fn start_snapshot_timer(&self, supervisor: &Supervisor) -> Result<(), String> {
         let (engine, node) = (self.0.engine.clone(), self.0.options.node);
         let start = move |stop: CancellationToken| {
             let engine = engine.clone();
-            async move { stop.run_until_cancelled(run(&engine, node)).await.unwrap_or(Ok(())) }
+            async move {
+                stop.run_until_cancelled(try_join(time_snapshots(&engine, node), time_expiries(&engine)))
+                    .await
+                    .transpose()
+                    .map(drop)
+            }
         };
         supervisor.start("snapshot-timer", RestartPolicy::VITAL, start)
     }
 }
 
-async fn run(engine: &Engine, node: NodeId) -> Result<(), String> {
+async fn time_snapshots(engine: &Engine, node: NodeId) -> Result<(), String> {
     let (mut changes, mut known) = (engine.coalesced_changes(), Arc::new(State::new()));
     let mut deadlines: BTreeSet<(u64, VmId)> = BTreeSet::new();
     let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms().filter(|_| vm.node == Some(node))?, vm.id));
@@ -65,5 +71,29 @@ async fn report_due(engine: &Engine, vm: VmId, due_ms: u64) {
     }
     if generation_if_due().is_some() {
         sleep(RETRY_DELAY).await;
+    }
+}
+
+/// In a larger cluster, the renewals of leases keep its time moving.
+async fn time_expiries(engine: &Engine) -> Result<(), String> {
+    let mut changes = engine.coalesced_changes();
+    let next = || {
+        let state = engine.state();
+        state.vms.next_expiry(state.now().millis()).filter(|_| state.nodes.iter().len() == 1)
+    };
+    loop {
+        changes.mark_seen();
+        let Some((due_ms, vm)) = next() else {
+            changes.changed().await?;
+            continue;
+        };
+        let remaining =
+            Duration::from_millis(due_ms.saturating_sub(engine.time().map_err(|error| error.to_string())?.millis()));
+        if let Ok(changed) = timeout(remaining, changes.changed()).await {
+            changed?;
+        } else if report(engine, &[Command::VmReport { vm, generation: 0, report: VmReport::ExpiryDue }]).await.is_err()
+        {
+            sleep(RETRY_DELAY).await;
+        }
     }
 }

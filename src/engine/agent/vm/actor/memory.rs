@@ -1,0 +1,73 @@
+//! An actor's steps after a guest's memory was saved or loaded.
+
+use super::migration::abort;
+use super::{VmActor, with_timeout};
+use blixard_engine_hypervisor::{Instance, VmExit};
+use blixard_engine_state::{ActualState, DesiredState, Resume, ResumeCause, Vm};
+use blixard_guest::script;
+use std::time::Duration;
+
+/// Many forks may be starting on a busy host.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl VmActor {
+    /// Lets the guest go on without waiting for a quorum, unless it is being suspended.
+    pub(super) async fn end_save(&mut self, stays_paused: bool) -> Result<(), String> {
+        let Some(instance) = self.owned.as_ref().map(|owned| owned.instance.clone()) else { return Ok(()) };
+        abort(&*instance).await?;
+        if !stays_paused && with_timeout(instance.resume()).await.is_ok() {
+            self.set_clock(&*instance).await;
+        }
+        let running = self.vcpu_state(&*instance).await;
+        self.owned.iter_mut().for_each(|owned| owned.running = running);
+        Ok(())
+    }
+
+    /// Gives a loaded guest the time and new random numbers, and a fork its identity. Returns whether it is ready.
+    pub(super) async fn refresh_guest(&mut self, vm: &Vm, resumed: &Resume, instance: &dyn Instance) -> bool {
+        let running = (vm.generation, DesiredState::Running, ActualState::Running);
+        let refreshed = tokio::select! {
+            biased;
+            () = self.wait_until(|vm| (vm.generation, vm.desired, vm.actual) != running) => return false,
+            refreshed = tokio::time::timeout(REFRESH_TIMEOUT, self.refresh(vm, resumed, instance)) => refreshed,
+        };
+        let Err(error) = refreshed.unwrap_or_else(|elapsed| Err(elapsed.into())) else { return true };
+        blixard_util::warn!(vm = %self.id, %error, "cannot refresh the resumed guest");
+        let is_fork = matches!(resumed.cause, ResumeCause::Fork(_));
+        if is_fork {
+            let message = format!("the fork cannot get its own identity: {error}; its guest agent may be too old");
+            self.set_exited(VmExit::Unbootable(message));
+        }
+        !is_fork
+    }
+
+    async fn refresh(
+        &self,
+        vm: &Vm,
+        resumed: &Resume,
+        instance: &dyn Instance,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let guest = instance.guest().await?;
+        let reseeded = guest.reseed().await;
+        guest.write_ctl(&format!("clock {}", self.shared.engine.time()?.millis())).await?;
+        reseeded?;
+        if matches!(resumed.cause, ResumeCause::Fork(_)) {
+            let host = vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned);
+            let argv = ["/bin/sh", "-c", include_str!("../change-identity.sh"), "sh", &host];
+            script::run(&guest, &argv, &self.nic_changes(vm, resumed), REFRESH_TIMEOUT).await?;
+            instance.set_tap_links(true).await?;
+        }
+        Ok(())
+    }
+
+    /// The input of `change-identity.sh`.
+    fn nic_changes(&self, vm: &Vm, resumed: &Resume) -> String {
+        let state = self.shared.engine.state();
+        let lines = vm.nics().zip(&resumed.memory.nics).filter_map(|((slot, new), old)| {
+            let pool = state.ipam.pool(&new.spec.pool)?;
+            let gateway = pool.gateway().filter(|_| slot == 0).map(|gateway| gateway.to_string()).unwrap_or_default();
+            Some(format!("{} {} {} {} {} {gateway}\n", old.mac, new.mac, old.ip, new.ip, pool.network().prefix()))
+        });
+        lines.collect()
+    }
+}

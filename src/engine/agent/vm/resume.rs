@@ -1,0 +1,132 @@
+//! A start that loads saved memory. It leaves the guest paused, and a fork with its links down.
+
+use super::hardware::Hardware;
+use super::start::{self, StartPlan};
+use super::teardown::{SearchScope, kill_processes, release};
+use crate::AgentShared;
+use crate::operations::memory;
+use crate::volumes::Volumes;
+use blixard_engine_hypervisor::qemu::Template;
+use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec};
+use blixard_engine_state::{Resume, ResumeCause, Vm};
+use blixard_engine_volumes::{Result, VolumeError};
+use blixard_util::{blocking, failpoint};
+use std::fs::File;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// It exists while a fork that uses it does. With None, each of them loads all memory.
+pub(crate) type SharedTemplate = OnceCell<Option<(Hardware, Template)>>;
+
+/// Like [`start::start`].
+pub(super) async fn start(
+    shared: &AgentShared,
+    vm: &Vm,
+    from: &Resume,
+    template: Option<&SharedTemplate>,
+    plan: StartPlan,
+    cancelled: impl Future<Output = ()>,
+) -> std::result::Result<Option<(LaunchSpec, Arc<dyn Instance>)>, HypervisorError> {
+    let mut cancelled = pin!(cancelled);
+    let (plan, stream) = tokio::select! {
+        prepared = prepare(shared, vm, from, template, plan) => prepared.map_err(|error| explain(from, error))?,
+        () = &mut cancelled => return Ok(None),
+    };
+    let Some((machine, instance)) = start::start(shared, plan, &mut cancelled).await? else { return Ok(None) };
+    let load = async {
+        instance.load_memory(stream.into()).await?;
+        instance.set_tap_links(!matches!(from.cause, ResumeCause::Fork(_))).await?;
+        failpoint::reach(&shared.options.data_dir, "memory-loaded").await;
+        Ok(())
+    };
+    let error = tokio::select! {
+        loaded = load => match loaded {
+            Ok(()) => return Ok(Some((machine, instance))),
+            Err(error) => Some(explain(from, error)),
+        },
+        () = cancelled => None,
+    };
+    kill_processes(shared, machine.vm, Some(&instance.record()), SearchScope::Known)
+        .await
+        .map_err(HypervisorError::Transient)?;
+    release(shared, machine.vm).await;
+    error.map_or(Ok(None), Err)
+}
+
+fn explain(from: &Resume, error: VolumeError) -> HypervisorError {
+    let remedy = match from.cause {
+        ResumeCause::Suspend => "'resume' tries again; 'kill' discards it, and 'start' then boots the disk",
+        ResumeCause::Revert | ResumeCause::Fork(_) => "'start' boots the disk",
+    };
+    let message = format!("its saved memory cannot be loaded: {error}; {remedy}");
+    if error.is_unfinished() { HypervisorError::Transient(message) } else { HypervisorError::Permanent(message) }
+}
+
+/// Returns the plan for the saved hardware, and the stream to load.
+async fn prepare(
+    shared: &AgentShared,
+    vm: &Vm,
+    from: &Resume,
+    template: Option<&SharedTemplate>,
+    mut plan: StartPlan,
+) -> Result<(StartPlan, File)> {
+    check_disks(&shared.volumes, vm, from).await?;
+    let template = match template {
+        Some(cell) => cell.get_or_try_init(|| split(shared, vm, from)).await?.as_ref(),
+        None => None,
+    };
+    let (hardware, stream) = match template {
+        Some((hardware, template)) => (hardware.clone(), template.open_rest()?),
+        None => open(&shared.volumes, vm, from).await?,
+    };
+    plan.machine.is_resumed = true;
+    plan.machine.template = template.map(|(_, template)| template.memory_path());
+    Ok((hardware.apply(vm, plan)?, stream))
+}
+
+async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, File)> {
+    let volume = volumes.reach(&*volumes.vm(vm.fork_source().map_or(vm.id, |(source, _)| source))?).await?;
+    let expected = from.memory.file.clone().ok_or_else(|| VolumeError::Missing("it was never saved".to_owned()))?;
+    memory::verify(volumes.driver(&volume).open_memory(&volume, from.snapshot).await?, expected).await
+}
+
+async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(Hardware, Template)>> {
+    // Forks of the daemon's previous run still map a template, and the scheduler has counted only one.
+    let maps_one = |other: &Arc<Vm>| {
+        other.template() == vm.template()
+            && matches!(shared.records.read(other.id.0), Ok(Some(record)) if record.machine.template.is_some())
+    };
+    if shared.engine.state().vms.on_node(shared.options.node).any(maps_one) {
+        return Ok(None);
+    }
+    let (hardware, stream) = open(&shared.volumes, vm, from).await?;
+    let bytes = hardware.ram_bytes();
+    let split = blocking::run(move || Template::split(stream, bytes)).await.map_err(io::Error::other)?;
+    let split = split.inspect_err(|error| blixard_util::warn!(vm = %vm.id, %error, "its forks cannot share memory"));
+    Ok(split.ok().map(|template| (hardware, template)))
+}
+
+/// The guest's caches would corrupt a disk that has changed. Only the disks themselves know that: an operator may have
+/// written them, or the log may have been restored from a backup. A revert or a fork has just written them.
+async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
+    let changed = |disk: &str| Err(VolumeError::Missing(format!("{disk} has changed since")));
+    if vm.fork_source().is_none()
+        && let Some(volume) = volumes.engine.state().volumes.outside_snapshot(vm, from.snapshot)
+    {
+        return changed(&format!("volume '{}'", volume.name));
+    }
+    if from.cause != ResumeCause::Suspend {
+        return Ok(());
+    }
+    for plug in vm.plugs.iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
+        let place = volumes.readable(vm, plug.and_then(|plug| plug.volume())).await?;
+        let changes =
+            volumes.driver(&place).changes(&place, from.snapshot, None).await.map_err(VolumeError::unfinished)?;
+        if changes.is_none_or(|changes| !changes.is_empty()) {
+            return changed(&plug.map_or("its disk".to_owned(), |plug| format!("volume '{}'", plug.name())));
+        }
+    }
+    Ok(())
+}

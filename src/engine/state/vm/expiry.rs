@@ -1,0 +1,42 @@
+//! `expires=`: stops and deletes a VM at its deadline. Every entry does that, and a node's timer ensures one.
+
+use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::machine::transaction::Transaction;
+use crate::operation::admit::check_not_read;
+use crate::{DesiredState, OperationKind, Vm, VmSpec};
+use blixard_text::Refusal;
+use blixard_util::clock::HybridTime;
+
+impl VmSpec {
+    /// The deadline of a VM that gets this spec now.
+    pub(super) fn expiry_ms(&self, now: HybridTime) -> Option<u64> {
+        self.expires_ms.filter(|ms| *ms > 0).map(|ms| now.millis().saturating_add(ms))
+    }
+
+    pub(super) fn check_expiry(&self) -> Result<(), Refusal> {
+        if self.expires_ms > Some(0) && self.is_protected() {
+            return Err(Refusal::invalid(
+                "invalid expires=: protect=yes forbids the deletion; set protect=no or expires=0",
+            ));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+    let is_stopping = |vm: &Vm| vm.is_active() && vm.desired == DesiredState::Stopped;
+    let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_stopping(vm));
+    for id in Vec::from_iter(due.map(|vm| vm.id)) {
+        let mut vm = tx.state.vms.existing(id)?;
+        // Its volumes outlive it, so the guest gets the time to unmount them.
+        let stopped = vm.stop(if vm.has_volumes() { vm.spec.grace_ms } else { 0 })?;
+        apply_vm_change(tx, vm, stopped, OnNoCapacity::Wait)?;
+
+        let mut vm = tx.state.vms.existing(id)?;
+        let is_unused = !vm.operations.has(OperationKind::MoveStorage) && check_not_read(tx.state, &vm, None).is_ok();
+        if is_unused && let Ok(deleted) = vm.delete() {
+            apply_vm_change(tx, vm, deleted, OnNoCapacity::Wait)?;
+        }
+    }
+    Ok(())
+}

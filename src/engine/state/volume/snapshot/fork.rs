@@ -1,0 +1,116 @@
+//! Forks: clones that start at once, from the memory of their snapshot.
+
+use super::clone::{draft, spec_of_copy};
+use super::{Resume, ResumeCause, SavedMemory};
+use crate::machine::transaction::Transaction;
+use crate::scheduler::vm_placement::place;
+use crate::vm::lifecycle::store_vm;
+use crate::{
+    AccessTarget, Allocation, DesiredState, EventKind, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
+    SnapshotPhase, SpecChanges, State, Vm, VmId, VmSpec,
+};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+/// The memory that the forks of one snapshot share on a node. It is allocated once, beside each fork's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Template {
+    pub(crate) node: NodeId,
+    source: (VmId, SnapshotId),
+    bytes: u64,
+}
+
+impl Template {
+    pub(crate) fn allocation(self) -> Allocation {
+        Allocation { memory_bytes: self.bytes, ..Allocation::default() }
+    }
+}
+
+/// Creates and starts a fork. The caller checks the right to read the source.
+pub(crate) fn fork(
+    tx: &mut Transaction<'_>,
+    source: &Vm,
+    snapshot: &str,
+    name: Option<&str>,
+    changes: &SpecChanges,
+) -> Result<Reply, Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
+    let (node, id) = source.snapshot_to_copy(tx.state, snapshot)?;
+    let memory = forkable_memory(source.snapshot_named(snapshot)?)?;
+    let spec = VmSpec { constraints: source.spec.constraints.clone(), ..spec_of_copy(&memory.spec) };
+    let mut vm = draft(tx, source, name, &spec.with_changes(changes), Some((node, id)))?;
+    take_saved_slots(&mut vm, &memory);
+    if let Some(difference) = memory.hardware_difference(&vm) {
+        return Err(Refusal::invalid(format!("invalid fork: the memory of '{snapshot}' was saved with {difference}")));
+    }
+    tx.state.check_user_quota(&vm.owner, vm.running_usage())?;
+    store_vm(tx, vm.clone(), EventKind::Created);
+
+    let mut vm = tx.state.vms.existing(vm.id)?;
+    vm.desired = DesiredState::Running;
+    vm.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
+    let placed = place(tx.state, &vm, None)?;
+    let template = Template { node, source: (source.id, id), bytes: vm.spec.memory_bytes };
+    let is_shared = tx.state.vms.users_of(template) > 0 || has_room_for_template(tx.state, &vm);
+    let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
+    vm.run.template = is_shared.then_some(template.source);
+    let reply = Reply::Created(vm.id.0);
+    store_vm(tx, vm, event);
+    Ok(reply)
+}
+
+fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
+    let reason = match &snapshot.memory {
+        Some(memory) if memory.has_agent => return Ok(memory.clone()),
+        Some(_) => "was taken without a guest agent, which a fork needs for its own addresses and random numbers",
+        None => "has no memory; take one with memory=yes, or clone it",
+    };
+    Err(Refusal::invalid(format!("invalid fork: snapshot '{}' {reason}", snapshot.name)))
+}
+
+fn take_saved_slots(vm: &mut Vm, memory: &SavedMemory) {
+    for plug in &mut vm.plugs {
+        let saved = memory
+            .plugs
+            .iter()
+            .find(|saved| saved.name() == plug.name() && saved.nic().is_some() == plug.nic().is_some());
+        plug.slot = saved.map_or(plug.slot, |saved| saved.slot);
+    }
+    vm.plugs.sort_by_key(|plug| plug.slot);
+}
+
+fn has_room_for_template(state: &State, vm: &Vm) -> bool {
+    let doubled = VmSpec { memory_bytes: vm.spec.memory_bytes.saturating_mul(2), ..VmSpec::clone(&vm.spec) };
+    place(state, &Vm { spec: Arc::new(doubled), ..vm.clone() }, None).is_ok()
+}
+
+impl Vm {
+    /// Only a fork's first process has one.
+    pub fn template(&self) -> Option<Template> {
+        let source = self.run.template.filter(|_| self.is_active() && self.run.migration_epoch == 0)?;
+        Some(Template { node: self.node?, source, bytes: self.run.allocated_bytes })
+    }
+
+    /// The VM and the snapshot whose memory it has yet to load.
+    pub fn fork_source(&self) -> Option<(VmId, SnapshotId)> {
+        match *self.resume.as_ref()? {
+            Resume { cause: ResumeCause::Fork(vm), snapshot, .. } => Some((vm, snapshot)),
+            Resume { .. } => None,
+        }
+    }
+
+    /// Records the layer that a fork shares with its siblings. Removing this snapshot gives it a copy of its own.
+    pub(crate) fn add_shared_layer(&mut self, tx: &Transaction<'_>, id: SnapshotId, stored_bytes: u64) {
+        let (number, _) = self.volume.next_snapshot_number("");
+        let snapshot = Snapshot::new(
+            id,
+            number,
+            "forked",
+            self.spec.disk_bytes.unwrap_or_default(),
+            SnapshotOrigin::User,
+            tx.cx.now,
+        );
+        self.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, ..snapshot });
+        self.volume.last_snapshot_id = Some(id);
+    }
+}

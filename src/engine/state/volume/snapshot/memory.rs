@@ -1,0 +1,201 @@
+//! Snapshots with memory. A suspend is a temporary one, after which the process is killed.
+//!
+//! ```text
+//!   suspend, revert, fork ─▶ Vm::resume ──Started──▶ Run::resumed ──GuestReady──▶ an ordinary run
+//! ```
+//!
+//! The guest's CPUs run only after `Started` is in the log, so no crash can load the memory over newer disks.
+
+use super::verbs::{begin, take};
+use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
+use crate::vm::device::{Plug, VmNic};
+use crate::{
+    ActualState, DesiredState, DiskJob, EventKind, SnapshotId, SnapshotOrigin, VirtualHardware, Vm, VmId, VmSpec,
+};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The machine whose memory a snapshot has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedMemory {
+    pub spec: Arc<VmSpec>,
+    pub hardware: Arc<VirtualHardware>,
+    pub plugs: Vec<Plug>,
+    pub nics: Vec<VmNic>,
+    pub cdrom_drives: u8,
+    /// The guest's agent was answering.
+    pub has_agent: bool,
+    /// None until its node has written it.
+    pub file: Option<MemoryFile>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryFile {
+    pub bytes: u64,
+    pub sha256: String,
+}
+
+/// A start that loads a snapshot's memory instead of booting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    pub cause: ResumeCause,
+    pub snapshot: SnapshotId,
+    pub memory: Arc<SavedMemory>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResumeCause {
+    Suspend,
+    Revert,
+    /// The snapshot is this VM's.
+    Fork(VmId),
+}
+
+impl SavedMemory {
+    /// Until it is written, it counts as all of the guest's memory.
+    pub fn bytes(&self) -> u64 {
+        self.file.as_ref().map_or(self.spec.memory_bytes, |file| file.bytes)
+    }
+
+    /// How the hardware of the VM's next start differs. A guest does not notice a larger disk.
+    pub(super) fn hardware_difference(&self, vm: &Vm) -> Option<String> {
+        let saved = VmSpec { disk_bytes: vm.spec.disk_bytes, ha: vm.spec.ha, ..VmSpec::clone(&self.spec) };
+        let place = |plug: &Plug| (plug.slot, plug.phase, plug.name().to_owned());
+        let has_other_plugs = self.plugs.iter().map(place).ne(vm.plugs.iter().map(place));
+        vm.spec.pending_changes(&saved).or_else(|| has_other_plugs.then(|| "other volumes or NICs".to_owned()))
+    }
+
+    /// Like [`SavedMemory::hardware_difference`], for a guest that keeps its addresses and volumes.
+    pub(super) fn difference(&self, vm: &Vm) -> Option<String> {
+        let is_same = self.nics.iter().map(|nic| (nic.ip, nic.mac)).eq(vm.nics().map(|(_, nic)| (nic.ip, nic.mac)))
+            && self.plugs.iter().map(Plug::volume).eq(vm.plugs.iter().map(Plug::volume));
+        self.hardware_difference(vm).or_else(|| (!is_same).then(|| "other addresses or volumes".to_owned()))
+    }
+}
+
+/// The verb `snapshot memory=yes`.
+pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
+    let change = take(tx, vm, name, SnapshotOrigin::User)?;
+    add_memory(vm).map(|()| change)
+}
+
+/// The verb `suspend`.
+pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    if vm.has_suspended_memory() {
+        return vm.stop(0);
+    }
+    if vm.is_suspending() {
+        return Ok(VmTransition::Unchanged);
+    }
+    let (_, change) = begin(tx, vm, None, "suspend", SnapshotOrigin::User, true)?;
+    add_memory(vm).map(|()| change)
+}
+
+/// Extends the snapshot that has just been begun.
+fn add_memory(vm: &mut Vm) -> Result<(), Refusal> {
+    let busy =
+        |reason: &str| Refusal::busy(format!("the memory of {} cannot be saved (busy): {reason}", vm.display_name()));
+    if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
+        return Err(busy("it is not running; start or resume it first"));
+    }
+    if vm.run.resumed.is_some() {
+        return Err(busy("it is still resuming; wait until it is ready"));
+    }
+    if let Some(pending) = vm.effective_spec().pending_changes(&vm.spec) {
+        return Err(busy(&format!("it needs a restart for {pending}")));
+    }
+    let memory = SavedMemory {
+        spec: vm.spec.clone(),
+        hardware: vm.run.hardware.clone().ok_or_else(|| busy("an older release started it; restart it once"))?,
+        plugs: vm.plugs.clone(),
+        nics: vm.nics().map(|(_, nic)| nic).collect(),
+        cdrom_drives: vm.run.cdrom_drives,
+        has_agent: vm.run.guest_ready,
+        file: None,
+    };
+    if let Some(snapshot) = vm.volume.snapshots.last_mut() {
+        snapshot.memory = Some(Arc::new(memory));
+    }
+    Ok(())
+}
+
+impl Vm {
+    /// Its state as the tree shows it.
+    pub fn state_name(&self) -> String {
+        let is_suspended = self.actual == ActualState::Stopped && self.has_suspended_memory();
+        if is_suspended { "suspended".to_owned() } else { self.actual.to_string() }
+    }
+
+    /// True from the end of a suspend until the guest runs again.
+    pub fn has_suspended_memory(&self) -> bool {
+        self.resume.as_ref().is_some_and(|resume| resume.cause == ResumeCause::Suspend)
+    }
+
+    fn snapshot_awaiting_memory(&self) -> Option<&crate::Snapshot> {
+        let DiskJob::Take(id) = self.operations.disk_job()? else { return None };
+        self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some())
+    }
+
+    pub fn is_saving_memory(&self) -> bool {
+        self.snapshot_awaiting_memory().is_some()
+    }
+
+    pub fn is_suspending(&self) -> bool {
+        self.snapshot_awaiting_memory().is_some_and(|snapshot| snapshot.is_temporary)
+    }
+
+    /// Refuses a change that its saved memory would not fit.
+    pub(crate) fn check_fits_memory(&self) -> Result<(), Refusal> {
+        let saving = self.snapshot_awaiting_memory().and_then(|snapshot| snapshot.memory.as_ref());
+        let difference = match &self.resume {
+            Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self),
+            Some(resume) => resume.memory.difference(self),
+            None => saving.and_then(|memory| memory.difference(self)),
+        };
+        difference.map_or(Ok(()), |difference| {
+            let vm = self.display_name();
+            Err(Refusal::busy(format!("{vm} is busy: its memory is saved with {difference}; resume or kill it first")))
+        })
+    }
+
+    /// Completes a snapshot's memory. A suspend then ends the process, whose guest is still paused.
+    pub(crate) fn memory_saved(&mut self, id: SnapshotId, file: &MemoryFile) -> Option<VmTransition> {
+        let snapshot = self.volume.snapshot_mut(id)?;
+        let memory = snapshot.memory.as_mut()?;
+        Arc::make_mut(memory).file = Some(file.clone());
+        if !snapshot.is_temporary || self.actual != ActualState::Running {
+            return None;
+        }
+        self.resume = Some(Resume { cause: ResumeCause::Suspend, snapshot: id, memory: memory.clone() });
+        self.stop(0).ok()
+    }
+
+    /// The disks have been reverted. Only a VM that should run gets the snapshot's memory too.
+    pub(crate) fn revert_memory(&mut self, id: SnapshotId) {
+        let memory = self.volume.snapshot(id).and_then(|snapshot| snapshot.memory.clone());
+        let fitting = memory.filter(|memory| memory.difference(self).is_none());
+        self.resume = fitting.map(|memory| Resume { cause: ResumeCause::Revert, snapshot: id, memory });
+    }
+
+    /// The verb `kill`, which also discards saved memory.
+    pub(crate) fn kill(&mut self) -> Result<VmTransition, Refusal> {
+        let change = self.stop(0)?;
+        let is_only_change = self.resume.take().is_some() && change == VmTransition::Unchanged;
+        Ok(if is_only_change { VmTransition::Changed(EventKind::Stopped) } else { change })
+    }
+
+    /// Forgets a resume that is no longer due. Only a suspend's outlasts a stop or a failure.
+    pub(crate) fn follow_resume(&mut self) {
+        let should_run =
+            matches!(self.desired, DesiredState::Running | DesiredState::Paused) && self.actual != ActualState::Failed;
+        self.resume.take_if(|resume| match resume.cause {
+            ResumeCause::Suspend => self.volume.snapshot(resume.snapshot).is_none(),
+            ResumeCause::Revert | ResumeCause::Fork(_) => !should_run,
+        });
+        if let Some(resume) = &self.resume {
+            self.run.cdrom_drives = resume.memory.cdrom_drives;
+        }
+    }
+}
