@@ -1,7 +1,7 @@
 //! Blixard presents a cluster of machines as a file tree.
 //!
 //! Each layer is a crate named after its directory: `src/engine/state` is `blixard-engine-state`. This crate gathers
-//! them into one module tree for the tests and benchmarks. docs/architecture.md has the map.
+//! them into one module tree for the tests and benchmarks. docs/internals/architecture.md has the map.
 //!
 //! **All these Rust items are internal,** and change without notice. The interface that releases keep stable is the
 //! file tree, the command line and the configuration.

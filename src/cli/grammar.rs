@@ -8,9 +8,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 /// The commands of the first three groups also work after `vm`.
 const GROUPS: [(&str, &str); 10] = [
-    ("VMs", "list show launch start stop restart kill pause resume set rename delete"),
+    ("VMs", "list show launch start stop restart kill pause suspend resume set rename delete"),
     ("Guests", "shell exec ssh cp console logs forward dial exportfs"),
-    ("Disks and moves", "snapshot clone migrate backup restore-vm"),
+    ("Disks and moves", "snapshot clone fork migrate backup restore-vm"),
     ("Spec files", "export diff apply inventory"),
     ("Jobs", "run jobs cancel"),
     (

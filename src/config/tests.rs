@@ -46,8 +46,14 @@ fn defaults() {
     assert_eq!(config.listen, [Dial::Unix("/run/blixard/sock".into())]);
     assert_eq!(config.images, Path::new("/var/lib/blixard/images"));
     assert_eq!((config.hypervisor, config.trace.level.as_str(), config.trace.json), (Hypervisor::Qemu, "info", false));
-    let limits =
-        LimitsConfig { memory_bytes: None, cpus: None, drift_max_ms: 500, log_keep: 100_000, heartbeat_ms: 100 };
+    let limits = LimitsConfig {
+        memory_bytes: None,
+        cpus: None,
+        drift_max_ms: 500,
+        log_keep: 100_000,
+        heartbeat_ms: 100,
+        job_templates: 8,
+    };
     assert_eq!(config.limits, limits);
     assert_eq!(config.lease, LeaseConfig { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 });
 }
@@ -71,6 +77,7 @@ fn a_file_can_set_every_key() {
          drift = '1s'\n\
          log_keep = 5000\n\
          heartbeat = '200ms'\n\
+         job_templates = 2\n\
          [lease]\n\
          length = '5s'\n\
          drift = '2%'\n\
@@ -96,6 +103,7 @@ fn a_file_can_set_every_key() {
         drift_max_ms: 1_000,
         log_keep: 5_000,
         heartbeat_ms: 200,
+        job_templates: 2,
     };
     assert_eq!(config.limits, limits);
     assert_eq!(config.lease, LeaseConfig { length_ms: 5_000, drift_percent: 2, grace_ms: 1_500 });

@@ -56,7 +56,7 @@ async fn roll_back(client: &Client, fork: &Fork, ids: &str, failure: Failure) ->
         }
     }
     let rest = if remaining.is_empty() {
-        "the forks are deleted".to_owned()
+        "the forks are deleted, but not their copies of volumes".to_owned()
     } else {
         format!("not deleted: {}", remaining.join(" "))
     };

@@ -257,7 +257,7 @@ fn usage(_state: &State) -> String {
      # vms-max=N          the most VMs; default: none, which means no limit, as for the next five\n\
      # cpus-max=N         the most CPUs of running VMs and jobs\n\
      # memory-max=SIZE    the most memory of running VMs and jobs\n\
-     # disk-max=SIZE      the most space for VM disks and imported images\n\
+     # disk-max=SIZE      the most space for disks, snapshots, saved memory and imported images\n\
      # images-max=N       the most imported images\n\
      # queued-jobs-max=N  the most jobs that are pending or ready\n"
         .to_owned()

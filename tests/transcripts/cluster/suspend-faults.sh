@@ -27,7 +27,7 @@ $ blixard kill dev; blixard start dev; guest dev 'test ! -e /dev/count'; ls $dir
 dev stopped
 dev running
 $ ctl dev 'snapshot name=warm memory=yes'; echo damage >>$(echo $dir/*.memory); blixard fork dev/warm --count 2
-blixard: ...it is damaged...the forks are deleted
+blixard: ...it is damaged...the forks are deleted...
 $ eventually awk 'END { exit NR != 2 }' vms/list; ctl dev 'revert name=warm'; blixard start dev
 error ...it is damaged...'start' boots the disk
 dev running

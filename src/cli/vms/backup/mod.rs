@@ -1,6 +1,6 @@
 //! `blixard backup` and `blixard restore-vm`: a VM in a directory of content-addressed chunks.
 //!
-//! The directory is a stored format, which docs/backups.md specifies.
+//! The directory is a stored format, which docs/internals/vms.md specifies.
 
 mod detached;
 pub(crate) mod directory;

@@ -202,7 +202,7 @@ impl RaftLog {
     /// cannot use a request that started before it arrived, because that could miss a commit.
     ///
     /// Only one request is in flight at a time. With two, each would be shared by fewer callers (see the measurements
-    /// in docs/decisions.md).
+    /// in docs/internals/decisions.md).
     pub(super) async fn newest_batched(&self) -> Result<u64, AppendError> {
         let started_before_arrival = self.reads_started.load(Ordering::SeqCst);
         let mut last = self.last_read.lock().await;

@@ -31,7 +31,7 @@ impl SshKeyChanges {
 }
 
 impl Vm {
-    pub(super) fn track_ssh_keys(&mut self, before: &[String]) {
+    pub(crate) fn track_ssh_keys(&mut self, before: &[String]) {
         if before == self.spec.ssh_keys || self.actual == ActualState::Defined {
             return;
         }

@@ -2,13 +2,20 @@
 
 use super::migration::abort;
 use super::{VmActor, with_timeout};
-use blixard_engine_hypervisor::{Instance, VmExit};
+use blixard_engine_hypervisor::{HypervisorError, Instance, VmExit};
 use blixard_engine_state::{ActualState, DesiredState, Resume, ResumeCause, Vm};
 use blixard_guest::script;
 use std::time::Duration;
 
 /// Many forks may be starting on a busy host.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Waits for the guest's agent. That of a resumed guest may have died before the save, so the wait for it ends, and the
+/// refresh then fails.
+pub(super) async fn await_agent(instance: &dyn Instance, is_resumed: bool) -> Result<(), HypervisorError> {
+    let ready = instance.guest_ready();
+    if is_resumed { tokio::time::timeout(REFRESH_TIMEOUT, ready).await.unwrap_or(Ok(())) } else { ready.await }
+}
 
 impl VmActor {
     /// Lets the guest go on without waiting for a quorum, unless it is being suspended.

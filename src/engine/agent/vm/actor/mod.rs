@@ -221,15 +221,16 @@ impl VmActor {
         let (exit, ready, reset, deadline) = match &self.owned {
             Some(owned) => {
                 let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
+                let is_resumed = vm.run.resumed.is_some();
                 let unreported = owned.generation == vm.generation
                     && !vm.run.guest_ready
                     && vm.run.pid.is_some()
-                    && (vm.run.resumed.is_none()
-                        || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
+                    && (!is_resumed || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
                 let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
                 (
                     Some(async move { watched.exited().await }),
-                    await_ready.then(|| Box::pin(async move { ready_instance.guest_ready().await })),
+                    await_ready
+                        .then(|| Box::pin(async move { memory::await_agent(&*ready_instance, is_resumed).await })),
                     owned.reset_or_failure(),
                     owned.deadline.filter(|_| owned.is_stopping()),
                 )

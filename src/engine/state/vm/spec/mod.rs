@@ -264,8 +264,8 @@ impl fmt::Display for VmSpec {
 }
 
 impl SpecChanges {
-    pub(crate) fn is_users_only(&self) -> bool {
-        *self == SpecChanges { users: self.users.clone(), ..SpecChanges::default() }
+    pub(crate) fn is_users_or_expiry(&self) -> bool {
+        *self == SpecChanges { users: self.users.clone(), expires_ms: self.expires_ms, ..SpecChanges::default() }
     }
 
     /// The rules that these changes need.

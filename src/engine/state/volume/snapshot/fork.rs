@@ -37,8 +37,13 @@ pub(crate) fn fork(
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let (node, id) = source.snapshot_to_copy(tx.state, snapshot)?;
     let memory = forkable_memory(source.snapshot_named(snapshot)?)?;
-    let spec = VmSpec { constraints: source.spec.constraints.clone(), ..spec_of_copy(&memory.spec) };
-    let mut vm = draft(tx, source, name, &spec.with_changes(changes), Some((node, id)))?;
+    let spec = inherited_spec(&source.spec, &memory.spec).with_changes(changes);
+    if let Some(bytes) = memory.spec.disk_bytes.filter(|bytes| spec.disk_bytes < Some(*bytes)) {
+        let size = blixard_text::size::print(bytes);
+        return Err(Refusal::invalid(format!("invalid disk: a fork of '{snapshot}' needs at least {size}")));
+    }
+    let saved_keys = memory.spec.ssh_keys.clone();
+    let mut vm = draft(tx, source, name, &spec, Some((node, id)))?;
     take_saved_slots(&mut vm, &memory);
     if let Some(difference) = memory.hardware_difference(&vm) {
         return Err(Refusal::invalid(format!("invalid fork: the memory of '{snapshot}' was saved with {difference}")));
@@ -54,9 +59,16 @@ pub(crate) fn fork(
     let is_shared = tx.state.vms.users_of(template) > 0 || has_room_for_template(tx.state, &vm);
     let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
     vm.run.template = is_shared.then_some(template.source);
+    vm.track_ssh_keys(&saved_keys);
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, event);
     Ok(reply)
+}
+
+/// The hardware is that of the saved memory. Access that the source has revoked since then stays revoked.
+fn inherited_spec(source: &VmSpec, saved: &VmSpec) -> VmSpec {
+    let VmSpec { constraints, ssh_keys, allow, egress, .. } = source.clone();
+    VmSpec { constraints, ssh_keys, allow, egress, ..spec_of_copy(saved) }
 }
 
 fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
