@@ -1,4 +1,4 @@
-// The entry point: shows the login page or the dashboard. docs/dashboard.md has the code map.
+// The entry point: shows the login page or the dashboard. docs/internals/interfaces.md has the code map.
 
 import { connect } from "./live/connection.js";
 import { useStore } from "./live/store.js";

@@ -97,10 +97,13 @@ fn attribute(doc: &AttributeDoc) -> [String; 4] {
 fn usage(page: &mut Page, heading: &str, text: &str) {
     let mut introduction = String::new();
     let mut terms: Vec<(&str, String)> = Vec::new();
+    let mut remarks: Vec<&str> = Vec::new();
     for line in text.lines() {
         let line = line.strip_prefix("# ").unwrap_or(line);
-        if let Some((term, description)) = split_term(line) {
+        if let Some((term, description)) = split_term(line).filter(|_| remarks.is_empty()) {
             terms.push((term.trim(), description.to_owned()));
+        } else if !remarks.is_empty() || !terms.is_empty() && !line.starts_with(' ') {
+            remarks.push(line);
         } else {
             let previous = terms.last_mut().map_or(&mut introduction, |(_, description)| description);
             previous.push_str(&format!(" {line}"));
@@ -108,6 +111,9 @@ fn usage(page: &mut Page, heading: &str, text: &str) {
     }
     page.paragraph(&prose(&introduction));
     page.table([heading, "Description"], terms.iter().map(|(term, description)| [code(term), prose(description)]));
+    if !remarks.is_empty() {
+        page.block(format!("```text\n{}\n```", remarks.join("\n").trim()));
+    }
 }
 
 /// Splits `TERM # DESCRIPTION`, `attr=VALUE DESCRIPTION`, or a term and a description with two spaces between them.

@@ -121,6 +121,11 @@ fn container_images_run_as_jobs_and_vms() {
 }
 
 #[test]
+fn the_commands_of_the_how_tos_work() {
+    run(local, 2, "how-tos");
+}
+
+#[test]
 fn a_process_outlasts_a_suspend() {
     run(local, 2, "suspend");
 }
@@ -184,6 +189,11 @@ mod soak {
         #[test]
         fn saved_memory_survives_faults_or_says_why() {
             run(local, 1, "suspend-faults");
+        }
+
+        #[test]
+        fn a_fork_does_not_bring_back_old_settings() {
+            run(local, 2, "forks-settings");
         }
 
         #[test]
