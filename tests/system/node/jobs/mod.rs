@@ -71,7 +71,9 @@ fn parse_number(text: &str) -> u64 {
 
 /// Asserts that no host resource or allocation of any job remains.
 fn assert_no_job_resources(node: &Node) {
-    let dirs = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
+    let paths = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|entry| entry.path());
+    // A template belongs to the node, which keeps it for later jobs.
+    let dirs = || Vec::from_iter(paths().filter(|dir| !dir.join("template").exists()));
     wait_for(format!("the removal of {:?}", dirs()), || dirs().is_empty());
     wait_for("all job processes to exit", || node.job_processes().is_empty());
     let objects = || node.host_objects();

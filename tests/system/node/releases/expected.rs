@@ -143,6 +143,11 @@ fn facts(file: &str, bytes: &[u8]) -> BTreeSet<(String, String)> {
 }
 
 fn json_facts(key: &str, value: &Value) -> BTreeSet<(String, String)> {
+    // The objects in a list may gain keys too, but its length and order must stay.
+    if let Some(items) = value.as_array().filter(|items| items.iter().any(Value::is_object)) {
+        let item_facts = |(index, item)| json_facts(&format!("{key}[{index} of {}]", items.len()), item);
+        return items.iter().enumerate().flat_map(item_facts).collect();
+    }
     let Value::Object(fields) = value else {
         return [(key.trim_start_matches('.').to_owned(), value.to_string())].into();
     };
