@@ -5,6 +5,7 @@ use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_hypervisor, wait_for};
 use crate::cluster::processes::{Leftovers, qemu_processes};
 use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::failpoint::Failpoint;
+use crate::support::leftovers::cgroups;
 use crate::support::python::python;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -45,6 +46,23 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     }
     shell.wait().unwrap();
     check_output(&steps, &output, &|| name.to_owned());
+    for node in nodes {
+        let data = node.data().to_owned();
+        drop(node);
+        remove_parent_cgroups(&data);
+    }
+}
+
+/// A killed daemon cannot remove the parents of its jobs' cgroups. A leaked job or process keeps them busy.
+fn remove_parent_cgroups(data: &Path) {
+    wait_for("the removal of the jobs' cgroups", || {
+        let mut parents = cgroups(data);
+        parents.retain(|group| group.extension().is_some_and(|extension| extension == "jobs"));
+        parents.iter().all(|parent| {
+            let _ = std::fs::remove_dir(parent.join("shims"));
+            std::fs::remove_dir(parent).is_ok()
+        })
+    });
 }
 
 /// Serves a call of the shell function `lab`, which gets the result in `$REPLY`.
