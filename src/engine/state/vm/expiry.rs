@@ -1,4 +1,5 @@
-//! `expires=`: stops and deletes a VM at its deadline. Every entry does that, and a node's timer ensures one.
+//! `expires=`: stops and deletes a VM at its deadline. Deadlines are checked at every log entry, and a node's timer
+//! appends an entry when one is due.
 
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::machine::transaction::Transaction;

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// Many forks may be starting on a busy host.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits for the guest's agent. That of a resumed guest may have died before the save, so the wait for it ends, and the
-/// refresh then fails.
+/// Waits for the guest's agent. After a resume the wait has a deadline, because the agent may have died before the
+/// save. `refresh_guest` then handles its absence.
 pub(super) async fn await_agent(instance: &dyn Instance, is_resumed: bool) -> Result<(), HypervisorError> {
     let ready = instance.guest_ready();
     if is_resumed { tokio::time::timeout(REFRESH_TIMEOUT, ready).await.unwrap_or(Ok(())) } else { ready.await }

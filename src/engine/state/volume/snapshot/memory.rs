@@ -49,7 +49,7 @@ pub struct Resume {
 pub enum ResumeCause {
     Suspend,
     Revert,
-    /// The snapshot is this VM's.
+    /// The source VM, which owns the snapshot.
     Fork(VmId),
 }
 
@@ -186,7 +186,7 @@ impl Vm {
         Ok(if is_only_change { VmTransition::Changed(EventKind::Stopped) } else { change })
     }
 
-    /// Forgets a resume that is no longer due. Only a suspend's outlasts a stop or a failure.
+    /// Forgets a resume that is no longer due. After a stop or a failure, only a suspended VM keeps it.
     pub(crate) fn follow_resume(&mut self) {
         let should_run =
             matches!(self.desired, DesiredState::Running | DesiredState::Paused) && self.actual != ActualState::Failed;
