@@ -17,7 +17,7 @@ STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic
 TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod faketime grub-rescue-pc ipxe nftables shellcheck
     zsh dash procps python3-venv systemd rsync vim less tmux curl jq ansible-core $STORAGE_PACKAGES
     python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
-    docker-registry libcap2-bin skopeo umoci"
+    docker-registry libcap2-bin skopeo socat umoci"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 

@@ -3,11 +3,11 @@ $ launch busy disk=8M node=beta ha=restart $STORAGE & launch idle disk=8M node=b
 $ ctl busy 'set node='; ctl idle 'set node='; echo cordon >nodes/alpha/ctl; log=$SCRATCH/beta/data/vms
 $ busy_log=$log/$(value vms/busy id)/*/console.out idle_log=$log/$(value vms/idle id)/*/console.out
 $ write_records busy; eventually grep -a 'record 20\.' vms/busy/log
-$ guest idle 'setsid sh -c "sleep 20; echo stale | dd of=/dev/vda conv=sync,fsync; echo status \$?" >/dev/console 2>&1 &'
 $ eventually grep ^blixard_cluster_storage_free metrics; grep -o '^blixard_cluster_storage_[a-z_]*' metrics
 blixard_cluster_storage_healthy
 blixard_cluster_storage_used_bytes
 blixard_cluster_storage_free_bytes
+$ guest idle 'setsid sh -c "sleep 20; echo stale | dd of=/dev/vda conv=sync oflag=direct" >/dev/console 2>&1 &'
 
 # Their processes and fences freeze, and the daemon dies. They stay frozen until Ceph has forgotten them.
 $ lab qemu beta; old=$REPLY fences=$(ps -o ppid= $REPLY); kill -STOP $fences $old; lab partition gamma; lab kill beta
@@ -16,8 +16,9 @@ $ for vm in busy idle; do eventually has vms/$vm node gamma; eventually has vms/
 $ last_record() { grep -ao 'record [0-9]*\.' $1 | tail -1 | tr -dc 0-9; }; has_records busy $(last_record $busy_log)
 $ guest busy 'dd if=/dev/zero of=/dev/vda bs=1M count=8 conv=fsync 2>/dev/null'; stamp idle new; before=$(sums busy)
 
-# The old guests go on, and their writes fail.
-$ kill -CONT $old; eventually grep -a 'status [0-9]' $idle_log; eventually grep -a 'I/O error' $busy_log
+# The old guests go on. A failed write pauses one, and a failed read is an error in the guest.
+$ is_refused() { grep -a 'I/O error' $1 || qemu_status ${1%/*} | grep io-error; }
+$ kill -CONT $old; eventually is_refused $idle_log; eventually is_refused $busy_log
 $ [ "$(sums busy)" = "$before" ] && stamps idle
 : new
 $ kill -CONT $fences; lab start beta; eventually has nodes/beta state up; ctl idle kill

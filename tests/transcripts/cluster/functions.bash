@@ -108,6 +108,9 @@ documented() { awk -v RS= -v wanted="$2" '/^    / && ++seen == wanted' "$REPOSIT
 # disk_in_ceph VM: prints the RBD image.
 disk_in_ceph() { echo "vms/$(rbd namespace ls vms | grep -o "^vm-$(value "vms/$1" id)-[^ ]*")/disk"; }
 
+# qemu_status DIRECTORY: asks a QEMU whose daemon is dead for its state.
+qemu_status() { echo '{"execute": "qmp_capabilities"} {"execute": "query-status"}' | socat - "UNIX:$1/qmp,shut-none"; }
+
 # start_counter VM: starts a process that has a number only in its memory.
 start_counter() {
     guest "$1" "mkfifo /dev/count /dev/counted; setsid sh -c 'n=0; while read -r _ </dev/count; do echo \$((n += 1)) >/dev/counted
