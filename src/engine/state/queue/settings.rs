@@ -1,7 +1,6 @@
 //! Queue settings, and their syntax in `jobs/queues/NAME/ctl`.
 
 use crate::Isolation;
-use crate::vm::constraints::PRIORITY_MAX;
 use blixard_text::attrs::{Attr, check_no_duplicates, shown};
 use blixard_text::{Refusal, unknown};
 use serde::{Deserialize, Serialize};
@@ -17,7 +16,6 @@ pub const WEIGHT_RANGE: RangeInclusive<u64> = 1..=1_000;
 /// The allowed values of `waiting-max=`.
 pub const WAITING_RANGE: RangeInclusive<u64> = 1..=1_000_000;
 pub const WAITING_MAX_DEFAULT: u64 = 100_000;
-pub const PRIORITY_DEFAULT: u8 = PRIORITY_MAX / 2 + 1;
 
 /// The value that removes a limit.
 const NO_LIMIT: &str = "none";

@@ -29,11 +29,6 @@ impl MemoryStore {
         self.lock().position
     }
 
-    /// The ids of the stored jobs.
-    pub fn job_ids(&self) -> Vec<JobId> {
-        self.lock().jobs.keys().copied().collect()
-    }
-
     /// The ids of the blobs that have parts.
     pub fn blob_ids(&self) -> Vec<u64> {
         self.lock().blobs.keys().copied().collect()

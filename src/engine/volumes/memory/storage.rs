@@ -48,11 +48,6 @@ impl MemoryVolume {
         Ok(blocks)
     }
 
-    /// The writes since the newest snapshot, which a migration mirrors.
-    pub fn active_blocks(&self) -> &Blocks {
-        &self.active.blocks
-    }
-
     pub fn write(&mut self, block: u64, value: u64) {
         self.active.blocks.insert(block, value);
     }
