@@ -286,6 +286,12 @@ fn format_mode(bits: u32) -> String {
     std::iter::once(kind).chain(permissions).collect()
 }
 
+/// Writes a line to a `ctl` or `new` file.
+pub(super) async fn write_line(client: &Client, path: &str, line: &str) -> Result<(), Failure> {
+    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+    file.write(0, format!("{line}\n").as_bytes()).await.map_err(at(path))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

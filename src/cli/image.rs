@@ -1,7 +1,7 @@
 //! `blixard image import`.
 
 use super::failure::{Failure, at};
-use super::files::quote_attribute;
+use super::files::{quote_attribute, write_line};
 use super::output::print;
 use super::tiny;
 use crate::json::Object;
@@ -74,11 +74,6 @@ fn directory(name: &str) -> Result<String, Failure> {
     let invalid = |refusal: blixard_text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.message };
     blixard_text::name::check(name).map_err(invalid)?;
     Ok(format!("images/{name}"))
-}
-
-async fn write_line(client: &Client, path: &str, line: &str) -> Result<(), Failure> {
-    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
-    file.write(0, format!("{line}\n").as_bytes()).await.map_err(at(path))
 }
 
 impl Import {

@@ -1,7 +1,7 @@
 //! `blixard secret set`, and the client side of `blixard cluster key rotate|export`.
 
 use super::failure::{Failure, at};
-use super::files::quote_attribute;
+use super::files::{quote_attribute, write_line};
 use super::output::print;
 use crate::json::Object;
 use blixard_ninep::client::Client;
@@ -135,8 +135,7 @@ pub(super) async fn check_export(
 /// Requests a new cluster key, and waits until every secret has moved to it.
 pub(super) async fn rotate_key(client: &Client) -> Result<(), Failure> {
     let events = client.open("secrets/events", open::READ_ONLY).await.map_err(at("secrets/events"))?;
-    let ctl = client.open("secrets/ctl", open::WRITE_ONLY).await.map_err(at("secrets/ctl"))?;
-    ctl.write(0, b"rotate\n").await.map_err(at("secrets/ctl"))?;
+    write_line(client, "secrets/ctl", "rotate").await?;
     loop {
         let status = Object::read_lines(client, "secrets/status").await?;
         let field = |key| status.text(key);

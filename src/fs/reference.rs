@@ -110,7 +110,16 @@ fn holders(right: Permission, file: &FileDef, directory: &Directory) -> &'static
         (Permission::Use, Some(kind::VMS)) => "user",
         (
             Permission::Use | Permission::Control,
-            Some(kind::VMS | kind::JOBS | kind::IMAGES | kind::SECRETS | kind::HOOKS | kind::TOFU | kind::VOLUMES),
+            Some(
+                kind::VMS
+                | kind::JOBS
+                | kind::IMAGES
+                | kind::SECRETS
+                | kind::HOOKS
+                | kind::TOFU
+                | kind::VOLUMES
+                | kind::OPERATIONS,
+            ),
         ) => "owner",
         (Permission::Use | Permission::Control | Permission::Administer, _) => "admin",
     }

@@ -152,14 +152,14 @@ impl GuestClient {
         let number =
             number.ok_or_else(|| ClientError::Protocol("the guest did not return a command number".to_owned()))?;
         let open = async |name: &str, flags: u32| self.0.open(&format!("exec/{number}/{name}"), flags).await;
-        Ok(GuestCommandHandle {
-            number,
-            ctl: open("ctl", open::WRITE_ONLY).await?,
-            input: open("in", open::WRITE_ONLY).await?,
-            read_stdout: open("out", open::READ_ONLY).await?,
-            read_stderr: open("err", open::READ_ONLY).await?,
-            wait: open("wait", open::READ_ONLY).await?,
-        })
+        let (ctl, input, read_stdout, read_stderr, wait) = tokio::try_join!(
+            open("ctl", open::WRITE_ONLY),
+            open("in", open::WRITE_ONLY),
+            open("out", open::READ_ONLY),
+            open("err", open::READ_ONLY),
+            open("wait", open::READ_ONLY),
+        )?;
+        Ok(GuestCommandHandle { number, ctl, input, read_stdout, read_stderr, wait })
     }
 }
 

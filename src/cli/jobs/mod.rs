@@ -8,7 +8,7 @@ mod run_words;
 mod simulated;
 
 use crate::failure::{Failure, at, explain, read_error_log};
-use crate::files::{cat, quote_attribute};
+use crate::files::{cat, quote_attribute, write_line};
 use crate::json::Object;
 use crate::output::print;
 use crate::warnings;
@@ -261,9 +261,7 @@ pub(super) async fn cancel(client: &Client, jobs: &[u64]) -> Result<ExitCode, Fa
 }
 
 async fn cancel_one(client: &Client, job: &str) -> Result<(), Failure> {
-    let path = format!("jobs/{job}/ctl");
-    let ctl = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
-    ctl.write(0, b"cancel\n").await.map_err(at(&path))
+    write_line(client, &format!("jobs/{job}/ctl"), "cancel").await
 }
 
 pub(super) async fn list(client: &Client, as_json: bool) -> Result<(), Failure> {

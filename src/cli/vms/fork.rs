@@ -3,12 +3,19 @@
 use super::wait::{self, Goal};
 use super::{parse_duration, write};
 use crate::failure::{Failure, at};
-use crate::files::quote_attribute;
+use crate::files::{quote_attribute, write_line};
+use crate::json::Object;
 use crate::output::print;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use clap::Args;
+use futures::future::{join_all, try_join_all};
 use std::time::{Duration, Instant};
+use tokio::time::timeout;
+
+const COUNT_MAX: i64 = 100;
+/// A node that is down deletes its forks when it is back.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Args)]
 pub struct Fork {
@@ -19,7 +26,7 @@ pub struct Fork {
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
     /// The number of copies, at most 100; all of them are created, or none
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=COUNT_MAX))]
     count: Option<u32>,
     /// Fail, and delete the copies, if they are not ready after this long
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "15m")]
@@ -35,32 +42,48 @@ pub(super) async fn run(client: &Client, fork: &Fork) -> Result<(), Failure> {
     let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
     let reply = file.write_and_read(lines.as_bytes()).await.map_err(at(path))?;
     let ids = String::from_utf8_lossy(&reply);
-    let started = Instant::now();
-    for id in ids.lines().filter(|_| !fork.no_wait) {
-        if let Err(failure) =
-            wait::until(client, id, Goal::Ready, Some(fork.timeout.saturating_sub(started.elapsed()))).await
-        {
-            return Err(roll_back(client, fork, &ids, failure).await);
+    if !fork.no_wait {
+        // Read at once, so that a rollback spares the volumes that are attached later.
+        let forks = try_join_all(ids.lines().map(|id| Object::of_vm(client, id))).await?;
+        if let Err(failure) = await_ready(client, &forks, fork.timeout).await {
+            return Err(roll_back(client, fork, &forks, failure).await);
         }
     }
     print(&reply)
 }
 
-/// With `id=`, the copies may be those of an earlier run, and so they stay.
-async fn roll_back(client: &Client, fork: &Fork, ids: &str, failure: Failure) -> Failure {
-    let is_keyed = fork.attrs.iter().any(|word| word.starts_with("id="));
-    let mut remaining = Vec::new();
-    for id in ids.lines() {
-        if is_keyed || write(client, id, "ctl", "set expires=1ms\n").await.is_err() {
-            remaining.push(id);
-        }
+async fn await_ready(client: &Client, forks: &[Object], limit: Duration) -> Result<(), Failure> {
+    let started = Instant::now();
+    for vm in forks {
+        wait::until(client, &vm.id(), Goal::Ready, Some(limit.saturating_sub(started.elapsed()))).await?;
     }
-    let rest = if remaining.is_empty() {
-        "the forks are deleted, but not their copies of volumes".to_owned()
-    } else {
-        format!("not deleted: {}", remaining.join(" "))
-    };
-    Failure::Vm(format!("{failure}; {rest}"))
+    Ok(())
+}
+
+/// With `id=`, the copies may be those of an earlier run, and so they stay.
+async fn roll_back(client: &Client, fork: &Fork, forks: &[Object], failure: Failure) -> Failure {
+    let is_keyed = fork.attrs.iter().any(|word| word.starts_with("id="));
+    let remaining = forks.iter().map(|vm| async move {
+        let is_deleted = !is_keyed && matches!(timeout(DELETE_TIMEOUT, delete(client, vm)).await, Ok(Ok(())));
+        (!is_deleted).then(|| vm.id())
+    });
+    match Vec::from_iter(join_all(remaining).await.into_iter().flatten()).join(" ").as_str() {
+        "" => Failure::Vm(format!("{failure}; the forks are deleted")),
+        ids => Failure::Vm(format!("{failure}; these forks or their volumes remain: {ids}")),
+    }
+}
+
+/// Deletes a fork and its copies of volumes. An expiry completes even if this command does not.
+async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
+    let path = format!("vms/{}/events", vm.id());
+    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    write(client, &vm.id(), "ctl", "kill\nset protect=no expires=1ms\n").await?;
+    // The stream ends with the VM.
+    while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
+    for name in vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str()) {
+        write_line(client, &format!("volumes/{name}/ctl"), "delete").await?;
+    }
+    Ok(())
 }
 
 impl Fork {

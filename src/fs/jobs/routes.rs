@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 pub(crate) const USAGE: &str = "\
-# explain ATTR=VALUE ...   attributes as for jobs/new: show where your job would be routed, and why\n\
+# explain ATTR=VALUE ...   show where a job with these attributes would be routed, and why;\n\
 #                          read the last reply here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
 
 /// Maximum number of lines per write. Each line's explanation is buffered until it is read.

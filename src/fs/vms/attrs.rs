@@ -24,7 +24,6 @@ pub(crate) fn usage(state: &State) -> String {
     let images = if images.is_empty() { "none yet".to_owned() } else { images.join(" ") };
     format!(
         "# Write attr=value here, one VM per line; read its number back from the same open file.\n\
-         # To start a copy of a snapshot with memory, give fork=VM/SNAPSHOT in place of image=.\n\
          # Available images: {images}\n{}",
         VmSpec::ATTRIBUTES.usage()
     )

@@ -102,6 +102,8 @@ fn usage(page: &mut Page, heading: &str, text: &str) {
         let line = line.strip_prefix("# ").unwrap_or(line);
         if let Some((term, description)) = split_term(line).filter(|_| remarks.is_empty()) {
             terms.push((term.trim(), description.to_owned()));
+        } else if terms.is_empty() && line.starts_with(' ') && introduction.ends_with(':') {
+            introduction.push_str(&format!(" `{}`.", line.trim()));
         } else if !remarks.is_empty() || !terms.is_empty() && !line.starts_with(' ') {
             remarks.push(line);
         } else {

@@ -10,9 +10,13 @@ hello
 
 # systemd-networkd keeps a fork's addresses, also when it reads its configuration again, and after a reboot.
 $ blixard image import debian $BLIXARD_CLOUD_IMAGE >/dev/null; echo name=back network=10.72.0.0/24 >ipam/new
-$ blixard launch debian web memory=512M nic=back,pool=back >/dev/null 2>&1; start_counter web; ctl web suspend; ctl web resume; count web
+$ ssh-keygen -q -t ed25519 -N '' -C revoked -f $SCRATCH/key
+$ blixard launch debian web memory=512M nic=back,pool=back "ssh-key=$(<$SCRATCH/key.pub)" >/dev/null 2>&1
+$ start_counter web; ctl web suspend; ctl web resume; count web
 1
-$ ctl web 'snapshot name=warm memory=yes'; blixard fork web/warm name=copy >/dev/null; count copy
+$ ctl web 'snapshot name=warm memory=yes'; guest web 'grep -ho revoked /home/*/.ssh/*'; ctl web 'set ssh-key=none'
+revoked
+$ blixard fork web/warm name=copy >/dev/null; eventually guest copy '! grep -qrs revoked /home/*/.ssh'; count copy
 2
 $ check() { eventually guest $1 'getent hosts site.blixard'; guest $1 'hostname; hostname -I' | sed "s/$(cat vms/$1/ip) /own /" | xargs; }
 $ check copy; guest copy 'systemctl daemon-reload; systemctl restart systemd-networkd; sleep 5'; check copy

@@ -1,8 +1,11 @@
-$ launch dev disk=16M expires=1h; ctl dev 'snapshot name=warm memory=yes'; ctl dev 'set egress=none'
+$ launch dev disk=16M expires=1h allow=22
+$ ctl dev 'snapshot name=warm memory=yes'; ctl dev 'set egress=none allow=80 iops=500 cpus=2'
 $ blixard fork dev/warm disk=8M
 blixard: ...needs at least 16M...
-$ blixard fork dev/warm name=copy >/dev/null; grep -o egress=none vms/copy/spec
-egress=none
+
+# A fork has the hardware of the snapshot, and the source's current settings.
+$ blixard fork dev/warm name=copy >/dev/null; grep -Eo '(cpus|allow|iops|egress)=[^ /]*' vms/copy/spec | xargs
+cpus=1 allow=80 iops=500 egress=none
 
 # The old deadline must not delete a restored disk.
 $ blixard backup dev $SCRATCH/backups >/dev/null 2>&1; blixard kill dev >/dev/null; grep -o expires= vms/dev/spec

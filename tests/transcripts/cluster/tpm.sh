@@ -1,9 +1,4 @@
 # A value in the TPM's non-volatile memory follows the disk.
-$ mkdir -p $SCRATCH/root/boot/grub; cp $BLIXARD_IMAGES/tiny/initrd $SCRATCH/root
-$ package=$(ls -v $BLIXARD_IMAGES/.cache/linux-image-*-cloud-*.deb | tail -n 1)
-$ dpkg-deb --fsys-tarfile $package | tar -xO --wildcards './boot/vmlinuz-*' >$SCRATCH/root/kernel
-$ echo 'linux /kernel console=ttyS0 quiet; initrd /initrd; boot' >$SCRATCH/root/boot/grub/grub.cfg
-$ grub-mkrescue -o $SCRATCH/live.iso $SCRATCH/root 2>/dev/null; blixard image import live $SCRATCH/live.iso >/dev/null
 $ blixard launch live vault memory=192M disk=8M tpm=yes node=alpha --no-wait
 1
 $ tpm_define vault; tpm_write vault 11111111; ctl vault 'snapshot name=one'; tpm_write vault 22222222

@@ -14,7 +14,7 @@ impl GuestAccess for Agent {
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move {
-            let is_resuming = |vm: &Arc<Vm>| vm.run.resumed.is_some() || vm.is_active() && vm.resume.is_some();
+            let is_resuming = |vm: &Arc<Vm>| vm.is_resuming();
             until(&shared.engine, || !shared.engine.state().vms.get(vm).is_some_and(is_resuming)).await;
             // A restarted daemon serves the tree before it has adopted its running VMs.
             let instance = shared.instances.wait_for(vm).await;

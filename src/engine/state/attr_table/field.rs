@@ -13,6 +13,7 @@ pub(crate) trait Field<S> {
     fn print(&self, owner: &S, line: &mut Printer<'_>) -> fmt::Result;
     fn json(&self, owner: &S) -> Value;
     fn differs(&self, a: &S, b: &S) -> bool;
+    fn copy(&self, to: &mut S, from: &S);
 }
 
 /// A field of type `T` in `S`, with the syntax `X`.
@@ -34,7 +35,7 @@ macro_rules! bind {
 }
 pub(crate) use bind;
 
-impl<S, T: PartialEq, X: Syntax<T>> Field<S> for Binding<S, T, X> {
+impl<S, T: Clone + PartialEq, X: Syntax<T>> Field<S> for Binding<S, T, X> {
     fn form(&self) -> Form {
         self.syntax.form()
     }
@@ -58,6 +59,10 @@ impl<S, T: PartialEq, X: Syntax<T>> Field<S> for Binding<S, T, X> {
 
     fn differs(&self, a: &S, b: &S) -> bool {
         (self.get)(a) != (self.get)(b)
+    }
+
+    fn copy(&self, to: &mut S, from: &S) {
+        (self.get_mut)(to).clone_from((self.get)(from));
     }
 }
 
@@ -93,4 +98,6 @@ impl<S> Field<S> for Resolved<S> {
     fn differs(&self, a: &S, b: &S) -> bool {
         (self.json)(a) != (self.json)(b)
     }
+
+    fn copy(&self, _to: &mut S, _from: &S) {}
 }

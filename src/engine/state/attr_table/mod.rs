@@ -123,6 +123,11 @@ impl<S: Default, C: Default> Table<S, C> {
         })
     }
 
+    /// Copies the attributes that only a restart can change.
+    pub(crate) fn copy_fixed_at_start(&self, to: &mut S, from: &S) {
+        self.spec_fields().filter(|(row, _)| row.needs_restart).for_each(|(_, field)| field.copy(to, from));
+    }
+
     /// A spec as a JSON object.
     pub(crate) fn json(&self, spec: &S) -> Map<String, Value> {
         let mut object = Map::new();

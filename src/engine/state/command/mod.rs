@@ -471,7 +471,8 @@ impl Command {
                 | Command::Token { verb: super::TokenVerb::Revoke { .. }, .. }
         ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())
             || matches!(self, Command::SettingsSet { changes } if changes.is_retention_only())
-            || matches!(self, Command::Vm { verb: VmVerb::Set { name: None, changes }, .. } if changes.is_users_or_expiry())
+            || matches!(self, Command::Vm { verb: VmVerb::Set { name: None, changes }, .. }
+                if changes.is_users_or_expiry())
     }
 
     /// The command's idempotency key (`id=KEY`).

@@ -131,6 +131,8 @@ pub(crate) struct StoredVm {
     template: Option<(VmId, SnapshotId)>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     expires_at_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    reserved_bytes: u64,
 }
 
 impl StoredVm {
@@ -192,6 +194,7 @@ impl From<StoredVm> for Vm {
                 last_snapshot_number: stored.last_snapshot_number,
                 last_scheduled_ms: stored.last_scheduled_ms,
                 is_unfinished_clone: stored.is_unfinished_clone,
+                reserved_bytes: stored.reserved_bytes,
                 shared_storage: stored.shared_storage,
                 contents: stored.contents,
                 found_as: stored.found_as,
@@ -278,6 +281,7 @@ impl From<Vm> for StoredVm {
             last_snapshot_number: vm.volume.last_snapshot_number,
             last_scheduled_ms: vm.volume.last_scheduled_ms,
             is_unfinished_clone: vm.volume.is_unfinished_clone,
+            reserved_bytes: vm.volume.reserved_bytes,
             migration_epoch: vm.run.migration_epoch,
             former_nodes: vm.run.former_nodes,
             failed_targets: vm.retries.failed_targets,

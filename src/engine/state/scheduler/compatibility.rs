@@ -17,7 +17,7 @@ pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Optio
         return Some(FilterReason::CpuModel(model));
     }
     if let Some(resume) = &vm.resume {
-        return hardware_mismatch(node, &resume.memory.hardware);
+        return hardware_mismatch(node, &resume.memory.hardware).map(|_| FilterReason::SavedMemory);
     }
     // The pin is a file that moves with a root or shared disk. On its own node, an operator may have removed it.
     let moves_pin =

@@ -29,6 +29,8 @@ pub(super) enum FilterReason<'a> {
     Accelerator(&'a str),
     MachineType(&'a str),
     CpuModel(&'a str),
+    /// The node lacks the accelerator, the machine type or the CPU features of the VM's saved memory.
+    SavedMemory,
     /// The node lacks the shared directory that holds the VM's disk.
     SharedStorage,
     Feature(Feature),
@@ -79,6 +81,9 @@ impl FilterReason<'_> {
             FilterReason::MachineType(name) => format!("{node} cannot run the machine type {name} (upgrade its QEMU)"),
             FilterReason::CpuModel(name) => {
                 format!("{node} cannot run the CPU model {name} (choose a cpu-model= from nodes/{node}/status)")
+            }
+            FilterReason::SavedMemory => {
+                format!("{node} lacks the CPU or the QEMU that its saved memory needs ('kill' discards the memory)")
             }
             FilterReason::SharedStorage => {
                 format!("{node} cannot use the shared storage that holds its disk (see storage/list)")

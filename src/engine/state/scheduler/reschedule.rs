@@ -225,6 +225,9 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     if is_paused && state.rules() >= RULES_VOLUMES {
         return Some("it is paused, and a restart would lose its memory; resume or stop it".to_owned());
     }
+    if vm.is_resuming() {
+        return Some("it is loading its saved memory".to_owned());
+    }
     holder(state, vm, OperationKind::Relocate)
 }
 

@@ -220,6 +220,12 @@ pub(super) fn vm_shortage<'v>(
     (remaining < requested).then_some(FilterReason::Disk { requested, remaining })
 }
 
+/// The memory that the node has left once the VM runs there.
+pub(crate) fn spare_memory(state: &State, node: NodeId, vm: &Vm) -> u64 {
+    let free = state.nodes.get(node).map_or(0, |node| free_for_vm(state, node, vm, Allocation::default()).0);
+    free.saturating_sub(vm.spec.memory_bytes)
+}
+
 /// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
 /// own allocation counts as free.
 fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u64, u64, u64) {

@@ -63,6 +63,9 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }
+    if !vm.operations.has(OperationKind::Clone) {
+        vm.volume.reserved_bytes = 0;
+    }
     vm.follow_resume();
     vm.store_devices(vm.mac());
     plug::track(tx, vm);

@@ -37,6 +37,8 @@ pub struct Volume {
     pub is_self_contained: bool,
     /// True from its creation as a clone until it has been copied. It stays true if the copy fails.
     pub is_unfinished_clone: bool,
+    /// Counts as a snapshot while it is being cloned, for the layer that it will share with other forks.
+    pub reserved_bytes: u64,
     /// Oldest first.
     pub snapshots: Vec<Snapshot>,
     /// The last [`Snapshot::number`] that was given out.

@@ -183,12 +183,12 @@ mod soak {
 
     #[test]
     fn the_tpm_follows_a_local_disk() {
-        run(local, 2, "tpm");
+        run(local, 2, "live-iso tpm");
     }
 
     #[test]
     fn the_tpm_follows_a_shared_disk() {
-        run(shared, 2, "tpm");
+        run(shared, 2, "live-iso tpm");
     }
 
     #[test]
@@ -212,6 +212,16 @@ mod soak {
         #[test]
         fn a_fork_does_not_bring_back_old_settings() {
             run(local, 2, "forks-settings");
+        }
+
+        #[test]
+        fn volumes_a_tpm_and_a_display_are_suspended_and_forked() {
+            run(local, 1, "live-iso forks-devices");
+        }
+
+        #[test]
+        fn forks_meet_a_quota_a_drain_and_a_dead_agent() {
+            run(local, 2, "forks-faults");
         }
 
         #[test]

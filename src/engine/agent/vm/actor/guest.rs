@@ -33,8 +33,8 @@ impl VmActor {
         let needs_resend = owned.needs_power_down_resend();
         owned.power_down_received |= needs_resend;
         if let Some(resumed) = &vm.run.resumed {
-            if !needs_resend && !self.refresh_guest(vm, resumed, &*instance).await {
-                return Ok(());
+            if !needs_resend {
+                return self.refresh_guest(vm, resumed, &*instance).await;
             }
         } else if !vm.plugs.is_empty() {
             let live = LiveVm { shared: &self.shared, vm, instance: &*instance };

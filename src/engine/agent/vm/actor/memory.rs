@@ -2,20 +2,13 @@
 
 use super::migration::abort;
 use super::{VmActor, with_timeout};
-use blixard_engine_hypervisor::{HypervisorError, Instance, VmExit};
-use blixard_engine_state::{ActualState, DesiredState, Resume, ResumeCause, Vm};
+use blixard_engine_hypervisor::{Instance, VmExit};
+use blixard_engine_state::{ActualState, DesiredState, Resume, ResumeCause, Vm, VmReport};
 use blixard_guest::script;
 use std::time::Duration;
 
 /// Many forks may be starting on a busy host.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Waits for the guest's agent. After a resume the wait has a deadline, because the agent may have died before the
-/// save. `refresh_guest` then handles its absence.
-pub(super) async fn await_agent(instance: &dyn Instance, is_resumed: bool) -> Result<(), HypervisorError> {
-    let ready = instance.guest_ready();
-    if is_resumed { tokio::time::timeout(REFRESH_TIMEOUT, ready).await.unwrap_or(Ok(())) } else { ready.await }
-}
 
 impl VmActor {
     /// Lets the guest go on without waiting for a quorum, unless it is being suspended.
@@ -30,22 +23,32 @@ impl VmActor {
         Ok(())
     }
 
-    /// Gives a loaded guest the time and new random numbers, and a fork its identity. Returns whether it is ready.
-    pub(super) async fn refresh_guest(&mut self, vm: &Vm, resumed: &Resume, instance: &dyn Instance) -> bool {
+    /// Gives a loaded guest the time and new random numbers, and a fork its identity. Then reports it as ready.
+    pub(super) async fn refresh_guest(
+        &mut self,
+        vm: &Vm,
+        resumed: &Resume,
+        instance: &dyn Instance,
+    ) -> Result<(), String> {
         let running = (vm.generation, DesiredState::Running, ActualState::Running);
         let refreshed = tokio::select! {
             biased;
-            () = self.wait_until(|vm| (vm.generation, vm.desired, vm.actual) != running) => return false,
+            () = self.wait_until(|vm| (vm.generation, vm.desired, vm.actual) != running) => return Ok(()),
             refreshed = tokio::time::timeout(REFRESH_TIMEOUT, self.refresh(vm, resumed, instance)) => refreshed,
         };
-        let Err(error) = refreshed.unwrap_or_else(|elapsed| Err(elapsed.into())) else { return true };
-        blixard_util::warn!(vm = %self.id, %error, "cannot refresh the resumed guest");
-        let is_fork = matches!(resumed.cause, ResumeCause::Fork(_));
-        if is_fork {
-            let message = format!("the fork cannot get its own identity: {error}; its guest agent may be too old");
-            self.set_exited(VmExit::Unbootable(message));
+        match (refreshed.unwrap_or_else(|_| Err("its guest agent does not answer".into())), resumed.cause) {
+            (Ok(()), _) => self.report(vm.generation, VmReport::GuestReady).await,
+            (Err(error), ResumeCause::Fork(_)) => {
+                self.set_exited(VmExit::Unbootable(format!("the fork cannot get its own identity: {error}")));
+                Ok(())
+            }
+            // It was ready when it was saved, and its health checks wait for this report.
+            (Err(error), _) => {
+                self.report(vm.generation, VmReport::GuestReady).await?;
+                let message = format!("its clock or its random numbers may be stale after the resume: {error}");
+                self.report(vm.generation, VmReport::Trouble { message }).await
+            }
         }
-        !is_fork
     }
 
     async fn refresh(
@@ -54,10 +57,11 @@ impl VmActor {
         resumed: &Resume,
         instance: &dyn Instance,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        instance.guest_ready().await?;
         let guest = instance.guest().await?;
         let reseeded = guest.reseed().await;
         guest.write_ctl(&format!("clock {}", self.shared.engine.time()?.millis())).await?;
-        reseeded?;
+        reseeded.map_err(|error| format!("{error}; its guest agent may be too old"))?;
         if matches!(resumed.cause, ResumeCause::Fork(_)) {
             let host = vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned);
             let argv = ["/bin/sh", "-c", include_str!("../change-identity.sh"), "sh", &host];

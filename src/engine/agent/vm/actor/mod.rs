@@ -227,10 +227,13 @@ impl VmActor {
                     && vm.run.pid.is_some()
                     && (!is_resumed || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
                 let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
+                // The agent may have died before the save, so `refresh_guest` waits for it, with a deadline.
+                let needs_refresh = is_resumed && !owned.needs_power_down_resend();
                 (
                     Some(async move { watched.exited().await }),
-                    await_ready
-                        .then(|| Box::pin(async move { memory::await_agent(&*ready_instance, is_resumed).await })),
+                    await_ready.then(|| {
+                        Box::pin(async move { if needs_refresh { Ok(()) } else { ready_instance.guest_ready().await } })
+                    }),
                     owned.reset_or_failure(),
                     owned.deadline.filter(|_| owned.is_stopping()),
                 )

@@ -275,6 +275,11 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .default_text("0")
     .json_key("expires_ms"),
     row(
+        "fork",
+        Storage::External { form: "VM/SNAPSHOT", is_settable: false },
+        "in place of image=: start a running copy of a snapshot with memory",
+    ),
+    row(
         "id",
         Storage::External { form: "KEY", is_settable: false },
         "idempotency key; repeating the write within a day returns the first VM's number, even if it was deleted",

@@ -1,5 +1,6 @@
 //! Creates named volumes: for a user, and for a clone or a restored VM.
 
+use super::attach::check_volume_failover;
 use super::placement::{check_fits, roomiest};
 use super::settle::store_volume;
 use super::{NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask};
@@ -145,6 +146,7 @@ pub(crate) fn clone_volumes(
     let mut members = Vec::from_iter(volumes.in_snapshot(source, snapshot));
     members.sort_by_key(|(volume, _)| source.plug_of(volume.id).map_or(u8::MAX, |plug| plug.slot));
     for (volume, layer) in members {
+        check_volume_failover(&clone.spec, volume)?;
         let node = node_to_read(tx.state, volume)?;
         let mut copy = draft_for(tx, clone, &layer.serial, &layer.serial)?;
         copy.settings = VolumeSettings { bytes: layer.disk_bytes, ..volume.settings };

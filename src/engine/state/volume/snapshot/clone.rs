@@ -98,6 +98,7 @@ pub(super) fn draft(
     clone.volume.shared_storage = source.volume.shared_storage.clone();
     clone.volume.is_self_contained = source.volume.is_self_contained;
     clone.volume.is_unfinished_clone = true;
+    clone.volume.reserved_bytes = source.shared_layer_bytes(snapshot);
     check_disk_fits(tx.state, &clone, node)?;
     clone.place_stopped(node, "its disk was cloned there");
     clone_volumes(tx, &mut clone, source, snapshot)?;

@@ -3,11 +3,11 @@
 use super::clone::{draft, spec_of_copy};
 use super::{Resume, ResumeCause, SavedMemory};
 use crate::machine::transaction::Transaction;
-use crate::scheduler::vm_placement::place;
+use crate::scheduler::vm_placement::{place, spare_memory};
 use crate::vm::lifecycle::store_vm;
 use crate::{
     AccessTarget, Allocation, DesiredState, EventKind, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
-    SnapshotPhase, SpecChanges, State, Vm, VmId, VmSpec,
+    SnapshotPhase, SpecChanges, Vm, VmId, VmSpec,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(crate) fn fork(
     vm.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
     let placed = place(tx.state, &vm, None)?;
     let template = Template { node, source: (source.id, id), bytes: vm.spec.memory_bytes };
-    let is_shared = tx.state.vms.users_of(template) > 0 || has_room_for_template(tx.state, &vm);
+    let is_shared = tx.state.vms.users_of(template) > 0 || spare_memory(tx.state, node, &vm) >= template.bytes;
     let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
     vm.run.template = is_shared.then_some(template.source);
     vm.track_ssh_keys(&saved_keys);
@@ -65,10 +65,11 @@ pub(crate) fn fork(
     Ok(reply)
 }
 
-/// The hardware is that of the saved memory. Access that the source has revoked since then stays revoked.
+/// The source's current settings, on the hardware of the saved memory.
 fn inherited_spec(source: &VmSpec, saved: &VmSpec) -> VmSpec {
-    let VmSpec { constraints, ssh_keys, allow, egress, .. } = source.clone();
-    VmSpec { constraints, ssh_keys, allow, egress, ..spec_of_copy(saved) }
+    let mut spec = VmSpec { nics: saved.nics.clone(), ..source.clone() };
+    VmSpec::ATTRIBUTES.copy_fixed_at_start(&mut spec, saved);
+    VmSpec { ha: source.ha, ..spec_of_copy(&spec) }
 }
 
 fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
@@ -89,11 +90,6 @@ fn take_saved_slots(vm: &mut Vm, memory: &SavedMemory) {
         plug.slot = saved.map_or(plug.slot, |saved| saved.slot);
     }
     vm.plugs.sort_by_key(|plug| plug.slot);
-}
-
-fn has_room_for_template(state: &State, vm: &Vm) -> bool {
-    let doubled = VmSpec { memory_bytes: vm.spec.memory_bytes.saturating_mul(2), ..VmSpec::clone(&vm.spec) };
-    place(state, &Vm { spec: Arc::new(doubled), ..vm.clone() }, None).is_ok()
 }
 
 impl Vm {
@@ -124,5 +120,13 @@ impl Vm {
         );
         self.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, ..snapshot });
         self.volume.last_snapshot_id = Some(id);
+    }
+
+    /// The size to expect of that layer in a copy of this snapshot; 0 if the copy gets none.
+    pub(super) fn shared_layer_bytes(&self, id: SnapshotId) -> u64 {
+        let shared = self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some() && self.has_local_disk());
+        let chain = self.volume.snapshots.iter().filter(|snapshot| snapshot.id <= id);
+        let stored_bytes = chain.map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add);
+        shared.map_or(0, |snapshot| stored_bytes.min(snapshot.disk_bytes))
     }
 }

@@ -100,7 +100,7 @@ fn add_memory(vm: &mut Vm) -> Result<(), Refusal> {
     if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
         return Err(busy("it is not running; start or resume it first"));
     }
-    if vm.run.resumed.is_some() {
+    if vm.is_resuming() {
         return Err(busy("it is still resuming; wait until it is ready"));
     }
     if let Some(pending) = vm.effective_spec().pending_changes(&vm.spec) {
@@ -131,6 +131,11 @@ impl Vm {
     /// True from the end of a suspend until the guest runs again.
     pub fn has_suspended_memory(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| resume.cause == ResumeCause::Suspend)
+    }
+
+    /// True from a start that loads memory until its guest is ready.
+    pub fn is_resuming(&self) -> bool {
+        self.run.resumed.is_some() || self.is_active() && self.resume.is_some()
     }
 
     fn snapshot_awaiting_memory(&self) -> Option<&crate::Snapshot> {

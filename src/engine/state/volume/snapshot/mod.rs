@@ -172,7 +172,7 @@ impl Volume {
 
     /// The disk quota that its snapshots use.
     pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.iter().map(Snapshot::charged_bytes).fold(0, u64::saturating_add)
+        self.snapshots.iter().map(Snapshot::charged_bytes).fold(self.reserved_bytes, u64::saturating_add)
     }
 
     /// The space that its snapshots take.
@@ -180,7 +180,7 @@ impl Volume {
         self.snapshots
             .iter()
             .flat_map(|snapshot| [snapshot.stored_bytes, snapshot.memory_bytes()])
-            .fold(0, u64::saturating_add)
+            .fold(self.reserved_bytes, u64::saturating_add)
     }
 
     /// Takes the next number that no snapshot has, and whose default name is free. Returns it with that name.

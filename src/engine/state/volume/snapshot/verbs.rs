@@ -93,6 +93,12 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<Vm
 
 /// A VM that runs gets the snapshot's memory too, which needs the same machine.
 fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Refusal> {
+    if vm.has_suspended_memory() {
+        let vm = vm.display_name();
+        return Err(Refusal::busy(format!(
+            "{vm} is busy: it is suspended; resume it, or kill it to discard its memory"
+        )));
+    }
     let Some(memory) = snapshot.memory.as_ref().filter(|_| vm.desired != DesiredState::Stopped) else { return Ok(()) };
     let detached = || {
         Some(format!("volume '{}', which was detached since", state.volumes.outside_snapshot(vm, snapshot.id)?.name))
