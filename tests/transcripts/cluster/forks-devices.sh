@@ -1,17 +1,18 @@
 $ blixard launch live dev memory=192M disk=8M tpm=yes display=vnc --no-wait >/dev/null; blixard volume create data size=8M >/dev/null
-$ cat vms/dev/ready volumes/data/wait >/dev/null; ctl dev 'attach volume=data'; stamp dev old; start_counter dev; tpm_define dev >/dev/null
+$ cat vms/dev/ready volumes/data/wait >/dev/null; ctl dev 'attach volume=data'; start_counter dev
+$ data=/dev/$(guest dev 'cd /sys/block; dirname $(grep -lx data vd*/serial)'); tpm_define dev >/dev/null
+$ put() { guest dev "echo $1 | dd of=$data conv=sync oflag=direct 2>/dev/null"; }; put old
 $ tpm_write dev c0ffee00 >/dev/null; count dev; ctl dev 'snapshot name=warm memory=yes'; ctl dev suspend
 1
 $ ctl dev 'revert name=warm'
 blixard: ...it is suspended; resume it...
-$ ctl dev resume; count dev; tpm_read dev; stamp dev new
+$ ctl dev resume; count dev; tpm_read dev; put new
 2
 c0ffee00
-$ blixard fork dev/warm name=copy >/dev/null; count copy; tpm_read copy; stamps copy; head -c 4 vms/copy/screen | tail -c 3; echo
+$ blixard fork dev/warm name=copy >/dev/null; count copy; tpm_read copy; guest copy "head -1 $data"; head -c 4 vms/copy/screen | tail -c 3; echo
 2
 c0ffee00
-: old
-data: data old
+old
 PNG
 
 # A failed command leaves neither forks nor their volumes.
