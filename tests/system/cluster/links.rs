@@ -31,5 +31,7 @@ mod soak {
             }
             lab.heal();
         }
+        await_convergence(&nodes);
+        nodes[0].blixard(&["kill", "--all"]);
     }
 }

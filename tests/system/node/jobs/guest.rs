@@ -13,7 +13,8 @@ use std::time::Duration;
 /// The directories of pre-booted VMs.
 fn warm_dirs(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data().join("jobs")).unwrap().flatten();
-    entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-")).map(|entry| entry.path()).collect()
+    let idle = entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-"));
+    idle.map(|entry| entry.path()).filter(|dir| !dir.join("template").exists()).collect()
 }
 
 fn warm_count(node: &Node) -> usize {
