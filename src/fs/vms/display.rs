@@ -11,14 +11,19 @@ use blixard_engine_hypervisor::{HypervisorError, Screen};
 use blixard_engine_state::VmId;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::runtime;
 use tokio::sync::{Mutex, OnceCell};
+use tokio::time::timeout;
+
+static DISCONNECT: TaskKind = TaskKind::new("vnc-disconnect");
 
 /// How long a write waits for QEMU to consume earlier input.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,14 +74,30 @@ struct VncHandle(Arc<Viewer>);
 struct Viewer {
     open: OpenContext,
     mode: OpenMode,
-    socket: OnceCell<(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>)>,
+    socket: OnceCell<Socket>,
+}
+
+struct Socket {
+    output: Mutex<OwnedReadHalf>,
+    input: Mutex<OwnedWriteHalf>,
+    runtime: runtime::Handle,
+}
+
+/// QEMU discards unread keys when its peer hangs up. So only the input is closed, and QEMU then closes the rest.
+impl Drop for Viewer {
+    fn drop(&mut self) {
+        let Some(Socket { output, input, runtime }) = self.socket.take() else { return };
+        drop(input);
+        let drain = async { timeout(INPUT_TIMEOUT, io::copy(&mut output.into_inner(), &mut io::sink())).await };
+        DISCONNECT.spawn_on(&runtime, drain).detach();
+    }
 }
 
 impl Viewer {
-    async fn socket(&self) -> Result<&(Mutex<OwnedReadHalf>, Mutex<OwnedWriteHalf>), Refusal> {
+    async fn socket(&self) -> Result<&Socket, Refusal> {
         let connect = || async {
             let (output, input) = with_screen(&self.open, |screen| screen.viewer()).await?.into_split();
-            Ok((Mutex::new(output), Mutex::new(input)))
+            Ok(Socket { output: output.into(), input: input.into(), runtime: runtime::Handle::current() })
         };
         self.socket.get_or_try_init(connect).await
     }
@@ -88,14 +109,14 @@ impl Viewer {
             return Ok(Bytes::new());
         }
         let mut data = vec![0; count.min(READ_BYTES_MAX)];
-        let length = self.socket().await?.0.lock().await.read(&mut data).await.unwrap_or_default();
+        let length = self.socket().await?.output.lock().await.read(&mut data).await.unwrap_or_default();
         data.truncate(length);
         Ok(data.into())
     }
 
     async fn write(self: Arc<Self>, data: Bytes) -> Result<usize, Refusal> {
-        let mut input = self.socket().await?.1.lock().await;
-        if let Ok(Ok(())) = tokio::time::timeout(INPUT_TIMEOUT, input.write_all(&data)).await {
+        let mut input = self.socket().await?.input.lock().await;
+        if let Ok(Ok(())) = timeout(INPUT_TIMEOUT, input.write_all(&data)).await {
             return Ok(data.len());
         }
         // A part of the message may have been sent.

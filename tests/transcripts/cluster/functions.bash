@@ -61,6 +61,7 @@ vnc() {
     blixard console "$1" --vnc=5999 >/dev/null 2>&1 &
     eventually grep -q ':176F 00000000:0000 0A' /proc/net/tcp
     "${PYTHON%/*}/vncdo" --timeout 120 --delay 50 --server 127.0.0.1::5999 "${@:2}"
+    eventually sh -c "! grep ':176F 0100007F:.... 0[18]' /proc/net/tcp"
     kill $! && wait $! 2>/dev/null
 }
 
