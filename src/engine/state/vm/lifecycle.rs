@@ -103,7 +103,10 @@ fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) 
     }
     // A revert, for one, must not leave the VM waiting because its node is cordoned.
     let restarts_in_job = vm.is_active() && vm.operations.disk_job().is_some() && vm.pinned_node(tx.state).is_some();
-    let placed = if restarts_in_job { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
+    // The heir of a forgotten node has only the VM's shared disk, and may not suit the VM.
+    let is_heir = tx.moment().has_volumes && tx.state.vms.get(vm.id).is_some_and(|stored| stored.node != vm.node);
+    let placed =
+        if restarts_in_job && !is_heir { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
     if placed.is_err() && start_with_admitted_size(tx, &vm).is_some() {
         return Ok(());
     }
