@@ -55,6 +55,7 @@ cycle_power() {
     cut_power alpha
     power_on alpha
     await_guest web
+    expect '*kvm-vcpu*' on alpha "readlink /proc/$(status vms/web pid)/fd/*"
 }
 
 a_power_cut_keeps_the_output_of_a_job() {

@@ -80,16 +80,21 @@ pub(super) fn cpu_argument(
     accelerator: Accelerator,
     cpu: &CpuSpec,
 ) -> Result<String, HypervisorError> {
+    let refusal = || {
+        format!(
+            "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
+            cpu.model, cpu.accelerator
+        )
+    };
+    // KVM may have appeared since this start was planned.
+    if cpu.accelerator != accelerator.name() {
+        return Err(HypervisorError::Transient(refusal()));
+    }
     let can_run = |catalog: &&Catalog| match cpu.features.is_known() {
         true => catalog.default_cpu_features.covers(&cpu.features),
         false => catalog.cpu_models.contains(&cpu.model),
     };
-    let Some(catalog) = catalog.filter(can_run).filter(|_| cpu.accelerator == accelerator.name()) else {
-        return Err(HypervisorError::Permanent(format!(
-            "this node cannot run the CPU model {} with {}: set another cpu-model, or use another node",
-            cpu.model, cpu.accelerator
-        )));
-    };
+    let catalog = catalog.filter(can_run).ok_or_else(|| HypervisorError::Permanent(refusal()))?;
     Ok(cpu::argument(&catalog.default_cpu_features, accelerator, cpu))
 }
 

@@ -187,8 +187,12 @@ async fn only_a_cpu_that_the_probe_found_is_launched() {
     assert!(found.machine_types.contains(&qemu.machine_type().unwrap()), "{found:?}");
     assert!(found.cpu_models.contains(&default.model), "{found:?}");
     let models = ["host-0", "max", "486", "qemu64,vmx=on"].map(|model| qemu.cpu(Some(model)));
-    for cpu in models.into_iter().chain([Some(CpuSpec { accelerator: "simulated".into(), ..default })]) {
+    for cpu in models {
         let error = fixture.launch(&qemu, &LaunchSpec { cpu, ..fixture.machine(1) }).await.err().unwrap();
         assert!(matches!(&error, HypervisorError::Permanent(message) if message.contains("CPU model")), "{error}");
     }
+    // A retry plans the start with the node's current accelerator.
+    let cpu = Some(CpuSpec { accelerator: "simulated".into(), ..default });
+    let error = fixture.launch(&qemu, &LaunchSpec { cpu, ..fixture.machine(1) }).await.err().unwrap();
+    assert!(matches!(error, HypervisorError::Transient(_)), "{error}");
 }
