@@ -77,7 +77,9 @@ async fn roll_back(client: &Client, fork: &Fork, forks: &[Object], failure: Fail
 async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
     let path = format!("vms/{}/events", vm.id());
     let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    write(client, &vm.id(), "ctl", "kill\nset protect=no expires=1ms\n").await?;
+    // A node with a full disk accepts only the expiry.
+    let unprotect = if vm.value("spec").get("protect").is_some_and(|value| value == true) { " protect=no" } else { "" };
+    write(client, &vm.id(), "ctl", &format!("kill\nset expires=1ms{unprotect}\n")).await?;
     // The stream ends with the VM.
     while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
     for name in vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str()) {
