@@ -19,6 +19,7 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
             keywords.split('|').filter(|word| *word != "latest").collect()
         }
         "NAME" | "LABEL" | "KEY" => vec!["web-1"],
+        "VM/SNAPSHOT" => vec!["dev/warm"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
         "MAC" => vec!["bc:24:11:00:0a:ff"],
         "LINE" | "WORDS" | "TEXT" => vec!["echo 'a b'\nc"],

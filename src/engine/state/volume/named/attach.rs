@@ -1,9 +1,8 @@
 //! Attaching and detaching volumes, and their part in the operations of their VM.
 
-use super::NamedVolume;
-use super::create::check_serial;
 use super::placement::check_fits;
 use super::settle::store_volume;
+use super::{NamedVolume, check_serial};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::device::{PlugPhase, Plugged};

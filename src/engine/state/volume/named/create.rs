@@ -3,7 +3,7 @@
 use super::attach::check_volume_failover;
 use super::placement::{check_fits, roomiest};
 use super::settle::store_volume;
-use super::{NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask};
+use super::{NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask, check_serial};
 use crate::machine::transaction::Transaction;
 use crate::storage::is_ceph;
 use crate::vm::device::Plugged;
@@ -13,7 +13,7 @@ use crate::{
     State, Vm, VmId, VolumeId,
 };
 use blixard_text::attrs::quote;
-use blixard_text::{Refusal, name, size};
+use blixard_text::{Refusal, size};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -214,12 +214,4 @@ pub(crate) fn start(
     volume.begin(VolumeTask::Create(origin), tx.cx.seq);
     store_volume(tx, volume, Some(EventKind::Created));
     Ok(id)
-}
-
-pub(super) fn check_serial(text: &str) -> Result<(), Refusal> {
-    name::check(text)?;
-    if text.len() <= SERIAL_BYTES_MAX {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!("invalid name '{text}': a guest sees at most {SERIAL_BYTES_MAX} characters of it")))
 }

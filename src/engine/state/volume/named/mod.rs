@@ -28,13 +28,21 @@ pub use table::NamedVolumes;
 
 use crate::support::keyword_enum::words;
 use crate::{Contents, DiskId, NodeId, SnapshotId, Usage, VmId, VolumeId};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The longest name or serial. virtio-blk cuts a serial there.
 pub const SERIAL_BYTES_MAX: usize = 20;
+
+fn check_serial(text: &str) -> Result<(), Refusal> {
+    name::check(text)?;
+    if text.len() <= SERIAL_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("invalid name '{text}': a guest sees at most {SERIAL_BYTES_MAX} characters of it")))
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedVolume {
