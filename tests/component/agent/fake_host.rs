@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// A fault injected into one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,7 @@ struct FakeHostState {
     launches: BTreeMap<(u64, u64), usize>,
     paused: BTreeSet<u32>,
     violations: Vec<String>,
+    connections: CancellationToken,
 }
 
 /// The fake host and its hypervisor. Clones share state.
@@ -73,6 +75,11 @@ impl FakeHost {
     /// Stops injecting faults.
     pub fn heal(&self) {
         self.set_rule(|_, _| None);
+    }
+
+    /// Makes `Instance::failed` resolve for every instance so far.
+    pub fn break_connections(&self) {
+        std::mem::take(&mut self.shared().connections).cancel();
     }
 
     /// The calls since the rule was set.
@@ -212,7 +219,7 @@ impl FakeHost {
     }
 
     fn instance(&self, inner: Arc<dyn Instance>) -> Arc<dyn Instance> {
-        Arc::new(FaultyInstance { host: self.clone(), inner })
+        Arc::new(FaultyInstance { host: self.clone(), inner, connection: self.shared().connections.clone() })
     }
 }
 
@@ -340,6 +347,7 @@ impl Hypervisor for FakeHost {
 struct FaultyInstance {
     host: FakeHost,
     inner: Arc<dyn Instance>,
+    connection: CancellationToken,
 }
 
 impl FaultyInstance {
@@ -356,6 +364,10 @@ impl FaultyInstance {
 impl Instance for FaultyInstance {
     fn record(&self) -> VmProcessId {
         self.inner.record()
+    }
+    async fn failed(&self) -> String {
+        self.connection.cancelled().await;
+        "the connection is broken".to_owned()
     }
 }
 

@@ -206,6 +206,27 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pause_or_stop_continues_on_a_new_connection() {
+    let fixture = Fixture::new().await;
+    for (verb, goal) in [(VmVerb::Pause, ActualState::Paused), (VmVerb::Stop { grace_ms: None }, ActualState::Stopped)]
+    {
+        let vm = start_vm(&fixture, spec()).await;
+        let mut is_connected = false;
+        fixture.host.set_rule(move |_, name| {
+            is_connected |= name == "adopt";
+            (!is_connected && matches!(name, "pause" | "power down")).then_some(Fault::FailBefore)
+        });
+        fixture.send(vm, verb).await.unwrap();
+        advance(Duration::from_secs(1)).await;
+        fixture.host.break_connections();
+        assert_eq!(fixture.wait_for_state(vm, goal).await.error, None);
+        assert!(!fixture.host.calls().contains(&"kill".to_owned()));
+        fixture.send(vm, VmVerb::Kill).await.unwrap();
+        fixture.wait_for_state(vm, ActualState::Stopped).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_pause_is_retried_and_the_vm_survives() {
     let fixture = Fixture::new().await;
     // A call that fails or times out may or may not have taken effect.

@@ -24,7 +24,7 @@ use super::decide::{
     ObservedVm, StopPhase, VmStep, decide, grace_ms, next_device_change, replaces_lost_tap, stop_step,
 };
 use crate::{AgentShared, network};
-use blixard_engine_hypervisor::{HypervisorError, VcpuState, VmExit};
+use blixard_engine_hypervisor::{HypervisorError, Instance, VcpuState, VmExit};
 use blixard_engine_state::{ActualState, Vm, VmId, VmReport};
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
@@ -164,15 +164,16 @@ impl VmActor {
     }
 
     async fn act(&mut self, step: VmStep, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
+        let instance = || self.owned.as_ref().map(|owned| owned.instance.clone());
         match step {
-            VmStep::PowerDown => self.power_down(vm).await,
+            VmStep::PowerDown => while_connected(instance(), self.power_down(vm)).await,
             VmStep::Kill => self.kill().await,
-            VmStep::Pause | VmStep::Resume => self.set_running(stop).await,
+            VmStep::Pause | VmStep::Resume => while_connected(instance(), self.set_running(stop)).await,
             VmStep::Release(report) => self.release(vm, report, stop).await,
             VmStep::Report(report) => self.report(vm.generation, report).await,
             VmStep::Remove => self.remove(vm, stop).await,
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
-            VmStep::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
+            VmStep::GrowDisk(bytes) => while_connected(instance(), self.grow_disk(bytes, stop)).await,
             VmStep::DiskJob(job) => self.run_disk_job(vm, job, stop).await,
             VmStep::Devices(change) => self.change_devices(vm, change, stop).await,
             VmStep::Send(migration) => self.send(vm, migration, stop).await,
@@ -296,6 +297,18 @@ impl VmActor {
             () = self.shared.lease.wait_until_held() => {}
         }
         Ok(())
+    }
+}
+
+/// Runs a step that retries. On a broken connection it never would succeed, so the actor fails and connects again.
+async fn while_connected(
+    instance: Option<Arc<dyn Instance>>,
+    step: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    tokio::select! {
+        biased;
+        done = step => done,
+        failure = or_pending(instance.as_deref().map(Instance::failed)) => Err(failure),
     }
 }
 
