@@ -1,9 +1,9 @@
 # mount.blixard, run by util-linux's mount. The node alpha serves TLS on $port, and /ann.pem is an operator's identity.
-$ mkdir -p /sbin /n/blixard && ln -s /usr/bin/blixard /sbin/mount.blixard && echo '10.0.2.2 alpha' > /etc/hosts
+$ mkdir -p /sbin && ln -s /usr/bin/blixard /sbin/mount.blixard && echo '10.0.2.2 alpha' > /etc/hosts
 $ relays() { grep -las '^blixard.relay' /proc/[0-9]*/cmdline | wc -l; }
 $ as() { uid=$1; shift; /usr/bin/setpriv --reuid=$uid --regid=$uid --clear-groups dash -c "$*"; }
 # The TLS library prints a notice if it has to wait for the entropy of a guest that has just booted.
-$ cd / && chmod 755 / && chmod 600 ann.pem && /usr/bin/mount -t blixard "alpha!$port" /n/blixard -o identity=ann.pem
+$ cd / && chmod 755 / && chmod 600 ann.pem && /usr/bin/mount --mkdir -t blixard "alpha!$port" /n/blixard -o identity=ann.pem
 ...
 $ cd /n/blixard && head -n 2 me && relays
 user ann
