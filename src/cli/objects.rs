@@ -8,7 +8,7 @@ use crate::kind::Kind;
 use crate::output::{confirm, print, print_error};
 use crate::progress::with_spinner;
 use crate::vms::group::Group;
-use crate::vms::{describe, parse_vm};
+use crate::vms::{describe, parse_vm, wait};
 use blixard_ninep::client::Client;
 use blixard_text::columns::Table;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -219,7 +219,11 @@ impl ObjectCommand {
             }
             false => {}
         }
-        self.write_each(client, &objects, self.kind.delete_verb().unwrap_or_default().0, &[]).await
+        let exit_code = self.write_each(client, &objects, self.kind.delete_verb().unwrap_or_default().0, &[]).await?;
+        if self.kind.is_vm() {
+            wait::until_deleted(client, objects.iter().map(|(_, vm)| vm.id())).await;
+        }
+        Ok(exit_code)
     }
 
     /// All objects are found before any is changed.

@@ -4,6 +4,8 @@ use super::dial::parse_local;
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
 use crate::failure::{Failure, at};
+use crate::progress::with_spinner;
+use crate::vms::follow;
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -32,10 +34,17 @@ pub struct Console {
 
 /// Connects the terminal to the serial console until the user detaches or the VM stops.
 pub async fn console(client: &Client, Console { vm, vnc }: &Console) -> Result<ExitCode, Failure> {
-    if let Some(address) = vnc {
-        return super::vnc::serve(client, vm, *address).await.map(|()| ExitCode::SUCCESS);
+    let directory = vm_directory(client, vm).await?;
+    let started = follow(client, vm, |status| status.get("state") != "starting");
+    let status = with_spinner(&format!("{vm}: starting"), started).await?;
+    // From another node, only the errno would arrive.
+    if let state @ ("defined" | "waiting" | "stopped" | "suspended" | "failed") = status.get("state") {
+        return Err(Failure::Vm(format!("VM {vm} is not running (it is {state}); see 'blixard show {vm}'")));
     }
-    let console = OpenConsole::open(client, &vm_directory(client, vm).await?, vm).await?;
+    if let Some(address) = vnc {
+        return super::vnc::serve(client, &status, *address).await.map(|()| ExitCode::SUCCESS);
+    }
+    let console = OpenConsole::open(client, &directory, vm).await?;
     let (mut signals, mut stdin) = (catch_all_signals()?, tokio::io::stdin());
     tokio::select! {
         ended = console.attach(&mut stdin) => ended.map(|_how| ExitCode::SUCCESS),

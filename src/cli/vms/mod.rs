@@ -9,7 +9,7 @@ mod launch;
 mod migrate;
 mod power;
 mod snapshot;
-mod wait;
+pub(super) mod wait;
 
 use super::failure::{Failure, at, explain, read_error_log};
 use crate::json::Object;
@@ -122,7 +122,11 @@ pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> 
 }
 
 /// Follows a VM's events until `is_done`. Its `wait` file would also block while it waits for capacity or a retry.
-async fn follow(client: &Client, vm: &str, mut is_done: impl FnMut(&Object) -> bool) -> Result<Object, Failure> {
+pub(super) async fn follow(
+    client: &Client,
+    vm: &str,
+    mut is_done: impl FnMut(&Object) -> bool,
+) -> Result<Object, Failure> {
     let path = format!("vms/{vm}/events");
     let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     loop {

@@ -10,9 +10,8 @@ PNG
 
 $ blixard image import rescue /usr/lib/grub-rescue/grub-rescue-cdrom.iso >/dev/null
 $ blixard image import ipxe /usr/lib/ipxe/ipxe.iso >/dev/null
-$ blixard launch rescue old memory=128M disk=8M disk-bus=sata nic-model=e1000e node=beta --no-wait; cat vms/old/wait
+$ blixard launch rescue old memory=128M disk=8M disk-bus=sata nic-model=e1000e node=beta --no-wait; vnc old key shift
 2
-running
 $ eventually grep -a 'GNU GRUB' vms/old/log; value vms/old display
 vnc
 $ holds() { ls -l /proc/$(value vms/old pid)/fd | grep -q $(value images/$1 sha256); }
@@ -23,4 +22,14 @@ deleted
 $ ctl old 'insert image=ipxe'; ctl old 'set node='; ctl old 'migrate node=alpha'; holds ipxe && value vms/old node
 alpha
 $ ctl old kill; ctl old eject; echo start >vms/old/ctl; eventually grep 'no bootable device' vms/old/status
+$ ctl old kill; ctl desk kill; blixard console desk
+blixard: VM desk is not running (it is stopped)...
+$ blixard exec desk -- true
+blixard: ...is not running...
+
+# The port of a deleted VM is free when the command returns.
+$ launch plain disk=8M publish=8080:80 node=beta; blixard console plain --vnc
+blixard: VM plain has no display...
+$ ctl plain kill; blixard delete plain; blixard new vms image=tiny publish=8080:80
+4
 $ clean_up

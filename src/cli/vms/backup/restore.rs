@@ -9,12 +9,12 @@ use super::store::{ChunkSet, Store};
 use super::upload::{write_disk, write_userdata, write_volumes};
 use super::verify::{check, list, select, verify};
 use super::vm_json::VmJson;
-use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, settle, stand_in};
+use super::{INTERRUPTED, explained, interruptible, note, read, read_if_exists, stand_in};
 use crate::failure::{Failure, at};
 use crate::files::{cat, quote_attribute};
 use crate::output::print;
 use crate::progress::with_spinner;
-use crate::vms::{launch, parse_name, write};
+use crate::vms::{launch, parse_name, wait, write};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::attrs::quote;
@@ -22,11 +22,8 @@ use blixard_text::{Code, size, yes_no};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use std::path::PathBuf;
-use std::time::Duration;
 
 const RESTORE_FILE: &str = "operations/restore";
-/// How long a failed restore waits for its VM to be deleted.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct RestoreVm {
@@ -364,8 +361,7 @@ async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Fail
                 "{failure}; the incomplete VM {id} may remain: remove it with 'blixard rm vms/{id}'"
             ));
         }
-        // The deletion proceeds whether or not this sees its end.
-        let _deleted = tokio::time::timeout(DELETE_TIMEOUT, settle(client, &format!("vms/{id}"))).await;
+        wait::until_deleted(client, [id]).await;
     }
     if let Some(image) = created.image {
         // An empty image that stays does no harm.
