@@ -22,7 +22,7 @@ deleted
 $ ctl old 'insert image=ipxe'; ctl old 'set node='; ctl old 'migrate node=alpha'; holds ipxe && value vms/old node
 alpha
 $ ctl old kill; ctl old eject; echo start >vms/old/ctl; eventually grep 'no bootable device' vms/old/status
-$ ctl old kill; ctl desk kill; blixard console desk
+$ ctl desk kill; blixard console desk
 blixard: VM desk is not running (it is stopped)...
 $ blixard exec desk -- true
 blixard: ...is not running...
