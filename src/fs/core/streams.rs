@@ -258,6 +258,7 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         None => Some(DELETED.to_owned()),
         // The user may have to free space first, and must learn whether removing a snapshot has done so.
         Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.state_name()),
+        Some(vm) if vm.is_finishing_resume() => None,
         Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.state_name()),
     })
 }
@@ -267,6 +268,7 @@ pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         Some(vm) if has_exited(vm) => Some(vm.state_name()),
+        Some(vm) if vm.is_finishing_resume() => None,
         Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
         Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.state_name()),
     })

@@ -12,6 +12,11 @@ suspending failed: it was interrupted...
 $ ctl dev suspend; lab hold alpha memory-loaded; echo resume >vms/dev/ctl; restart; count dev
 running
 3
+
+# A resume is not reported as done while it would refuse the next command.
+$ ctl dev suspend; lab hold alpha merge-joined; echo resume >vms/dev/ctl; lab await; eventually has vms/dev guest ready
+$ timeout 1 cat vms/dev/ready; lab release; cat vms/dev/ready; ctl dev suspend; ctl dev resume
+ready
 $ ctl dev suspend; lab hold alpha memory-loaded; echo resume >vms/dev/ctl; lab await; blixard stop dev; lab release
 dev suspended
 

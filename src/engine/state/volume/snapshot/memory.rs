@@ -138,6 +138,14 @@ impl Vm {
         self.run.resumed.is_some() || self.is_active() && self.resume.is_some()
     }
 
+    /// True while a guest runs from loaded memory, but the rest of its resume would still refuse a snapshot.
+    pub fn is_finishing_resume(&self) -> bool {
+        let is_of_suspend =
+            |id| self.volume.snapshot(id).is_some_and(|held| held.is_temporary && held.memory.is_some());
+        let is_merging = matches!(self.operations.disk_job(), Some(DiskJob::Remove(id)) if is_of_suspend(id));
+        self.actual == ActualState::Running && (self.is_resuming() || is_merging)
+    }
+
     fn snapshot_awaiting_memory(&self) -> Option<&crate::Snapshot> {
         let DiskJob::Take(id) = self.operations.disk_job()? else { return None };
         self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some())
