@@ -70,6 +70,11 @@ pub(super) fn is_raft_member(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> boo
     metrics.membership_config.nodes().any(|(id, ())| *id == raft)
 }
 
+/// Like [`is_raft_member`], once the entry that added it is committed. Until then, a new leader may discard that entry.
+pub(super) fn has_joined(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> bool {
+    is_raft_member(metrics, raft) && metrics.committed_membership_config.nodes().any(|(id, ())| *id == raft)
+}
+
 /// Whether there is exactly one member.
 pub(super) fn has_single_member(metrics: &RaftMetrics<RaftTypes>) -> bool {
     metrics.membership_config.nodes().count() == 1

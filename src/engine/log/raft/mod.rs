@@ -292,7 +292,7 @@ impl RaftLog {
     /// restart may be gone.
     async fn await_leader(&self) -> Result<(), LogError> {
         let mut waited = Duration::ZERO;
-        let is_member = |metrics: &RaftMetrics<RaftTypes>| members::is_raft_member(metrics, self.own_id);
+        let is_member = |metrics: &RaftMetrics<RaftTypes>| members::has_joined(metrics, self.own_id);
         let follows = |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader.is_some() && is_member(metrics);
         let leads =
             |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader == Some(self.own_id) && is_member(metrics);
@@ -320,10 +320,10 @@ impl RaftLog {
         }
     }
 
-    /// Keeps asking the other members to add this node, while it is not a Raft member.
+    /// Keeps asking the other members to add this node, until that is committed.
     async fn request_join(&self, others: &[u64]) -> std::convert::Infallible {
         let Some(transport) = &self.network.transport else { return std::future::pending().await };
-        let is_outside = |metrics: &RaftMetrics<RaftTypes>| !members::is_raft_member(metrics, self.own_id);
+        let is_outside = |metrics: &RaftMetrics<RaftTypes>| !members::has_joined(metrics, self.own_id);
         while self.raft.wait(None).metrics(is_outside, "this node to be outside the membership").await.is_ok() {
             for other in others {
                 let request = LeaderRequest::Relayed(Box::new(LeaderRequest::Enter(self.own_id)));
