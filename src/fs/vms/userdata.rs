@@ -34,6 +34,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const QUEUED_MAX: usize = 1_024;
 /// The maximum number of commits in progress.
 const CONCURRENT_MAX: usize = 64;
+/// A shell writes line by line. Each check parses the whole draft, so writes beyond this are left to the close.
+const RECHECKED_BYTES_MAX: usize = 4 << 10;
 
 /// The lock on one VM's user data. It holds the error of the last close, until a `start` has reported it.
 type Lock = Arc<Mutex<Option<Refusal>>>;
@@ -174,8 +176,9 @@ impl Draft {
         let append = self.position.appends(offset, self.contents.as_ref().map_or(stored.len(), Vec::len))?;
         if let Some(contents) = self.contents.as_mut().filter(|contents| !contents.is_empty()) {
             userdata::check_length(contents.len() + data.len())?;
+            let is_checked = contents.len() < RECHECKED_BYTES_MAX && data.contains(&b'\n');
             contents.extend_from_slice(data);
-            return Ok(());
+            return if is_checked { userdata::check_prefix(contents) } else { Ok(()) };
         }
         let before = if append && self.contents.is_none() { stored } else { Arc::default() };
         // Most programs write once, so this reports most errors at write(2).

@@ -127,6 +127,7 @@ fn invalid_userdata_changes_nothing_and_is_reported() {
     for (line, cause) in [
         ("echo 'packages: [nginx]' > $f", "line 1"),
         ("printf '#cloud-config\\na: b: c\\npackages: [nginx, redis, git]\\n' | cat > $f", "line 2, column 5"),
+        ("{ echo '#cloud-config'; echo 'b: 1'; echo 'a: b: c'; } > $f", "line 3, column 5"),
         ("{ echo '#!/bin/sh'; head -c 70000 /dev/zero; } > $f", "the limit is 64K"),
     ] {
         fails(&node, &format!("f={path}; {line}"));
