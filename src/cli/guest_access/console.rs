@@ -37,12 +37,10 @@ pub async fn console(client: &Client, Console { vm, vnc }: &Console) -> Result<E
     let directory = vm_directory(client, vm).await?;
     let started = follow(client, vm, |status| status.get("state") != "starting");
     let status = with_spinner(&format!("{vm}: starting"), started).await?;
-    // From another node, only the errno would arrive.
-    if let state @ ("defined" | "waiting" | "stopped" | "suspended" | "failed") = status.get("state") {
-        return Err(Failure::Vm(format!("VM {vm} is not running (it is {state}); see 'blixard show {vm}'")));
-    }
     if let Some(address) = vnc {
-        return super::vnc::serve(client, &status, *address).await.map(|()| ExitCode::SUCCESS);
+        // Its name may pass to another VM.
+        let path = format!("vms/{}/vnc", status.id());
+        return super::vnc::serve(client, &path, *address).await.map(|()| ExitCode::SUCCESS);
     }
     let console = OpenConsole::open(client, &directory, vm).await?;
     let (mut signals, mut stdin) = (catch_all_signals()?, tokio::io::stdin());

@@ -2,7 +2,6 @@
 
 use super::dial::{serve_tcp, while_connected};
 use crate::failure::{Failure, at, explained};
-use crate::json::Object;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use std::net::SocketAddr;
@@ -12,12 +11,7 @@ use tokio::net::TcpStream;
 /// A viewer sends only small messages.
 const INPUT_BYTES_MAX: usize = 4 << 10;
 
-pub(super) async fn serve(client: &Client, vm: &Object, address: SocketAddr) -> Result<(), Failure> {
-    if vm.text("display").is_none() {
-        return Err(Failure::Vm(format!("VM {} has no display: set display=vnc and restart it", vm.label())));
-    }
-    // Its name may pass to another VM.
-    let path = &format!("vms/{}/vnc", vm.id());
+pub(super) async fn serve(client: &Client, path: &str, address: SocketAddr) -> Result<(), Failure> {
     // The server's greeting shows that the user may connect.
     client.open(path, open::READ_WRITE).await.map_err(at(path))?.read(0).await.map_err(at(path))?;
     while_connected(client, serve_tcp(address, |socket| explained(client, relay(client, path, socket)))).await

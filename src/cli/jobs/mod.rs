@@ -7,11 +7,12 @@ mod received;
 mod run_words;
 mod simulated;
 
-use crate::failure::{Failure, at, explain, read_error_log};
+use crate::failure::{Failure, at};
 use crate::files::{cat, quote_attribute, write_line};
 use crate::json::Object;
 use crate::output::print;
 use crate::warnings;
+use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;

@@ -6,7 +6,7 @@ use super::model::keys::Decoder;
 use super::model::view::{Message, Target, View};
 use super::render;
 use super::screen::Screen;
-use crate::failure::{Failure, explain, read_error_log};
+use crate::failure::{Failure, explained};
 use crate::guest_access::OpenConsole;
 use crate::vms;
 use blixard_ninep::client::Client;
@@ -98,11 +98,6 @@ async fn send(feed: &Feed, verb: &str, vm: Target) -> Result<Reply, Failure> {
 
 async fn open_console(feed: &Feed, vm: Target) -> Result<Reply, Failure> {
     let client = connected(feed)?;
-    let errors_before = read_error_log(&client).await;
-    match OpenConsole::open(&client, &vm.directory, &vm.label).await {
-        Err(Failure::At { path, error }) => {
-            Err(Failure::At { path, error: explain(&client, error, errors_before).await })
-        }
-        opened => opened.map(|console| Reply::Console(Box::new(console))),
-    }
+    let console = explained(&client, OpenConsole::open(&client, &vm.directory, &vm.label)).await?;
+    Ok(Reply::Console(Box::new(console)))
 }

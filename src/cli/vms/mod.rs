@@ -11,9 +11,9 @@ mod power;
 mod snapshot;
 pub(super) mod wait;
 
-use super::failure::{Failure, at, explain, read_error_log};
+use super::failure::{Failure, at, explained};
 use crate::json::Object;
-use blixard_ninep::client::{Client, ClientError};
+use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, Refusal, duration, name};
 use clap::Subcommand;
@@ -107,18 +107,14 @@ pub(super) fn parse_vm(text: &str) -> Result<String, Refusal> {
 
 /// Writes to a file of a VM and closes it. A failure has the server's message.
 pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
-    let (path, errors_before) = (format!("vms/{vm}/{file}"), read_error_log(client).await);
-    let written = match client.open(&path, open::WRITE_ONLY).await {
-        Ok(file) => file.write(0, text.as_bytes()).await,
-        Err(ClientError::Refused { errno }) if errno == Code::NotFound.errno() => {
-            return Err(Failure::no_vm(vm));
+    let path = format!("vms/{vm}/{file}");
+    let written = async {
+        match client.open(&path, open::WRITE_ONLY).await {
+            Err(error) if error.is_refused_with(Code::NotFound) => Err(Failure::no_vm(vm)),
+            file => file.map_err(at(&path))?.write(0, text.as_bytes()).await.map_err(at(&path)),
         }
-        Err(error) => Err(error),
     };
-    match written {
-        Ok(()) => Ok(()),
-        Err(error) => Err(at(&path)(explain(client, error, errors_before).await)),
-    }
+    explained(client, written).await
 }
 
 /// Follows a VM's events until `is_done`. Its `wait` file would also block while it waits for capacity or a retry.

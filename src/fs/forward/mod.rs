@@ -196,7 +196,7 @@ fn forwarded(
 }
 
 impl ForwardedFile {
-    async fn remote(&self) -> Result<&ClientFile, Refusal> {
+    async fn remote(&self) -> Result<&(Arc<PeerConnection>, ClientFile), Refusal> {
         let connect = || async {
             let node = &self.node;
             if node.address.is_empty() {
@@ -227,7 +227,7 @@ impl ForwardedFile {
             };
             opened.map_err(|error| self.refusal(&error))
         };
-        self.remote.get_or_try_init(connect).await.map(|(_, file)| file)
+        self.remote.get_or_try_init(connect).await
     }
 
     fn refusal(&self, error: &ClientError) -> Refusal {
@@ -244,10 +244,11 @@ impl ForwardedFile {
     }
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
-        let file = self.remote().await?;
+        let (peer, file) = self.remote().await?;
         let from = *self.cursor.lock().unwrap_or_else(PoisonError::into_inner);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let data = file.read_stream(from, count, self.read_timeout).await.map_err(|error| self.refusal(&error))?;
+        let read = file.read_stream(from, count, self.read_timeout).await;
+        let data = peer.explained(read).await.map_err(|error| self.refusal(&error))?;
         *self.cursor.lock().unwrap_or_else(PoisonError::into_inner) = from + data.len() as u64;
         Ok(data)
     }
@@ -262,13 +263,15 @@ impl ForwardedFile {
             return Err(Refusal::new(Code::HostDown, format!("node '{}' is lost or down", self.node.name)));
         }
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let data = self.remote().await?.read_some(request.encode(), count, self.read_timeout).await;
+        let (_, file) = self.remote().await?;
+        let data = file.read_some(request.encode(), count, self.read_timeout).await;
         data.map_err(|error| self.refusal(&error))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<usize, Refusal> {
         let offset = if offset == ABORT_OFFSET { offset } else { 0 };
-        self.remote().await?.write(offset, &data).await.map_err(|error| self.refusal(&error))?;
+        let (peer, file) = self.remote().await?;
+        peer.explained(file.write(offset, &data).await).await.map_err(|error| self.refusal(&error))?;
         Ok(data.len())
     }
 }
@@ -281,8 +284,9 @@ impl Handle for SeekableHandle {
         let (forwarded, count) = (self.0.clone(), u32::try_from(count).unwrap_or(u32::MAX));
         Completion::Later(Box::pin(async move {
             let read = async {
-                let read = forwarded.remote().await?.read_some(offset, count, forwarded.read_timeout).await;
-                read.map_err(|error| forwarded.refusal(&error))
+                let (peer, file) = forwarded.remote().await?;
+                let read = file.read_some(offset, count, forwarded.read_timeout).await;
+                peer.explained(read).await.map_err(|error| forwarded.refusal(&error))
             };
             forwarded.open.record_error(read.await)
         }))

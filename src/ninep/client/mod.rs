@@ -10,6 +10,7 @@
 //! - this module: connecting, and operations by path
 
 mod connection;
+pub mod error_log;
 mod fid;
 mod file;
 mod nodes;

@@ -1,9 +1,9 @@
 //! What the readers of one connection share.
 
-use crate::failure::{explain, read_error_log};
 use crate::top::model::cluster::{Cluster, Link, Table};
 use crate::top::model::row::{Kind, PerKind};
 use crate::top::model::view::Focus;
+use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::client::{Client, ClientError};
 use blixard_text::{Code, kv};
 use std::collections::BTreeSet;
