@@ -2,6 +2,7 @@
 
 use super::transaction::Transaction;
 use crate::archive::emit::switch_history;
+use crate::format::encoding::ENTRY_FORMAT;
 use crate::vm::upgrade::adopt_volume_rules;
 use crate::{Command, EventKind, Subject};
 use blixard_text::Refusal;
@@ -22,10 +23,12 @@ pub(crate) fn raise_rules(tx: &mut Transaction<'_>) {
 
 /// Refuses a command that needs newer rules. The first entry of a cluster sets them.
 pub(crate) fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
-    let (needed, rules) = (command.since(), tx.state.rules());
-    if needed <= rules || matches!(command, Command::Init { .. }) {
+    let rules = tx.state.rules();
+    // `since` visits every attribute, which an upgraded cluster is spared.
+    if rules >= ENTRY_FORMAT || command.since() <= rules || matches!(command, Command::Init { .. }) {
         return Ok(());
     }
+    let needed = command.since();
     Err(Refusal::again(format!(
         "busy: this command needs rules {needed} and the cluster has rules {rules}: upgrade every node first"
     )))
