@@ -47,6 +47,5 @@ pub(super) fn unreachable(request: &ExecRequest, reason: &str) -> Refusal {
         Ok(address) => format!("a server on port {}", address.port()),
         Err(_) => format!("the directory '{}'", attrs::shown(target)),
     };
-    let separator = if reason.is_empty() { "" } else { ": " };
-    Refusal::not_found(format!("{target} was not found in the guest{separator}{}", attrs::shown(reason)))
+    Refusal::not_found(format!("{target} was not found in the guest: {}", attrs::shown(reason)))
 }

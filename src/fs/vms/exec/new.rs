@@ -1,7 +1,7 @@
 //! `vms/ID/exec/new` and `vms/ID/dial`: the clone files that start sessions.
 
 use super::dial;
-use super::registry::{ExecSessions, too_many};
+use super::registry::ExecSessions;
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
 use crate::core::handles::OpenContext;
@@ -87,7 +87,7 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
     check_ready(&state, vm)?;
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
     match forward::open_vm_file(&open.request(&state), starter.path, read_write, forward::READ_TIMEOUT)? {
-        Some(new) => start_remote(new, vm, &request, line).await,
+        Some(new) => start_remote(new, line).await,
         None => {
             let timed_out = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
             timeout(START_TIMEOUT, start_local(open, vm, &request)).await.map_err(timed_out)?
@@ -131,19 +131,8 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }
 
-async fn start_remote(
-    new: Arc<dyn Handle>,
-    vm: VmId,
-    request: &ExecRequest,
-    line: Bytes,
-) -> Result<(String, Started), Refusal> {
-    // Only the errno crosses the connection between nodes.
-    new.write(0, line).resolve().await.map_err(|refusal| match refusal.code {
-        Code::Unsupported => agent_too_old(vm),
-        Code::NotFound if request.spec.is_service => dial::unreachable(request, ""),
-        Code::NoSpace => too_many(vm),
-        _ => refusal,
-    })?;
+async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Started), Refusal> {
+    new.write(0, line).resolve().await?;
     let number = new.read(0, NUMBER_BYTES_MAX).resolve().await?;
     Ok((String::from_utf8_lossy(&number).into_owned(), Started::Remote { _new: new }))
 }

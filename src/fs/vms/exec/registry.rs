@@ -44,7 +44,7 @@ fn keys_of(vm: VmId) -> RangeInclusive<Key> {
 }
 
 /// The refusal for a VM that has reached its limit.
-pub(super) fn too_many(vm: VmId) -> Refusal {
+fn too_many(vm: VmId) -> Refusal {
     Refusal::no_space(format!(
         "no capacity: VM {vm} has reached the limit of {SESSIONS_PER_VM_MAX} exec sessions ({DIAL_SESSIONS_MAX} for \
          dial); wait for one to end"
