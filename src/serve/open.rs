@@ -97,8 +97,8 @@ pub(super) async fn as_worker(
     let (identity, removed) = (Some(ca::node_identity(data_dir.path())), peer_service.identity.revoked_nodes().clone());
     let options = ClientOptions { identity, removed, ..ClientOptions::default() };
     let own = (member.name.as_str(), member.node);
-    let upstream =
-        Arc::new(WorkerUpstream::new(own, options, peer_service.leader_client(), peer_service.peers.subscribe()));
+    let (leader, peers) = (peer_service.leader_client(), peer_service.peers.subscribe());
+    let upstream = Arc::new(WorkerUpstream::new(own, data_dir.path(), options, leader, peers));
     let (log, publisher, committed) = WorkerLog::open(upstream.clone());
     let follows = log.publish_start();
     let follow = move |stop: CancellationToken| upstream.clone().follow(follows.clone(), publisher.clone(), stop);

@@ -13,6 +13,7 @@ use blixard_ninep::linux::open;
 use blixard_peers::Peer;
 use blixard_peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
 use blixard_util::backoff::Backoff;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -34,6 +35,7 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(250);
 pub(super) struct WorkerUpstream {
     /// This worker's node name.
     name: String,
+    data_dir: PathBuf,
     /// The connection options, with this worker's identity.
     options: ClientOptions,
     leader: LeaderClient,
@@ -49,6 +51,7 @@ impl WorkerUpstream {
     /// Creates the client for the worker with this name and node id.
     pub(super) fn new(
         (name, node): (&str, u64),
+        data_dir: &Path,
         options: ClientOptions,
         leader: LeaderClient,
         peers: watch::Receiver<Vec<Peer>>,
@@ -57,6 +60,7 @@ impl WorkerUpstream {
         let turn = watch::Sender::new(usize::try_from(node).unwrap_or_default());
         WorkerUpstream {
             name: name.to_owned(),
+            data_dir: data_dir.to_owned(),
             options,
             leader,
             peers,
@@ -208,6 +212,7 @@ impl WorkerUpstream {
             }
             self.connected.store(true, Ordering::SeqCst);
             *timeouts = 0;
+            blixard_util::failpoint::reach(&self.data_dir, "worker-feed").await;
             let mut records = Vec::new();
             for line in lines.push(&data)? {
                 match line {

@@ -214,7 +214,11 @@ impl ForwardedFile {
             let nonblock = if self.mode.nonblock { flags::NONBLOCK } else { 0 };
             let opened = server.peer_pool().open(&target, server.identity(), &self.path, flags | nonblock);
             let opened = match node.is_live() {
-                true => opened.await,
+                true => {
+                    let seq = server.state().seq();
+                    server.peer_pool().catch_up(&target, server.identity(), seq).await;
+                    opened.await
+                }
                 // Try briefly anyway: the node may still be reachable from here.
                 false => match timeout(LOST_NODE_OPEN_TIMEOUT, opened).await {
                     Ok(opened) => opened,

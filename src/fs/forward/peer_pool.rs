@@ -10,12 +10,14 @@ use futures::future::{BoxFuture, Shared};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// Connections kept in the pool even when idle, so that a client polling every ten seconds does not need a handshake
 /// each time.
 const POOLED_MAX: usize = 64;
 /// Open files per connection: half the number of requests that may be pending on it.
 const FILES_MAX: usize = 480;
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pool key: the peer's address and the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,8 +29,12 @@ pub(crate) struct PeerKey {
     pub removed: BTreeSet<u64>,
 }
 
-/// A connection that may still be connecting. All its waiters share the outcome.
-pub(crate) struct PeerConnection(Shared<BoxFuture<'static, Result<Arc<Client>, Arc<ClientError>>>>);
+pub(crate) struct PeerConnection {
+    /// It may still be connecting. All waiters share the outcome.
+    client: Shared<BoxFuture<'static, Result<Arc<Client>, Arc<ClientError>>>>,
+    /// The highest sequence number that the peer was asked to catch up with. Locked while it does so.
+    synced: tokio::sync::Mutex<u64>,
+}
 
 impl PeerConnection {
     fn new(key: &PeerKey, identity: &Path) -> PeerConnection {
@@ -38,23 +44,23 @@ impl PeerConnection {
             let options = ClientOptions { identity, uname, removed, ..ClientOptions::default() };
             Client::connect_with(&dial, &options).await.map(Arc::new).map_err(Arc::new)
         };
-        PeerConnection(connecting.boxed().shared())
+        PeerConnection { client: connecting.boxed().shared(), synced: 0.into() }
     }
 
     /// Whether connecting failed or the connection has closed.
     fn is_closed(&self) -> bool {
-        self.0
+        self.client
             .peek()
             .is_some_and(|client| client.as_ref().map_or(true, |client| client.closed().now_or_never().is_some()))
     }
 
     async fn open(&self, path: &str, flags: u32) -> Result<ClientFile, Arc<ClientError>> {
-        Ok(self.explained(self.0.clone().await?.open(path, flags).await).await?)
+        Ok(self.explained(self.client.clone().await?.open(path, flags).await).await?)
     }
 
     /// Adds the peer's message to a refusal.
     pub async fn explained<T>(&self, result: Result<T, ClientError>) -> Result<T, ClientError> {
-        match (result, self.0.peek()) {
+        match (result, self.client.peek()) {
             (Err(error), Some(Ok(client))) => Err(explain(client, error, Vec::new()).await),
             (result, _) => result,
         }
@@ -88,6 +94,22 @@ impl PeerPool {
     /// Drops the target's connections, so that the next open reconnects.
     pub fn forget(&self, key: &PeerKey) {
         self.lock().retain(|(other, _)| other != key);
+    }
+
+    /// Lets the peer apply the log up to `seq`, so that it does not refuse a request because of an older state than the
+    /// caller has seen. A failure is ignored and not retried, because consoles must work without a quorum.
+    pub async fn catch_up(&self, key: &PeerKey, identity: &Path, seq: u64) {
+        let connection = self.get_or_connect(key, identity);
+        let barrier = async {
+            let mut synced = connection.synced.lock().await;
+            if *synced < seq
+                && let Ok(client) = connection.client.clone().await
+            {
+                *synced = seq;
+                let _reached = client.read_first("sync").await;
+            }
+        };
+        let _elapsed = tokio::time::timeout(CATCH_UP_TIMEOUT, barrier).await;
     }
 
     /// Opens a file on the peer. The caller must hold the returned connection while it uses the file.

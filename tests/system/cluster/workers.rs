@@ -1,15 +1,40 @@
 //! Workers: nodes outside Raft that run VMs, serve the tree, and switch to another member when theirs fails.
 
-use super::lab::{Lab, NAMES, await_convergence, await_voters, cluster};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster};
+use crate::support::failpoint::Failpoint;
 use crate::support::wait::wait_for;
 use rustix::io::Errno;
 use rustix::process::Signal;
+use std::time::Duration;
+
+#[test]
+fn a_forwarded_read_waits_for_a_lagging_node() {
+    let lab = Lab::new(2);
+    let member = cluster(&lab, 1).remove(0);
+    let mut worker = Node::new(&lab, 1);
+    worker.join_as(&member, "worker");
+    member.new_object("vms/new", "name=first image=tiny node=beta").unwrap();
+    wait_for("the worker to accept VMs", || member.write("vms/first/ctl", "start\n").is_ok());
+    assert_eq!(member.settled_state("first").trim(), "running");
+
+    let mut lag = Failpoint::set(worker.data(), "worker-feed");
+    member.new_object("vms/new", "name=second image=tiny node=beta").unwrap();
+    member.write("vms/second/ctl", "start\n").unwrap();
+    wait_for("the worker's feed to stall", || lag.is_reached());
+    std::thread::scope(|scope| {
+        let read = scope.spawn(|| member.try_read("vms/second/log"));
+        // Time for the request to reach the worker, which does not know the VM yet.
+        std::thread::sleep(Duration::from_millis(300));
+        drop(lag);
+        assert_eq!(read.join().unwrap().err(), None);
+    });
+}
 
 #[test]
 fn worker_runs_vms_and_survives_the_member_it_follows() {
     let lab = Lab::new(4);
     let mut nodes = cluster(&lab, 3);
-    let mut worker = super::lab::Node::new(&lab, 3);
+    let mut worker = Node::new(&lab, 3);
     worker.join_as(&nodes[0], "worker");
     nodes.push(worker);
     await_voters(&nodes, 3);
@@ -24,7 +49,7 @@ fn worker_runs_vms_and_survives_the_member_it_follows() {
     }
 
     // Start VMs on the worker, one through a member and one through the worker's own tree.
-    let run = |nodes: &[super::lab::Node], index: usize| {
+    let run = |nodes: &[Node], index: usize| {
         let id = nodes[index].new_object("vms/new", &format!("image=tiny node={name}")).unwrap();
         nodes[index].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
         assert_eq!(nodes[index].read(&format!("vms/{id}/wait")), "running\n");
