@@ -3,7 +3,7 @@
 //! The program gets its own mount, network, IPC and pid namespaces. Its root has the host's programs and libraries,
 //! read-only, and the files that are named. An ordinary user needs unprivileged user namespaces for this.
 
-use super::parent_thread::{self, ParentThread};
+use super::parent_thread::{self, ParentThread, death_signal_args};
 use crate::process::RESET_OOM_SCORE;
 use std::io;
 use std::path::Path;
@@ -133,7 +133,7 @@ impl Sandbox<'_> {
         // bsdtar cannot list names outside ASCII without it.
         command.env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
+        command.args(death_signal_args("KILL")).arg("unshare").args(self.run_as.is_none().then_some("--map-root-user"));
         let script = format!("{RESET_OOM_SCORE}{ENTER_SCRIPT}");
         command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", &script, "sandbox"]);
         for (name, path) in self.inputs {
@@ -165,7 +165,7 @@ pub async fn spawn_unconfined(
 ) -> Result<(Sandboxed, ChildStdout), SandboxError> {
     let mut command = Command::new("setpriv");
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).envs(variables.iter().copied());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).args(["--pdeathsig=KILL", "--"]);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).args(death_signal_args("KILL"));
     start(command, program, arguments, stdin).await
 }
 

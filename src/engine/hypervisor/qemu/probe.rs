@@ -112,7 +112,7 @@ async fn run_qmp(
     let user = run_as.map(|ids| setpriv_prefix(ids, Accelerator::Kvm)).unwrap_or_default();
     // QEMU would wait forever if the daemon were killed before `quit` has run.
     let mut qemu = Command::new("setpriv");
-    qemu.args(user.iter().skip(1)).args(["--pdeathsig=KILL", binary]).args(arguments);
+    qemu.args(user.iter().skip(1)).args(parent_thread::death_signal_args("KILL")).arg(binary).args(arguments);
     qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let commands: String = commands.iter().map(Value::to_string).collect();
     let input = format!("{}{commands}{}\n", qmp::request(qmp::QmpCapabilities {}), qmp::request(qmp::Quit {}));

@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, Semaphore};
 /// The time for a command that copies no data. It is longer than the 30 s for which a dead client keeps a lock.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(45);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_COMMAND_NOT_FOUND: i32 = 127;
 /// This bounds the processes that a hung cluster holds.
 const COMMANDS_MAX: usize = 16;
 const NO_CONNECTION: &str = "cannot connect to the monitors";
@@ -150,10 +151,10 @@ impl Pool {
 
     /// None if an object does not exist. The programs report the cause only as text.
     fn classify(&self, error: SandboxError) -> Option<VolumeError> {
-        let SandboxError::Failed { program, stderr, .. } = &error else { return Some(error.into()) };
+        let SandboxError::Failed { program, status, stderr } = &error else { return Some(error.into()) };
         let has = |parts: &[&str]| parts.iter().any(|part| stderr.contains(part));
         let CephSpec { pool, user, monitors, .. } = &self.spec;
-        let reason = if has(&["setpriv:"]) {
+        let reason = if status.code() == Some(EXIT_COMMAND_NOT_FOUND) {
             format!("{program} was not found: apt-get install ceph-common qemu-block-extra")
         } else if has(&["error opening pool"]) {
             format!("Ceph has no pool '{pool}'")

@@ -18,8 +18,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Logged once its sockets are bound and its signal handlers are installed.
 const STARTED: &str = "started, version";
-/// Runs the command unless the parent, `$0`, died before the parent-death signal was requested.
-const IF_PARENT_LIVES: &str = "[ \"$PPID\" = \"$0\" ] && exec \"$@\"";
 
 type Log = Split<BufReader<ChildStderr>>;
 
@@ -81,8 +79,7 @@ fn command(arguments: &[String], capabilities: &str) -> Result<Command, HostErro
     let mut command = Command::new("setpriv");
     command.args([format!("--reuid={UID}"), format!("--regid={UID}")]);
     command.args(["inh-caps", "ambient-caps", "bounding-set"].map(|set| format!("--{set}={capabilities}")));
-    command.args(["--clear-groups", "--no-new-privs", "--pdeathsig=TERM"]);
-    command.args(["/bin/sh", "-c", IF_PARENT_LIVES, &std::process::id().to_string()]);
+    command.args(["--clear-groups", "--no-new-privs"]).args(parent_thread::death_signal_args("TERM"));
     command.arg(find_dnsmasq()?).args(arguments);
     // Its own process group keeps a terminal's signals away.
     command.env("LC_ALL", "C").current_dir("/").process_group(0).kill_on_drop(true);
