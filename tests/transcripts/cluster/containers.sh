@@ -39,7 +39,7 @@ $ guest site 'df -m /' | awk 'NR == 2 { print ($2 > 1900) }'
 1
 
 # A stored disk, which is never regenerated.
-$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_3 --backup boxed >/dev/null 2>&1; ctl boxed start
+$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-3 --backup boxed >/dev/null 2>&1; ctl boxed start
 $ guest boxed 'echo $WORD $(cat /hello file)'
 kept stored changed
 

@@ -50,11 +50,11 @@ running
 2
 
 # Backups in formats 3 and 2, which are never regenerated.
-$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
+$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
 alone
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 9 1M 4k' $SCRATCH/out; value volumes/alone iops
 200
-$ blixard restore-vm $REPOSITORY/tests/support/vm_backup_2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
+$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 7 1M 4k' $SCRATCH/out; value volumes/saved iops; sha256sum <vms/old/tpm
 100
 9b49df1efa7dc85e...

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// A backup in the first format. It is never regenerated.
-const FORMAT_1: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/vm_backup_1");
+const FORMAT_1: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases/vm-backup-1");
 /// More than one segment.
 const DISK_MIB: u16 = 600;
 

@@ -2,6 +2,7 @@
 
 mod disks;
 mod expected;
+mod guest;
 mod operations;
 
 use super::fixture::{Node, images, simulated};
