@@ -62,7 +62,7 @@ fn positional_layouts_are_frozen() {
     let today: Lines = frozen_roots.iter().chain(&growing_roots).flatten().cloned().collect();
     let released = released("positional.txt", Release::FIRST, &today);
     let inserted: Vec<_> = today.difference(&released).filter(|line| !is_in_new_variant(line, &released)).collect();
-    assert!(inserted.is_empty(), "these fields take a position in a released layout; see src/added.rs: {inserted:#?}");
+    assert!(inserted.is_empty(), "these fields take a released position; see CONTRIBUTING.md: {inserted:#?}");
     let additions = growing_roots.into_iter().flatten().filter(|line| !released.contains(line)).collect();
     check_additions("positional.txt", &additions);
 }
