@@ -31,7 +31,7 @@ $ blixard volume create data size=8M $STORAGE; ctl db 'attach volume=data'; blix
 $ blixard cluster key export --out $SCRATCH/key >/dev/null; stamp db two; ctl db snapshot; stamp db three; ctl db kill
 $ lab kill beta; lab kill alpha; cd $SCRATCH/alpha; mv data old
 $ blixard restore ../cluster --key ../key --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; lab start alpha
-$ eventually has volumes/data state ready; eventually ls vms/db/snapshots/found-*; ctl db start; stamps db
+$ eventually has volumes/data state ready; eventually compgen -G 'vms/db/snapshots/found-*'; ctl db start; stamps db
 : three
 data: data three
 
