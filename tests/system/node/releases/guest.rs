@@ -3,13 +3,11 @@
 use super::node_at;
 use crate::node::fixture::Node;
 use crate::node::http::run;
-use crate::support::{boot_counter, releases};
+use crate::support::{releases, skip};
 
 /// The time of the fixture's last log entry.
 const RECORDED: &str = "2026-12-29T21:26:45Z";
 const TPM_SHA256: &str = "f6318a4cbea3d0869b9810c1a07eb6ad893ee0239ec92ec68d78d79b37f79c98";
-const DB: u64 = 1;
-const DISK_MIB: u16 = 8;
 /// The offset on the disk at which the guest counts its boots.
 const BOOT_COUNT: &str = "512";
 
@@ -20,13 +18,14 @@ fn a_suspended_guest_resumes_with_its_volume_tpm_and_snapshot() {
     node.start();
     assert_eq!(run(&node, "", "cat vms/db/wait; sha256sum < vms/db/tpm"), format!("suspended\n{TPM_SHA256}  -\n"));
 
-    // The memory is from an emulated CPU, so a host with KVM cannot load it.
     if node.value("nodes/n1/status", "accelerator").unwrap() == "tcg" {
         assert_eq!(run(&node, "", "blixard resume db"), "db running\n");
-        // The guest had booted twice, so a resume that booted it would make this the fourth boot.
-        node.type_at_console(DB, "r", &boot_counter::line(3, DISK_MIB));
-        assert_eq!(run(&node, "", "blixard stop db"), "db stopped\n");
-        assert_byte(&node, "vms/db/disk", BOOT_COUNT, 3);
+        // The grace period outlasts the test, so only a guest that runs ends this wait.
+        assert_eq!(run(&node, "", "echo stop grace=1h > vms/db/ctl; cat vms/db/wait"), "stopped\n");
+        // It had booted twice. A resume that booted it would have counted a third time.
+        assert_byte(&node, "vms/db/disk", BOOT_COUNT, 2);
+    } else {
+        skip::report("the resume, because KVM cannot load the memory of an emulated CPU");
     }
 
     assert_eq!(run(&node, "", "blixard kill db && blixard snapshot revert db one"), "db stopped\n");
