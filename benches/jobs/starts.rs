@@ -48,8 +48,9 @@ async fn plain_arguments(client: &Client, images: &str) -> Vec<String> {
     let words = loop {
         let lines = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path().join("cmdline"));
         let lines = lines.filter_map(|path| String::from_utf8(std::fs::read(path).ok()?).ok());
-        let of_job =
-            |line: &String| line.split('\0').next().unwrap().contains("qemu-system") && line.contains("blixard.job");
+        let is_qemu = |line: &str| line.split('\0').next().unwrap().contains("qemu-system");
+        // The VM that becomes the template starts at the same time. Only that one has a monitor.
+        let of_job = |line: &String| is_qemu(line) && line.contains("blixard.job") && !line.contains("\0-qmp\0");
         if let Some(line) = lines.into_iter().find(of_job) {
             break line;
         }
