@@ -1,6 +1,6 @@
 //! The fixture `disks-23`, whose disks, snapshots and backups hold data that a real guest wrote.
 
-use super::{BLIXARD, node_at};
+use super::{BLIXARD, node_at, node_from};
 use crate::node::fixture::Node;
 use crate::node::http::run;
 use crate::support::releases;
@@ -19,14 +19,9 @@ fn fixture_text(file: &str) -> String {
     std::fs::read_to_string(fixture(file)).unwrap()
 }
 
-fn unstarted_node() -> Node {
-    node_at(RECORDED.parse().unwrap(), &["--http", "127.0.0.1:0"])
-}
-
 #[test]
 fn data_dir_keeps_its_disks_snapshots_image_secret_state_and_history() {
-    let mut node = unstarted_node();
-    releases::unpack(&fixture("data.tar.zst"), &node.data());
+    let mut node = node_from("disks-23", RECORDED);
     releases::unpack(&fixture("vm-backups.tar.zst"), node.dir());
     node.start();
     check_replicated_data(&node);
@@ -47,7 +42,7 @@ fn data_dir_keeps_its_disks_snapshots_image_secret_state_and_history() {
 
 #[test]
 fn backup_and_key_restore_the_secret_state_and_history() {
-    let mut node = unstarted_node();
+    let mut node = node_at(RECORDED.parse().unwrap(), &["--http", "127.0.0.1:0"]);
     let mut restore = Command::new(BLIXARD);
     restore.arg("restore").arg(fixture("backup")).arg("--key").arg(fixture("key"));
     restore.arg("--data").arg(node.data()).args(["--node", "n1"]);

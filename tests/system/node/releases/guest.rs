@@ -1,6 +1,6 @@
 //! The fixtures `disks-24`, `forks-24` and `ceph-24`, whose guests count their boots on their disks.
 
-use super::node_at;
+use super::node_from;
 use crate::node::fixture::Node;
 use crate::node::http::run;
 use crate::support::{releases, skip};
@@ -14,7 +14,7 @@ const BOOT_COUNT: &str = "512";
 
 #[test]
 fn a_suspended_guest_resumes_with_its_volume_tpm_and_snapshot() {
-    let mut node = unpacked("disks-24", "2026-12-29T21:26:45Z");
+    let mut node = node_from("disks-24", "2026-12-29T21:26:45Z");
     node.start();
     assert_eq!(run(&node, "", "cat vms/db/wait; sha256sum < vms/db/tpm"), format!("suspended\n{TPM_SHA256}  -\n"));
     resume_and_revert(&node);
@@ -24,7 +24,7 @@ fn a_suspended_guest_resumes_with_its_volume_tpm_and_snapshot() {
 
 #[test]
 fn a_shared_layer_outlives_its_source_and_is_never_written() {
-    let mut node = unpacked("forks-24", "2026-12-30T05:21:21Z");
+    let mut node = node_from("forks-24", "2026-12-30T05:21:21Z");
     node.start();
     assert_byte(&node, "vms/db/disk", BOOT_COUNT, 2);
     // A merge into the shared layer would give `two` the boots of `one`.
@@ -36,7 +36,7 @@ fn a_shared_layer_outlives_its_source_and_is_never_written() {
 
 #[test]
 fn a_guest_in_ceph_resumes_with_its_volume_and_snapshot() {
-    let mut node = unpacked("ceph-24", "2026-12-30T05:22:53Z");
+    let mut node = node_from("ceph-24", "2026-12-30T05:22:53Z");
     let directory = node.dir().join("ceph");
     releases::unpack(&releases::directory().join("ceph-24/ceph.tar.zst"), &directory);
     let mut ceph = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup/ceph"));
@@ -48,17 +48,11 @@ fn a_guest_in_ceph_resumes_with_its_volume_and_snapshot() {
     node.start();
     assert_eq!(run(&node, "", "cat vms/db/wait"), "suspended\n");
     resume_and_revert(&node);
-    let script = "blixard snapshot revert efi one && sha256sum < vms/efi/efivars";
-    assert_eq!(run(&node, "", script), format!("{EFIVARS_SHA256}  -\n"));
+    // The revert replaces the variables with the snapshot's copy, which is stored apart from them.
+    let script = "sha256sum < vms/efi/efivars; blixard snapshot revert efi one && sha256sum < vms/efi/efivars";
+    assert_eq!(run(&node, "", script), format!("{EFIVARS_SHA256}  -\n").repeat(2));
     node.stop();
     ceph.wait().unwrap();
-}
-
-/// `recorded` is the time of the fixture's last log entry.
-fn unpacked(fixture: &str, recorded: &str) -> Node {
-    let node = node_at(recorded.parse().unwrap(), &["--http", "127.0.0.1:0"]);
-    releases::unpack(&releases::directory().join(fixture).join("data.tar.zst"), &node.data());
-    node
 }
 
 /// `db` has the volume `data` and the snapshot `one` from its first boot, and was suspended in its second.

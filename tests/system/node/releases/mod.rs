@@ -39,6 +39,13 @@ fn node_at(time: jiff::Timestamp, arguments: &[&str]) -> Node {
     node
 }
 
+/// An unstarted node with the data of a named fixture. `recorded` is the time of its last log entry.
+fn node_from(fixture: &str, recorded: &str) -> Node {
+    let node = node_at(recorded.parse().unwrap(), &["--http", "127.0.0.1:0"]);
+    releases::unpack(&releases::directory().join(fixture).join("data.tar.zst"), &node.data());
+    node
+}
+
 fn unpacked(release: Release) -> (Node, Expected) {
     let expected = Expected::of(release);
     let node = node_at(expected.time(), &[]);

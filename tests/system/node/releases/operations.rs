@@ -1,16 +1,11 @@
 //! The fixture `operations-23`: a node that was killed with a different operation in flight on each VM.
 
-use super::node_at;
+use super::node_from;
 use crate::node::http::run;
-use crate::support::releases;
-
-/// The time of the fixture's last log entry.
-const RECORDED: &str = "2026-12-27T18:03:35Z";
 
 #[test]
 fn operations_in_flight_end_with_the_right_contents() {
-    let mut node = node_at(RECORDED.parse().unwrap(), &["--http", "127.0.0.1:0"]);
-    releases::unpack(&releases::directory().join("operations-23/data.tar.zst"), &node.data());
+    let mut node = node_from("operations-23", "2026-12-27T18:03:35Z");
     node.start();
     // The second MiB has ones in the snapshots named `old`, and has had twos since.
     for (vm, snapshots, pattern) in [
