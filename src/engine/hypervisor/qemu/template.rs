@@ -14,11 +14,20 @@ use std::path::PathBuf;
 pub(super) const MAIN_BLOCK: &str = "pc.ram";
 const PAGE_BYTES: u64 = 4096;
 
+const MAGIC_AND_VERSION: &[u8] = b"QEVM\0\0\0\x03";
+/// The name, instance and version of the section with all memory.
+const RAM_SECTION: &[u8] = b"\x03ram\0\0\0\0\0\0\0\x04";
+/// The number and the empty argument of the command that precedes the last RAM section since QEMU 10.0.
+const SWITCHOVER_START: &[u8] = &[0, 11, 0, 0];
+const SECTION_ID_BYTES: u64 = 4;
+
 // The kinds of section.
 const START: u8 = 0x01;
 const PART: u8 = 0x02;
 const END: u8 = 0x03;
+const DEVICE: u8 = 0x04;
 const CONFIGURATION: u8 = 0x07;
+const COMMAND: u8 = 0x08;
 const FOOTER: u8 = 0x7e;
 
 // The flags of a record in a RAM section.
@@ -37,7 +46,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// It blocks.
+    /// It blocks. A stream with anything unknown before its devices is refused; QEMU can still load that whole.
     pub fn split(saved: impl Read, memory_bytes: u64) -> io::Result<Template> {
         let create = || memfd_create("template", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).map(File::from);
         let template = Template { memory: create()?, rest: create()? };
@@ -76,7 +85,8 @@ struct Splitter<'a, R> {
 
 impl<R: Read> Splitter<'_, R> {
     fn run(mut self) -> io::Result<()> {
-        let _magic_and_version: [u8; 8] = self.pass()?;
+        self.pass_exactly(MAGIC_AND_VERSION, "format")?;
+        let mut has_all_memory = false;
         loop {
             match self.pass()? {
                 [CONFIGURATION] => {
@@ -84,13 +94,23 @@ impl<R: Read> Splitter<'_, R> {
                     self.pass_bytes(length.into())?;
                 }
                 [START] => {
-                    let [_, _, _, _, 3, b'r', b'a', b'm', ..] = self.pass::<16>()? else { return Err(unknown()) };
+                    self.pass_bytes(SECTION_ID_BYTES)?;
+                    self.pass_exactly(RAM_SECTION, "iterative section")?;
                     self.records()?;
                 }
-                [PART | END] => self.pass_bytes(4).and_then(|()| self.records())?,
-                [FOOTER] => self.pass_bytes(4)?,
-                // The devices follow all memory.
-                _ => return io::copy(&mut self.input, &mut self.rest).and_then(|_| self.rest.flush()),
+                [kind @ (PART | END)] => {
+                    self.pass_bytes(SECTION_ID_BYTES)?;
+                    self.records()?;
+                    has_all_memory = kind == END;
+                }
+                [FOOTER] => self.pass_bytes(SECTION_ID_BYTES)?,
+                [COMMAND] => self.pass_exactly(SWITCHOVER_START, "command")?,
+                // A device's section has no length, so no memory could be found after it.
+                [DEVICE] if has_all_memory => {
+                    io::copy(&mut self.input, &mut self.rest)?;
+                    return self.rest.flush();
+                }
+                [kind] => return Err(unexpected(&format!("section of type {kind}"))),
             }
         }
     }
@@ -103,7 +123,7 @@ impl<R: Read> Splitter<'_, R> {
                 BLOCK_LIST => self.block_list(header)?,
                 FLUSH => self.rest.write_all(&header.to_be_bytes())?,
                 LAST => return self.rest.write_all(&header.to_be_bytes()),
-                _ => return Err(unknown()),
+                flags => return Err(unexpected(&format!("RAM record with the flags {flags:#x}"))),
             }
         }
     }
@@ -151,12 +171,56 @@ impl<R: Read> Splitter<'_, R> {
     }
 
     fn pass_bytes(&mut self, count: u64) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        self.input.by_ref().take(count.min(PAGE_BYTES)).read_to_end(&mut bytes)?;
-        self.rest.write_all(&bytes)
+        let mut buffer = [0; PAGE_BYTES as usize];
+        let bytes = buffer.get_mut(..count as usize).ok_or_else(|| unexpected("length"))?;
+        self.input.read_exact(bytes)?;
+        self.rest.write_all(bytes)
+    }
+
+    fn pass_exactly(&mut self, expected: &[u8], what: &str) -> io::Result<()> {
+        for byte in expected {
+            if self.pass()? != [*byte] {
+                return Err(unexpected(what));
+            }
+        }
+        Ok(())
     }
 }
 
-fn unknown() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "QEMU's stream has an unknown kind of record")
+fn unexpected(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("QEMU's stream has an unexpected {what}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream with two RAM sections that have these records, and `between` between them.
+    fn stream(first: &[u8], between: &[u8], second: &[u8]) -> Vec<u8> {
+        let end = [&LAST.to_be_bytes()[..], &[FOOTER, 0, 0, 0, 1]].concat();
+        let start = [MAGIC_AND_VERSION, &[START, 0, 0, 0, 1], RAM_SECTION, first, &end].concat();
+        [&start, between, &[END, 0, 0, 0, 1], second, &end, &[DEVICE], b"devices"].concat()
+    }
+
+    fn split_with(between: &[u8]) -> io::Result<Template> {
+        let first = [&PAGE.to_be_bytes()[..], b"\x06pc.ram", &[1; 4096]].concat();
+        let second = [&(PAGE_BYTES | PAGE | SAME_BLOCK).to_be_bytes()[..], &[2; 4096]].concat();
+        Template::split(&stream(&first, between, &second)[..], 2 * PAGE_BYTES)
+    }
+
+    #[test]
+    fn pages_on_both_sides_of_the_switchover_leave_the_stream() {
+        for between in [&[][..], &[COMMAND, 0, 11, 0, 0]] {
+            let template = split_with(between).unwrap();
+            assert_eq!(std::fs::read(template.memory_path()).unwrap(), [[1; 4096], [2; 4096]].concat());
+            assert_eq!(std::fs::read(path_of(&template.rest)).unwrap(), stream(&[], between, &[]));
+        }
+    }
+
+    #[test]
+    fn a_stream_with_anything_unknown_before_the_end_of_memory_is_refused() {
+        for between in [&[0x09][..], &[DEVICE], &[COMMAND, 0, 12, 0, 0], b"\x01\0\0\0\x02\x05block"] {
+            assert_eq!(split_with(between).unwrap_err().kind(), io::ErrorKind::InvalidData, "{between:?}");
+        }
+    }
 }

@@ -5,12 +5,17 @@ use super::source::UNLIMITED_BANDWIDTH;
 use super::target::{start_incoming, wait_until_loaded};
 use crate::HypervisorError;
 use crate::qemu::qmp::{self, MigrationStatus, Monitor};
+use crate::qemu::sockets::socket_pair;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// QEMU does not respond while it reads a file. This allows for a terabyte at 100 MB/s.
+/// QEMU does not respond while it has data to load. This allows for a terabyte at 100 MB/s.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
+/// Each read is a trip to the blocking pool.
+const READ_BYTES: usize = 1 << 20;
 
 pub(in crate::qemu) async fn save(monitor: &Monitor, to: OwnedFd) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
@@ -36,8 +41,28 @@ pub(in crate::qemu) async fn save(monitor: &Monitor, to: OwnedFd) -> Result<(), 
 pub(in crate::qemu) async fn load(monitor: &Monitor, from: OwnedFd) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
     control.timeout = LOAD_TIMEOUT;
-    start_incoming(&control, from).await?;
-    wait_until_loaded(&mut control).await
+    // QEMU 11 takes only sockets and pipes, and the `file:` that it offers instead is missing from 7.2.
+    let (socket, qemu_end) = socket_pair()?;
+    start_incoming(&control, qemu_end).await?;
+    tokio::select! {
+        loaded = wait_until_loaded(&mut control) => loaded,
+        Err(error) = feed(File::from_std(from.into()), socket) => {
+            Err(HypervisorError::Transient(format!("cannot read the file: {error}")))
+        }
+    }
+}
+
+/// Copies the rest of the file to QEMU, and closes the socket.
+async fn feed(mut file: File, mut socket: UnixStream) -> std::io::Result<()> {
+    let mut buffer = Vec::with_capacity(READ_BYTES);
+    while file.read_buf(&mut buffer).await? > 0 {
+        if socket.write_all(&buffer).await.is_err() {
+            // QEMU has stopped reading, and its monitor reports why.
+            break;
+        }
+        buffer.clear();
+    }
+    Ok(())
 }
 
 /// Pauses and saves the VM of a job, whose QEMU has its monitor on this socket.

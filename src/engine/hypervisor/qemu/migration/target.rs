@@ -119,10 +119,11 @@ async fn export_disks(
 }
 
 pub(super) async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
-    // The source may still resume the guest. So until `cont`, QEMU must neither lock and cache a shared disk, nor draw
-    // the guest's traffic to this host.
+    // The source may still resume the guest. So until `cont`, QEMU must not lock and cache a shared disk.
     control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
-    control.execute(qmp::MigrateSetParameters { announce_rounds: Some(0), ..Default::default() }).await?;
+    // Nor must it draw the guest's traffic to this host, but it queues a paused guest's announcement until `cont`.
+    // With no round at all, it frees the timer of each virtio card, and crashes when the guest resets the card.
+    control.execute(qmp::MigrateSetParameters { announce_rounds: Some(1), ..Default::default() }).await?;
     control.monitor.pass_fd(MEMORY_FD, socket).await?;
     control.execute(qmp::MigrateIncoming { uri: format!("fd:{MEMORY_FD}") }).await.map(drop)
 }
