@@ -85,6 +85,7 @@ impl JobRun<'_> {
             self.interruptible(try_join_all(disks.iter().map(|disk| volumes.fence(disk)))).await?;
         }
         if !operation.is_irreversible {
+            self.check_memory_can_load()?;
             if matches!(change, Change::Revert(_)) {
                 self.interruptible(volumes.verify_image(vm, volume, &layout)).await?;
             }
@@ -96,6 +97,24 @@ impl JobRun<'_> {
             }
         }
         self.apply(volume, &layout, &disks, change).await
+    }
+
+    /// A guest outlives an upgrade of QEMU. It must not be ended for memory that the new QEMU cannot load.
+    fn check_memory_can_load(&self) -> Result<()> {
+        let (id, remedy) = match self.job {
+            DiskJob::Take(id) => (id, "restart the VM first"),
+            DiskJob::Revert(id) if self.live.is_some() => (id, "stop the VM to revert only its disks"),
+            _ => return Ok(()),
+        };
+        let Some(memory) = self.vm.volume.snapshot(id).and_then(|snapshot| snapshot.memory.as_ref()) else {
+            return Ok(());
+        };
+        let state = self.volumes.engine.state();
+        let Some(missing) = state.nodes.get(self.volumes.node).and_then(|node| node.missing_hardware(&memory.hardware))
+        else {
+            return Ok(());
+        };
+        Err(VolumeError::Missing(format!("loading the memory needs {missing}, which this node's QEMU lacks; {remedy}")))
     }
 
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {

@@ -31,6 +31,17 @@ pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterRe
     hardware_mismatch(node, vm.run.hardware.as_ref()?)
 }
 
+impl Node {
+    /// The part of a guest's hardware that a new process on this node cannot have.
+    pub fn missing_hardware(&self, hardware: &VirtualHardware) -> Option<String> {
+        Some(match hardware_mismatch(self, hardware)? {
+            FilterReason::Accelerator(name) => format!("the accelerator {name}"),
+            FilterReason::MachineType(name) => format!("the machine type {name}"),
+            _ => format!("the CPU model {}", hardware.cpu_model),
+        })
+    }
+}
+
 fn hardware_mismatch<'v>(node: &Node, hardware: &'v VirtualHardware) -> Option<FilterReason<'v>> {
     let platform = &node.platform;
     let has_cpu = match hardware.cpu_features.is_known() && platform.cpu_features.is_known() {

@@ -48,10 +48,23 @@ fn a_guest_migrates_to_any_node_that_has_its_features() {
     assert!(has("level", " avx2 ") && !has("level", " adx "));
     alpha.blixard(&["kill", "level"]);
 
-    launch("newer", &["node=alpha"]);
+    launch("newer", &["node=alpha", "disk=8M"]);
     alpha.write("vms/newer/ctl", "migrate node=beta\n").unwrap_err();
     install_qemu(programs.path(), &OLDER_QEMU.replace("false", "true").replace("=off", "=on"));
     wait_for("another probe", || alpha.value("nodes/beta/status", "cpu-models").unwrap().contains("x86-64-v3"));
     alpha.blixard(&["migrate", "newer", "beta"]);
+
+    // A QEMU that could not load the memory does not end the guest.
+    alpha.blixard(&["snapshot", "create", "newer", "warm", "--memory"]);
+    let pid = alpha.value("vms/newer/status", "pid");
+    install_qemu(programs.path(), OLDER_QEMU);
+    wait_for("a third probe", || !alpha.value("nodes/beta/status", "cpu-models").unwrap().contains("x86-64-v3"));
+    for command in [&["suspend", "newer"][..], &["snapshot", "revert", "newer", "warm"]] {
+        let output = alpha.command(command).output().unwrap();
+        let is_explained = String::from_utf8_lossy(&output.stderr).contains("loading the memory needs the CPU model");
+        assert!(!output.status.success() && is_explained, "{output:?}");
+        assert!(has("newer", " avx2 "));
+        assert_eq!(alpha.value("vms/newer/status", "pid"), pid);
+    }
     alpha.blixard(&["kill", "newer"]);
 }
