@@ -59,14 +59,24 @@ extract_kernel() {
     [ "$(od -An -tx1 -N4 "$2" | tr -d ' ')" = 7f454c46 ] || die "$1 does not contain an ELF kernel"
 }
 
+# modules_of TREE: prints the directory of the kernel's modules. Since Debian 13 the package has only usr/lib/modules.
+modules_of() { if [ -d "$1/usr/lib/modules" ]; then echo "$1/usr/lib/modules"; else echo "$1/lib/modules"; fi; }
+
+# module_file TREE NAME: prints the module's file, if it has one. In a module's name, - and _ are the same.
+module_file() { find "$(modules_of "$1")" -name "${2//[-_]/[-_]}.ko*" -print -quit; }
+
+# has_module TREE NAME: whether the kernel has it, as a file or built in.
+has_module() {
+    [ -n "$(module_file "$1" "$2")" ] || grep -q "/${2//[-_]/[-_]}\.ko\$" "$(modules_of "$1")"/*/modules.builtin
+}
+
 # add_module TREE ROOT NAME: copies a module and its dependencies, and records their load order.
 add_module() {
     local tree=$1 root=$2 name=${3//-/_} file depends dependency
     grep -qx "$name" "$root/lib/modules/order" && return
-    # Since Debian 13 the package has only usr/lib/modules.
-    local modules=$tree/usr/lib/modules
-    [ -d "$modules" ] || modules=$tree/lib/modules
-    file=$(find "$modules" \( -name "$name.ko*" -o -name "${name//_/-}.ko*" \) | head -n 1)
+    has_module "$tree" "$name" ||
+        die "the kernel's packages lack the module $name: build the image on Debian, and copy its directory"
+    file=$(module_file "$tree" "$name")
     [ -n "$file" ] || return 0 # built in
     depends=$(modinfo -F depends "$file")
     for dependency in ${depends//,/ }; do add_module "$tree" "$root" "$dependency"; done

@@ -142,3 +142,30 @@ fn the_scripts_refuse_a_system_that_they_cannot_serve() {
         assert!(printed.contains(message), "{release}: {printed}");
     }
 }
+
+/// Runs a script in the checkout, with an empty directory in `$work`.
+fn run_script(script: &str) -> Output {
+    let work = tempfile::tempdir().unwrap();
+    Command::new("bash").args(["-ec", script]).env("work", work.path()).current_dir(CHECKOUT).output().unwrap()
+}
+
+#[test]
+fn a_module_without_a_file_must_be_built_in() {
+    let output = run_script(
+        ". setup/image.sh; mkdir -p $work/lib/modules/6.8
+        echo kernel/drivers/virtio-pci.ko > $work/lib/modules/6.8/modules.builtin
+        make_root $work $work/root virtio_pci virtio_net",
+    );
+    assert!(!output.status.success() && stderr(&output).contains("lack the module virtio_net"), "{output:?}");
+}
+
+#[test]
+fn the_rules_for_swtpm_are_added_once_and_purged_alone() {
+    let output = run_script(
+        "export DPKG_ROOT=$work; setup/allow-swtpm; ls $work
+        rules=$work/etc/apparmor.d/local/usr.bin.swtpm; mkdir -p ${rules%/*}; touch ${rules/local}
+        printf '/srv/** r,' > $rules; setup/allow-swtpm; setup/allow-swtpm; grep -c tpm.state $rules
+        sh setup/deb/postrm purge; cat $rules",
+    );
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "1\n/srv/** r,\n", "{output:?}");
+}

@@ -247,7 +247,7 @@ fn open_files(spec: &LaunchSpec) -> Vec<OsString> {
     let inherited = inherited_files(spec);
     let opens: String = inherited.iter().map(|(fd, _)| format!("exec {fd}<\"$1\"; shift; ")).collect();
     let tpm = spec.devices.tpm().map(|_| format!(" {TPM_FD}<&1 >/dev/null")).unwrap_or_default();
-    let script = format!("exec {CHANNEL_FD}<&2 2>{}{tpm}; {RESET_OOM_SCORE}; {opens}exec \"$@\"", files::STDERR);
+    let script = format!("exec {CHANNEL_FD}<&2 2>>{}{tpm}; {RESET_OOM_SCORE}; {opens}exec \"$@\"", files::STDERR);
     let shell = ["/bin/sh", "-c", script.as_str(), "sh"].map(OsString::from);
     shell.into_iter().chain(inherited.iter().map(|(_, path)| path.into())).collect()
 }

@@ -1,4 +1,4 @@
-//! QEMU's stderr file, which is kept to explain why a VM exited. Its size is limited: a guest can make QEMU print
+//! The stderr file of QEMU and swtpm, which explains why a VM exited. Its size is limited: a guest can make QEMU print
 //! errors at will, and must not be able to fill the host's disk.
 //!
 //! Like the console log, the file is not trimmed while the daemon is down.

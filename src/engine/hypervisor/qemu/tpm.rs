@@ -1,7 +1,7 @@
 //! The TPM emulator. QEMU's sandbox forbids it to start one, so the launch does. swtpm exits when QEMU closes their
 //! connection, and its state travels in the migration stream.
 
-use super::files::from_run_dir;
+use super::files::{self, from_run_dir};
 use super::probe::SWTPM;
 use crate::LaunchSpec;
 use std::fs::File;
@@ -17,10 +17,12 @@ pub(super) fn command(spec: &LaunchSpec, state: &Path, as_user: Vec<String>) -> 
     let (uid, gid) = spec.run_as.unzip();
     fchown(File::options().append(true).create(true).mode(0o600).open(state)?, uid, gid)?;
     state.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())?;
+    // QEMU reports only that the emulator failed. The cause goes into the same file, and so into the VM's error.
+    let errors = files::open(&spec.run_dir.join(files::STDERR), File::options().append(true).create(true))?;
     let (own_end, qemu_end) = UnixStream::pair()?;
     let mut command = Command::new("setsid");
     command.args(as_user).args([SWTPM, "socket", "--tpm2", "--terminate", "--ctrl", "type=unixio,clientfd=0"]);
     command.arg("--tpmstate").arg(format!("backend-uri=file://{}", from_run_dir(state, &spec.run_dir)));
-    command.current_dir(&spec.run_dir).stdin(OwnedFd::from(own_end)).stdout(Stdio::null()).stderr(Stdio::null());
+    command.current_dir(&spec.run_dir).stdin(OwnedFd::from(own_end)).stdout(Stdio::null()).stderr(errors);
     Ok((command, qemu_end.into()))
 }
