@@ -25,11 +25,6 @@ const REPEAT_EVERY: u64 = 20;
 pub const RUNS_PER_COUNTED_MAX: u64 = 3;
 /// Each injected bug must be found within this many seeds.
 pub const MUTANT_SEEDS: u64 = 400;
-/// Seeds that once found a bug, which run first. One per line, with a description.
-const REGRESSIONS: &str = include_str!("regressions.txt");
-const MIGRATION_REGRESSIONS: &str = include_str!("migration/regressions.txt");
-const RAFT_REGRESSIONS: &str = include_str!("real_log/regressions.txt");
-const TOFU_REGRESSIONS: &str = include_str!("real_log/tofu/regressions.txt");
 /// For injected bugs that few seeds find, a seed that did. One per line, with the bug's name.
 const KNOWN_MUTANT_SEEDS: &str = include_str!("finders.txt");
 
@@ -50,7 +45,7 @@ impl Scenario {
     /// The scenario that runs a mutant's code.
     pub fn of(mutant: Mutant) -> Scenario {
         match mutant.describe().0.split('-').next() {
-            Some("source" | "target" | "switchover") => Scenario::Migration,
+            Some("source" | "target" | "switchover" | "heir") => Scenario::Migration,
             Some("raft") => Scenario::Raft,
             Some("tofu" | "archive") => Scenario::Tofu,
             _ => Scenario::Cluster,
@@ -163,19 +158,10 @@ fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// The seeds to run first. For an injected bug, these are only the known seeds that the search would reach anyway: they
-/// save time, and a stale one costs just one run.
+/// The seeds that are known to find the injected bug. They run first, and a stale one costs just one run.
 fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
-    let regressions = match options.scenario {
-        Scenario::Cluster => REGRESSIONS,
-        Scenario::Migration => MIGRATION_REGRESSIONS,
-        Scenario::Raft => RAFT_REGRESSIONS,
-        Scenario::Tofu => TOFU_REGRESSIONS,
-    };
-    let Some(mutant) = options.mutant else { return seeds_in(regressions).map(|(seed, _)| seed).collect() };
-    let searched = options.first..options.first.saturating_add(options.seeds);
-    let finders =
-        seeds_in(KNOWN_MUTANT_SEEDS).filter(|(seed, name)| *name == mutant.describe().0 && searched.contains(seed));
+    let Some(mutant) = options.mutant else { return VecDeque::new() };
+    let finders = seeds_in(KNOWN_MUTANT_SEEDS).filter(|(_, name)| *name == mutant.describe().0);
     finders.map(|(seed, _)| seed).collect()
 }
 

@@ -50,6 +50,8 @@ use std::time::{Duration, Instant};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SAMPLE_SIZE: usize = 3;
+/// The status of timeout(1), which ./soak reports as incomplete.
+const EXIT_INCOMPLETE: u8 = 124;
 
 /// Simulate a whole cluster in one process, deterministically from a seed. Exits with 1 on a violation.
 #[derive(Debug, Parser)]
@@ -72,7 +74,7 @@ struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Stop after this many minutes.
+    /// Stop after this many minutes. If --seeds has not been reached by then, exit with 124.
     #[arg(long)]
     minutes: Option<u64>,
     /// Run one seed and print its report.
@@ -104,8 +106,7 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     match dispatch(&arguments) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("sim: {error}");
             ExitCode::from(2)
@@ -115,8 +116,11 @@ fn main() -> ExitCode {
 
 type BoxError = Box<dyn std::error::Error>;
 
-/// Returns true if there was no violation.
-fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
+fn exit_code(has_passed: bool) -> ExitCode {
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     if !cfg!(debug_assertions) && (arguments.mutants || arguments.mutant.is_some()) {
         return Err("this build cannot inject bugs: use ./sim, which builds with debug assertions".into());
     }
@@ -128,19 +132,19 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
         for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
             println!("{name:<20} {description}");
         }
-        return Ok(true);
+        return Ok(ExitCode::SUCCESS);
     }
     if let Some(size) = arguments.scale {
         random::fix_entropy(1);
         let dir = tempfile::tempdir()?;
-        return scale::run(size, dir.path());
+        return scale::run(size, dir.path()).map(exit_code);
     }
     if let Some(seed) = arguments.seed {
-        return run_seed(seed, scenario, mutant, arguments);
+        return run_seed(seed, scenario, mutant, arguments).map(exit_code);
     }
     linearizability::self_test()?;
     if arguments.mutants {
-        return check_mutants(&choose_mutants(chosen, arguments.sample.as_deref()), arguments.first);
+        return check_mutants(&choose_mutants(chosen, arguments.sample.as_deref()), arguments.first).map(exit_code);
     }
     let time_limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let seeds = match (arguments.seeds, time_limit, mutant) {
@@ -162,6 +166,10 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
         println!("failed: ./sim{flag} --seed {seed}: {violation}");
     }
     let is_out_of_time = time_limit.is_some_and(|limit| started.elapsed() >= limit);
+    if is_out_of_time && summary.failed.is_empty() && arguments.seeds.is_some() && summary.counted < seeds {
+        println!("INCOMPLETE: the time ran out after {} of {seeds} seeds", summary.counted);
+        return Ok(ExitCode::from(EXIT_INCOMPLETE));
+    }
     let expected = if is_out_of_time { summary.run / driver::RUNS_PER_COUNTED_MAX } else { seeds };
     if summary.failed.is_empty() && summary.counted < expected {
         return Err(format!(
@@ -170,7 +178,7 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
         )
         .into());
     }
-    Ok(summary.failed.is_empty())
+    Ok(exit_code(summary.failed.is_empty()))
 }
 
 fn find_mutant(name: &str) -> Result<Mutant, String> {

@@ -6,6 +6,7 @@
 use blixard_engine::Engine;
 use blixard_engine_state::job::schedule::DueRuns;
 use blixard_engine_state::{Command, JobId, NodeId, NodeRole, Principal, State};
+use blixard_util::mutants::{Mutant, injected};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,9 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
         handled.retain(|(_, until)| *until > Instant::now());
         let wait = next.map(|next| {
             let remaining = Duration::from_millis(next.0.saturating_sub(now));
+            if injected(Mutant::DueRepeated) {
+                return remaining.max(RETRY_DELAY / 10);
+            }
             // Keep the retry delay, even if other entries commit or a stopped clock makes the deadline look imminent.
             let retry_in = handled.iter().find(|(at, _)| *at == next).map(|(_, until)| *until - Instant::now());
             remaining.max(retry_in.unwrap_or_default())

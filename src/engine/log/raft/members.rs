@@ -8,6 +8,7 @@ use super::state_machine::RaftSequencer;
 use super::types::RaftTypes;
 use super::{ELECTION_TIMEOUT_HEARTBEATS, errors};
 use crate::{AppendError, Health, Role};
+use blixard_util::mutants::{Mutant, injected};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +73,8 @@ pub(super) fn is_raft_member(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> boo
 
 /// Like [`is_raft_member`], once the entry that added it is committed. Until then, a new leader may discard that entry.
 pub(super) fn has_joined(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> bool {
-    is_raft_member(metrics, raft) && metrics.committed_membership_config.nodes().any(|(id, ())| *id == raft)
+    let is_committed = metrics.committed_membership_config.nodes().any(|(id, ())| *id == raft);
+    is_raft_member(metrics, raft) && (is_committed || injected(Mutant::RaftJoinEarly))
 }
 
 /// Whether there is exactly one member.
@@ -127,7 +129,7 @@ pub(super) async fn change(raft: &Raft<RaftTypes, RaftSequencer>, change: Member
     let current = metrics(raft);
     // A leader that has removed itself leads for a moment longer. openraft then accepts a change, against its own
     // invariant.
-    if !is_raft_member(&current, current.id) {
+    if !is_raft_member(&current, current.id) && !injected(Mutant::RaftRemovedLeads) {
         return Err(AppendError::NotDone("this node is no longer a member".to_owned()));
     }
     let is_voter = |id| current.membership_config.voter_ids().any(|voter| voter == id);

@@ -12,6 +12,7 @@ use crate::{
     ActualState, Contents, EventKind, HealthState, Node, NodeId, ObjectKind, OperationKind, Reply, Vm, VmSpec,
 };
 use blixard_text::Refusal;
+use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
 /// How to handle a VM that should start but does not fit on any node.
@@ -105,8 +106,8 @@ fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) 
     let restarts_in_job = vm.is_active() && vm.operations.disk_job().is_some() && vm.pinned_node(tx.state).is_some();
     // The heir of a forgotten node has only the VM's shared disk, and may not suit the VM.
     let is_heir = tx.moment().has_volumes && tx.state.vms.get(vm.id).is_some_and(|stored| stored.node != vm.node);
-    let placed =
-        if restarts_in_job && !is_heir { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
+    let stays = restarts_in_job && (!is_heir || injected(Mutant::HeirUnchecked));
+    let placed = if stays { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
     if placed.is_err() && start_with_admitted_size(tx, &vm).is_some() {
         return Ok(());
     }
