@@ -396,11 +396,13 @@ mod tests {
         let roots = [MOUNT.to_owned(), format!("{MOUNT}/unified")];
         let of =
             |root: &String| Some((root.clone(), std::fs::read_to_string(format!("{root}/cgroup.controllers")).ok()?));
-        let Some((root, controllers)) = roots.iter().find_map(of).filter(|_| rustix::process::geteuid().is_root())
-        else {
+        if crate::skip::unless_root() {
             return;
+        }
+        let (root, controllers) = roots.iter().find_map(of).unwrap_or_default();
+        let Some(controller) = controllers.split_whitespace().last() else {
+            return crate::skip::report("this host has no cgroup v2 controller");
         };
-        let Some(controller) = controllers.split_whitespace().last() else { return };
         let parent = Path::new(&root).join(format!("blixard-test-{}", std::process::id()));
         let base = parent.join("node");
         std::fs::create_dir_all(&base).unwrap();

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
 pub(crate) const BLOCK: usize = 64 << 10;
 pub(crate) const DISK_BYTES: u64 = 6 * BLOCK as u64;
@@ -35,17 +35,33 @@ impl Kind {
 
 struct Ceph {
     process: Child,
+    dir: tempfile::TempDir,
     pool: Arc<Pool>,
 }
 
 impl Ceph {
-    fn start(dir: &Path) -> Ceph {
+    /// The cluster that this process is using already, or else a new one.
+    fn shared() -> Arc<Ceph> {
+        static RUNNING: Mutex<Weak<Ceph>> = Mutex::new(Weak::new());
+        let mut running = RUNNING.lock().unwrap();
+        let ceph = running.upgrade().unwrap_or_else(|| Arc::new(Ceph::start()));
+        *running = Arc::downgrade(&ceph);
+        ceph
+    }
+
+    fn start() -> Ceph {
+        let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../setup/ceph"));
-        let mut process =
-            command.arg(dir).args(["127.0.0.1", &port]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = command
+            .arg(dir.path())
+            .args(["127.0.0.1", &port])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         assert_eq!(BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "ready");
-        let key = std::fs::read_to_string(dir.join("key")).unwrap();
+        let key = std::fs::read_to_string(dir.path().join("key")).unwrap();
         let pool = Pool {
             name: "fast".into(),
             spec: CephSpec { pool: "vms".into(), monitors: format!("127.0.0.1:{port}"), ..CephSpec::default() },
@@ -55,7 +71,7 @@ impl Ceph {
             problem: None,
             limits: Arc::default(),
         };
-        Ceph { process, pool: pool.into() }
+        Ceph { process, dir, pool: pool.into() }
     }
 }
 
@@ -66,10 +82,16 @@ impl Drop for Ceph {
     }
 }
 
+fn new_namespace() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    format!("vm-{}", NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
 #[derive(Clone)]
 pub(crate) struct Disk {
     kind: Kind,
     ceph: Option<Arc<Ceph>>,
+    namespace: String,
     data: Arc<tempfile::TempDir>,
     storage: MemoryStorage,
     pub(crate) driver: Arc<dyn VolumeDriver>,
@@ -96,13 +118,14 @@ impl Disk {
             virtual_bytes: DISK_BYTES,
             firmware: Firmware::Bios,
         };
-        let ceph = (kind == Kind::Rbd).then(|| Arc::new(Ceph::start(&data.path().join("ceph"))));
+        let ceph = (kind == Kind::Rbd).then(Ceph::shared);
+        let namespace = new_namespace();
         let volume = VolumeRef {
             named: None,
             vm: VmId(1),
             data_dir: data.path().to_owned(),
             shared: None,
-            ceph: ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, "vm-1")),
+            ceph: ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, &namespace)),
             owner: rustix::process::geteuid().is_root().then_some((65_534, 65_534)),
             image: kind.has_image().then_some((image.into(), blob)),
             io_lock: Arc::default(),
@@ -115,7 +138,7 @@ impl Disk {
             Kind::Rbd => Arc::new(RbdDriver),
             Kind::Dir | Kind::Overlay => Arc::new(DirDriver),
         };
-        Disk { kind, ceph, data, storage, driver, volume }
+        Disk { kind, ceph, namespace, data, storage, driver, volume }
     }
 
     /// Has snapshots 1 to 3, with writes before and after each.
@@ -164,15 +187,15 @@ impl Disk {
     }
 
     async fn qemu_io(&self, command: &str) {
-        let disk = if self.kind == Kind::Rbd { "-f raw rbd:vms/vm-1/disk" } else { "vms/1/disk.qcow2" };
+        let disk = if self.kind == Kind::Rbd { "-f raw rbd:vms/$ns/disk" } else { "vms/1/disk.qcow2" };
         self.shell(&format!("qemu-io -c '{command}' {disk}")).await;
     }
 
-    /// Runs in the data directory.
+    /// Runs in the data directory. `$ns` is the namespace in Ceph.
     pub(crate) async fn shell(&self, script: &str) -> Vec<u8> {
-        run("sh", &["-ec", &format!("cd {:?}; export CEPH_CONF=ceph/ceph.conf; {script}", self.data.path())])
-            .await
-            .unwrap()
+        let config = self.ceph.as_ref().map(|ceph| ceph.dir.path().join("ceph.conf")).unwrap_or_default();
+        let script = format!("cd {:?}; export CEPH_CONF={config:?}; ns={}; {script}", self.data.path(), self.namespace);
+        run("sh", &["-ec", &script]).await.unwrap()
     }
 
     /// The byte that each block is filled with.
@@ -224,59 +247,66 @@ impl Disk {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_snapshots_changes_no_other_view() {
-    for (kind, order) in
-        [(Kind::Overlay, [2, 1, 3]), (Kind::Dir, [1, 3, 2]), (Kind::Memory, [3, 1, 2]), (Kind::Rbd, [2, 3, 1])]
-    {
-        for may_damage in [true, false] {
-            let disk = Disk::with_history(kind).await;
-            let mut left = vec![1, 2, 3];
-            for id in order {
-                disk.change(Change::Remove { id: SnapshotId(id), may_damage }).await;
-                left.retain(|other| *other != id);
-                disk.assert_history(&left).await;
-            }
-            let empty = Layout { disk_bytes: DISK_BYTES, uses_image: kind.has_image(), snapshots: Vec::new() };
-            assert_eq!(disk.layout().await, empty);
+    for (kind, order) in [(Kind::Overlay, [2, 1, 3]), (Kind::Dir, [1, 3, 2]), (Kind::Memory, [3, 1, 2])] {
+        check_removals(kind, order).await;
+    }
+}
+
+async fn check_removals(kind: Kind, order: [u64; 3]) {
+    for may_damage in [true, false] {
+        let disk = Disk::with_history(kind).await;
+        let mut left = vec![1, 2, 3];
+        for id in order {
+            disk.change(Change::Remove { id: SnapshotId(id), may_damage }).await;
+            left.retain(|other| *other != id);
+            disk.assert_history(&left).await;
         }
+        let empty = Layout { disk_bytes: DISK_BYTES, uses_image: kind.has_image(), snapshots: Vec::new() };
+        assert_eq!(disk.layout().await, empty);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_only_grows_and_a_revert_keeps_its_size_and_all_snapshots() {
-    for kind in [Kind::Overlay, Kind::Memory, Kind::Rbd] {
-        let disk = Disk::with_history(kind).await;
-        for bytes in [DISK_BYTES + BLOCK as u64, DISK_BYTES] {
-            disk.driver.create(&disk.volume, Origin::Image { bytes }).await.unwrap();
-            disk.driver.activate(&disk.volume, Access::Exclusive { bytes }).await.unwrap();
-        }
-        disk.write(6, 7).await;
-        disk.change(Change::Snapshot(SnapshotId(4))).await;
-        disk.change(Change::Revert(SnapshotId(1))).await;
-        disk.change(removal(1)).await;
-        disk.change(removal(3)).await;
-        assert_eq!(disk.read(None).await.unwrap(), [disk.history(1), vec![0]].concat());
-        assert_eq!(disk.read(Some(2)).await.unwrap(), disk.history(2));
-        assert_eq!(disk.read(Some(4)).await.unwrap(), [disk.history(4), vec![7]].concat());
+    for kind in [Kind::Overlay, Kind::Memory] {
+        check_growth_and_revert(kind).await;
     }
+}
+
+async fn check_growth_and_revert(kind: Kind) {
+    let disk = Disk::with_history(kind).await;
+    for bytes in [DISK_BYTES + BLOCK as u64, DISK_BYTES] {
+        disk.driver.create(&disk.volume, Origin::Image { bytes }).await.unwrap();
+        disk.driver.activate(&disk.volume, Access::Exclusive { bytes }).await.unwrap();
+    }
+    disk.write(6, 7).await;
+    disk.change(Change::Snapshot(SnapshotId(4))).await;
+    disk.change(Change::Revert(SnapshotId(1))).await;
+    disk.change(removal(1)).await;
+    disk.change(removal(3)).await;
+    assert_eq!(disk.read(None).await.unwrap(), [disk.history(1), vec![0]].concat());
+    assert_eq!(disk.read(Some(2)).await.unwrap(), disk.history(2));
+    assert_eq!(disk.read(Some(4)).await.unwrap(), [disk.history(4), vec![7]].concat());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_was_only_prepared_leaves_nothing() {
-    for kind in [Kind::Dir, Kind::Memory, Kind::Rbd] {
-        let list = if kind == Kind::Rbd {
-            "rbd ls -l vms/vm-1; rados -p vms -N blixard listomapkeys vm-1 || :"
-        } else {
-            "ls -R"
-        };
-        let disk = Disk::with_history(kind).await;
-        let before = (disk.shell(list).await, disk.storage.stored_bytes());
-        for change in [Change::Snapshot(SnapshotId(4)), removal(1), Change::Revert(SnapshotId(1))] {
-            disk.driver.prepare(&disk.volume, change).await.unwrap();
-            disk.driver.discard(&disk.volume).await.unwrap();
-            assert_eq!((disk.shell(list).await, disk.storage.stored_bytes()), before);
-        }
-        disk.assert_history(&[1, 2, 3]).await;
+    for kind in [Kind::Dir, Kind::Memory] {
+        check_discard(kind).await;
     }
+}
+
+async fn check_discard(kind: Kind) {
+    let list =
+        if kind == Kind::Rbd { "rbd ls -l vms/$ns; rados -p vms -N blixard listomapkeys $ns || :" } else { "ls -R" };
+    let disk = Disk::with_history(kind).await;
+    let before = (disk.shell(list).await, disk.storage.stored_bytes());
+    for change in [Change::Snapshot(SnapshotId(4)), removal(1), Change::Revert(SnapshotId(1))] {
+        disk.driver.prepare(&disk.volume, change).await.unwrap();
+        disk.driver.discard(&disk.volume).await.unwrap();
+        assert_eq!((disk.shell(list).await, disk.storage.stored_bytes()), before);
+    }
+    disk.assert_history(&[1, 2, 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,44 +337,49 @@ async fn a_transfer_is_atomic_and_keeps_snapshots_their_damage_and_companions() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_outlives_its_source() {
-    for kind in [Kind::Dir, Kind::Overlay, Kind::Memory, Kind::Rbd] {
-        let source = Disk::with_history(kind).await;
-        let mut clone = source.clone();
-        clone.volume.vm = VmId(2);
-        clone.volume.ceph = source.ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, "vm-2"));
-        clone.driver.create(&clone.volume, Origin::Snapshot(&source.volume, SnapshotId(2))).await.unwrap();
-        source.driver.delete(&source.volume).await.unwrap();
-        assert_eq!(source.driver.inspect(&source.volume).await.unwrap(), Data::Absent);
-        assert_eq!(clone.read(None).await.unwrap(), source.history(2));
+    for kind in [Kind::Dir, Kind::Overlay, Kind::Memory] {
+        check_clone(kind).await;
     }
+}
+
+async fn check_clone(kind: Kind) {
+    let source = Disk::with_history(kind).await;
+    let mut clone = source.clone();
+    clone.volume.vm = VmId(2);
+    clone.volume.ceph = source.ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, &new_namespace()));
+    clone.driver.create(&clone.volume, Origin::Snapshot(&source.volume, SnapshotId(2))).await.unwrap();
+    source.driver.delete(&source.volume).await.unwrap();
+    assert_eq!(source.driver.inspect(&source.volume).await.unwrap(), Data::Absent);
+    assert_eq!(clone.read(None).await.unwrap(), source.history(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_complete_upload_replaces_a_volume_and_the_old_one_can_be_kept() {
-    for kind in [Kind::Overlay, Kind::Memory, Kind::Rbd] {
-        let disk = Disk::with_history(kind).await;
-        let id = Some(OperationId(7));
-        let replace = Change::Replace { id, keeps_old: true };
-        disk.driver.prepare(&disk.volume, replace).await.unwrap();
-        assert!(!disk.driver.apply(&disk.volume, replace, None).await.unwrap_err().is_unfinished());
-        let file = disk.shell(&format!("qemu-img create -q -f qcow2 new {DISK_BYTES}; cat new")).await;
-        disk.driver.upload(&disk.volume, id, DISK_BYTES, chunked(&file)).await.unwrap();
+    for kind in [Kind::Overlay, Kind::Memory] {
+        check_upload(kind).await;
+    }
+}
+
+async fn check_upload(kind: Kind) {
+    let disk = Disk::with_history(kind).await;
+    let id = Some(OperationId(7));
+    let replace = Change::Replace { id, keeps_old: true };
+    disk.driver.prepare(&disk.volume, replace).await.unwrap();
+    assert!(!disk.driver.apply(&disk.volume, replace, None).await.unwrap_err().is_unfinished());
+    let file = disk.shell(&format!("qemu-img create -q -f qcow2 new {DISK_BYTES}; cat new")).await;
+    disk.driver.upload(&disk.volume, id, DISK_BYTES, chunked(&file)).await.unwrap();
+    disk.assert_history(&[1, 2, 3]).await;
+    disk.finish(replace).await;
+    assert_eq!(disk.layout().await, Layout { disk_bytes: DISK_BYTES, uses_image: false, snapshots: Vec::new() });
+    if kind == Kind::Memory {
+        assert_eq!(disk.storage.aside().iter().map(|(_, old)| old.layout().snapshots.len()).collect::<Vec<_>>(), [3]);
+    } else {
+        disk.shell(match kind {
+            Kind::Rbd => "rbd rm vms/$ns/disk; rbd rename vms/$ns/removed-1-disk vms/$ns/disk",
+            _ => "rm -r vms/1; mv vms/1.removed-* vms/1",
+        })
+        .await;
         disk.assert_history(&[1, 2, 3]).await;
-        disk.finish(replace).await;
-        assert_eq!(disk.layout().await, Layout { disk_bytes: DISK_BYTES, uses_image: false, snapshots: Vec::new() });
-        if kind == Kind::Memory {
-            assert_eq!(
-                disk.storage.aside().iter().map(|(_, old)| old.layout().snapshots.len()).collect::<Vec<_>>(),
-                [3]
-            );
-        } else {
-            disk.shell(match kind {
-                Kind::Rbd => "rbd rm vms/vm-1/disk; rbd rename vms/vm-1/removed-1-disk vms/vm-1/disk",
-                _ => "rm -r vms/1; mv vms/1.removed-* vms/1",
-            })
-            .await;
-            disk.assert_history(&[1, 2, 3]).await;
-        }
     }
 }
 
@@ -363,26 +398,46 @@ async fn a_full_memory_storage_fails_a_revert_only_in_its_preparation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_include_writes_zeros_and_discards_across_other_snapshots() {
-    for kind in [Kind::Dir, Kind::Overlay, Kind::Rbd] {
-        let disk = Disk::absent(kind);
-        disk.driver.create(&disk.volume, Origin::Image { bytes: 32 << 20 }).await.unwrap();
-        let rounds = [
-            ["write 4M 24M"].as_slice(),
-            &["write 5M 4k", "discard 8M 4M"],
-            &["write -z -u 0 4M", "write -z 13M 1M", "discard 17M 1M", "write 30M 4k"],
-        ];
-        for (id, commands) in (1..).zip(rounds) {
-            for command in commands {
-                disk.qemu_io(command).await;
-            }
-            disk.change(Change::Snapshot(SnapshotId(id))).await;
+    for kind in [Kind::Dir, Kind::Overlay] {
+        check_changes(kind).await;
+    }
+}
+
+async fn check_changes(kind: Kind) {
+    let disk = Disk::absent(kind);
+    disk.driver.create(&disk.volume, Origin::Image { bytes: 32 << 20 }).await.unwrap();
+    let rounds = [
+        ["write 4M 24M"].as_slice(),
+        &["write 5M 4k", "discard 8M 4M"],
+        &["write -z -u 0 4M", "write -z 13M 1M", "discard 17M 1M", "write 30M 4k"],
+    ];
+    for (id, commands) in (1..).zip(rounds) {
+        for command in commands {
+            disk.qemu_io(command).await;
         }
-        for _ in 0..2 {
-            let changes = disk.driver.changes(&disk.volume, SnapshotId(1), Some(SnapshotId(3))).await.unwrap().unwrap();
-            let changed = Vec::from_iter(changes.offsets_in(0).map(|offset| offset >> 20));
-            assert!([5, 8, 9, 10, 11, 13, 17, 30].iter().all(|mib| changed.contains(mib)), "{changed:?}");
-            assert!((changed.contains(&0) || !kind.has_image()) && !changed.contains(&21), "{changed:?}");
-            disk.change(removal(2)).await;
-        }
+        disk.change(Change::Snapshot(SnapshotId(id))).await;
+    }
+    for _ in 0..2 {
+        let changes = disk.driver.changes(&disk.volume, SnapshotId(1), Some(SnapshotId(3))).await.unwrap().unwrap();
+        let changed = Vec::from_iter(changes.offsets_in(0).map(|offset| offset >> 20));
+        assert!([5, 8, 9, 10, 11, 13, 17, 30].iter().all(|mib| changed.contains(mib)), "{changed:?}");
+        assert!((changed.contains(&0) || !kind.has_image()) && !changed.contains(&21), "{changed:?}");
+        disk.change(removal(2)).await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// One test, because Ceph takes longer to start than a check takes to run.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_ceph_driver_passes_the_same_checks() {
+        let _running = Ceph::shared();
+        check_removals(Kind::Rbd, [2, 3, 1]).await;
+        check_growth_and_revert(Kind::Rbd).await;
+        check_discard(Kind::Rbd).await;
+        check_clone(Kind::Rbd).await;
+        check_upload(Kind::Rbd).await;
+        check_changes(Kind::Rbd).await;
     }
 }

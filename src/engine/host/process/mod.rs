@@ -258,7 +258,7 @@ mod tests {
     fn a_process_with_a_hidden_cwd_is_found_by_name() {
         use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
         use std::os::unix::process::CommandExt;
-        if !rustix::process::geteuid().is_root() {
+        if crate::skip::unless_root() {
             // Only root can start a process as another user.
             return;
         }
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn a_process_with_another_mount_at_the_path_is_ignored() {
         use std::io::BufRead;
-        if !rustix::process::geteuid().is_root() {
+        if crate::skip::unless_root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
