@@ -9,15 +9,15 @@ TARGET=${CARGO_TARGET_DIR:-$PWD/target}
 log() { printf '== %s\n' "$*" >&2; }
 die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 
-# Debian packages needed to run a node, and in addition to build, to test and to benchmark.
+# Debian packages needed to run a node, and in addition to build, for ./test, for ./test all and to benchmark.
 RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificates cpio gzip zstd lz4 xz-utils kmod
     bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base swtpm util-linux e2fsprogs squashfs-tools"
 BUILD_PACKAGES="gcc libc6-dev make"
 STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic"
-TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod faketime grub-rescue-pc ipxe nftables shellcheck
-    zsh dash procps python3-venv systemd rsync vim less tmux curl jq ansible-core $STORAGE_PACKAGES
-    python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
-    docker-registry libcap2-bin skopeo socat umoci"
+TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod faketime openssh-client"
+SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe systemd ansible-core $STORAGE_PACKAGES
+    python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
+    docker-registry libcap2-bin skopeo umoci"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 
@@ -82,7 +82,7 @@ apt_install() {
         return
     fi
     version=$(apt-cache policy qemu-system-x86 | awk '$1 == "Candidate:" { print $2 }')
-    for name in "$@"; do case $name in qemu-*) ;; *) names+=("$name") ;; esac; done
+    for name in "$@"; do case $name in qemu-*) names+=("$name=$version") ;; *) names+=("$name") ;; esac; done
     apt_get install -y -qq -o DPkg::Lock::Timeout=600 --no-install-recommends --allow-downgrades \
         "qemu-system-x86=$version" "qemu-utils=$version" "${names[@]}" >/dev/null
 }

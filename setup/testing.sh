@@ -52,6 +52,15 @@ install_test_tools() {
     mkdir -p "$TARGET"
 }
 
+install_slow_test_tools() {
+    install_test_tools
+    # shellcheck disable=SC2086 # a list of packages
+    need_packages $SLOW_TEST_PACKAGES
+    need_dashboard_tools
+}
+
+make_tiny() { setup/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-guest"; }
+
 make_fixtures() {
     setup/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
     setup/make-cloud-init "$TARGET"
@@ -61,16 +70,23 @@ make_fixtures() {
     command -v tofu >/dev/null || setup/conda-install "$TARGET" opentofu tofu
 }
 
-# bootstrap_debian ROOT ARGUMENT...: installs a minimal system from this host's mirror. The arguments go to mmdebstrap.
-bootstrap_debian() {
-    local root=$1 sources output
+host_release() { sed -n 's/^VERSION_CODENAME=//p' /etc/os-release; }
+
+# debian_sources RELEASE: prints this host's Debian mirrors as a sources.list for that release.
+debian_sources() {
     # shellcheck disable=SC2016 # apt expands these
-    sources=$(apt-get indextargets --format 'deb $(REPO_URI) $(RELEASE) $(COMPONENT)' 'Identifier: Packages' \
-        'Origin: Debian' | sort -u)
-    [ -n "$sources" ] || die "apt has no lists of Debian's packages: run apt-get update on a Debian host"
+    apt-get indextargets --format 'deb $(REPO_URI) $(RELEASE) $(COMPONENT)' 'Identifier: Packages' 'Origin: Debian' |
+        sed "s/ $(host_release)/ $1/" | sort -u | grep . ||
+        die "apt has no lists of Debian's packages: run apt-get update on a Debian host"
+}
+
+# bootstrap_debian RELEASE ROOT ARGUMENT...: installs a minimal system. The arguments go to mmdebstrap.
+bootstrap_debian() {
+    local release=$1 root=$2 sources output
+    sources=$(debian_sources "$release")
     apt-config dump | sed -nE '/^Acquire::(Check-|https?::Proxy)/p' > "$root.apt.conf"
     output=$(unshare --mount mmdebstrap --mode=root --variant=apt --aptopt="$root.apt.conf" --dpkgopt=force-unsafe-io \
-        "${@:2}" "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)" "$root" - <<< "$sources" 2>&1) ||
+        "${@:3}" "$release" "$root" - <<< "$sources" 2>&1) ||
         die "mmdebstrap failed: $(tail -n 30 <<< "$output")"
     rm -f "$root.apt.conf" "$root"/etc/apt/sources.list.d/* "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
 }
@@ -89,14 +105,20 @@ build_test_binaries() {
 
 # Everything that needs the network or the compiler.
 build_for_tests() {
-    phase "install the dashboard's tools" need_dashboard_tools
     in_background phase "cloud image and clients" make_fixtures
     phase "building" build_test_binaries
     await_background
-    setup/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-guest"
+    make_tiny
 }
 
 run_tests() { cargo nextest run --binaries-metadata "$TEST_BINARIES" "$@"; }
+
+# run_and_check_tests ARGUMENT...: also fails if they leave something behind.
+run_and_check_tests() {
+    watch_for_leftovers
+    run_tests "$@"
+    check_leftovers
+}
 
 watch_for_leftovers() {
     # Tests keep all their files below TMPDIR. It is short, because the path of a Unix socket is limited to 107 bytes.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Its interpreter. `./test` builds it; otherwise it is built here, once for all test processes.
+/// Its interpreter. `./test all` builds it; otherwise it is built here, once for all test processes.
 pub fn python() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let lock = std::fs::File::create(target.join(".python.lock")).unwrap();

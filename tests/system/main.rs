@@ -8,3 +8,4 @@ mod hypervisor;
 mod node;
 #[path = "../support/mod.rs"]
 mod support;
+mod transcript;

@@ -13,3 +13,4 @@ web | CHANGED | rc=0 >>
 web
 $ blixard set web ssh-key=none; blixard ssh web -F config true
 ...Permission denied (publickey...
+[exit 255]

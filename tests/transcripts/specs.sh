@@ -22,6 +22,7 @@ create hook chat
 ...sends nothing until user 'root' has set the secret 'chat-key'
 $ printf hunter2 | blixard secret set chat-key; blixard export > first.blx; grep -c hunter2 first.blx
 0
+[exit 1]
 $ blixard apply --at "$OTHER" first.blx > /dev/null; blixard export --at "$OTHER" | diff first.blx -
 # Values are compared after parsing, and a run without a difference commits nothing.
 $ entries() { { echo from=1 >&0; cat; } <> "$OLDPWD/log" | grep -c user=root; }; before=$(entries)
@@ -32,26 +33,35 @@ $ sed -i s/1024M/1G/ lab.blx; blixard apply lab.blx; blixard apply first.blx; ec
 $ try() { printf '%s\n' 'vm name=fresh image=tiny' "$1" | blixard apply -; }
 $ try 'vm name=bad image=tiny memroy=1G'
 blixard: ...line 2: ...memroy...memory...nothing was done
+[exit 1]
 $ try 'vm name=bad image=tiny ip=10.42.0.9'
 blixard: ...line 2: ...10.42.0.9...nothing was done
+[exit 1]
 $ try 'vm name=web image=tiny'
 blixard: ...line 2: ...add owner=ann...
+[exit 1]
 $ try 'vm name=old image=tiny owner=anm'
 blixard: ...line 2: ...anm...
+[exit 1]
 $ blixard start old > /dev/null; try 'vm name=old image=tiny disk=1M'
 blixard: ...line 2: ...nothing was done
+[exit 1]
 $ try 'vm name=fresh image=tiny'
 blixard: ...line 2: ...line 1 has it too...
+[exit 1]
 $ echo nonsense | blixard diff - 2> /dev/null; echo $?; blixard export | diff first.blx -
 2
+[exit 2 0]
 # Only --prune deletes, and only what the set has created.
 $ blixard new vms name=manual image=tiny > /dev/null; sed -i '/name=\(old\|db\|chat\|ann\)/d' lab.blx; blixard apply lab.blx
 $ blixard apply --prune lab.blx
 blixard: nothing was changed; add --yes to confirm these:
 delete hook chat
 delete vm old of user root, with its disk and snapshots
+[exit 1]
 $ blixard apply --prune --yes lab.blx
 blixard: ...delete vm old: ...stop it first...
+[exit 1]
 $ blixard kill old > /dev/null; blixard apply --prune --yes lab.blx
 delete hook chat
 ...vm db stays, because it has protect=yes
@@ -61,6 +71,7 @@ $ blixard list --json | jq -r '.[].name // empty' | xargs
 web db manual
 $ blixard apply --prune --yes first.blx
 blixard: ...the file names no set...
+[exit 1]
 # By files alone.
 $ blixard export | cmp - "$OLDPWD/export"
 $ exec 3<> "$OLDPWD/apply"; sed 's/tags=b,a/tags=c/' lab.blx >&3; echo apply >&3; cat <&3; exec 3<&-
@@ -69,9 +80,11 @@ change vm web: tags a,b -> c
 $ printf '\377\0}{\napply\n' | tee "$OLDPWD/apply" > /dev/null
 tee: ...Invalid argument
 ...
+[exit 1]
 $ echo vm name=cut image=tiny | tee "$OLDPWD/apply" > /dev/null; blixard show cut
 tee: ...Invalid argument
 blixard: ...not found...
+[exit 1 1]
 # A port passes from a later line to an earlier one.
 $ printf 'vm image=tiny %s\n' 'name=manual publish=8080:80' name=db | blixard apply - | grep -c ^change
 2

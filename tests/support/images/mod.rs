@@ -18,7 +18,7 @@ pub fn peer(name: &str) -> PathBuf {
     build_image("make-peer").join(name)
 }
 
-/// The Debian cloud image. Building it needs the package mirror, so `./test` does so before it leaves the network.
+/// The Debian cloud image. Building it needs the package mirror, so `./test all` does so in advance.
 #[allow(dead_code, reason = "one of the tests that share this file boots it")]
 pub fn cloud_image() -> PathBuf {
     let default = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("cloud/debian.qcow2");

@@ -458,7 +458,7 @@ pub fn cluster_with_config(config: &str, hypervisor: &'static str, lab: &Lab, co
     form_cluster(nodes)
 }
 
-fn new_nodes(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
+pub fn new_nodes(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(lab, index)).collect();
     nodes.iter_mut().for_each(|node| node.hypervisor = hypervisor);
     nodes

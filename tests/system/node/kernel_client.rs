@@ -2,9 +2,9 @@
 //! `tests/transcripts/linux/` at its console.
 
 use super::fixture::{Node, init_cluster};
-use super::transcripts::{Step, check_output, load_steps, to_script};
 use crate::support::images::{images, peer};
 use crate::support::port::reserve_port;
+use crate::transcript::{Step, check_output, load_steps, to_script};
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -1,82 +1,12 @@
 //! Runs the shell transcripts in `tests/transcripts/` (commands and their expected output) in bash, dash and zsh.
 
 use super::fixture::{Node, simulated};
+use crate::transcript::{check_output, load_steps, to_script};
 use std::path::Path;
-
-/// One command and its expected output.
-pub struct Step {
-    pub command: String,
-    expected: Vec<String>,
-}
-
-/// Separates the outputs of consecutive commands.
-const MARKER: &str = "--8<--";
-
-/// Parses a transcript file under tests/transcripts.
-pub fn load_steps(name: &str) -> Vec<Step> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/transcripts").join(name);
-    parse_steps(&std::fs::read_to_string(file).unwrap())
-}
 
 /// Reads a page under docs/.
 pub fn read_doc(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(name)).unwrap()
-}
-
-/// Parses a transcript.
-pub fn parse_steps(text: &str) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
-    for line in text.lines().filter(|l| !l.starts_with('#') && !l.is_empty()) {
-        match (line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(command), _) => steps.push(Step { command: command.to_owned(), expected: Vec::new() }),
-            (None, Some(step)) => step.expected.push(line.to_owned()),
-            (None, None) => panic!("a transcript must start with a command, not {line:?}"),
-        }
-    }
-    steps
-}
-
-/// `...` is a wildcard. Within a line it matches any text; alone on a line it matches any number of lines.
-fn matches(expected: &[String], actual: &[&str]) -> bool {
-    match expected.split_first() {
-        None => actual.is_empty(),
-        Some((first, rest)) if first == "..." => (0..=actual.len()).any(|skip| matches(rest, &actual[skip..])),
-        Some((first, rest)) => {
-            actual.split_first().is_some_and(|(s, more)| line_matches(first, s) && matches(rest, more))
-        }
-    }
-}
-
-fn line_matches(expected: &str, actual: &str) -> bool {
-    let mut parts = expected.split("...");
-    let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = actual.strip_prefix(first) else { return false };
-    let mut parts = parts.peekable();
-    while let Some(part) = parts.next() {
-        if parts.peek().is_none() {
-            return rest.ends_with(part);
-        }
-        let Some(at) = rest.find(part) else { return false };
-        rest = &rest[at + part.len()..];
-    }
-    rest.is_empty()
-}
-
-/// Joins all commands into one script, with a marker after each.
-pub fn to_script(steps: &[Step]) -> String {
-    steps.iter().map(|s| format!("{}\necho '{MARKER}'\n", s.command)).collect()
-}
-
-/// Asserts that the script's output matches the steps. `context` is added to failure messages.
-pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) {
-    let lines: Vec<&str> = stdout.lines().collect();
-    let outputs: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
-    let wrong = steps.iter().zip(&outputs).filter(|(step, actual)| !matches(&step.expected, actual));
-    let report: String = wrong
-        .map(|(step, actual)| format!("$ {}\nexpected {:#?}\nsaw {actual:#?}\n", step.command, step.expected))
-        .collect();
-    assert!(report.is_empty(), "{report}{}", context());
-    assert!(outputs.len() > steps.len(), "the script ended early: {stdout}{}", context());
 }
 
 /// Runs a transcript in a shell and checks its output.
@@ -146,13 +76,4 @@ mod guest {
             run_transcript(&Node::qemu(), "zsh", "one-machine.sh");
         }
     }
-}
-
-#[test]
-fn ellipsis_is_a_wildcard() {
-    let expected = |lines: &[&str]| lines.iter().map(|l| (*l).to_owned()).collect::<Vec<_>>();
-    assert!(matches(&expected(&["a...c", "..."]), &["abc", "x", "y"]));
-    assert!(matches(&expected(&["...b..."]), &["abc"]));
-    assert!(!matches(&expected(&["a"]), &["a", "b"]));
-    assert!(!matches(&expected(&["a...d"]), &["abc"]));
 }

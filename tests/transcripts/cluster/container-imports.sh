@@ -11,7 +11,7 @@ $ diff <(describe ours) <(describe theirs/rootfs); getcap ours/capable
 ours/capable cap_dac_override,cap_fowner=ep
 
 # Every form of it gives the same disk.
-$ same() { blixard image import other "$@" >/dev/null && blixard cat images/other/data | cmp - disk; blixard rm images/other 2>/dev/null; }
+$ same() { blixard image import other "$@" >/dev/null && blixard cat images/other/data | cmp - disk; local status=$?; blixard rm images/other 2>/dev/null; return $status; }
 $ skopeo copy -q oci:oci:app docker-archive:docker.tar:app:1; gzip docker.tar; same docker.tar.gz
 $ skopeo copy -q --dest-compress-format zstd oci:oci:app oci-archive:zstd.tar; same zstd.tar
 $ umoci config --image oci:app --tag arm --architecture arm64; push arm; tar -C oci -cf both.tar .; same both.tar member=app

@@ -120,3 +120,18 @@ start_counter() {
 
 # count VM: has that process add one, and prints the number.
 count() { guest "$1" 'echo >/dev/count; cat /dev/counted'; }
+
+# shares_memory VM: checks that a fork maps its snapshot's template.
+shares_memory() { grep -q memfd:template "/proc/$(value "vms/$1" pid)/maps"; }
+
+# reset_cards VM: has the guest reset its network cards, which lose their addresses.
+reset_cards() { guest "$1" 'rmmod virtio_net; insmod /lib/modules/virtio_net.ko'; }
+
+# reboot_guest VM: reboots it from inside, and checks that its QEMU survives.
+reboot_guest() {
+    local pid
+    pid=$(value "vms/$1" pid)
+    guest "$1" "touch /old-boot; setsid sh -c 'sleep 1; reboot -f' >/dev/null 2>&1 &" || return
+    eventually guest "$1" 'test ! -e /old-boot'
+    has "vms/$1" pid "$pid"
+}

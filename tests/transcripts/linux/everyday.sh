@@ -68,7 +68,7 @@ $ du -s vms/$id > /dev/null && df . | tail -n 1
 10.0.2.2 ...
 $ printf 'start\n' | dd of=vms/$id/ctl bs=64k conv=fsync 2>/dev/null && echo taken
 taken
-$ cp vms/$id/spec vms/new && twin=$(ls vms | grep -x '[0-9]*' | sort -n | tail -n 1); cat vms/$twin/spec | cmp - vms/$id/spec && echo the same
+$ cp vms/$id/spec vms/new; twin=$(ls vms | grep -x '[0-9]*' | sort -n | tail -n 1); cat vms/$twin/spec | cmp - vms/$id/spec && echo the same
 the same
 $ rmdir vms/$twin && cat vms/$twin/state
 cat: vms/.../state: No such file or directory

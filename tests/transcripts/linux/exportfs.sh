@@ -21,4 +21,4 @@ more
 $ echo new > a; cat a; rmdir e
 new
 rmdir: ...Directory not empty
-$ cd / && /usr/bin/umount /guest; kill $server; wait $server
+$ cd /; /usr/bin/umount /guest; kill $server; wait $server

@@ -38,7 +38,7 @@ $ mkfifo /ready; /usr/bin/blixard proxy "alpha!$port" --identity ann.pem --liste
 $ head -n 1 /ready
 ready unix!/first
 $ /usr/bin/mount -t blixard "unix!/first,tls!alpha!$port" /n/blixard -o identity=ann.pem,access=any
-$ cd /n/blixard/vms/web && exec 3< status && kill -KILL $first; wait $first 2> /dev/null
+$ cd /n/blixard/vms/web; exec 3< status; kill -KILL $first; wait $first 2> /dev/null
 $ echo start > ctl && cat wait
 running
 $ head -c 1 <&3 > /dev/null 2>&1 || echo failed; exec 3<&-

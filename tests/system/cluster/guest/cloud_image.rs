@@ -2,8 +2,8 @@
 //! everything that needs only one.
 
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
-use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
+use crate::transcript::{check_output, load_steps, to_script};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -3,10 +3,10 @@
 use super::shared_storage;
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_hypervisor, wait_for};
 use crate::cluster::processes::{Leftovers, qemu_processes};
-use crate::node::transcripts::{check_output, load_steps, to_script};
 use crate::support::failpoint::Failpoint;
 use crate::support::leftovers::cgroups;
 use crate::support::python::python;
+use crate::transcript::{check_output, load_steps, to_script};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
@@ -27,7 +27,8 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
         .env("BASH_ENV", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts/cluster/functions.bash"))
         .env("REPOSITORY", env!("CARGO_MANIFEST_DIR"))
         .env("SCRATCH", lab.dir())
-        .env("PYTHON", python())
+        // Only the tests that use the VNC client need it to be installed.
+        .envs(script.contains(" vnc ").then(|| ("PYTHON", python())))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -91,6 +92,11 @@ fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
 
 fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
     shared_storage::cluster(lab, hosts).0
+}
+
+#[test]
+fn a_guest_is_plugged_forked_suspended_migrated_and_rebooted() {
+    run(local, 2, "lifecycle");
 }
 
 #[test]
@@ -199,6 +205,25 @@ mod soak {
     #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
+    }
+
+    mod qemu_upgrade {
+        use super::*;
+        use crate::cluster::lab::{form_cluster, new_nodes};
+
+        /// Beta runs a copy of QEMU, which the upgrade does not replace.
+        fn with_old_qemu_on_beta(lab: &Lab, hosts: usize) -> Vec<Node> {
+            let old =
+                std::env::var_os("BLIXARD_OLD_QEMU").expect("run ./soak qemu-upgrade, which makes a system for this");
+            let mut nodes = new_nodes("qemu", lab, hosts);
+            nodes[1].programs = Some(old.into());
+            form_cluster(nodes)
+        }
+
+        #[test]
+        fn guests_and_their_saved_memory_outlast_it() {
+            run(with_old_qemu_on_beta, 2, "live-iso qemu-upgrade");
+        }
     }
 
     mod memory {

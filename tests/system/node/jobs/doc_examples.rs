@@ -2,7 +2,8 @@
 
 use super::{delete_jobs_and_assert_clean, read_text};
 use crate::node::fixture::Node;
-use crate::node::transcripts::{check_output, parse_steps, read_doc, to_script};
+use crate::node::transcripts::read_doc;
+use crate::transcript::{check_output, parse_steps, to_script};
 
 /// The indented example lines of a Markdown text: commands and their output.
 fn example_lines(text: &str) -> String {
@@ -13,7 +14,7 @@ fn example_lines(text: &str) -> String {
 fn job_docs_examples_work() {
     let docs = read_doc("jobs.md");
     let (_, part) = docs.split_once("## Where it runs\n").unwrap();
-    let commands = parse_steps(&example_lines(part));
+    let commands = parse_steps("the examples of jobs.md", &example_lines(part));
     assert!(commands.len() > 15, "{}", commands.len());
     let node = Node::qemu();
     let output = node.shell("bash", &to_script(&commands));

@@ -1,0 +1,28 @@
+# One guest through each way of loading memory. After each load it resets a card: it loses one, or it reboots.
+$ launch dev disk=8M node=alpha; ctl dev 'set node='; blixard volume create data size=8M >/dev/null
+$ echo name=back network=10.71.0.0/24 >ipam/new; ctl dev 'add-nic name=back pool=back'; ctl dev 'attach volume=data'
+$ stamp dev one; start_counter dev; count dev; ctl dev 'snapshot name=warm memory=yes'
+1
+
+# A fork maps the template, instead of loading all memory.
+$ blixard fork dev/warm name=copy >/dev/null; shares_memory copy; ctl copy 'remove-nic name=back'; count copy; ctl copy kill
+2
+$ blixard suspend dev; blixard resume dev; count dev; reset_cards dev; count dev
+dev suspended
+dev running
+2
+3
+$ blixard snapshot revert dev warm; ctl dev 'remove-nic name=back'; count dev
+2
+
+# The target sends nothing for a guest that the source may still resume.
+$ frames() { lab qemu beta; awk -v tap="$(grep -aoP 'ifname=\K[^,]*' /proc/${REPLY% }/cmdline):" '$1 == tap { print $3 }' /proc/${REPLY% }/net/dev; }
+$ lab hold beta migration-received; echo migrate >vms/dev/ctl; lab await; sleep 1; frames; lab release; cat vms/dev/wait
+0
+running
+$ value vms/dev node; count dev; reboot_guest dev; stamps dev; guest dev 'ping -c 1 10.42.0.1' >/dev/null
+beta
+3
+: one
+data: data one
+$ clean_up
