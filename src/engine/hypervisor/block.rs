@@ -52,7 +52,6 @@ pub struct DiskIo {
     /// They bypass the host's page cache.
     pub is_direct: bool,
     pub uses_io_uring: bool,
-    pub has_iothread: bool,
     /// Zeros that the guest writes take no space.
     pub detects_zeroes: bool,
 }
@@ -121,7 +120,7 @@ pub trait BlockControl: Send + Sync {
     /// Waits until no merge is copying data.
     async fn await_merge(&self, device: &str) -> Result<(), HypervisorError>;
     /// Closes the dropped layer.
-    async fn end_merge(&self, device: &str) -> Result<(), HypervisorError>;
+    async fn end_merge(&self, device: &str, merge: &LayerMerge) -> Result<(), HypervisorError>;
 
     /// Opens the target of a move. It must read like what is under the disk's active layer.
     async fn open_target(&self, device: &str, id: u64, target: &BlockSource) -> Result<(), HypervisorError>;

@@ -18,17 +18,19 @@ pub(super) struct Nodes {
     /// The layers under the active one, oldest first.
     pub(super) frozen: Vec<String>,
     pub(super) active: String,
+    /// The id or the path of the guest's device.
+    drive: String,
 }
 
 impl Nodes {
     pub(super) async fn query(monitor: &Monitor, device: &str) -> Result<Nodes, HypervisorError> {
         let devices = monitor.execute(qmp::QueryBlockstats {}).await?;
-        let disk = devices.iter().find(|top| is_layer_of(device, &top.node_name));
-        let chain = successors(disk, |node| node.backing.as_deref()).map(|node| node.node_name.clone());
+        let disk = devices.iter().find(|top| is_layer_of(device, &top.node_name)).ok_or_else(no_disk)?;
+        let chain = successors(Some(disk), |node| node.backing.as_deref()).map(|node| node.node_name.clone());
         let (mut frozen, mut others): (Vec<String>, Vec<String>) = chain.partition(|name| is_layer_of(device, name));
         frozen.reverse();
         let active = frozen.pop().ok_or_else(no_disk)?;
-        Ok(Nodes { image: others.pop(), frozen, active })
+        Ok(Nodes { image: others.pop(), frozen, active, drive: disk.qdev.clone() })
     }
 }
 
@@ -36,13 +38,16 @@ fn no_disk() -> HypervisorError {
     HypervisorError::Transient("QEMU reports no writable disk".to_owned())
 }
 
-pub(super) async fn all_nodes(monitor: &Monitor) -> Result<Vec<qmp::BlockNode>, HypervisorError> {
-    monitor.execute(qmp::QueryNamedBlockNodes { flat: true }).await
+/// Not `query-named-block-nodes`, which crashes QEMU 7.2 between the end of any disk's stream job and its dismissal.
+pub(super) async fn node_names(monitor: &Monitor) -> Result<Vec<String>, HypervisorError> {
+    let nodes = monitor.execute(qmp::QueryNodeStats { query_nodes: true }).await?;
+    Ok(nodes.into_iter().map(|node| node.node_name).collect())
 }
 
 pub(super) async fn grow(monitor: &Monitor, device: &str, bytes: u64) -> Result<(), HypervisorError> {
-    let (active, nodes) = (Nodes::query(monitor, device).await?.active, all_nodes(monitor).await?);
-    let disk = nodes.iter().find(|node| node.node_name == active);
+    let Nodes { active, drive, .. } = Nodes::query(monitor, device).await?;
+    let drives = monitor.execute(qmp::QueryBlock {}).await?;
+    let disk = drives.into_iter().find(|other| other.qdev == drive).and_then(|found| found.inserted);
     // block_resize would shrink it without complaint.
     if disk.ok_or_else(no_disk)?.image.virtual_size < bytes {
         monitor.execute(qmp::BlockResize { node_name: &active, size: bytes }).await?;
@@ -74,7 +79,7 @@ pub(super) async fn open(
 pub(super) async fn add_node(monitor: &Monitor, name: &str, options: Value) -> Result<(), HypervisorError> {
     let Err(error) = monitor.execute(qmp::BlockdevAdd { options }).await else { return Ok(()) };
     // QEMU runs commands in order, so this also settles one that timed out.
-    let exists = all_nodes(monitor).await?.iter().any(|node| node.node_name == name);
+    let exists = node_names(monitor).await?.iter().any(|node| node == name);
     if exists { Ok(()) } else { Err(HypervisorError::Permanent(error.to_string())) }
 }
 
@@ -141,12 +146,10 @@ pub(super) async fn close_unused_layers(
     device: &str,
     run_dir: &Path,
 ) -> Result<(), HypervisorError> {
-    let (Nodes { frozen: mut used, active, .. }, nodes) =
-        (Nodes::query(monitor, device).await?, all_nodes(monitor).await?);
+    let Nodes { frozen: mut used, active, .. } = Nodes::query(monitor, device).await?;
     used.push(active);
-    let names: Vec<String> = nodes.iter().map(|node| node.node_name.clone()).collect();
     let is_unused = |node: &str| is_layer_of(device, node) && used.iter().all(|name| name != node);
-    for name in names {
+    for name in node_names(monitor).await? {
         if is_unused(&name)
             && let Err(error) = monitor.execute(qmp::BlockdevDel { node_name: &name }).await
         {

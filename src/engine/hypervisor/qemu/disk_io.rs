@@ -1,4 +1,4 @@
-//! Chooses direct I/O, io_uring, an iothread and zero detection for a disk, where its file system and QEMU allow them.
+//! Chooses direct I/O, io_uring and zero detection for a disk, where its file system and QEMU allow them.
 //!
 //! Other file systems keep the page cache. Btrfs and ZFS, for example, store a wrong checksum or fail the write if a
 //! guest changes a buffer during a direct write.
@@ -42,11 +42,7 @@ fn direct_file_system(path: &Path) -> Option<FsWord> {
 }
 
 fn choose(layout: u8, file_system: Option<FsWord>, qemu: DiskSupport) -> DiskIo {
-    let cached = DiskIo {
-        detects_zeroes: layout > 0 && !qemu.version.has_racy_zero_writes(),
-        has_iothread: layout > 0 && !qemu.version.has_fragile_iothreads(),
-        ..DiskIo::default()
-    };
+    let cached = DiskIo { detects_zeroes: layout > 0 && !qemu.version.has_racy_zero_writes(), ..DiskIo::default() };
     let direct = DiskIo { is_direct: true, ..cached };
     match file_system {
         // NFS reports a full disk only when cached writes are flushed, and then they cannot be repeated.
@@ -69,16 +65,16 @@ mod tests {
         for (layout, file_system, [major, minor, micro], expected) in [
             (1, EXT4_SUPER_MAGIC, [7, 2, 22], "direct io_uring"),
             (1, EXT4_SUPER_MAGIC, [10, 0, 10], ""),
-            (1, XFS_SUPER_MAGIC, [10, 0, 11], "direct io_uring zeroes iothread"),
+            (1, XFS_SUPER_MAGIC, [10, 0, 11], "direct io_uring zeroes"),
             (1, NFS_SUPER_MAGIC, [10, 2, 3], "direct"),
-            (1, BTRFS_SUPER_MAGIC, [11, 1, 0], "zeroes iothread"),
+            (1, BTRFS_SUPER_MAGIC, [11, 1, 0], "zeroes"),
             (0, EXT4_SUPER_MAGIC, [11, 1, 0], ""),
             (0, NFS_SUPER_MAGIC, [11, 1, 0], "direct"),
         ] {
             let qemu = DiskSupport { version: Version { major, minor, micro }, has_io_uring: true };
             let io = choose(layout, Some(file_system), qemu);
-            let expected = ["direct", "io_uring", "zeroes", "iothread"].map(|name| expected.contains(name));
-            let chosen = [io.is_direct, io.uses_io_uring, io.detects_zeroes, io.has_iothread];
+            let expected = ["direct", "io_uring", "zeroes"].map(|name| expected.contains(name));
+            let chosen = [io.is_direct, io.uses_io_uring, io.detects_zeroes];
             assert_eq!(chosen, expected, "{file_system:x} {qemu:?}");
         }
     }

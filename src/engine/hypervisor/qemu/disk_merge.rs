@@ -31,12 +31,9 @@ pub(super) async fn advance(monitor: &Monitor, device: &str, merge: &LayerMerge)
         Some((JobStatus::Working | JobStatus::Ready, _)) => Ok(false),
         Some((JobStatus::Pending, _)) => Ok(true),
         Some((JobStatus::Concluded, Some(error))) => {
-            // A failed commit leaves the lower layer writable, which locks out its readers.
-            if let Some(lower) = Nodes::query(monitor, device).await?.frozen.get(merge.index) {
-                qemu_io(monitor, lower, "flush").await?;
-                let _best_effort = qemu_io(monitor, lower, "reopen -r").await;
-            }
+            let written = merge.index + usize::from(merge.direction == MergeDirection::Up);
             monitor.execute(qmp::JobDismiss { id }).await?;
+            freeze_again(monitor, device, written).await?;
             Err(HypervisorError::Permanent(format!("QEMU cannot copy the layer: {error}")))
         }
         // The job may leave new metadata in QEMU's cache.
@@ -52,7 +49,7 @@ pub(super) async fn wait(monitor: &Monitor, device: &str) -> Result<()> {
     wait_for(monitor, id, &[JobStatus::Ready, JobStatus::Pending]).await
 }
 
-pub(super) async fn end(monitor: &Monitor, device: &str, run_dir: &Path) -> Result<()> {
+pub(super) async fn end(monitor: &Monitor, device: &str, merge: &LayerMerge, run_dir: &Path) -> Result<()> {
     let id = &*job_id(device);
     if find(monitor, id).await?.is_some_and(|job| job.status == JobStatus::Pending) {
         monitor.execute(qmp::JobFinalize { id }).await?;
@@ -62,13 +59,28 @@ pub(super) async fn end(monitor: &Monitor, device: &str, run_dir: &Path) -> Resu
         monitor.execute(qmp::JobDismiss { id }).await?;
         job.error.map_or(Ok(()), |error| Err(transient(format!("QEMU cannot switch to the merged layer: {error}"))))?;
     }
+    if merge.direction == MergeDirection::Up {
+        freeze_again(monitor, device, merge.index).await?;
+    }
     close_unused_layers(monitor, device, run_dir).await
+}
+
+/// A failed commit, and any stream in QEMU 10, leaves the frozen layer that it wrote writable. That locks out its
+/// readers. The job must have been dismissed.
+async fn freeze_again(monitor: &Monitor, device: &str, index: usize) -> Result<()> {
+    let nodes = Nodes::query(monitor, device).await?;
+    let Some(layer) = nodes.frozen.get(index) else { return Ok(()) };
+    qemu_io(monitor, layer, "flush").await?;
+    if let Err(error) = qemu_io(monitor, layer, "reopen -r").await {
+        blixard_util::warn!(layer, %error, "a layer stays locked until the VM stops");
+    }
+    Ok(())
 }
 
 /// Starts the job, unless a layer has already left the chain.
 async fn start(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<()> {
     let id = &*job_id(device);
-    let Nodes { image, frozen, active } = Nodes::query(monitor, device).await?;
+    let Nodes { image, frozen, active, .. } = Nodes::query(monitor, device).await?;
     if frozen.len() + 1 == merge.frozen_layers {
         return Ok(());
     }

@@ -113,8 +113,8 @@ pub(super) async fn move_uefi_vars(
         copy(monitor, vcpu_lock, &old, &new, true).await?;
         end_job(monitor, true).await?;
     }
-    for old in disk_chain::all_nodes(monitor).await?.iter().filter(|node| is_old(&node.node_name)) {
-        monitor.execute(qmp::BlockdevDel { node_name: &old.node_name }).await?;
+    for old in disk_chain::node_names(monitor).await?.into_iter().filter(is_old) {
+        monitor.execute(qmp::BlockdevDel { node_name: &old }).await?;
     }
     Ok(())
 }

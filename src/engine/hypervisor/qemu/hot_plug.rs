@@ -1,7 +1,7 @@
 //! The devices of a running QEMU. A device is plugged with the arguments that a launch would give it, so the target of
 //! a migration builds the same hardware.
 
-use super::devices::disk::is_layer_of;
+use super::devices::disk::{is_layer_of, layer_order};
 use super::devices::{of_device, slot_id};
 use super::qmp::{self, BlockInfo, Monitor};
 use super::{Accelerator, disk_chain, disk_links};
@@ -49,10 +49,10 @@ impl LiveDevices {
 
     /// The open layers of a disk, newest first.
     async fn layers(&self, name: &str) -> Result<Vec<String>> {
-        // A flat reply gives every node the depth 0.
-        let mut nodes = self.monitor.execute(qmp::QueryNamedBlockNodes { flat: false }).await?;
-        nodes.sort_by_key(|node| std::cmp::Reverse(node.depth));
-        Ok(nodes.into_iter().map(|node| node.node_name).filter(|node| is_layer_of(name, node)).collect())
+        let mut nodes = disk_chain::node_names(&self.monitor).await?;
+        nodes.retain(|node| is_layer_of(name, node));
+        nodes.sort_by_key(|node| std::cmp::Reverse(layer_order(node)));
+        Ok(nodes)
     }
 
     /// Only the human monitor takes the syntax of the command line.

@@ -256,8 +256,8 @@ impl BlockControl for QemuInstance {
         disk_merge::wait(&self.monitor, device).await
     }
 
-    async fn end_merge(&self, device: &str) -> Result<(), HypervisorError> {
-        disk_merge::end(&self.monitor, device, &self.run_dir).await
+    async fn end_merge(&self, device: &str, merge: &LayerMerge) -> Result<(), HypervisorError> {
+        disk_merge::end(&self.monitor, device, merge, &self.run_dir).await
     }
 
     async fn has_layer(&self, device: &str, id: u64) -> Result<bool, HypervisorError> {
@@ -471,7 +471,8 @@ impl Migratable for QemuInstance {
 
     async fn load_memory(&self, from: OwnedFd) -> Result<(), HypervisorError> {
         migration::load(&self.monitor, from).await.map_err(|error| match stderr::tail(&self.run_dir) {
-            Some(output) => HypervisorError::Permanent(output),
+            Some(output) if error == HypervisorError::Gone => HypervisorError::Permanent(output),
+            Some(output) => HypervisorError::Permanent(format!("{error}; {output}")),
             None => error,
         })
     }

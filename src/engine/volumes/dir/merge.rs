@@ -134,13 +134,14 @@ pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'
         None if merge.is_joined => {}
         None => return Ok(Progress::Copying),
         Some(live) => {
-            match live.block()?.advance_merge(live.device, &merge.for_hypervisor()).await {
+            let layers = merge.for_hypervisor();
+            match live.block()?.advance_merge(live.device, &layers).await {
                 Ok(true) => merge.join(files).await?,
                 Ok(false) => return Ok(Progress::Copying),
                 Err(error) if merge.is_joined => return Err(VolumeError::unfinished(error)),
                 Err(error) => return Err(error.into()),
             }
-            live.block()?.end_merge(live.device).await.map_err(VolumeError::unfinished)?;
+            live.block()?.end_merge(live.device, &layers).await.map_err(VolumeError::unfinished)?;
         }
     }
     let clean_up = move |files: &Files| {

@@ -2,6 +2,9 @@
 //!
 //! Every node names its driver, and every qcow2 node names its backing node or `null`. QEMU therefore never probes a
 //! format and never opens a file that an image header names.
+//!
+//! No disk has an iothread. With one, QEMU 10.0 and 11.1 can lose the interrupt of a request that completes while they
+//! stop the guest, which then waits for ever. QEMU 7.2 aborts if the guest reboots during a commit.
 
 use super::{Argument, plug, rbd};
 use crate::{Address, BlockSource, Device, DeviceKind, ImageFormat, LaunchSpec, Qcow2Chain};
@@ -33,11 +36,6 @@ pub(super) fn arguments(device: &Device, source: &BlockSource, image_fd: u32, sp
     if is_virtio && spec.cpu.as_ref().is_some_and(|cpu| cpu.lacks_write_zeroes) {
         drive += ",write-zeroes=off";
     }
-    if matches!(source, BlockSource::Qcow2(chain) if chain.io.has_iothread) && matches!(device.address, Address::Pci(_))
-    {
-        arguments.push(("-object", format!("iothread,id=io-{name}")));
-        drive += &format!(",iothread=io-{name}");
-    }
     arguments.push(plug(&drive, device.address));
     arguments
 }
@@ -67,6 +65,20 @@ pub(in crate::qemu) fn is_layer_of(device: &str, node: &str) -> bool {
     node.split('-').next() == Some(device)
 }
 
+/// Sorts the nodes of a disk from its oldest layer to its newest.
+pub(in crate::qemu) fn layer_order(node: &str) -> (u8, u64) {
+    let suffix = node.split_once('-').map_or("", |(_, suffix)| suffix);
+    if let Some(Ok(index)) = suffix.strip_prefix("layer").map(str::parse) {
+        // It was frozen when the disk was opened.
+        return (0, index);
+    }
+    if let Ok(snapshot) = suffix.parse() {
+        return (2, snapshot);
+    }
+    // The first active layer, or the copy that a move has put in its place.
+    (1, 0)
+}
+
 pub(in crate::qemu) fn layer_node(chain: &Qcow2Chain, name: &str, is_frozen: bool, backing: Value) -> Value {
     let file = json!({
         "driver": "file", "filename": format!("{name}{LINK_SUFFIX}"), "discard": "unmap",
@@ -86,6 +98,12 @@ pub(super) fn inherited(fd: u32) -> Value {
 mod tests {
     use super::*;
     use crate::BackingImage;
+
+    #[test]
+    fn node_names_give_the_order_of_the_layers() {
+        assert!(["d-layer2", "d-layer10", "d", "d-9", "d-10"].is_sorted_by(|a, b| layer_order(a) < layer_order(b)));
+        assert!(layer_order("d-m20") < layer_order("d-9"));
+    }
 
     #[test]
     fn every_backing_chain_has_an_explicit_end() {

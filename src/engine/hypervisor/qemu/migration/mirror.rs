@@ -123,7 +123,7 @@ pub(super) async fn remove(control: &mut Control<'_>) -> Result<(), HypervisorEr
         let _ = control.execute(qmp::BlockJobCancel { device: &job.id, force: true }).await;
         dismiss(control, &job.id).await?;
     }
-    let nodes = control.execute(qmp::QueryNamedBlockNodes { flat: true }).await?;
+    let nodes = control.execute(qmp::QueryNodeStats { query_nodes: true }).await?;
     for node in nodes.iter().filter(|node| node.node_name.starts_with(TARGET_NODE)) {
         control.execute(qmp::BlockdevDel { node_name: &node.node_name }).await?;
     }

@@ -1,8 +1,8 @@
 //! The QMP commands that the daemon sends, with the names of QEMU's schema.
 
 use super::replies::{
-    BlockInfo, BlockNode, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, Property,
-    StatusInfo, UuidInfo, VersionInfo,
+    BlockInfo, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, Property, StatusInfo,
+    UuidInfo, VersionInfo,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -64,7 +64,7 @@ commands! {
 
     "query-block" QueryBlock {} -> Vec<BlockInfo>;
     "query-blockstats" QueryBlockstats {} -> Vec<BlockStats>;
-    "query-named-block-nodes" QueryNamedBlockNodes { flat: bool } -> Vec<BlockNode>;
+    "query-blockstats" QueryNodeStats { query_nodes: bool } -> Vec<BlockStats>;
     // The options are those of `-blockdev`, and depend on the driver.
     "blockdev-add" BlockdevAdd { #[serde(flatten)] options: Value } -> Done;
     "blockdev-del" BlockdevDel<'a> { node_name: &'a str } -> Done;

@@ -127,6 +127,8 @@ pub(crate) enum IoStatus {
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct BlockStats {
     pub(crate) node_name: String,
+    /// As in [`BlockInfo`].
+    pub(crate) qdev: String,
     pub(crate) stats: Counters,
     pub(crate) backing: Option<Box<BlockStats>>,
 }
@@ -149,8 +151,6 @@ pub(crate) struct BlockNode {
     pub(crate) node_name: String,
     pub(crate) image: ImageInfo,
     pub(crate) file: String,
-    #[serde(rename = "backing_file_depth")]
-    pub(crate) depth: u32,
 }
 
 #[derive(Debug, Deserialize)]

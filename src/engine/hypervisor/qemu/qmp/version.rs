@@ -21,11 +21,6 @@ impl Version {
         !self.has_block_fixes()
     }
 
-    /// A disk cannot return to its iothread during a commit, and QEMU aborts if the guest reboots then.
-    pub(crate) fn has_fragile_iothreads(self) -> bool {
-        !self.has_block_fixes()
-    }
-
     fn has_block_fixes(self) -> bool {
         let version = (self.major, self.minor, self.micro);
         matches!(version, (10, 0, 11..)) || version >= (11, 0, 2)

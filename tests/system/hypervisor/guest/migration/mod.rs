@@ -103,7 +103,7 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
     while !block.advance_merge(ROOT_DISK, &merge).await.unwrap() {
         block.await_merge(ROOT_DISK).await.unwrap();
     }
-    block.end_merge(ROOT_DISK).await.unwrap();
+    block.end_merge(ROOT_DISK, &merge).await.unwrap();
     source.block().unwrap().grow(ROOT_DISK, 16 << 20).await.unwrap();
 
     let (_, abandoned) = launch_target(&fixture, &qemu, &machine, 2, "16M").await;
@@ -131,6 +131,39 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
     expect_output(&*target, &moved, "remembered").await;
     sh(&*target, &write_block(0)).await;
     assert!(futures::poll!(target.guest_reset(0)).is_pending());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_disk_request_is_lost_when_the_guest_is_stopped() {
+    let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
+    let (_, guest) = launch_linux(&fixture, &qemu).await;
+    let writes = async || guest.stats().await.unwrap().disks.unwrap().writes;
+    let writer = "while dd if=/dev/urandom of=/dev/vda bs=4k count=2000 oflag=direct; do :; done";
+    sh(&*guest, &format!("setsid sh -c '{writer}' >/dev/null 2>&1 &")).await;
+    for round in 0..200 {
+        guest.pause().await.unwrap();
+        let before = writes().await;
+        guest.resume().await.unwrap();
+        with_timeout(format!("a write after pause {round}"), async { while writes().await == before {} }).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_merge_into_a_frozen_layer_allows_queries_and_leaves_no_lock() {
+    let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
+    let (machine, guest) = launch_linux(&fixture, &qemu).await;
+    let block = guest.block().unwrap();
+    block.add_layers(1, &[(ROOT_DISK, overlay(&machine, "newer", "8M"))]).await.unwrap();
+    let merge = LayerMerge { index: 0, frozen_layers: 2, backing_name: None, direction: MergeDirection::Up };
+    while !block.advance_merge(ROOT_DISK, &merge).await.unwrap() {
+        block.await_merge(ROOT_DISK).await.unwrap();
+    }
+    // These list QEMU's nodes, as the work on any other disk may at this moment.
+    block.end_move(ROOT_DISK, None).await.unwrap();
+    block.grow(ROOT_DISK, 8 << 20).await.unwrap();
+    guest.abort_migration().await.unwrap();
+    block.end_merge(ROOT_DISK, &merge).await.unwrap();
+    host_sh(&machine, "qemu-io -r -c 'read -P 7 0 8M' active");
 }
 
 #[tokio::test(flavor = "multi_thread")]
