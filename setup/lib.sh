@@ -21,7 +21,7 @@ SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe syste
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 
-SUPPORTED_SYSTEMS="Debian 12 and 13 and Ubuntu 24.04, on x86-64"
+SUPPORTED_SYSTEMS="Debian 12 and 13, on x86-64"
 
 # check_system OS-RELEASE: exits on a system that these scripts cannot serve. Newer releases and derivatives get a
 # warning; if one lacks a package, need_packages reports that before anything is built.

@@ -20,6 +20,7 @@ make_clean_root() {
     bootstrap_debian "$2" "$root" --include=mount
     debian_sources "$2" > "$root/etc/apt/sources.list"
     cp -rL --parents /etc/hosts /usr/local/share/ca-certificates "$root"
+    [ ! -d /etc/apt/mirrors ] || cp -r /etc/apt/mirrors "$root/etc/apt"
     echo force-unsafe-io > "$root/etc/dpkg/dpkg.cfg.d/unsafe-io"
     # Packages must not start their services.
     printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
@@ -58,6 +59,7 @@ install_backported_qemu() {
 
 # Debian 12, which can be upgraded to Debian 13 without a network.
 make_qemu_upgrade() {
+    [ "$(host_release)" = bookworm ] || die "this needs a Debian 12 host: programs built on a newer one do not run there"
     make_clean_root qemu-upgrade bookworm
     in_root qemu-upgrade need_packages $RUN_PACKAGES procps grub-pc-bin grub-efi-amd64-bin mtools xorriso
     in_root qemu-upgrade make_tiny

@@ -92,7 +92,7 @@ struct Arguments {
     /// Inject each bug in turn, and fail if one goes undetected.
     #[arg(long)]
     mutants: bool,
-    /// With --mutants: inject only a few bugs, which this text chooses. ./test passes the commit's hash.
+    /// With --mutants: inject only a few bugs, which this text chooses. ./test all passes the commit's hash.
     #[arg(long, requires = "mutants")]
     sample: Option<String>,
     /// Simulate a large cluster, for example voters=5,workers=200,vms=100000.

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A long wait polls less often, because its probes take the CPU from the guest that it waits for.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Polls until the condition holds.
 #[track_caller]
@@ -18,13 +20,13 @@ pub fn wait_for(what: impl Display, mut condition: impl FnMut() -> bool) {
 /// Polls until the probe returns a value.
 #[track_caller]
 pub fn wait_for_some<T>(what: impl Display, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TEST_TIMEOUT;
+    let started = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(POLL_INTERVAL);
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 

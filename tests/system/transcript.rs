@@ -9,7 +9,8 @@
 //!
 //! Every command of a step must succeed, unless an `[exit ...]` line follows. That lists the status of each earlier
 //! command that fails, and then the status of the last command. As with `set -e`, the shell does not report a failure
-//! after `!` or before `&&`, so such a check must be the last command of its step.
+//! after `!` or before `&&`, so such a check must be the last command of its step. A function, a subshell or a
+//! pipeline has only the status of its last command: join a function's commands with `&&`, and check a pipe's output.
 
 use std::path::Path;
 

@@ -379,6 +379,20 @@ async fn unadoptable_attempt_is_eventually_killed_and_failed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lost_attempt_is_killed_however_often_that_fails() {
+    let mut fixture = Fixture::new().await;
+    let job = fixture.new_job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 10h") }).await;
+    fixture.wait_for_job(job, JobState::Running).await;
+    fixture.crash_agent().await;
+    let lost = Command::JobReport { job, attempt: 1, report: JobReport::Lost { message: "lost".to_owned() } };
+    fixture.engine.submit(Principal::Agent, vec![lost]).await.unwrap();
+    fixture.adapter_failures.store(12, Ordering::SeqCst);
+    fixture.start_agent().await;
+    advance(Duration::from_secs(600)).await;
+    assert!(fixture.jobs.running().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn cleanup_of_a_deleted_job_is_retried() {
     let fixture = Fixture::new().await;
     let id = fixture.new_job(spec("true")).await;

@@ -5,7 +5,10 @@ use super::fixture::{Fixture, advance, root, spec};
 use blixard::engine::hypervisor::VmExit;
 use blixard::engine::hypervisor::simulated::Behaviour;
 use blixard::engine::state::vm::{EARLY_POWER_OFF_MS, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS};
-use blixard::engine::state::{ActualState, Command, DesiredState, RestartPolicy, VmId, VmSpec, VmVerb};
+use blixard::engine::state::{
+    ActualState, Command, DesiredState, Principal, RestartPolicy, VmId, VmReport, VmSpec, VmVerb,
+};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -338,6 +341,29 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
         fixture.wait_until_deleted(vm).await;
         fixture.assert_clean(vm, "at the end");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleanup_of_a_departed_vm_is_repeated_if_it_fails_at_startup() {
+    let mut fixture = Fixture::new().await;
+    let vm = fixture.new_vm(spec()).await;
+    fixture.start(vm).await;
+    let generation = fixture.wait_for_state(vm, ActualState::Running).await.generation;
+    fixture.crash_agent().await;
+    // The cluster goes on without this agent, whose process of the VM still runs.
+    for (verb, report) in [(VmVerb::Kill, VmReport::Ended), (VmVerb::Delete, VmReport::Removed)] {
+        fixture.send(vm, verb).await.unwrap();
+        fixture.engine.submit(Principal::Agent, vec![Command::VmReport { vm, generation, report }]).await.unwrap();
+    }
+    fixture.wait_until_deleted(vm).await;
+    fixture.host.set_rule(|_, name| (name == "end process").then_some(Fault::FailBefore));
+    fixture.start_agent().await;
+    advance(Duration::from_secs(60)).await;
+    assert_eq!(fixture.host.run_dirs(vm.0).len(), 1);
+    fixture.host.heal();
+    advance(Duration::from_secs(600)).await;
+    assert_eq!(fixture.host.resources(vm.0), BTreeSet::new());
+    assert!(!fixture.dir.path().join(format!("data/vms/{vm}/{generation}")).exists());
 }
 
 /// A VM that can be rescheduled must not be reported failed while a process of it may run here.

@@ -91,7 +91,7 @@ fn opentofu_keeps_its_state_in_the_cluster() {
     assert_eq!(names_in(&nodes[there].read("tofu/prod/state")), ["d"]);
 }
 
-/// `tofu` on PATH, or the one that `./test` has installed.
+/// `tofu` on PATH, or the one that `./test all` has installed.
 fn find_tofu() -> Option<PathBuf> {
     let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("opentofu/bin");
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -19,7 +19,7 @@ fn read_source(path: &str) -> String {
     std::fs::read_to_string(source(path)).unwrap()
 }
 
-/// A program of Debian's package. `./test` unpacks it; otherwise that is done here, once for all test processes.
+/// A program of Debian's package. `./test all` unpacks it; otherwise that is done here, once for all test processes.
 fn program(name: &str) -> Command {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let lock = File::create(target.join(".prometheus.lock")).unwrap();

@@ -9,6 +9,7 @@ blixard: ...cannot connect to the monitors 10.98.0.2...
 $ launch db disk=32M node=alpha $STORAGE; stamp db one; blixard storage delete fast; blixard secret rm ceph-key
 blixard: ...it has 1 disks...
 blixard: ...busy...
+[exit 1 1]
 
 # A hung Ceph holds up only the guests that use it.
 $ write_records db; eventually grep -a 'record 5\.' vms/db/log; kill -STOP $(<$SCRATCH/ceph/osd.pid)
@@ -23,6 +24,7 @@ running
 $ ceph osd pool set-quota vms max_bytes 1 2>/dev/null; eventually grep "pool 'vms' is full" storage/fast/status
 $ eventually has storage/fast health unhealthy; blixard volume create data size=8M $STORAGE
 blixard: ...storage/list
+[exit 1]
 $ ceph osd pool set-quota vms max_bytes 0 2>/dev/null; eventually has storage/fast health healthy
 $ has_records db $(guest db '[ ! -e /stopped ]; touch /stop; until cat /stopped 2>/dev/null; do sleep 1; done')
 
@@ -39,6 +41,7 @@ data: data three
 $ blixard backup db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_ceph db)
 $ (rbd snap purge $disk; eventually rbd rm $disk) 2>/dev/null; ctl db start >/dev/null; value vms/db disk-missing
 yes
+[exit 1 0]
 $ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db
 blixard: volume 'data' is not missing...
 : three
@@ -49,6 +52,7 @@ $ kill -KILL $(cat $SCRATCH/ceph/*.pid); eventually has storage/fast health unhe
 $ blixard plan create nightly dir=$SCRATCH/plan vms=db; blixard plan run nightly; ls $SCRATCH/plan/clusters; rmdir backups/nightly
 blixard: vm 1: ...storage 'fast' cannot be used...
 nightly-...
+[exit 1 0]
 $ ctl db kill >/dev/null; blixard storage forget fast; for disk in '' volume=data; do blixard vm move db storage=local $disk; done
 $ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db; blixard storage delete fast; clean_up
 : three

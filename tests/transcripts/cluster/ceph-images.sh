@@ -1,5 +1,5 @@
 # Root disks are clones of one copy of the image. The guests count their boots, and a pause flushes the count.
-$ boot() { ctl $1 start; eventually grep -a "boot 000$2" vms/$1/log; ctl $1 pause; ctl $1 resume; }
+$ boot() { ctl $1 start && eventually grep -a "boot 000$2" vms/$1/log && ctl $1 pause && ctl $1 resume; }
 $ for vm in a b; do blixard new vms name=$vm image=counter memory=64M disk=8M $STORAGE >/dev/null; boot $vm 1; done
 $ base=vms/$(rbd namespace ls vms | grep -o '^image[^ ]*')/disk; rbd children $base | wc -l; grep ^storage vms/a/status
 2
@@ -14,6 +14,7 @@ yes yes no
 $ echo $(try rbd info $(disk_in_ceph b); try rados -p vms -N blixard ls; try ceph osd blocklist add 10.98.0.9)
 no no no
 $ (echo $key; cat $SCRATCH/ceph/key) | grep -rlsFf - /proc/[0-9]*/cmdline $SCRATCH/*/{data,*log*} $SCRATCH/*.log | grep -v '\.key$'
+[exit 1]
 
 $ ctl a 'snapshot name=one'; ctl a kill; boot a 2; ctl a 'set disk=12M'; blixard migrate a >/dev/null
 $ rbd info $(disk_in_ceph a) | grep -o 'size 12 MiB'; ctl a 'clone snapshot=one name=c'; boot c 2; ctl a kill; boot a 3
@@ -35,3 +36,4 @@ $ ctl e resume; blixard migrate e >/dev/null; ctl e 'snapshot name=one'; ctl e '
 $ blixard cat vms/e/efivars | tr -d '\0' | grep -aom 1 BootOrder | head -1; clean_up; blixard image rm counter
 BootOrder
 $ eventually sh -c '! rbd namespace ls vms | grep .'; ceph auth ls 2>/dev/null | grep ^client.blixard-; blixard storage delete fast
+[exit 1 0]

@@ -1,7 +1,7 @@
 # A guest writes while its disks move between every two storages.
 $ blixard volume create data size=8M storage=local; launch db disk=16M storage=local node=beta
 $ ctl db 'set node='; ctl db 'attach volume=data'; stamp db one; write_records db
-$ tour() { for to in fast shared local shared fast local; do blixard vm move db storage=$to $1; done; }
+$ tour() { for to in fast shared local shared fast local; do blixard vm move db storage=$to $1 || return; done; }
 $ tour; tour volume=data
 
 # The daemon dies before the decision, and again after it.
@@ -24,6 +24,7 @@ local
 $ ctl db 'move storage=fast volume=data'; ctl db 'snapshot name=one'; ctl db 'migrate node=alpha'
 $ ctl db 'move storage=fast'
 blixard: ...snapshots cannot move...
+[exit 1]
 $ ctl db 'remove-snapshot name=one'; ctl db 'move storage=fast'; ctl db 'move storage=local volume=data'
 $ ctl db 'snapshot name=two'; ctl db 'migrate node=beta'; ctl db 'remove-snapshot name=two'
 $ count=$(guest db '[ ! -e /stopped ]; touch /stop; until cat /stopped 2>/dev/null; do sleep 1; done')
@@ -40,5 +41,7 @@ $ eventually has_no_leaks; rbd namespace ls vms
 # A copy that a move has left behind is not taken for a missing disk.
 $ ctl db kill; ctl db 'move storage=shared'; cp -a $SCRATCH/shared/vms $SCRATCH/stale; ctl db 'move storage=local'
 $ cp -a $SCRATCH/stale/* $SCRATCH/shared/vms; rm $SCRATCH/*/data/vms/1/disk.qcow2; ctl db start >/dev/null
+[exit 1]
 $ ctl db 'move storage=shared' >/dev/null; ctl db start >/dev/null; value vms/db disk-missing
 yes
+[exit 1 1 0]

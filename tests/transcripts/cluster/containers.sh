@@ -50,3 +50,4 @@ $ blixard launch once brief memory=160M --no-wait >/dev/null 2>&1; eventually ha
 blixard-guest: the entry point has ended (exit status: 0)
 ...
 $ clean_up; losetup -a | grep $SCRATCH
+[exit 1]

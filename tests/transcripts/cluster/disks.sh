@@ -34,6 +34,7 @@ $ guest db 'mkswap /dev/disk/by-id/virtio-cold >/dev/null; swapon /dev/disk/by-i
 $ ctl db 'detach volume=cold'; value volumes/cold vm
 device-error ...force=yes...
 1
+[exit 1 0]
 $ guest db 'swapoff /dev/disk/by-id/virtio-cold'; stamp db four; ctl db 'detach volume=cold'
 
 # After a migration, the disk behind the empty slot is still itself. The revert spares the detached volume.

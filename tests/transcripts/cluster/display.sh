@@ -17,6 +17,7 @@ vnc
 $ holds() { ls -l /proc/$(value vms/old pid)/fd | grep -q $(value images/$1 sha256); }
 $ holds rescue && blixard write images/rescue/ctl delete
 ...busy...
+[exit 1]
 $ ctl old eject; ! holds rescue && blixard write images/rescue/ctl delete && echo deleted
 deleted
 $ ctl old 'insert image=ipxe'; ctl old 'set node='; ctl old 'migrate node=alpha'; holds ipxe && value vms/old node
@@ -24,12 +25,15 @@ alpha
 $ ctl old kill; ctl old eject; echo start >vms/old/ctl; eventually grep 'no bootable device' vms/old/status
 $ ctl desk kill; blixard console desk
 blixard: ...not running...
+[exit 1]
 $ blixard exec desk -- true
 blixard: ...is not running...
+[exit 125]
 
 # The port of a deleted VM is free when the command returns.
 $ launch plain disk=8M publish=8080:80 node=beta; blixard console plain --vnc
 blixard: ...has no display...
+[exit 1]
 $ ctl plain kill; blixard delete plain; blixard new vms image=tiny publish=8080:80
 4
 $ clean_up

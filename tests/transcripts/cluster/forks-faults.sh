@@ -3,6 +3,7 @@ $ as ann launch tiny own memory=128M disk=40M node=alpha >/dev/null 2>&1; ctl ow
 $ guest own 'yes | dd of=/dev/vda bs=1M count=40 iflag=fullblock oflag=direct 2>/dev/null'; ctl own 'snapshot name=warm memory=yes'
 $ echo 'set disk-max=280M' >users/ann/ctl; as ann fork own/warm --count 2
 blixard: ...over quota...
+[exit 1]
 
 # A drain begins while a fork loads its memory.
 $ echo 'set disk-max=1G' >users/ann/ctl
@@ -16,4 +17,5 @@ $ guest own 'setsid sh -c "sleep 1; killall -STOP blixard-guest; echo frozen >/d
 $ eventually grep -a frozen vms/own/log; ctl own 'snapshot name=dead memory=yes'; ctl own suspend; echo resume >vms/own/ctl
 $ blixard fork own/dead
 blixard: ...cannot get its own identity: its guest agent does not answer...the forks are deleted
+[exit 1]
 $ eventually grep '^error its clock' vms/own/status; clean_up

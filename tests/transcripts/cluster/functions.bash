@@ -61,8 +61,10 @@ vnc() {
     blixard console "$1" --vnc=5999 >/dev/null 2>&1 &
     eventually grep -q ':176F 00000000:0000 0A' /proc/net/tcp
     "${PYTHON%/*}/vncdo" --timeout 120 --delay 50 --server 127.0.0.1::5999 "${@:2}"
+    local status=$?
     eventually sh -c "! grep ':176F 0100007F:.... 0[18]' /proc/net/tcp"
     kill $! && wait $! 2>/dev/null
+    return $status
 }
 
 has_no_leaks() { ! grep . nodes/*/leaks; }
@@ -71,9 +73,10 @@ has_no_leaks() { ! grep . nodes/*/leaks; }
 clean_up() {
     local path
     for path in vms/[0-9]*; do
-        blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" && eventually test ! -e "$path/status"
+        blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" || return
+        eventually test ! -e "$path/status"
     done
-    for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path"; done
+    for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path" || return; done
     eventually has_no_leaks
 }
 

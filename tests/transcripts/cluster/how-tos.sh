@@ -13,6 +13,7 @@ $ follow colleagues 1; (unset BLIXARD XDG_CONFIG_HOME; HOME=$SCRATCH/home follow
 1
 $ follow colleagues 3; grep -cw ann users/list
 0
+[exit 1]
 $ qemu-img create -q -f vmdk $SCRATCH/home/legacy.vmdk 8M; follow import-a-vm 1; cat vms/old/wait; value vms/old mac
 running
 52:54:00:12:34:56

@@ -3,10 +3,11 @@ $ echo hidden-word | blixard secret set word; run 'echo $WORD | tee /left' secre
 hidden-word
 $ grep -c hidden-word $templates
 0
+[exit 1]
 
 # Later jobs continue one boot, with their own files, random numbers and time.
-$ boot() { run 'dmesg | head -300 | md5sum; touch /left'; }; { boot; boot; } | uniq | wc -l
-1
+$ boot() { run 'dmesg | head -300 | md5sum; touch /left'; }; { boot; boot; } | uniq -c
+      2 ...
 $ for n in 1 2; do run 'test ! -e /left && xxd -p -c 8 -l 256 /dev/urandom'; done | sort -u | wc -l
 64
 $ before=$(date +%s); [ $(run 'date +%s') -ge $before ] && run 'echo $WORD' secret=WORD:word

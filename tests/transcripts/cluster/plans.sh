@@ -14,7 +14,7 @@ volume_spare@...Z ...8M...
 
 # Later runs follow writes, zeros, snapshots, reverts and migrations. A full backup has the same indexes.
 $ indexes() { tail -n +2 $(ls $1/manifests/db@* | tail -1) | jq '.disk, .volumes'; }
-$ run() { blixard plan run nightly; blixard backup db $SCRATCH/full >/dev/null; diff <(indexes $dir) <(indexes $SCRATCH/full); }
+$ run() { blixard plan run nightly && blixard backup db $SCRATCH/full >/dev/null && diff <(indexes $dir) <(indexes $SCRATCH/full); }
 $ scribble db 2; ctl db 'snapshot name=one'; scribble db 5; guest db 'dd if=/dev/zero of=/dev/vda bs=1M seek=1 count=1 conv=fsync 2>/dev/null'; run
 $ ctl db 'revert name=one'; ctl db start; scribble db 6; run
 $ scribble db 7; ctl db 'remove-snapshot name=one'; ctl db 'set node='; ctl db 'migrate node=beta'; scribble db 4; run
@@ -29,6 +29,7 @@ $ blixard plan run nightly; value backups/nightly offsite-held; blixard plan ver
 1
 blixard: ...is damaged...
 1
+[exit 1 0]
 $ blixard plan run nightly; blixard plan verify nightly; value backups/nightly offsite-held
 0
 
@@ -37,6 +38,7 @@ $ before=$(sums db); scribble db 3; ctl db kill; as bob restore-vm --plan nightl
 1
 $ as bob restore-vm --plan nightly --backup db --name stolen
 blixard: the backup 'db' was not found...
+[exit 1]
 $ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
 1
 $ as ann restore-vm --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory

@@ -17,5 +17,10 @@ $ ctl vault 'revert name=one'; ctl vault start; tpm_read vault
 11111111
 $ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl vault start; tpm_read vault
 33333333
+
+# The VM's error has the emulator's own message.
+$ ctl vault kill; yes | head -c 4K >$(find $SCRATCH -xdev -name tpm.state); blixard start vault
+blixard: ...swtpm: ...
+[exit 1]
 $ emulators() { pgrep --ns $$ --nslist net -x swtpm; }; is_gone() { ! emulators; }
 $ clean_up; eventually is_gone

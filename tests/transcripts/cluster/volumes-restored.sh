@@ -8,10 +8,14 @@ $ ctl a 'detach volume=passed'; ctl b 'attach volume=passed'; stamp b three; ctl
 $ blixard kill a b >/dev/null; lab kill alpha; cd $SCRATCH/alpha; mv data old
 $ blixard restore ../cluster --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; mv old/{vms,volumes} data; lab start alpha
 $ for name in kept passed; do eventually has volumes/$name state ready; done; eventually test -d vms/b/snapshots/found-1
-$ blixard volume create copy from=b/found-1/passed >/dev/null; ctl a 'attach volume=copy' >/dev/null
-$ ctl a 'revert name=one' >/dev/null; ctl a start; stamps a
+$ blixard volume create copy from=b/found-1/passed >/dev/null; ctl a 'attach volume=copy'
+error ...restored...
+[exit 1]
+$ ctl a 'revert name=one'; ctl a start; stamps a
+error ...restored...
 : one
 copy: passed three
 kept: kept one
 passed: passed four
+[exit 1 0]
 $ clean_up

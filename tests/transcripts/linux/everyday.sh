@@ -56,8 +56,10 @@ $ echo fly > vms/$id/ctl; echo $?; tail -n 1 err
 ...invalid verb 'fly'...
 $ cat nowhere
 cat: nowhere: No such file or directory
+[exit 1]
 $ cat vms
 cat: vms: Is a directory
+[exit 1]
 $ cp vms/$id/status /tmp/status && cat vms/$id/status | cmp - /tmp/status && stat -c %s vms/$id/status > /tmp/size && wc -c < /tmp/status | cmp - /tmp/size && echo the same
 the same
 $ dd if=README of=/tmp/readme bs=100 2>/dev/null && cat README | cmp - /tmp/readme && echo the same
@@ -72,6 +74,7 @@ $ cp vms/$id/spec vms/new; twin=$(ls vms | grep -x '[0-9]*' | sort -n | tail -n 
 the same
 $ rmdir vms/$twin && cat vms/$twin/state
 cat: vms/.../state: No such file or directory
+[exit 1]
 $ rm -rf vms/$id 2>/dev/null; cat vms/$id/state
 running
 $ for n in $(seq 100); do cat vms/$id/status > /tmp/status.$n & done; wait; cat /tmp/status.* | wc -c > /tmp/all; echo $(($(wc -c < /tmp/status) * 100)) | cmp - /tmp/all && echo a hundred
@@ -94,3 +97,4 @@ $ wait $reader; tail -n 1 /tmp/events
 ...stopped...
 $ echo delete > vms/$id/ctl; cat vms/$id/wait > /dev/null 2>&1; cat vms/$id/state
 cat: vms/.../state: No such file or directory
+[exit 1]

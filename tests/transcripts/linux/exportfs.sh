@@ -12,6 +12,7 @@ $ grep ' /guest ' /proc/mounts
 $ readlink link; cat link
 /ann.pem
 cat: ...Too many levels of symbolic links
+[exit 1]
 $ mkdir d && seq 100000 > d/n && mv d e && chmod 640 e/n && echo more >> a && ln a hard && rm link
 $ seq 100000 | cmp - e/n && guest 'cd /srv; echo *; cat hard; stat -c %a e/n; seq 100000 | cmp - e/n'
 a e hard many
@@ -21,4 +22,5 @@ more
 $ echo new > a; cat a; rmdir e
 new
 rmdir: ...Directory not empty
+[exit 1]
 $ cd /; /usr/bin/umount /guest; kill $server; wait $server

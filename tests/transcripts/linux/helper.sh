@@ -16,6 +16,7 @@ owner ann
 # Only root and the owner of the identity file may use the mount.
 $ cd / && as 1000 cat /n/blixard/me
 cat: /n/blixard/me: Operation not permitted
+[exit 1]
 $ /usr/bin/umount /n/blixard; for _ in $(seq 600); do [ $(relays) = 0 ] && break; sleep 0.1; done; relays
 0
 # From /etc/fstab, for another user, with a dead node first.
@@ -28,6 +29,7 @@ $ echo start > /n/blixard/vms/web/ctl && cat /n/blixard/vms/web/wait
 running
 $ as 1001 cat /n/blixard/me
 cat: /n/blixard/me: Operation not permitted
+[exit 1]
 $ as 1001 'echo stop > /n/blixard/vms/web/ctl' 2> /dev/null || echo refused
 refused
 $ echo stop > /n/blixard/vms/web/ctl && cat /n/blixard/vms/web/wait
@@ -39,10 +41,12 @@ $ head -n 1 /ready
 ready unix!/first
 $ /usr/bin/mount -t blixard "unix!/first,tls!alpha!$port" /n/blixard -o identity=ann.pem,access=any
 $ cd /n/blixard/vms/web; exec 3< status; kill -KILL $first; wait $first 2> /dev/null
+[exit 137]
 $ echo start > ctl && cat wait
 running
 $ head -c 1 <&3 > /dev/null 2>&1 || echo failed; exec 3<&-
 failed
 $ cd / && /usr/bin/mount -o remount,ro -t blixard alpha /n/blixard && touch /n/blixard/vms/new
 touch: ...Read-only file system
+[exit 1]
 $ /usr/bin/umount /n/blixard

@@ -10,5 +10,7 @@ $ cd vms/$name && pwd -P && cd ../..
 /n/9p2000.../vms/...
 $ rm vms/$name
 rm: cannot remove 'vms/...': Operation not permitted
+[exit 1]
 $ rmdir vms/$id && cat vms/$name/state
 cat: vms/...: No such file or directory
+[exit 1]

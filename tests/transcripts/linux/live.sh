@@ -20,5 +20,7 @@ running
 # Plain 9P2000 then has errnos too.
 $ mkdir vms/mine
 mkdir: cannot create directory 'vms/mine': Operation not permitted
+[exit 1]
 $ rmdir vms/1
 rmdir: failed to remove 'vms/1': Device or resource busy
+[exit 1]

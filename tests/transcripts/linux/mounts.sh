@@ -16,5 +16,7 @@ $ cd .. && ls | sort && cd / && echo delete > /n/part/ctl && cat /n/part/state
 nine
 part
 cat: /n/part/state: No such file or directory
+[exit 1]
 $ umount /n/part && umount /n/nine && mount | grep -c 'type 9p'
 0
+[exit 1]

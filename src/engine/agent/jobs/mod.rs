@@ -400,7 +400,7 @@ async fn kill_and_report_lost(shared: &JobsShared, id: JobId, failure: &str) -> 
     let job = shared.engine.state().jobs.summary(id);
     // An attempt that was declared lost may still be running, since stopping it is what failed. Remove it, with its
     // output.
-    let keep = shared.attempt_to_keep(job.filter(|job| !shared.is_lost_here(*job) || injected(Mutant::JobKillDropped)));
+    let keep = shared.attempt_to_keep(job.filter(|job| !shared.is_lost_here(*job)));
     let Some(job) = job.filter(|job| shared.is_active_here(*job)) else {
         return remove_attempts(&shared.adapters, id, keep).await;
     };

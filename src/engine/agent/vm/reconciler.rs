@@ -10,7 +10,6 @@ use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
-use blixard_util::mutants::{Mutant, injected};
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
 use std::collections::{BTreeSet, HashMap};
@@ -319,9 +318,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
         {
             blixard_util::warn!(vm, %error, "cleanup of a deleted or moved vm failed");
             // An actor waits for a process that could not be killed, and then removes the rest.
-            if !injected(Mutant::TargetKeepsDisk) {
-                recorded.insert(vm);
-            }
+            recorded.insert(vm);
         }
     }
     let taps = shared.host.net.taps().await?;

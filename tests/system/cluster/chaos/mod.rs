@@ -91,7 +91,7 @@ mod guest {
     fn a_few_faults_leave_no_violation_and_no_leak() {
         const FAULTS: [Fault; 3] = [Fault::KillDaemon, Fault::QmpGarbage, Fault::DeleteTap];
         let seed = crate::support::random::seed();
-        let command = format!("BLIXARD_TEST_SEED={seed} ./test -E 'test(cluster::chaos::)'");
+        let command = format!("BLIXARD_TEST_SEED={seed} ./test all -E 'test(cluster::chaos::)'");
         // The VM of each round is left running, so that a restart cannot hide a missing repair.
         let rounds = schedule::rounds(seed, FAULTS.to_vec()).take(FAULTS.len());
         run(History::new(seed, command), rounds.map(|round| Round { duration: Duration::ZERO, verb: None, ..round }));

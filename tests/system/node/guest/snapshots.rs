@@ -102,7 +102,7 @@ fn no_write_is_lost_when_a_merge_of_the_active_layer_is_interrupted() {
 mod soak {
     use super::*;
 
-    /// QEMU moves a disk between its main thread and an iothread whenever the guest stops, resumes or resets.
+    /// QEMU drains a disk and its jobs whenever the guest stops, resumes or resets.
     #[test]
     fn merges_outlast_pauses_and_reboots_of_the_guest() {
         let node = Node::qemu();

@@ -97,8 +97,12 @@ fn a_migration_excludes_other_changes_until_it_is_cancelled(fixture: &Fixture) {
 
 #[track_caller]
 fn assert_refused(fixture: &Fixture, line: &str, errno: Errno, reason: &str) {
+    let earlier = fixture.alpha().read("err");
     let error = fixture.alpha().write("vms/web/ctl", &format!("{line}\n")).expect_err(line);
     let messages = fixture.alpha().read("err");
     assert_eq!(Errno::from_io_error(&error), Some(errno), "{line}: {messages}");
-    assert!(messages.lines().last().unwrap().contains(reason), "{line}: {messages}");
+    assert!(
+        messages.lines().any(|message| message.contains(reason) && !earlier.contains(message)),
+        "{line}: {messages}"
+    );
 }

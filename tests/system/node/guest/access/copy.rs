@@ -5,9 +5,7 @@ use crate::support::wait::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 
-#[test]
-fn files_and_directories_are_copied_whole_or_not_at_all() {
-    let f = Fixture::boot();
+pub(super) fn files_and_directories_are_copied_whole_or_not_at_all(f: &Fixture) {
     let copied = f.ok(r#"head -c 5000000 /dev/urandom > data; chmod 4750 data; : > empty; mkdir back
         blixard cp data web:/tmp; blixard cp web:/tmp/data back; cmp data back/data
         blixard cp empty web:; blixard cp web:/root/empty back/; cmp empty back/empty
@@ -25,8 +23,8 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
     assert_eq!(links, "old\n");
     f.fails("blixard cp tree web:/tmp/other", 1, "use -r");
     f.fails("blixard cp web:/tmp/tree other", 1, "use -r");
-    copies_are_named_and_merged_as_by_cp(&f);
-    changing_and_special_files_get_a_warning(&f);
+    copies_are_named_and_merged_as_by_cp(f);
+    changing_and_special_files_get_a_warning(f);
     f.fails("blixard cp no-such web:/tmp", 1, "No such file");
     f.fails("blixard cp data web:/no/such/", 1, "no such directory");
     f.fails("blixard cp data no-such/", 1, "VM:PATH");

@@ -7,16 +7,13 @@ use std::net::{Shutdown, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
 /// Port 7 echoes, and port 8 answers with the size of its input once that has ended.
-fn boot_with_servers() -> Fixture {
-    let f = Fixture::boot();
+fn start_servers(f: &Fixture) {
     f.ok("for server in '7 -e cat' '8 -e wc -c'; do echo \"cmd='nc -ll -p $server' linger=1h\" > $EXEC/new; done");
     f.wait_in_guest("test $(netstat -ltn | grep -c ':[78] ') = 2");
-    f
 }
 
-#[test]
-fn dial_and_forward_carry_bytes_and_a_half_close() {
-    let f = boot_with_servers();
+pub(super) fn dial_and_forward_carry_bytes_and_a_half_close(f: &Fixture) {
+    start_servers(f);
     f.ok("head -c 3M /dev/urandom > data; blixard dial web 7 < data | cmp - data");
     f.fails("blixard dial web 9", 1, "a server on port 9 was not found");
     f.fails("blixard exportfs web:/missing --listen 'unix!sock'", 1, "'/missing' was not found");
@@ -41,7 +38,8 @@ fn dial_and_forward_carry_bytes_and_a_half_close() {
 fn a_user_reaches_the_guest_only_while_the_vm_is_shared() {
     const ANN: &str = "setpriv --reuid 54321 --regid 54321 --clear-groups";
     const TVERSION: &[u8] = b"\x15\0\0\0\x64\xff\xff\0\x20\0\0\x08\x009P2000.L";
-    let f = boot_with_servers();
+    let f = Fixture::boot();
+    start_servers(&f);
     f.node.write("users/new", "name=ann role=operator uid=54321\n").unwrap();
     std::fs::set_permissions(f.node.dir(), PermissionsExt::from_mode(0o755)).unwrap();
     // The build directory may be closed to ann.

@@ -10,6 +10,16 @@ use crate::node::fixture::Node;
 use crate::support::wait::wait_for;
 use std::process::{Command, Output, Stdio};
 
+/// These share one boot. The last powers the guest off.
+#[test]
+fn copies_terminals_and_connections_reach_the_guest() {
+    let fixture = Fixture::boot();
+    copy::files_and_directories_are_copied_whole_or_not_at_all(&fixture);
+    terminal::exec_gives_the_command_a_terminal(&fixture);
+    dial::dial_and_forward_carry_bytes_and_a_half_close(&fixture);
+    terminal::the_console_is_raw_until_it_detaches(&fixture);
+}
+
 /// A node with the running VM `web`, and a scratch directory.
 struct Fixture {
     node: Node,

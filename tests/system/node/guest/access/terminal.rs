@@ -81,10 +81,8 @@ fn interrupt_a_command(terminal: &mut Terminal) {
     terminal.expect("status=130");
 }
 
-#[test]
-fn exec_gives_the_command_a_terminal() {
-    let f = Fixture::boot();
-    let mut shell = Terminal::run(&f, &["exec", "web"]);
+pub(super) fn exec_gives_the_command_a_terminal(f: &Fixture) {
+    let mut shell = Terminal::run(f, &["exec", "web"]);
     shell.expect("# ");
     assert!(shell.is_raw());
     shell.send("echo $TERM $(stty size) $(tty)\r");
@@ -97,7 +95,7 @@ fn exec_gives_the_command_a_terminal() {
     assert_eq!(shell.finish(), Some(5));
 
     for (flag, is_raw) in [("-t", true), ("-T", false)] {
-        let mut sleep = Terminal::run(&f, &["exec", flag, "web", "sh", "-c", "echo started; exec sleep 1000"]);
+        let mut sleep = Terminal::run(f, &["exec", flag, "web", "sh", "-c", "echo started; exec sleep 1000"]);
         sleep.expect("started");
         assert_eq!(sleep.is_raw(), is_raw);
         sleep.send("\x03");
@@ -105,7 +103,7 @@ fn exec_gives_the_command_a_terminal() {
     }
 
     // A signal to the client hangs up the shell and its foreground job.
-    let mut shell = Terminal::run(&f, &["exec", "web"]);
+    let mut shell = Terminal::run(f, &["exec", "web"]);
     shell.expect("# ");
     shell.send("sh -c 'echo $$ $PPID > /tmp/pids; echo run$((1 + 1)); exec sleep 1000'\r");
     shell.expect("run2");
@@ -120,11 +118,9 @@ fn exec_gives_the_command_a_terminal() {
     f.fails("blixard exec -t web no-such", 127, "");
 }
 
-#[test]
-fn the_console_is_raw_until_it_detaches() {
-    let f = Fixture::boot();
+pub(super) fn the_console_is_raw_until_it_detaches(f: &Fixture) {
     let attach = || {
-        let mut console = Terminal::run(&f, &["console", "web"]);
+        let mut console = Terminal::run(f, &["console", "web"]);
         console.expect("Ctrl-] to detach");
         assert!(console.is_raw());
         console
