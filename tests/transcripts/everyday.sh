@@ -11,6 +11,7 @@ web
 old
 $ blixard list colour=red
 blixard: nothing has the key 'colour'...
+[exit 1]
 $ blixard set web memory=2G disk=+5G tags=prod,eu users=ann note='the shop'
 blixard: web needs a restart for memory=2G disk=6G
 $ blixard show web | grep -E '^(mac|tags|users|note) ' | sort
@@ -31,6 +32,7 @@ $ blixard clone web copy > /dev/null && blixard rename copy web2 && blixard star
 $ blixard exec web2 head -n 1 /dev/vda; blixard show web2 | grep -c -e bc:24:11 -e ^users
 precious
 0
+[exit 1]
 $ blixard cat vms/web/wait; blixard ls vms/web/snapshots
 running
 list
@@ -40,12 +42,15 @@ $ blixard vm revert --all name=a 2>&1 | head -n 1
 error: unexpected argument '--all' found
 $ blixard rm old
 blixard: ...blixard delete old...
+[exit 1]
 $ blixard delete --tag test
 blixard: ...need --yes
+[exit 1]
 $ echo n | script -qc 'blixard delete web2' /dev/null | grep -o 'web2 of.*G'
 web2 of user root, with its disk of 6G
 $ blixard delete old; blixard show old
 blixard: ...not found...
+[exit 1]
 $ blixard export > lab.blx; blixard diff lab.blx; echo $?
 0
 $ sed -i '/name=web2/s/cpus=1/cpus=2/' lab.blx; blixard diff lab.blx | head -n 1; echo "${PIPESTATUS[0]}"

@@ -16,11 +16,13 @@ if [ $# -gt 1 ]; then
     mkdir -p "$units" "$root/usr/share" "$root/usr/local/bin"
     mv "$root/usr/bin/blixard" "$root/usr/local/bin/"
     cp /lib/systemd/systemd{,-shutdown} "$root/usr/lib/systemd/"
+    # Since Debian 13, this program starts the services.
+    [ ! -e /lib/systemd/systemd-executor ] || cp /lib/systemd/systemd-executor "$root/usr/lib/systemd/"
     cp /lib/systemd/system/{*.target,*.slice,systemd-reboot.service} "$units/"
     cp "$here"/../../../setup/*.service "$units/"
     cp -rL /usr/share/{qemu,seabios} "$root/usr/share/"
-    # The TCG accelerator module, at the path where QEMU looks for it.
-    (cd /usr/lib && cp --parents ./*/qemu/accel-tcg-*.so "$root/usr/lib/")
+    # The TCG accelerator module, at the path where QEMU looks for it. QEMU 10 has it built in.
+    (cd /usr/lib && find ./*/qemu -name 'accel-tcg-*.so' -exec cp --parents -t "$root/usr/lib" {} +)
     cp -r "$2/tiny" "$root/usr/share/"
 fi
 for program in $programs; do

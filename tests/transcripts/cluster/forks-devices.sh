@@ -6,6 +6,7 @@ $ tpm_write dev c0ffee00 >/dev/null; count dev; ctl dev 'snapshot name=warm memo
 1
 $ ctl dev 'revert name=warm'
 blixard: ...it is suspended; resume it...
+[exit 1]
 $ ctl dev resume; count dev; tpm_read dev; put new
 2
 c0ffee00
@@ -18,6 +19,7 @@ PNG
 # A failed command leaves neither forks nor their volumes.
 $ ctl copy kill; echo damage >>$(echo $SCRATCH/*/data/vms/1/*.memory); blixard fork dev/warm --count 2 protect=yes
 blixard: ...it is damaged...the forks are deleted
+[exit 1]
 $ echo vms/[0-9]* volumes/data*
 vms/1 vms/2 volumes/data volumes/data-2
 $ clean_up

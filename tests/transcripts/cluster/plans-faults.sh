@@ -9,11 +9,13 @@ blixard: ...No space left on device...
 plan nightly: ...No space left on device...
 db@... ok
 db@... ok
+[exit 1 0]
 $ mount -o remount,size=64m $nas; blixard plan run nightly; value vms/db backup-error; ls $dir/manifests/$by_hand >/dev/null
 
 # No chunk is freed while a manifest is unreadable.
 $ echo >$dir/manifests/broken; scribble db 3; find $dir/chunks -type f >$SCRATCH/chunks; blixard plan run nightly
 blixard: pruning: no chunk was freed: ...broken is damaged...
+[exit 1]
 $ xargs ls <$SCRATCH/chunks >/dev/null; rm $dir/manifests/broken
 
 # The last good backup stays.
@@ -41,13 +43,17 @@ ok
 $ export RESTIC_PASSWORD=sesame RESTIC_REPOSITORY=$SCRATCH/offsite RESTIC_CACHE_DIR=$SCRATCH/cache; restic init -q
 $ echo wrong | blixard secret set key; blixard plan set nightly offsite=$RESTIC_REPOSITORY password=key; blixard plan run nightly
 blixard: the off-site copy: ...wrong password...
+[exit 1]
 $ mkfifo $SCRATCH/pipe; restic backup -q --stdin <>$SCRATCH/pipe & eventually compgen -G "$RESTIC_REPOSITORY/locks/*"
 $ disown; kill -KILL $!; eventually test ! -e /proc/$!; echo sesame | blixard secret set key; blixard plan run nightly; blixard plan run nightly
 $ rm -r $RESTIC_REPOSITORY; blixard plan run nightly; blixard plan set nightly offsite=
 blixard: the off-site copy: ...Is there a repository...
+[exit 1 0]
 
 $ blixard plan set nightly tag=prod,typo; blixard plan run nightly; umount $nas; blixard plan run nightly; ls $nas
 blixard: tag=typo selects nothing
 blixard: .../nas is not mounted...
+[exit 1 1 0]
 $ blixard plan delete nightly; cat vms/db/wait; ls vms/db/snapshots | grep backup; value vms/db backup-error; clean_up
 running
+[exit 1 0]
