@@ -8,6 +8,10 @@ export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
 if [ "$(id -u)" = 0 ]; then export BLIXARD_NO_SKIP=1; fi
 SIMULATOR=$TARGET/debug/examples/sim
 TEST_BINARIES=$TARGET/test-binaries.json
+# ./test all leaves these to ./soak slowest, to keep CI within an hour.
+SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::systemd::/)
+    | test(a_busy_guest_migrates_ten_times) | test(forks_share_a_past) | test(the_commands_of_the_how_tos_work)
+    | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 
@@ -63,6 +67,10 @@ make_tiny() { setup/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-guest"; }
 
 make_fixtures() {
     setup/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
+    make_clients
+}
+
+make_clients() {
     setup/make-cloud-init "$TARGET"
     setup/make-peer "$BLIXARD_IMAGES"
     setup/make-python "$TARGET"
@@ -103,9 +111,9 @@ build_test_binaries() {
     cargo nextest list --locked --workspace --list-type binaries-only --message-format json > "$TEST_BINARIES"
 }
 
-# Everything that needs the network or the compiler.
+# build_for_tests [FUNCTION]: everything that needs the network or the compiler. FUNCTION replaces make_fixtures.
 build_for_tests() {
-    in_background phase "cloud image and clients" make_fixtures
+    in_background phase fixtures "${1:-make_fixtures}"
     phase "building" build_test_binaries
     await_background
     make_tiny
