@@ -11,7 +11,7 @@ const PRELUDE: &str = r#"set -e; D=$F/data/vms/1
     ctl() { echo "$*" >vms/web/ctl; cat vms/web/wait >/dev/null; }
     key() { sed -n "s/^$1 *//p" vms/web/status; }
     put() { qemu-io -f qcow2 -c "write -q -P $(printf %d "'$2") $(($1 * 65536)) 1" ${3:-$D/disk.qcow2}; }
-    letters() { qemu-img convert -f qcow2 $1 $F/raw; tr -d '\0' <$F/raw; }
+    letters() { qemu-img convert -f qcow2 $1 $F/raw; tr -d '\0\1' <$F/raw; }
     get() { cat vms/${1:-web}/disk >$F/copy; letters $F/copy; }
     snapshots() { for one in vms/web/snapshots/*/; do echo $(basename $one) $(grep ^state $one/status); done; }
     leave_free() { fallocate -l $(($(df -m --output=avail $D | tail -1) - $1))M $F/data/ballast; }
@@ -168,8 +168,9 @@ fn a_merge_during_a_backup_neither_waits_for_it_nor_changes_its_chunks() {
 fn a_live_merge_that_fills_the_disk_damages_only_its_snapshot() {
     let (_disk, node) = node_on_tmpfs("qemu", 200);
     create(&node);
-    run(&node, "ctl snapshot name=one; qemu-io -c 'write -P 0 1M 8M' $D/disk.qcow2; put 1 b; ctl snapshot name=two");
-    run(&node, "qemu-io -c 'write -P 0 10M 6M' $D/disk.qcow2; put 1 c; ctl start");
+    // Ones, because a merge of zeros may need no space.
+    run(&node, "ctl snapshot name=one; qemu-io -c 'write -P 1 1M 8M' $D/disk.qcow2; put 1 b; ctl snapshot name=two");
+    run(&node, "qemu-io -c 'write -P 1 10M 6M' $D/disk.qcow2; put 1 c; ctl start");
     let held = hold(&node, "disk-job-irreversible", "rmdir vms/web/snapshots/two");
     run(&node, "leave_free 2");
     drop(held);

@@ -136,10 +136,11 @@ async fn a_guest_with_a_changed_chain_migrates_after_an_interrupted_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_disk_request_is_lost_when_the_guest_is_stopped() {
     let (fixture, qemu) = (Fixture::new(), probed_qemu().await);
-    let (_, guest) = launch_linux(&fixture, &qemu).await;
+    let (machine, guest) = launch_linux(&fixture, &qemu).await;
     let writes = async || guest.stats().await.unwrap().disks.unwrap().writes;
-    let writer = "while dd if=/dev/urandom of=/dev/vda bs=4k count=2000 oflag=direct; do :; done";
-    sh(&*guest, &format!("setsid sh -c '{writer}' >/dev/null 2>&1 &")).await;
+    let writer = "\nwhile dd if=/dev/urandom of=/dev/vda bs=4k count=500 oflag=direct; do :; done\n";
+    guest.console().await.unwrap().input.send(writer.into()).await.unwrap();
+    expect_output(&*guest, &machine, "records out").await;
     for round in 0..200 {
         guest.pause().await.unwrap();
         let before = writes().await;
