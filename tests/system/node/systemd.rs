@@ -78,7 +78,7 @@ tree=/n/blixard
 state() { echo "$1: $(systemctl is-active blixard), web $(cat $tree/vms/web/wait)"; sed -n '/^error/p' $tree/vms/web/status; }
 pids() { sed -n 's/^pid //p' $tree/vms/web/status $tree/jobs/$job/status; }
 blixard new vms name=web image=tiny memory=64M grace=1s
-echo start > $tree/vms/web/ctl
+echo start > $tree/vms/web/ctl || { cat $tree/err $tree/nodes/*/status; exec systemctl reboot; }
 job=$(blixard new jobs cmd='echo on; read line; echo "it read $line"; exit 5' in=open)
 grep -m 1 on $tree/jobs/$job/out
 until grep -q '^pid [0-9]' $tree/jobs/$job/status; do sleep 1; done

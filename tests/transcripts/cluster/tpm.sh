@@ -19,8 +19,8 @@ $ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl vault start; tpm
 33333333
 
 # The VM's error has the emulator's own message.
-$ ctl vault kill; yes | head -c 4K >$(find $SCRATCH -xdev -name tpm.state); blixard start vault
-blixard: ...swtpm: ...
+$ ctl vault kill; yes | head -c 512 | dd of=$(find $SCRATCH -xdev -name tpm.state) bs=256 seek=1 conv=notrunc status=none; blixard start vault
+blixard: ...swtpm: Error: ...
 [exit 1]
 $ emulators() { pgrep --ns $$ --nslist net -x swtpm; }; is_gone() { ! emulators; }
 $ clean_up; eventually is_gone
