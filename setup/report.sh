@@ -33,14 +33,17 @@ check_tests() {
 }
 
 # Turns nextest's output into lines of "RESULT SECONDS NAME".
-test_results() { sed -nE 's/\x1b\[[0-9;]*m//g; s/^ *([A-Z][A-Z-]+)[A-Z +]* \[ *([0-9.]+)s\] .* ([^ ]+)$/\1 \2 \3/p' | sort -u; }
+test_results() {
+    sed -nE 's/\x1b\[[0-9;]*m//g; s/^ *([A-Z][A-Z-]+)[A-Z +]* \[ *([0-9.]+)s\] .* ([^ ]+)$/\1 \2 \3/p' | sort -u
+}
 
 # Exits with 1 if a check has failed.
 end_report() {
     local failures
     if [ -s "$report/results" ]; then
         log "the slowest tests"
-        sort -k 2 -rn "$report/results" | awk -v count="$SLOWEST_COUNT" 'NR <= count { printf "%6.0f s  %s\n", $2, $3 }' >&2
+        sort -k 2 -rn "$report/results" |
+            awk -v count="$SLOWEST_COUNT" 'NR <= count { printf "%6.0f s  %s\n", $2, $3 }' >&2
     fi
     failures=$(< "$report/failures")
     rm -r "$report"

@@ -53,13 +53,15 @@ make_qemu_11() {
 install_backported_qemu() {
     sed -n 's/ trixie / trixie-backports /p' /etc/apt/sources.list > /etc/apt/sources.list.d/backports.list
     apt_get update -qq
-    apt_get install -y -qq --no-install-recommends -t trixie-backports qemu-system-x86 qemu-utils qemu-block-extra > /dev/null
+    apt_get install -y -qq --no-install-recommends -t trixie-backports \
+        qemu-system-x86 qemu-utils qemu-block-extra > /dev/null
     qemu-system-x86_64 --version | grep 'version 11\.' || die "Debian's backports no longer have QEMU 11"
 }
 
 # Debian 12, which can be upgraded to Debian 13 without a network.
 make_qemu_upgrade() {
-    [ "$(host_release)" = bookworm ] || die "this needs a Debian 12 host: programs built on a newer one do not run there"
+    [ "$(host_release)" = bookworm ] ||
+        die "this needs a Debian 12 host: programs built on a newer one do not run there"
     make_clean_root qemu-upgrade bookworm
     in_root qemu-upgrade need_packages $RUN_PACKAGES procps grub-pc-bin grub-efi-amd64-bin mtools xorriso
     in_root qemu-upgrade make_tiny
