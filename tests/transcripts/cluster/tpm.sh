@@ -22,5 +22,12 @@ $ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl vault start; tpm
 $ ctl vault kill; yes | head -c 512 | dd of=$(find $SCRATCH -xdev -name tpm.state) bs=256 seek=1 conv=notrunc status=none; blixard start vault
 blixard: ...swtpm: Error: ...
 [exit 1]
+
+# The emulator would format a state whose header is damaged.
+$ state=$(find $SCRATCH -xdev -name tpm.state); ctl vault kill; dd if=/dev/zero of=$state bs=8 count=1 conv=notrunc status=none; cp $state $SCRATCH/damaged; blixard start vault
+blixard: ...its TPM state is damaged; revert to a snapshot, restore a backup, or delete ...
+[exit 1]
+$ cmp $state $SCRATCH/damaged; rm $state; ctl vault start; tpm_define vault
+00000000...
 $ emulators() { pgrep --ns $$ --nslist net -x swtpm; }; is_gone() { ! emulators; }
 $ clean_up; eventually is_gone

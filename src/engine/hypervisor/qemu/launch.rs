@@ -51,18 +51,21 @@ pub(super) async fn launch(
         let spec = spec.clone();
         move || {
             devices::check(&spec)?;
+            if let Some(state) = spec.devices.tpm() {
+                tpm::check_state(state)?;
+            }
             prepare_boot(&spec)?;
             let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
             let as_user = spec.run_as.map(|ids| setpriv_prefix(ids, Accelerator::Tcg)).unwrap_or_default();
-            let tpm =
-                spec.devices.tpm().map(|state| tpm::command(&spec, state, as_user)).transpose().map_err(tpm_error)?;
+            let tpm = spec.devices.tpm().map(|state| tpm::command(&spec, state, as_user));
+            let tpm = tpm.transpose().map_err(tpm::start_error)?;
             command(&launcher, &spec, pipe.as_ref()).map(|command| (command, pipe, tpm))
         }
     };
     let (mut command, pipe, tpm) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
     if let Some((tpm, connection)) = tpm {
         // The runtime reaps it.
-        let pid = tokio::process::Command::from(tpm).spawn().map_err(tpm_error)?.id();
+        let pid = tokio::process::Command::from(tpm).spawn().map_err(tpm::start_error)?.id();
         pid.map_or(Ok(()), |pid| join_cgroups(spec, pid))?;
         command.stdout(connection);
     }
@@ -120,10 +123,6 @@ pub(super) async fn launch(
         }
         launched => launched,
     }
-}
-
-fn tpm_error(error: io::Error) -> HypervisorError {
-    HypervisorError::Transient(format!("cannot start its TPM: {error}"))
 }
 
 /// A fence joins the cgroups itself, before it starts the VM.

@@ -3,14 +3,41 @@
 
 use super::files::{self, from_run_dir};
 use super::probe::SWTPM;
-use crate::LaunchSpec;
+use crate::{HypervisorError, LaunchSpec};
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+/// The first bytes of swtpm's state file.
+const MAGIC: &[u8] = b"nilmptws";
+const HEADER_BYTES: usize = 192;
+
+/// Refuses a state that swtpm does not recognize. It would format the file, and the guest would find an empty TPM.
+pub(super) fn check_state(state: &Path) -> Result<(), HypervisorError> {
+    let file = match File::open(state) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened.map_err(start_error)?,
+    };
+    let mut start = Vec::new();
+    file.take(HEADER_BYTES as u64 + 1).read_to_end(&mut start).map_err(start_error)?;
+    // swtpm extends a new file before it writes the header, and may have been killed in between.
+    let is_new = start.len() <= HEADER_BYTES && start.iter().all(|byte| *byte == 0);
+    if is_new || start.starts_with(MAGIC) {
+        return Ok(());
+    }
+    Err(HypervisorError::Permanent(format!(
+        "its TPM state is damaged; revert to a snapshot, restore a backup, or delete {} to start with an empty TPM",
+        state.display()
+    )))
+}
+
+pub(super) fn start_error(error: io::Error) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot start its TPM: {error}"))
+}
 
 /// The command, and QEMU's end of the connection. `as_user` is the prefix that drops the daemon's privileges.
 pub(super) fn command(spec: &LaunchSpec, state: &Path, as_user: Vec<String>) -> io::Result<(Command, OwnedFd)> {
