@@ -8,7 +8,8 @@
 use super::connect::connect;
 use super::{Peer, Service};
 use blixard_ninep::identity::Identity;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
@@ -56,10 +57,6 @@ struct LeaderPool {
     last_failure: Mutex<Option<(u64, Instant)>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LeaderPool {
     fn new(slots: usize) -> LeaderPool {
         LeaderPool { slots: Semaphore::new(slots), idle: Mutex::default(), last_failure: Mutex::default() }
@@ -68,13 +65,13 @@ impl LeaderPool {
     /// Takes an idle connection to `address`. Connections to other addresses are dropped, because there is only one
     /// leader.
     fn take(&self, address: &str) -> Option<IdleConnection> {
-        let mut idle = locked(&self.idle);
+        let mut idle = self.idle.lock();
         idle.retain(|(to, _)| to == address);
         idle.pop()
     }
 
     fn failed_since(&self, raft: u64, arrived: Instant) -> bool {
-        locked(&self.last_failure).is_some_and(|(silent, detected)| silent == raft && detected >= arrived)
+        self.last_failure.lock().is_some_and(|(silent, detected)| silent == raft && detected >= arrived)
     }
 }
 
@@ -89,7 +86,7 @@ struct LeaderCallGuard<'a> {
 impl Drop for LeaderCallGuard<'_> {
     fn drop(&mut self) {
         if !self.answered {
-            *locked(&self.pool.last_failure) = Some((self.raft, Instant::now()));
+            *self.pool.last_failure.lock() = Some((self.raft, Instant::now()));
         }
     }
 }
@@ -170,7 +167,7 @@ impl LeaderClient {
         let response =
             timeout(RESPONSE_TIMEOUT, round_trip).await.map_err(|_elapsed| LeaderCallError::Lost(silent()))?;
         let response = response.map_err(|error| LeaderCallError::Lost(format!("{address}: {error}")))?;
-        locked(&pool.idle).push((address, stream));
+        pool.idle.lock().push((address, stream));
         Ok(response)
     }
 }

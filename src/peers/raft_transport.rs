@@ -12,8 +12,9 @@ use blixard_ninep::tls::ClientStream;
 use blixard_util::task::TaskKind;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -74,7 +75,7 @@ impl RaftTransport {
     }
 
     fn state(&self) -> MutexGuard<'_, RaftPoolState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Sends a message to the member with this Raft id and returns its response. After an error, the message may still

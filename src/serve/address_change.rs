@@ -8,8 +8,8 @@ use blixard_ninep::identity::Identity;
 use blixard_peers::Peer;
 use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -22,7 +22,7 @@ pub(super) struct AddressOverrides(Mutex<BTreeMap<u64, (String, String)>>);
 
 impl AddressOverrides {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (String, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that the member `raft` is at `address`, replacing any earlier announcement.

@@ -17,9 +17,9 @@ pub(super) fn start_once<R>(
 where
     R: Future<Output = ()> + Send + 'static,
 {
-    let run = std::sync::Mutex::new(Some(run));
+    let run = parking_lot::Mutex::new(Some(run));
     let start = move |supervisor_stop: CancellationToken| {
-        let run = run.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        let run = run.lock().take();
         async move {
             let Some(run) = run else { return Err(format!("{name} cannot be started twice")) };
             run(supervisor_stop.clone()).await;

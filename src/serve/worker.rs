@@ -13,9 +13,10 @@ use blixard_ninep::linux::open;
 use blixard_peers::Peer;
 use blixard_peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
 use blixard_util::backoff::Backoff;
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -93,7 +94,7 @@ impl WorkerUpstream {
         };
         if self.turn.send_if_modified(next) {
             self.connected.store(false, Ordering::SeqCst);
-            self.client.lock().unwrap_or_else(PoisonError::into_inner).take();
+            self.client.lock().take();
         }
     }
 
@@ -112,12 +113,12 @@ impl WorkerUpstream {
     }
 
     async fn cached_client(&self, turn: usize) -> Result<Arc<Client>, String> {
-        let cached = self.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self.client.lock().clone();
         if let Some(client) = cached {
             return Ok(client);
         }
         let client = Arc::new(self.connect(turn).await?);
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
+        *self.client.lock() = Some(client.clone());
         Ok(client)
     }
 

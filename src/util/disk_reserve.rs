@@ -5,12 +5,13 @@
 //!
 //! A daemon has one data directory, so the reserve belongs to the process. Without [`attach`], writes simply fail.
 
+use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 /// The size of a full reserve: the log and the audit trail of some 100,000 commands.
 const FULL_BYTES: u64 = 64 << 20;
@@ -64,7 +65,7 @@ pub fn refill() -> io::Result<()> {
     if std::fs::metadata(path).is_ok_and(|reserve| allocated_bytes(&reserve) >= FULL_BYTES) {
         return Ok(());
     }
-    let _resizing = RESIZING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _resizing = RESIZING.lock();
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let spare = free_bytes(path)?.saturating_sub(HEADROOM_BYTES);
     if spare >= RELEASE_UNIT_BYTES {
@@ -77,7 +78,7 @@ pub fn refill() -> io::Result<()> {
 /// Frees at least `bytes`, or all that is left. Returns false if nothing is left.
 fn release(bytes: u64) -> bool {
     let Some(path) = PATH.get() else { return false };
-    let _resizing = RESIZING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _resizing = RESIZING.lock();
     let shrink = || {
         let file = OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();

@@ -8,10 +8,11 @@
 use crate::mutants::{Mutant, injected};
 use crate::task::{self, TaskCount, describe_panic, spawn_uncounted};
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -137,7 +138,7 @@ impl Supervisor {
     }
 
     fn children(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Child>> {
-        self.0.children.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.children.lock()
     }
 
     /// Starts a child. `start` creates its future for each run, and the token signals it to stop.
@@ -235,7 +236,7 @@ impl Supervisor {
     /// The counts of all tasks and threads per kind, sorted: the children, whose kind is their name up to a slash, and
     /// the linked tasks of this process. Restarts and failures never decrease.
     pub fn task_counts(&self) -> Vec<TaskCount> {
-        let mut counts = self.0.totals.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut counts = self.0.totals.lock().clone();
         for (name, child) in self.children().iter() {
             counts.entry(kind_of(name).to_owned()).or_default().live += u64::from(child.health == ChildHealth::Running);
         }
@@ -332,12 +333,12 @@ impl ChildRunner {
 
     fn deregister(&self) {
         let Some(shared) = self.shared.upgrade() else { return };
-        shared.children.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
+        shared.children.lock().remove(&self.name);
     }
 
     fn record_failure(&self, failure: &str, too_often: bool) {
         let Some(shared) = self.shared.upgrade() else { return };
-        let mut children = shared.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut children = shared.children.lock();
         if let Some(child) = children.get_mut(&self.name) {
             child.restarts += u64::from(!too_often);
             child.last_failure = Some(failure.to_owned());
@@ -346,7 +347,7 @@ impl ChildRunner {
             }
         }
         drop(children);
-        let mut totals = shared.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut totals = shared.totals.lock();
         let total = totals.entry(kind_of(&self.name).to_owned()).or_default();
         total.restarts += u64::from(!too_often);
         total.failures += 1;

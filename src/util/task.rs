@@ -15,12 +15,13 @@
 //! The counts belong to the process, so nodes that share one, as in tests, share them. No decision depends on them.
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once, PoisonError};
 use std::task::{Context, Poll};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -53,7 +54,7 @@ pub struct TaskCount {
 
 /// The counts of the kinds that have been used in this process, sorted by name.
 pub fn counts() -> Vec<TaskCount> {
-    let mut counts: Vec<_> = KINDS.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|k| k.count()).collect();
+    let mut counts: Vec<_> = KINDS.lock().iter().map(|k| k.count()).collect();
     counts.sort_by(|a, b| a.kind.cmp(&b.kind));
     counts
 }
@@ -137,7 +138,7 @@ struct Live(&'static TaskKind);
 
 impl Live {
     fn new(kind: &'static TaskKind) -> Live {
-        kind.registered.call_once(|| KINDS.lock().unwrap_or_else(PoisonError::into_inner).push(kind));
+        kind.registered.call_once(|| KINDS.lock().push(kind));
         kind.live.fetch_add(1, Ordering::Relaxed);
         Live(kind)
     }

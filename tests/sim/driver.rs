@@ -2,10 +2,10 @@
 
 use crate::run::{Counts, Report};
 use blixard::util::mutants::Mutant;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::process::{Command, Output};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The minimum activity for a seed to count.
@@ -170,7 +170,7 @@ pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
     let deadline = options.time_limit.map(|limit| Instant::now() + limit);
     let queue = Mutex::new((priority_seeds(options), options.first));
     let summary = Mutex::new(Summary::default());
-    let lock = || summary.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || summary.lock();
     let next = || {
         let done = lock();
         let enough = done.counted >= options.seeds || (options.fail_fast && !done.failed.is_empty());
@@ -180,7 +180,7 @@ pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
             return None;
         }
         drop(done);
-        let (priority, next) = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let (priority, next) = &mut *queue.lock();
         Some(priority.pop_front().unwrap_or_else(|| {
             *next += 1;
             *next - 1
@@ -206,5 +206,5 @@ pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
             .try_for_each(|worker| worker.join().unwrap_or_else(|_| Err(io::Error::other("a worker panicked"))))
     });
     result?;
-    Ok(summary.into_inner().unwrap_or_else(PoisonError::into_inner))
+    Ok(summary.into_inner())
 }

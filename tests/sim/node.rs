@@ -24,10 +24,11 @@ use blixard::fs::Server;
 use blixard::text::Refusal;
 use blixard::util::clock::{DRIFT_MAX_MS, HybridClock};
 use blixard::util::supervisor::Supervisor;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -52,15 +53,15 @@ pub struct NodeHandles {
 
 impl NodeHandles {
     pub fn engine(&self) -> MutexGuard<'_, Option<Engine>> {
-        self.engine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.engine.lock()
     }
 
     fn tree(&self) -> MutexGuard<'_, Option<Client>> {
-        self.tree.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tree.lock()
     }
 
     fn exit(&self) -> MutexGuard<'_, Option<DaemonExit>> {
-        self.exit.lock().unwrap_or_else(PoisonError::into_inner)
+        self.exit.lock()
     }
 }
 

@@ -16,12 +16,13 @@ use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
     SettingsChanges, VmSpec,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The time limit for forming the cluster, in simulated time.
 const FORM_TIMEOUT_MS: u64 = 120_000;
@@ -322,7 +323,7 @@ impl Simulation {
         let (done_flag, result_slot, by) = (done.clone(), result.clone(), by.clone());
         node.spawn(async move {
             let response = engine.submit(by, commands).await;
-            *result_slot.lock().unwrap_or_else(PoisonError::into_inner) = response;
+            *result_slot.lock() = response;
             done_flag.store(true, Ordering::Relaxed);
         });
         let is_answered = || done.load(Ordering::Relaxed);
@@ -330,7 +331,7 @@ impl Simulation {
         if !is_answered() {
             return Err("the node exited before it replied".into());
         }
-        let result = result.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let result = result.lock().clone();
         result.map_err(|refusal| refusal.to_string().into())
     }
 
@@ -531,7 +532,7 @@ impl Simulation {
 pub struct Aborted;
 
 pub fn has_panicked() -> bool {
-    !PANICS.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    !PANICS.lock().is_empty()
 }
 
 /// Runs a scenario, and records its error and all panics as violations.
@@ -542,7 +543,7 @@ pub fn report_failures(world: &World, scenario: impl FnOnce() -> Result<(), BoxE
     {
         world.violation(failed.to_string());
     }
-    for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+    for panic in PANICS.lock().drain(..) {
         world.violation(panic);
     }
 }

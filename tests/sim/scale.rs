@@ -8,9 +8,10 @@ use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, HaPolicy, NodeId, NodeRole, NodeScheduleState, NodeVerb, Principal,
     Reply, State, VmId, VmSpec, VmVerb,
 };
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The memory of each VM.
@@ -171,12 +172,12 @@ impl LargeCluster {
                 in_flight.push_back(slot.clone());
                 self.simulation.nodes[0].spawn(async move {
                     let response = engine.submit(by, commands).await.map_err(|refusal| refusal.to_string());
-                    slot.lock().unwrap_or_else(PoisonError::into_inner).replace(response);
+                    slot.lock().replace(response);
                 });
             }
             self.advance()?;
             while let Some(slot) = in_flight.front() {
-                let Some(response) = slot.lock().unwrap_or_else(PoisonError::into_inner).take() else { break };
+                let Some(response) = slot.lock().take() else { break };
                 done.push(response?);
                 in_flight.pop_front();
             }

@@ -194,7 +194,7 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
         inject(mutant);
     }
     std::panic::set_hook(Box::new(|panic| {
-        let mut panics = run::PANICS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut panics = run::PANICS.lock();
         panics.push(format!("panic: {panic}"));
     }));
     let report = match scenario {

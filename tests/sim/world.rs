@@ -11,9 +11,10 @@ use crate::random::Random;
 use crate::reference::Reference;
 use crate::vm_processes::{MEMORY_BYTES, VmProcesses};
 use blixard::engine::storage::archive::MemoryStore;
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The wall-clock time at which a simulation starts, in Unix milliseconds.
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -80,10 +81,6 @@ struct Trace {
     printed: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl World {
     pub fn new(seed: u64, nodes: usize, with_migration: bool, printed: bool) -> Arc<World> {
         let mut random = Random::new(seed ^ 0x5eed);
@@ -137,11 +134,11 @@ impl World {
 
     /// The node name of a host.
     pub fn name_of(&self, index: usize) -> String {
-        lock(&self.names)[index].clone()
+        self.names.lock()[index].clone()
     }
 
     pub fn set_name(&self, index: usize, name: &str) {
-        name.clone_into(&mut lock(&self.names)[index]);
+        name.clone_into(&mut self.names.lock()[index]);
     }
 
     /// The simulated time, in milliseconds since the start.
@@ -154,45 +151,45 @@ impl World {
     }
 
     pub fn random(&self) -> MutexGuard<'_, Random> {
-        lock(&self.random)
+        self.random.lock()
     }
 
     pub fn raft(&self) -> MutexGuard<'_, Raft> {
-        lock(&self.raft)
+        self.raft.lock()
     }
 
     pub fn vms(&self) -> MutexGuard<'_, VmProcesses> {
-        lock(&self.vms)
+        self.vms.lock()
     }
 
     pub fn disks(&self) -> MutexGuard<'_, DiskModel> {
-        lock(&self.disks)
+        self.disks.lock()
     }
 
     pub fn connections(&self) -> MutexGuard<'_, Connections> {
-        lock(&self.connections)
+        self.connections.lock()
     }
 
     /// Job attempts. Do not lock the reference while holding this lock.
     pub fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        lock(&self.attempts)
+        self.attempts.lock()
     }
 
     pub fn inputs(&self) -> MutexGuard<'_, InputHistory> {
-        lock(&self.inputs)
+        self.inputs.lock()
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
-        lock(&self.history)
+        self.history.lock()
     }
 
     pub fn reference(&self) -> MutexGuard<'_, Reference> {
-        lock(&self.reference)
+        self.reference.lock()
     }
 
     /// Adds a line to the trace hash, and prints it if tracing is on.
     pub fn trace(&self, line: std::fmt::Arguments<'_>) {
-        let mut trace = lock(&self.trace);
+        let mut trace = self.trace.lock();
         let line = format!("{:>7} {line}\n", self.now());
         trace.hash.update(line.as_bytes());
         if trace.printed {
@@ -202,7 +199,7 @@ impl World {
 
     /// The hash of all trace lines so far.
     pub fn trace_hash(&self) -> String {
-        let hash = lock(&self.trace).hash.clone().finalize();
+        let hash = self.trace.lock().hash.clone().finalize();
         hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
     }
 
@@ -215,14 +212,14 @@ impl World {
     /// Records an invariant violation.
     pub fn violation(&self, message: String) {
         self.trace(format_args!("VIOLATION {message}"));
-        let mut violations = lock(&self.violations);
+        let mut violations = self.violations.lock();
         if violations.len() < VIOLATIONS_MAX {
             violations.push(message);
         }
     }
 
     pub fn violations(&self) -> Vec<String> {
-        lock(&self.violations).clone()
+        self.violations.lock().clone()
     }
 
     /// Yields a random number of times, to vary the order of tasks that are ready together.

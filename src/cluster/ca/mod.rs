@@ -16,6 +16,7 @@ use blixard_text::{Refusal, columns::Table, name, time::rfc3339};
 use blixard_util::atomic_file;
 use blixard_util::clock::{ClockError, system_millis};
 use clap::{Args, Subcommand};
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
@@ -25,7 +26,6 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Validity of the CA certificate: longer than the life of a cluster's hardware.
@@ -376,7 +376,7 @@ impl CaDir {
     fn write_file(&self, file: &str, mode: u32, text: &str) -> Result<(), CaError> {
         // A renewal may coincide with fetching the CA key, and both would use the same temporary file.
         static WRITING: Mutex<()> = Mutex::new(());
-        let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = WRITING.lock();
         atomic_file::replace(&self.0.join(file), mode, text.as_bytes()).map_err(self.io_error(file))
     }
 

@@ -6,10 +6,10 @@
 //! directory is created, and removed after it is deleted.
 
 use arcstr::ArcStr;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Identifies an attempt and the adapter chosen to start it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +64,7 @@ impl AttemptDirs {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeSet<AttemptDir>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// The jobs that have at least one entry.

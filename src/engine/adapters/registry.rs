@@ -10,11 +10,12 @@ use super::breaker::Breaker;
 use super::{Adapter, AdapterError, Attempt, AttemptOutcome, AttemptSpec, JobOutput, OutputStream};
 use arcstr::ArcStr;
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,7 @@ const KNOWN_GOOD_MAX: usize = 1024;
 
 impl AdapterEntry {
     fn breaker(&self) -> MutexGuard<'_, Breaker> {
-        self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.breaker.lock()
     }
 }
 
@@ -155,7 +156,7 @@ impl AdapterRegistry {
     fn publish_availability(&self) {
         let mut now = AdapterAvailability::default();
         for AdapterEntry { adapter, breaker, .. } in &self.entries {
-            match breaker.lock().unwrap_or_else(PoisonError::into_inner).open() {
+            match breaker.lock().open() {
                 None => now.adapters.push(adapter.name().to_owned()),
                 Some(why) => now.broken.push((adapter.name().to_owned(), why.to_string())),
             }
@@ -238,7 +239,7 @@ impl AdapterRegistry {
     /// user's broken image cannot disable the adapter.
     pub fn record_outcome(&self, adapter: &str, outcome: &AttemptOutcome, boot_config: Option<BootConfig>) {
         let Ok(entry) = self.find(adapter) else { return };
-        let mut known_good = entry.known_good.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known_good = entry.known_good.lock();
         match outcome {
             AttemptOutcome::HostFault(_)
                 if boot_config.as_ref().is_some_and(|boot_config| !known_good.contains(boot_config)) => {}
@@ -310,7 +311,7 @@ mod tests {
     use super::*;
     use async_trait::async_trait;
     use blixard_engine_host::HostClock;
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     /// A simulated adapter with its own name and a configurable result of `start`.
     struct FakeAdapter {
@@ -336,7 +337,7 @@ mod tests {
         }
 
         async fn probe(&self) -> Result<(), AdapterError> {
-            match &*self.start_result.lock().unwrap() {
+            match &*self.start_result.lock() {
                 Err(AdapterError::Unavailable(why)) => Err(AdapterError::Unavailable(why.clone())),
                 _ => Ok(()),
             }
@@ -346,7 +347,7 @@ mod tests {
             assert!(spec.run_dir.is_dir());
             // Leave a file, so that a failed start needs cleanup.
             std::fs::write(spec.run_dir.join("plan"), self.name).unwrap();
-            let starts = self.start_result.lock().unwrap().clone();
+            let starts = self.start_result.lock().clone();
             starts.map(|()| self.inner.start(spec))?.await
         }
 
@@ -431,7 +432,7 @@ mod tests {
             registry.start(&["pool", "vm"], test_spec(1)).await.unwrap();
             assert_eq!(names_in(dir.path()), ["7-1-vm"], "the first adapter's directory is removed");
             assert_eq!(read_stdout(&registry).await.as_deref(), Some("here\n"));
-            *pool.start_result.lock().unwrap() = Ok(());
+            *pool.start_result.lock() = Ok(());
             let later = open(dir.path(), &[&pool, &vm]).await;
             assert_eq!(later.watch_availability().borrow().adapters, ["pool", "vm"]);
             assert!(later.adopt(7, 1).await.unwrap().is_some());
@@ -515,7 +516,7 @@ mod tests {
             let registry = registry.clone();
             async move { registry.run_background(&CancellationToken::new()).await }
         });
-        *vm.start_result.lock().unwrap() = Err(AdapterError::Unavailable("no KVM".to_owned()));
+        *vm.start_result.lock() = Err(AdapterError::Unavailable("no KVM".to_owned()));
         for index in 1..=FAULTS_MAX {
             assert!(registry.start(&["vm"], test_spec(1)).await.is_err());
             assert_eq!(offers.borrow_and_update().adapters.is_empty(), index == FAULTS_MAX, "after {index}");
@@ -528,7 +529,7 @@ mod tests {
         // The probes after 10 s and after a further 20 s fail; the third succeeds.
         tokio::time::sleep(BACKOFF_INITIAL * 4).await;
         assert!(!offers.has_changed().unwrap());
-        *vm.start_result.lock().unwrap() = Ok(());
+        *vm.start_result.lock() = Ok(());
         offers.changed().await.unwrap();
         assert_eq!(started.elapsed().as_secs(), (BACKOFF_INITIAL * 7).as_secs(), "10, 20 and 40 s");
         assert_eq!(

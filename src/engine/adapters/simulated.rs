@@ -9,10 +9,11 @@ use async_trait::async_trait;
 use blixard_engine_host::BootClock;
 use blixard_text::duration;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The adapter's name.
@@ -79,7 +80,7 @@ impl SimulatedAdapter {
     }
 
     fn runs(&self) -> MutexGuard<'_, BTreeMap<OsString, Option<Arc<SimulatedRun>>>> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.runs.lock()
     }
 
     /// Simulates a host crash. Running attempts are lost; ended ones and their output remain.
@@ -89,7 +90,7 @@ impl SimulatedAdapter {
     }
 
     fn starts(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
-        self.starts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.starts.lock()
     }
 
     /// The number of a job's attempts that were started here.

@@ -90,12 +90,13 @@ use lease::renew::LeaseHolder;
 use metrics::Meters;
 use network::GuestNetwork;
 use operations::write_disk::DiskWrites;
+use parking_lot::Mutex;
 use record::VmRecords;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use vm::reconciler::ActorSlot;
 use vm::seed::GuestAgent;
@@ -160,12 +161,12 @@ impl AgentShared {
         report::report(&self.engine, &[command]).await
     }
 
-    fn capabilities(&self) -> std::sync::MutexGuard<'_, Capabilities> {
-        self.capabilities.lock().unwrap_or_else(PoisonError::into_inner)
+    fn capabilities(&self) -> parking_lot::MutexGuard<'_, Capabilities> {
+        self.capabilities.lock()
     }
 
-    fn image_faults(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
-        self.image_faults.lock().unwrap_or_else(PoisonError::into_inner)
+    fn image_faults(&self) -> parking_lot::MutexGuard<'_, Vec<String>> {
+        self.image_faults.lock()
     }
 }
 

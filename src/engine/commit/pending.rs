@@ -10,8 +10,9 @@ use blixard_engine_state::{Command, Entry, EntryId, NodeId, Outcome, Principal};
 use blixard_text::{Code, Refusal};
 use blixard_util::clock::{HybridClock, HybridTime};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -71,7 +72,7 @@ struct WaiterTable {
 
 impl Waiters {
     fn lock(&self) -> MutexGuard<'_, WaiterTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn add(&self, n: u64) -> oneshot::Receiver<Applied> {
@@ -190,7 +191,7 @@ impl SubmissionQueue {
         commands: Vec<Command>,
         deadline: Instant,
     ) -> Result<(EntryId, oneshot::Receiver<Applied>), Refusal> {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         let id = EntryId { node: self.node, boot: self.boot, n: *newest + 1 };
         let at = self.clock.now().map_err(|error| Refusal::again(format!("{error}; nothing was done")))?;
         let entry = Entry { id, at, by, commands };

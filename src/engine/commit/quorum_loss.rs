@@ -7,7 +7,7 @@
 use super::view::View;
 use blixard_engine_log::Log;
 use blixard_text::Refusal;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -20,7 +20,7 @@ pub(crate) struct QuorumLossDetector(Mutex<Option<Instant>>);
 
 impl QuorumLossDetector {
     fn stalled_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn append_started(&self) {

@@ -2,9 +2,10 @@
 
 use blixard_engine_state::uncommitted::ExitSubject;
 use blixard_engine_state::{Command, State};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 #[derive(Debug, Default)]
 pub(crate) struct UncommittedExits {
@@ -24,7 +25,7 @@ struct Inner {
 impl UncommittedExits {
     pub(crate) fn insert(&self, exit: Command) {
         let Some(subject) = exit.exit_subject() else { return };
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.exits.insert(subject, exit);
         inner.preview = None;
         self.has_exits.store(true, Ordering::SeqCst);
@@ -35,7 +36,7 @@ impl UncommittedExits {
         if !self.has_exits.load(Ordering::SeqCst) {
             return latest();
         }
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         // Read under the lock: a state older than an exit's generation would drop that exit.
         let state = latest();
         if let Some(preview) = inner.preview.as_ref().filter(|preview| preview.seq() == state.seq()) {

@@ -7,8 +7,9 @@ use crate::storage::saved_events::SavedEvents;
 use arc_swap::ArcSwap;
 use blixard_engine_log::ChainHash;
 use blixard_engine_state::{Command, ConsistencyChecksum, Event, State};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl View {
 
     /// The recent events, to be saved for the next run of the daemon.
     pub(crate) fn save_events(&self) -> SavedEvents {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         SavedEvents {
             digest: self.published.load().digest,
             after: ring.dropped,
@@ -78,19 +79,19 @@ impl View {
     /// Restores the events that led to the current state, as saved by the previous run.
     pub(super) fn restore_events(&self, saved: SavedEvents) {
         let ring = EventRing { events: saved.events.into(), dropped: saved.after };
-        *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = ring;
+        *self.ring.lock() = ring;
     }
 
     /// Publishes a state installed from a snapshot. The events that led to it are unknown.
     pub(crate) fn publish_snapshot(&self, state: Arc<State>, digest: ChainHash, seq: u64) {
-        *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = EventRing { events: VecDeque::new(), dropped: seq };
+        *self.ring.lock() = EventRing { events: VecDeque::new(), dropped: seq };
         self.published.store(Arc::new(PublishedState { state, digest }));
     }
 
     /// Publishes a new state and the events that led to it.
     pub(crate) fn publish(&self, state: Arc<State>, digest: ChainHash, events: Vec<Event>) {
         {
-            let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ring = self.ring.lock();
             ring.events.extend(events);
             ring.trim();
         }
@@ -99,13 +100,13 @@ impl View {
 
     /// Wakes the watchers. Call after [`View::publish`], so that a woken reader sees the change.
     pub(crate) fn notify_watchers(&self, seq: u64) {
-        *self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_applied_at.lock() = Instant::now();
         self.newest.send_replace(seq);
     }
 
     /// Time since the last entry was applied on this node, or since the node started.
     pub(crate) fn age(&self) -> Duration {
-        self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.last_applied_at.lock().elapsed()
     }
 
     pub(crate) fn state(&self) -> Arc<State> {
@@ -139,7 +140,7 @@ impl View {
     }
 
     pub(crate) fn events_after(&self, seq: u64, max: usize) -> Events {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         if seq < ring.dropped {
             return Events::Lost { oldest: ring.dropped };
         }

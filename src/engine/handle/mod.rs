@@ -23,9 +23,10 @@ use blixard_util::chunk_stream::ChunkReader;
 use blixard_util::clock::{ClockError, HybridClock, HybridTime};
 use blixard_util::mutants::{Mutant, injected};
 use blixard_util::task::Task;
+use parking_lot::Mutex;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
@@ -153,7 +154,7 @@ impl Engine {
         if matches!(by, Principal::User(_)) {
             self.check_quorum()?;
         }
-        let submissions = self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let submissions = self.shared.submissions.lock().clone();
         match submissions {
             Some(submissions) => submissions.submit(by, commands, self.shared.options.submit_timeout).await,
             None => Err(Refusal::again("busy: the node is going down; nothing was done")),
@@ -292,7 +293,7 @@ impl Engine {
 
     /// The engine's tasks, and whether each is running. Empty once closed. The engine fails if any of them stops.
     pub fn tasks(&self) -> Vec<(&'static str, bool)> {
-        let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let tasks = self.shared.tasks.lock();
         let Some(EngineTasks { appender, applier, snapshots, audit_writer, .. }) = &*tasks else { return Vec::new() };
         [("appender", appender), ("applier", applier), ("snapshots", snapshots), ("audit", audit_writer)]
             .map(|(name, task)| (name, !task.is_finished()))
@@ -349,8 +350,8 @@ impl Engine {
     pub async fn close_with(&self, stop_transport: impl Future<Output = ()>) {
         // The queue closes when its last sender is dropped. Submitters that are waiting for a slot keep it open until
         // they get one.
-        self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.shared.submissions.lock().take();
+        let tasks = self.shared.tasks.lock().take();
         let Some(EngineTasks { appender, applier, snapshots, audit_writer, final_snapshot, .. }) = tasks else {
             return stop_transport.await;
         };

@@ -20,9 +20,10 @@ use blixard_engine_state::{NodeId, State};
 use blixard_util::clock::HybridClock;
 use blixard_util::task::{Task, TaskKind};
 use futures::FutureExt;
+use parking_lot::Mutex;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 

@@ -5,10 +5,10 @@
 use super::HostError;
 use super::files::ignore_missing;
 use blixard_util::backoff::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// QEMU's memory allowance on top of the guest's. Half is for its code, device models and translated code. The rest is
@@ -287,7 +287,7 @@ impl CgroupTree {
     }
 
     fn lock_bases(&self) -> MutexGuard<'_, bool> {
-        self.lock_bases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock_bases.lock()
     }
 }
 

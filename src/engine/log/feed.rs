@@ -12,8 +12,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use blixard_text::Refusal;
 use blixard_util::task::{LinkedTask, TaskKind};
+use parking_lot::Mutex;
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
@@ -123,10 +124,6 @@ pub struct SnapshotReader {
     idle_timer: LinkedTask,
 }
 
-fn locked(held: &Mutex<Option<ReaderResources>>) -> MutexGuard<'_, Option<ReaderResources>> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SnapshotReader {
     fn new(snapshot: Arc<Snapshot>, slots: Arc<Semaphore>) -> SnapshotReader {
         let seq = snapshot.seq;
@@ -136,7 +133,7 @@ impl SnapshotReader {
         let idle_timer = IDLE_TIMER.link(async move {
             while let Ok(Ok(())) = timeout(IDLE_TIMEOUT, reads.changed()).await {}
             if let Some(held) = weak_held.upgrade() {
-                locked(&held).take();
+                held.lock().take();
             }
             Ok(())
         });
@@ -162,14 +159,14 @@ impl SnapshotReader {
             let message = format!("interrupted: nothing was read for {} s: start again", IDLE_TIMEOUT.as_secs());
             Refusal::again(message)
         };
-        let current = || locked(&self.held).as_ref().map(|held| (held.snapshot.clone(), held.slot.is_some()));
+        let current = || self.held.lock().as_ref().map(|held| (held.snapshot.clone(), held.slot.is_some()));
         let (snapshot, has_slot) = current().ok_or_else(expired)?;
         if index == 0 {
             return Ok(encode_chunks(&snapshot, 0, 1));
         }
         if !has_slot {
             let slot = self.acquire_slot().await?;
-            locked(&self.held).as_mut().ok_or_else(expired)?.slot = Some(slot);
+            self.held.lock().as_mut().ok_or_else(expired)?.slot = Some(slot);
         }
         Ok(encode_chunks(&snapshot, index, CHUNKS_PER_READ))
     }
@@ -267,8 +264,8 @@ mod tests {
             one.text(1).await.unwrap();
             reading.push(one);
         }
-        let shared = locked(&reading[0].held).as_ref().unwrap().snapshot.clone();
-        assert!(Arc::ptr_eq(&shared, &locked(&first.held).as_ref().unwrap().snapshot), "it is loaded once");
+        let shared = reading[0].held.lock().as_ref().unwrap().snapshot.clone();
+        assert!(Arc::ptr_eq(&shared, &first.held.lock().as_ref().unwrap().snapshot), "it is loaded once");
         // The first chunk needs no slot. Later chunks wait for one, with a timeout.
         first.text(0).await.unwrap();
         let refusal = first.text(1).await.unwrap_err();

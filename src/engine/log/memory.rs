@@ -6,8 +6,9 @@ use super::committed::{self, CommitReceiver, Publisher, QUEUED_APPENDS_MAX};
 use super::{AppendError, Health, Log, LogError, Record, Role, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A fault to inject into an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +63,7 @@ impl MemoryLog {
 
     fn with_store(store: Arc<Mutex<MemoryStore>>, capacity: usize) -> (MemoryLog, CommitReceiver) {
         let (publisher, committed) = committed::channel(capacity);
-        let initial_watermark = store.lock().unwrap_or_else(PoisonError::into_inner).watermark;
+        let initial_watermark = store.lock().watermark;
         (MemoryLog { store, publisher, initial_watermark }, committed)
     }
 
@@ -83,9 +84,8 @@ impl MemoryLog {
         self.store().appends
     }
 
-    /// Poisoning is ignored: no code can panic in the middle of a change.
     fn store(&self) -> MutexGuard<'_, MemoryStore> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+        self.store.lock()
     }
 }
 

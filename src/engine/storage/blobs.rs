@@ -15,6 +15,7 @@ use blixard_engine_log::DISK_RESERVE_BYTES;
 use blixard_text::hex;
 use blixard_util::blocking;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -22,7 +23,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// Blobs leave this much of the file system free, so that the log can still be written.
 pub const RESERVE_BYTES: u64 = 4 * DISK_RESERVE_BYTES;
@@ -144,7 +145,7 @@ impl Blobs {
     }
 
     fn pins(&self) -> MutexGuard<'_, Vec<Weak<str>>> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pins.lock()
     }
 }
 

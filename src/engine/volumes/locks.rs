@@ -1,8 +1,9 @@
 //! A table with one lock per VM or volume.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// A lock exists while it is in use.
 #[derive(Debug)]
@@ -16,7 +17,7 @@ impl<K, L> Default for Locks<K, L> {
 
 impl<K: Eq + Hash, L: Default> Locks<K, L> {
     pub fn of(&self, key: K) -> Arc<L> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         // Sweeping only a full table keeps a start of many VMs linear.
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);

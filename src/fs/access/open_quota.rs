@@ -3,9 +3,10 @@
 
 use blixard_fs_tree::Caller;
 use blixard_text::Refusal;
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Open files per user. An open stream may buffer a few tens of KiB.
 const FILES_PER_USER_MAX: usize = 4096;
@@ -34,15 +35,11 @@ pub(crate) struct QuotaGuard {
     bytes: AtomicUsize,
 }
 
-fn lock(users: &Mutex<HashMap<UserKey, QuotaUsage>>) -> MutexGuard<'_, HashMap<UserKey, QuotaUsage>> {
-    users.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl OpenQuota {
     /// Counts one more open file. Fails with EAGAIN at the limit.
     pub(crate) fn acquire(&self, caller: &Caller) -> Result<QuotaGuard, Refusal> {
         let key = (caller.uid, caller.user.clone());
-        let mut users = lock(&self.0);
+        let mut users = self.0.lock();
         let usage = users.entry(key.clone()).or_default();
         if usage.files >= FILES_PER_USER_MAX {
             let message =
@@ -58,7 +55,7 @@ impl QuotaGuard {
     /// Sets the size of this file's buffered text. Fails with EAGAIN if, together with the user's other files, it
     /// exceeds the limit.
     pub(crate) fn charge(&self, bytes: usize) -> Result<(), Refusal> {
-        let mut users = lock(&self.users);
+        let mut users = self.users.lock();
         let Some(usage) = users.get_mut(&self.key) else { return Ok(()) };
         let others = usage.text_bytes.saturating_sub(self.bytes.load(Ordering::Relaxed));
         if others > 0 && others + bytes > TEXT_BYTES_MAX {
@@ -75,7 +72,7 @@ impl QuotaGuard {
 
 impl Drop for QuotaGuard {
     fn drop(&mut self) {
-        let mut users = lock(&self.users);
+        let mut users = self.users.lock();
         if let Some(usage) = users.get_mut(&self.key) {
             usage.files -= 1;
             usage.text_bytes = usage.text_bytes.saturating_sub(self.bytes.load(Ordering::Relaxed));
@@ -100,7 +97,7 @@ mod tests {
         open.pop();
         assert!(files.acquire(&user(7)).is_ok());
         drop(open);
-        assert!(lock(&files.0).is_empty());
+        assert!(files.0.lock().is_empty());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! cancelled.
 
 use blixard_text::Refusal;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// A guard that holds the checked-out value.
 pub(crate) struct Checkout<'l, T> {
@@ -14,7 +14,7 @@ pub(crate) struct Checkout<'l, T> {
 impl<T> Checkout<'_, T> {
     /// Takes the value out of `slot`. Fails with EBUSY if it is already checked out.
     pub(crate) fn take(slot: &Mutex<Option<T>>) -> Result<Checkout<'_, T>, Refusal> {
-        let value = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let value = slot.lock().take();
         match value {
             Some(value) => Ok(Checkout { slot, value: Some(value) }),
             None => Err(Refusal::busy("busy: another read is already waiting on this open file")),
@@ -28,6 +28,6 @@ impl<T> Checkout<'_, T> {
 
 impl<T> Drop for Checkout<'_, T> {
     fn drop(&mut self) {
-        *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = self.value.take();
+        *self.slot.lock() = self.value.take();
     }
 }

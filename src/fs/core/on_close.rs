@@ -5,9 +5,9 @@ use blixard_engine::Engine;
 use blixard_engine_state::{Command, Principal};
 use blixard_text::Code;
 use blixard_util::backoff::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,7 @@ pub(super) struct OnCloseQueue {
 
 impl OnCloseQueue {
     fn queue(&self) -> MutexGuard<'_, VecDeque<(Principal, Command)>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Ignores further commands. Handles dropped during shutdown must not count as closed by their users.

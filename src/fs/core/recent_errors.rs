@@ -4,8 +4,8 @@
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::Caller;
 use blixard_text::{Refusal, one_line, time::rfc3339};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
 /// Messages kept per user.
 const MESSAGES_MAX: usize = 64;
@@ -28,7 +28,7 @@ pub(super) struct RecentErrors(Mutex<PerUser<UserErrors, USERS_MAX>>);
 impl RecentErrors {
     /// Records an error. `now_ms` is `None` if the node's clock is unusable.
     pub(super) fn record(&self, caller: &Caller, refusal: &Refusal, now_ms: Option<u64>) {
-        let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.0.lock();
         let user_errors = users.touch(caller);
         // Timestamps strictly increase, even if that runs ahead of the clock, so a reader can detect a new error by
         // comparing contents.
@@ -45,11 +45,11 @@ impl RecentErrors {
 
     /// Drops the errors of a deleted user, so that a new user with the same name does not see them.
     pub(super) fn forget(&self, user: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).forget(user);
+        self.0.lock().forget(user);
     }
 
     pub(super) fn text_for(&self, caller: &Caller) -> String {
-        let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.0.lock();
         let Some(user_errors) = users.get(caller) else { return String::new() };
         let is_own_connection = |from: &str| !from.is_empty() && from == caller.from;
         let has_own_errors = user_errors.messages.iter().any(|(from, _)| is_own_connection(from));

@@ -4,8 +4,8 @@
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::{Caller, QidPath};
 use blixard_text::{Code, Refusal};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,7 +59,7 @@ impl RefusedUnlinks {
     }
 
     pub(super) fn record_listing(&self, caller: &Caller, path: QidPath) {
-        let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.0.lock();
         let follows_rmdir =
             users.get(caller).and_then(|removal| removal.find(caller, path)).is_some_and(|found| found.is_rmdir);
         drop(users);
@@ -69,7 +69,7 @@ impl RefusedUnlinks {
     }
 
     fn record(&self, caller: &Caller, path: QidPath, is_rmdir: bool) {
-        let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.0.lock();
         let removal = users.touch(caller);
         if !removal.is_running() {
             removal.directories.clear();
@@ -86,7 +86,7 @@ impl RefusedUnlinks {
 
     /// Fails with ENOTEMPTY if the caller has just tried to empty this directory.
     pub(super) fn check_not_emptying(&self, caller: &Caller, path: QidPath) -> Result<(), Refusal> {
-        let users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.0.lock();
         let directory = users.get(caller).and_then(|removal| removal.find(caller, path));
         if !directory.is_some_and(|directory| directory.is_being_emptied) {
             return Ok(());

@@ -9,7 +9,8 @@ use blixard_engine_state::{Command, Reply};
 use blixard_fs_tree::Completion;
 use blixard_text::Refusal;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// Clones share the same buffer.
@@ -61,7 +62,7 @@ impl Drop for InFlightWrite {
 
 impl ReplyBuffer {
     fn state(&self) -> MutexGuard<'_, ReplyState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     pub(crate) fn set(&self, text: String) {

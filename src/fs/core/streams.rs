@@ -15,7 +15,8 @@ use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The data that a source returns for a position.
@@ -99,7 +100,7 @@ impl StreamHandle {
 
 impl StreamShared {
     fn cursor(&self) -> MutexGuard<'_, StreamCursor> {
-        self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cursor.lock()
     }
 
     fn engine(&self) -> &Engine {

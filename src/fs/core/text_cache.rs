@@ -4,7 +4,7 @@
 use crate::access::privacy::Clearance;
 use blixard_fs_tree::QidPath;
 use bytes::Bytes;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// Texts of at least this size are long: they are expensive to render, and only a few are cached.
 const LONG_BYTES_MIN: usize = 16 << 10;
@@ -48,12 +48,12 @@ impl TextCache {
     /// The cached text of a file at this sequence number.
     pub(super) fn get(&self, key: TextKey, seq: u64) -> Option<Bytes> {
         if let Some(slot) = self.short(key) {
-            let cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let cached = slot.lock();
             if let Some((.., text)) = cached.as_ref().filter(|entry| has_key(entry, key, seq)) {
                 return Some(text.clone());
             }
         }
-        let cached = self.long.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = self.long.lock();
         cached.iter().find(|entry| has_key(entry, key, seq)).map(|(.., text)| text.clone())
     }
 
@@ -64,14 +64,14 @@ impl TextCache {
         }
         if text.len() < LONG_BYTES_MIN {
             if let Some(slot) = self.short(key) {
-                let mut cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut cached = slot.lock();
                 if !cached.as_ref().is_some_and(|(p, s, _)| *p == key && *s > seq) {
                     *cached = Some((key, seq, text.clone()));
                 }
             }
             return;
         }
-        let mut cached = self.long.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.long.lock();
         if cached.iter().any(|(p, s, _)| *p == key && *s > seq) {
             return;
         }

@@ -14,7 +14,8 @@ use blixard_engine_state::uncommitted::UNCOMMITTED_SEQ;
 use blixard_fs_tree::{Completion, Handle, QidPath, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// A finite text, rendered at the first read from the state at the open. A later read at offset 0 renders it again if
@@ -103,7 +104,7 @@ impl TextHandle {
 
     /// One attempt at a read. `loaded` has the jobs that the previous attempt was missing.
     fn try_read(&self, offset: u64, count: usize, loaded: Option<&Loaded>) -> Result<Bytes, NoText> {
-        let mut rendered = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rendered = self.text.lock();
         let newer = match loaded {
             None => self.refreshed(&rendered, offset)?,
             Some(Loaded { span: Span::Page(_), .. }) => None,

@@ -5,8 +5,8 @@ use blixard_engine_state::{Command, Conditions};
 use blixard_text::{Attr, Refusal, attrs::shown, unknown};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
 
 /// One row of a ctl file's verb table.
 pub(crate) struct Verb {
@@ -151,11 +151,11 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
 pub(crate) fn usage(verbs: &'static [Verb]) -> Bytes {
     static CACHE: RwLock<BTreeMap<usize, Bytes>> = RwLock::new(BTreeMap::new());
     let table = verbs.as_ptr().addr();
-    if let Some(text) = CACHE.read().unwrap_or_else(PoisonError::into_inner).get(&table) {
+    if let Some(text) = CACHE.read().get(&table) {
         return text.clone();
     }
     let text = Bytes::from(print(verbs));
-    CACHE.write().unwrap_or_else(PoisonError::into_inner).insert(table, text.clone());
+    CACHE.write().insert(table, text.clone());
     text
 }
 

@@ -17,8 +17,9 @@ use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use peer_pool::{PeerConnection, PeerKey};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -249,11 +250,11 @@ impl ForwardedFile {
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
         let (peer, file) = self.remote().await?;
-        let from = *self.cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let from = *self.cursor.lock();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let read = file.read_stream(from, count, self.read_timeout).await;
         let data = peer.explained(read).await.map_err(|error| self.refusal(&error))?;
-        *self.cursor.lock().unwrap_or_else(PoisonError::into_inner) = from + data.len() as u64;
+        *self.cursor.lock() = from + data.len() as u64;
         Ok(data)
     }
 

@@ -7,9 +7,10 @@ use blixard_ninep::tls::revoked_nodes::RevokedNodes;
 use blixard_text::Dial;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Connections kept in the pool even when idle, so that a client polling every ten seconds does not need a handshake
@@ -73,7 +74,7 @@ pub(crate) struct PeerPool(Mutex<VecDeque<(PeerKey, Arc<PeerConnection>)>>);
 
 impl PeerPool {
     fn lock(&self) -> MutexGuard<'_, VecDeque<(PeerKey, Arc<PeerConnection>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns a pooled connection to the target, or a new one.

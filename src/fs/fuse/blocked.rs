@@ -1,8 +1,8 @@
 //! Blocked FUSE requests: their limit and their interruption.
 
 use blixard_fs_tree::fair_slots::FairSlots;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of blocked requests. Each is a blocked process.
@@ -35,7 +35,7 @@ impl Default for BlockedRequests {
 
 impl BlockedRequests {
     fn lock(&self) -> MutexGuard<'_, BlockedTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers a request.

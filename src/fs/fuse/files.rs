@@ -7,8 +7,9 @@ use super::poll::PollableFile;
 use blixard_fs_tree::fair_slots::FairSlots;
 use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
+use parking_lot::RwLock;
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// Maximum number of open files.
 const OPEN_MAX: usize = 65_536;
@@ -73,7 +74,7 @@ impl Default for FileTable {
 impl FileTable {
     /// Registers an open file of this user and returns its file handle, or `None` if no slot is available.
     pub(super) fn insert(&self, uid: u32, file: OpenFile) -> Option<u64> {
-        let table = &mut *self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let table = &mut *self.0.write();
         table.slots.acquire(uid).ok()?;
         table.last_fh += 1;
         table.open.insert(table.last_fh, (file, uid));
@@ -81,13 +82,13 @@ impl FileTable {
     }
 
     pub(super) fn get(&self, fh: u64) -> Option<OpenFile> {
-        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.read();
         table.open.get(&fh).map(|(file, _)| file.clone())
     }
 
     /// Removes the file. Dropping its handle closes it, which happens outside the lock.
     pub(super) fn close(&self, fh: u64) {
-        let mut table = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.write();
         let Some((file, uid)) = table.open.remove(&fh) else { return };
         table.slots.release(&uid);
         drop(table);

@@ -14,7 +14,8 @@ use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use fuser::PollNotifier;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -131,7 +132,7 @@ impl Drop for PollableFile {
 
 impl ReadAhead {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Takes up to `count` fetched bytes. Returns `None` if the read must wait.

@@ -8,8 +8,9 @@ use blixard_fs_tree::{Completion, Handle, OpenMode, Sizing, StreamRequest};
 use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 use fuser::FileType;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a stat waits for an estimate.
@@ -33,7 +34,7 @@ impl MeasuredStream {
     }
 
     fn last(&self) -> MutexGuard<'_, Option<(u64, Duration)>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock()
     }
 
     /// The size that a program has been given, if any.
@@ -141,7 +142,7 @@ pub(super) struct MeasuredStreams(Mutex<BTreeMap<(u64, u64), Arc<MeasuredStream>
 
 impl MeasuredStreams {
     fn table(&self) -> MutexGuard<'_, BTreeMap<(u64, u64), Arc<MeasuredStream>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, inode: u64, fh: u64, stream: Arc<MeasuredStream>) {

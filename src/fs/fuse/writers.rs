@@ -1,8 +1,8 @@
 //! Detects killed writers. The kernel closes their files like any others, but its flush names the process.
 
 use fuser::LockOwner;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The position of `exit_code` in /proc/PID/stat, counted from the field after the program's name.
 const EXIT_CODE_FIELD: usize = 49;
@@ -20,7 +20,7 @@ struct Writer {
 
 impl Writers {
     fn table(&self) -> MutexGuard<'_, HashMap<u64, Writer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, fh: u64, opener: u32) {

@@ -16,7 +16,8 @@ use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal, attrs, sql};
 use blixard_util::blocking;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 pub(crate) const USAGE: &str = "\
 # Write one SELECT statement, then read its rows from the same open:
@@ -64,7 +65,7 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode, format: Format)
 
 impl QueryHandle {
     fn phase(&self) -> MutexGuard<'_, Phase> {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+        self.phase.lock()
     }
 
     fn append(&self, data: &[u8]) -> Result<usize, Refusal> {

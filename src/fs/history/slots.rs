@@ -2,8 +2,9 @@
 
 use crate::core::server::Extension;
 use blixard_text::Refusal;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -51,7 +52,7 @@ impl QuerySlots {
     }
 
     fn share_of(&self, user: &str) -> Arc<Semaphore> {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.lock();
         users.retain(|_, share| share.strong_count() > 0);
         users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(RUNNING_PER_USER_MAX));

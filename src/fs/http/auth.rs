@@ -19,9 +19,10 @@ use blixard_ninep::tls::https::HttpsAcceptor;
 use blixard_text::{Code, Refusal};
 use blixard_util::token;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -71,11 +72,11 @@ impl Peer {
     }
 
     pub(super) fn set_upgrade(&self, work: BoxFuture<'static, ()>) {
-        *self.upgrade.lock().unwrap_or_else(PoisonError::into_inner) = Some(work);
+        *self.upgrade.lock() = Some(work);
     }
 
     pub(super) fn take_upgrade(&self) -> Option<BoxFuture<'static, ()>> {
-        self.upgrade.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.upgrade.lock().take()
     }
 
     pub(super) fn cookie<'r>(&self, headers: &'r HeaderMap) -> LoginCookie<'r> {

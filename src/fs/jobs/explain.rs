@@ -3,7 +3,7 @@
 use crate::access::per_user::PerUser;
 use crate::core::server::Extension;
 use blixard_fs_tree::Caller;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Replies are kept for this many of the most recent users.
 const USERS_MAX: usize = 256;
@@ -16,7 +16,7 @@ pub(crate) struct ExplainCache(Mutex<PerUser<String, USERS_MAX>>);
 
 impl ExplainCache {
     fn lock(&self) -> MutexGuard<'_, PerUser<String, USERS_MAX>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Replaces the user's reply. An oversized reply clears it, so that the previous one is not mistaken for the new

@@ -11,7 +11,8 @@ use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest, gone};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::FutureExt;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// `jobs/ID/wait`: returns one line once the job has ended or been deleted.

@@ -7,7 +7,8 @@
 use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
 use futures::FutureExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The request by which Linux would continue the last read.
 #[derive(Clone, Copy)]
@@ -32,7 +33,7 @@ impl ShortReads {
 
 impl Handle for ShortReads {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
-        let expected = self.follow_up.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let expected = self.follow_up.lock().take();
         if expected.is_some_and(|next| next.offset == offset && next.count.is_none_or(|rest| rest == count)) {
             return Completion::Now(Ok(Bytes::new()));
         }
@@ -41,7 +42,7 @@ impl Handle for ShortReads {
             if (1..count).contains(&data.len()) {
                 let offset = offset.saturating_add(data.len() as u64);
                 let count = (count < iounit).then_some(count - data.len());
-                *follow_up.lock().unwrap_or_else(PoisonError::into_inner) = Some(FollowUp { offset, count });
+                *follow_up.lock() = Some(FollowUp { offset, count });
             }
         };
         // After a reply of the largest size, a follow-up could not be told from the next read(2).
@@ -67,7 +68,7 @@ mod tests {
 
     impl Handle for Pipe {
         fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-            let mut data = self.0.lock().unwrap();
+            let mut data = self.0.lock();
             match data.len() {
                 0 => Completion::Later(std::future::pending().boxed()),
                 length => Completion::Now(Ok(data.split_to(count.min(length)))),
@@ -76,7 +77,7 @@ mod tests {
 
         fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
             let length = data.len();
-            *self.0.lock().unwrap() = data;
+            *self.0.lock() = data;
             Completion::Now(Ok(length))
         }
     }

@@ -11,7 +11,8 @@ use blixard_engine_log::feed::{FeedResponse, SnapshotReader, encode_records};
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::Refusal;
 use futures::future::BoxFuture;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// The maximum number of records formatted per chunk.
 const RECORDS_MAX: usize = 256;
@@ -33,7 +34,7 @@ struct LogFeedSource {
 
 impl LogFeedSource {
     fn snapshot(&self) -> MutexGuard<'_, Option<Arc<SnapshotReader>>> {
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshot.lock()
     }
 
     async fn next_chunk(&self, range: StreamPosition) -> Result<StreamChunk, Refusal> {

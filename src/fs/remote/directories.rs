@@ -8,8 +8,9 @@ use blixard_ninep::Qid;
 use blixard_ninep::client::{ClientFile, ListedEntry};
 use blixard_ninep::linux::{mode, open};
 use blixard_text::{Code, Refusal};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Maximum number of open directories.
 const OPEN_MAX: usize = 16 * 1024;
@@ -41,7 +42,7 @@ pub(super) struct OpenDirectories(Mutex<DirectoryTable>);
 
 impl OpenDirectories {
     fn table(&self) -> MutexGuard<'_, DirectoryTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, directory: OpenDirectory) -> Result<u64, Refusal> {
@@ -75,7 +76,7 @@ impl OpenDirectories {
 
 impl OpenDirectory {
     fn chunk(&self) -> MutexGuard<'_, (Vec<ListedEntry>, usize)> {
-        self.chunk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.chunk.lock()
     }
 
     /// Fills the listing with the buffered entries after `offset`. Returns false if there are none.

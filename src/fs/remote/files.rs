@@ -9,8 +9,9 @@ use blixard_ninep::client::{ClientFile, OpenPrefetch};
 use blixard_ninep::linux::open;
 use blixard_text::Refusal;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How much of a file is prefetched with its open. This covers most files entirely.
@@ -119,11 +120,11 @@ async fn open_and_prefetch(
 
 impl RemoteFile {
     fn current(&self) -> MutexGuard<'_, SessionFile> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 
     fn prefetched(&self) -> MutexGuard<'_, Prefetched> {
-        self.prefetched.lock().unwrap_or_else(PoisonError::into_inner)
+        self.prefetched.lock()
     }
 
     /// Serves a read from the prefetched data, if it is the expected sequential read.

@@ -5,8 +5,9 @@ use super::link::FileHints;
 use blixard_fs_fuse::ROOT_INODE;
 use blixard_fs_tree::Sizing;
 use blixard_ninep::client::Fid;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Maximum number of cached fids, not counting open files. The kernel may hold more inodes than the server allows fids
 /// per connection, so an inode without one is reached by walking its path.
@@ -61,7 +62,7 @@ impl InodeTable {
 
 impl Inodes {
     fn table(&self) -> MutexGuard<'_, InodeTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records a lookup that is about to be returned to the kernel.

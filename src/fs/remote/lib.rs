@@ -26,8 +26,9 @@ use blixard_text::{Code, Refusal};
 use directories::OpenDirectories;
 use inodes::Inodes;
 use link::RemoteSession;
+use parking_lot::{Mutex, MutexGuard};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The getattr mask used for every file.
@@ -137,7 +138,7 @@ impl RemoteShared {
     }
 
     fn open_attributes(&self) -> MutexGuard<'_, Option<OpenAttributes>> {
-        self.open_attributes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_attributes.lock()
     }
 
     /// Takes the attributes cached by an open of this inode, if they are fresh. They are used only once.

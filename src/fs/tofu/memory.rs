@@ -4,7 +4,8 @@ use crate::core::handles::OpenContext;
 use crate::core::server::Extension;
 use blixard_fs_tree::fair_slots::FairSlots;
 use blixard_text::Refusal;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -31,7 +32,7 @@ impl Extension for LargeStates {}
 
 impl LargeStates {
     fn slots(&self) -> MutexGuard<'_, FairSlots<String>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 
     async fn acquire(&self, user: &str) {

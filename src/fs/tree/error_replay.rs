@@ -1,7 +1,7 @@
 //! Error replay: a write that immediately repeats a failed one gets the same error, without being executed.
 
 use blixard_text::{Code, Refusal};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
@@ -17,7 +17,7 @@ pub struct ErrorReplay(Mutex<Option<(u128, Refusal, Instant)>>);
 impl ErrorReplay {
     /// The error to replay, if `data` repeats the last failed write in time.
     pub fn replay(&self, data: &[u8]) -> Option<Refusal> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         last.take_if(|(hash, _, at)| at.elapsed() > REPLAY_WINDOW || *hash != xxh3_128(data));
         last.as_ref().map(|(_, refusal, _)| refusal.clone())
     }
@@ -26,8 +26,7 @@ impl ErrorReplay {
     pub fn record(&self, data: &[u8], written: Result<usize, Refusal>) -> Result<usize, Refusal> {
         written.inspect_err(|refusal| {
             if matches!(refusal.code, Code::Again | Code::TimedOut) {
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some((xxh3_128(data), refusal.clone(), Instant::now()));
+                *self.0.lock() = Some((xxh3_128(data), refusal.clone(), Instant::now()));
             }
         })
     }

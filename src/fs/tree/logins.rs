@@ -5,11 +5,12 @@ use crate::Credential;
 use blixard_text::{Refusal, hex};
 use blixard_util::atomic_file;
 use blixard_util::clock::system_millis;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -71,13 +72,13 @@ impl Logins {
     }
 
     pub fn issue_code(&self, grant: Grant, lifetime: Duration) -> Result<String, Refusal> {
-        lock(&self.codes).insert(grant, now_ms()?, lifetime)
+        self.codes.lock().insert(grant, now_ms()?, lifetime)
     }
 
     /// Uses up a code.
     pub fn redeem_code(&self, code: &str) -> Result<Grant, Refusal> {
         let now_ms = now_ms()?;
-        let entry = lock(&self.codes).0.remove(&hash(code)).filter(|entry| entry.expires_ms > now_ms);
+        let entry = self.codes.lock().0.remove(&hash(code)).filter(|entry| entry.expires_ms > now_ms);
         entry.map(|entry| entry.grant).ok_or_else(|| {
             Refusal::denied("no permission: the code is unknown, used or expired; 'blixard dashboard' prints a new one")
         })
@@ -85,39 +86,39 @@ impl Logins {
 
     /// Starts a login, and returns the secret for its cookie.
     pub fn start(&self, grant: Grant, lifetime: Duration) -> Result<String, Refusal> {
-        lock(&self.logins).insert(grant, now_ms()?, lifetime)
+        self.logins.lock().insert(grant, now_ms()?, lifetime)
     }
 
     /// A login's grant and remaining time. The caller must check the grant against the cluster's users.
     pub fn find(&self, sha256: &[u8; 32]) -> Result<(Grant, Duration), Refusal> {
-        let (now_ms, logins) = (now_ms()?, lock(&self.logins));
+        let (now_ms, logins) = (now_ms()?, self.logins.lock());
         let entry = logins.0.get(sha256).filter(|entry| entry.expires_ms > now_ms).ok_or_else(ended)?;
         Ok((entry.grant.clone(), Duration::from_millis(entry.expires_ms - now_ms)))
     }
 
     /// Returns whether there was such a login.
     pub fn end(&self, secret: &str) -> bool {
-        lock(&self.logins).0.remove(&hash(secret)).is_some()
+        self.logins.lock().0.remove(&hash(secret)).is_some()
     }
 
     /// Loads the logins of the previous run, and makes `save` write to this file. An unusable file logs everyone out.
     pub fn load(&self, path: PathBuf, cluster: String) {
         let decode = |bytes: Vec<u8>| rmp_serde::from_slice::<(String, GrantTable)>(&bytes).map_err(io::Error::other);
         match fs::read(&path).and_then(decode) {
-            Ok((saved_cluster, logins)) if saved_cluster == cluster => *lock(&self.logins) = logins,
+            Ok((saved_cluster, logins)) if saved_cluster == cluster => *self.logins.lock() = logins,
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(target: LOG_TARGET, %error, path = %path.display(), "cannot load the browser logins");
             }
             _ => {}
         }
-        *lock(&self.file) = Some(LoginFile { path, cluster });
+        *self.file.lock() = Some(LoginFile { path, cluster });
     }
 
     /// Blocks on the disk. After a failure the file is removed, so that a restart cannot undo a logout.
     pub fn save(&self) {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let Some(LoginFile { path, cluster }) = &*file else { return };
-        let encoded = rmp_serde::to_vec_named(&(cluster, &*lock(&self.logins))).map_err(io::Error::other);
+        let encoded = rmp_serde::to_vec_named(&(cluster, &*self.logins.lock())).map_err(io::Error::other);
         if let Err(error) = encoded.and_then(|bytes| atomic_file::replace(path, 0o600, &bytes)) {
             let is_removed = fs::remove_file(path).is_ok();
             tracing::warn!(target: LOG_TARGET, %error, path = %path.display(), is_removed, "cannot save the browser logins");
@@ -189,8 +190,4 @@ fn hash(secret: &str) -> [u8; 32] {
 
 fn now_ms() -> Result<u64, Refusal> {
     system_millis().map_err(|error| Refusal::again(error.to_string()))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

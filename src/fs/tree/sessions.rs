@@ -6,10 +6,11 @@ use crate::fair_slots::FairSlots;
 use crate::logins::Logins;
 use blixard_text::{Code, Refusal};
 use blixard_util::clock::system_millis;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -107,7 +108,7 @@ impl SessionInfo {
 
     /// Records the result of version negotiation.
     pub fn record_version(&self, dialect: &'static str, msize: u32) {
-        *self.dialect.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialect);
+        *self.dialect.lock() = Some(dialect);
         self.msize.store(msize, Ordering::Relaxed);
     }
 
@@ -143,7 +144,7 @@ impl SessionInfo {
     /// A snapshot of the counters.
     pub fn snapshot(&self) -> SessionStats {
         SessionStats {
-            dialect: *self.dialect.lock().unwrap_or_else(PoisonError::into_inner),
+            dialect: *self.dialect.lock(),
             msize: self.msize.load(Ordering::Relaxed),
             fids: self.fids.load(Ordering::Relaxed),
             pending: self.pending.load(Ordering::Relaxed),
@@ -232,7 +233,7 @@ impl Default for Sessions {
 
 impl Sessions {
     fn lock(&self) -> MutexGuard<'_, SessionTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     pub fn logins(&self) -> &Logins {

@@ -7,7 +7,8 @@ use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -84,7 +85,7 @@ impl FollowingStream {
     fn attachment(&self) -> Result<Attachment, Refusal> {
         let state = self.open.server.state();
         let migration_epoch = migration_epoch(&state, self.open.object);
-        let mut attachment = self.attachment.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attachment = self.attachment.lock();
         if migration_epoch > attachment.migration_epoch {
             let handle = (self.opener)(&self.open.request(&state), self.mode)?;
             *attachment = Attachment { handle, migration_epoch, reopened: Some(Instant::now()) };

@@ -19,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tokio::time::timeout;
@@ -43,9 +43,9 @@ type LockGuard = OwnedMutexGuard<Option<Refusal>>;
 
 /// The user data that is being written through this node.
 pub(crate) struct Drafts {
-    locks: std::sync::Mutex<HashMap<VmId, Lock>>,
+    locks: parking_lot::Mutex<HashMap<VmId, Lock>>,
     /// The length of each VM's last written draft, for as long as that draft exists.
-    lengths: std::sync::Mutex<HashMap<VmId, Weak<usize>>>,
+    lengths: parking_lot::Mutex<HashMap<VmId, Weak<usize>>>,
     closed: mpsc::Sender<Draft>,
     to_commit: Mutex<mpsc::Receiver<Draft>>,
 }
@@ -99,24 +99,24 @@ impl Drafts {
     }
 
     fn existing_lock(&self, vm: VmId) -> Option<Lock> {
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).cloned()
+        self.locks.lock().get(&vm).cloned()
     }
 
     /// Makes `length` the size of the VM's file until the returned value is dropped.
     fn publish_length(&self, vm: VmId, length: usize) -> Arc<usize> {
-        let (length, mut lengths) = (Arc::new(length), self.lengths.lock().unwrap_or_else(PoisonError::into_inner));
+        let (length, mut lengths) = (Arc::new(length), self.lengths.lock());
         lengths.retain(|_, length| length.strong_count() > 0);
         lengths.insert(vm, Arc::downgrade(&length));
         length
     }
 
     fn draft_length(&self, vm: VmId) -> Option<usize> {
-        Some(*self.lengths.lock().unwrap_or_else(PoisonError::into_inner).get(&vm)?.upgrade()?)
+        Some(*self.lengths.lock().get(&vm)?.upgrade()?)
     }
 
     /// The VM's lock. Also drops the locks that are no longer needed.
     fn lock_for_writing(&self, state: &State, vm: VmId) -> Lock {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         let has_error = |lock: &Lock| lock.try_lock().is_ok_and(|error| error.is_some());
         locks.retain(|vm, lock| Arc::strong_count(lock) > 1 || has_error(lock) && state.vms.get(*vm).is_some());
         locks.entry(vm).or_default().clone()

@@ -8,11 +8,12 @@ use super::file_system::FileSystem;
 use blixard_text::attrs::shown;
 use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -43,7 +44,7 @@ impl Freezer {
         let freeze = Freeze::watch(frozen.clone(), deadline)?;
         match spawn_blocking(move || freeze_all(&frozen)).await.map_err(fault)? {
             Ok(()) => {
-                *lock(&self.0) = Some(freeze);
+                *self.0.lock() = Some(freeze);
                 Ok(())
             }
             Err(refusal) => {
@@ -55,7 +56,7 @@ impl Freezer {
 
     /// Ends the freeze. Returns whether there was one, and it held until now.
     pub(super) async fn thaw(&self) -> bool {
-        let Some(freeze) = lock(&self.0).take() else { return false };
+        let Some(freeze) = self.0.lock().take() else { return false };
         freeze.end().await
     }
 }
@@ -93,7 +94,7 @@ impl Freeze {
 /// The watchdog. Returns whether the file systems stayed frozen until their release.
 fn thaw_when_due(frozen: &FrozenList, released: &Receiver<Infallible>, deadline: Duration) -> bool {
     let is_in_time = released.recv_timeout(deadline) == Err(RecvTimeoutError::Disconnected);
-    let file_systems = lock(frozen).take().unwrap_or_default();
+    let file_systems = frozen.lock().take().unwrap_or_default();
     thaw_all(&file_systems) && is_in_time
 }
 
@@ -105,13 +106,13 @@ fn freeze_all(frozen: &FrozenList) -> Result<(), Refusal> {
     }
     let too_late = || Refusal::timed_out("the deadline passed before all file systems were frozen");
     for file_system in file_systems {
-        lock(frozen).as_ref().ok_or_else(too_late)?;
+        frozen.lock().as_ref().ok_or_else(too_late)?;
         match file_system.freeze() {
             Ok(()) => {}
             Err(Errno::OPNOTSUPP) => continue,
             Err(errno) => return Err(kernel_error(&file_system, errno)),
         }
-        match lock(frozen).as_mut() {
+        match frozen.lock().as_mut() {
             Some(frozen) => frozen.push(file_system),
             None => {
                 thaw_all(&[file_system]);
@@ -140,8 +141,4 @@ fn kernel_error(file_system: &FileSystem, errno: Errno) -> Refusal {
 
 fn fault(error: impl Display) -> Refusal {
     Refusal::fault(format!("cannot freeze: {error}"))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

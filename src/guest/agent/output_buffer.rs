@@ -4,8 +4,8 @@
 use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;
 use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::net::unix::pipe::Receiver;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ impl Drop for FailOnPanic<'_> {
 
 impl GuestOutputBuffer {
     fn window(&self) -> MutexGuard<'_, OutputWindow> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.window.lock()
     }
 
     fn notify_changed(&self) {

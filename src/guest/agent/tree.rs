@@ -12,10 +12,11 @@ use blixard_text::attrs::shown;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The maximum number of commands tracked at a time, running or exited.
 const COMMANDS_MAX: usize = 64;
@@ -87,7 +88,7 @@ pub(super) struct GuestTree {
 
 impl GuestTree {
     fn commands(&self) -> MutexGuard<'_, CommandTable> {
-        self.commands.lock().unwrap_or_else(PoisonError::into_inner)
+        self.commands.lock()
     }
 
     /// Decodes a qid path into its row and its command number (0 for none).
@@ -184,12 +185,12 @@ impl Drop for GuestFileHandle {
 
 impl GuestFileHandle {
     fn set_reply(&self, number: u64) {
-        *self.reply.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
+        *self.reply.lock() = format!("{number}\n");
     }
 
     /// Returns the pending reply, once.
     fn take_reply(&self) -> Completion<Bytes> {
-        let mut reply = self.reply.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reply = self.reply.lock();
         Completion::Now(Ok(Bytes::from(std::mem::take(&mut *reply))))
     }
 }

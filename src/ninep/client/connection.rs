@@ -12,11 +12,12 @@ use crate::{Dialect, Header, Malformed, Reply, Request, print};
 use blixard_util::mutants::{Mutant, injected};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io::Write;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -140,7 +141,7 @@ impl Connection {
     }
 
     fn state(&self) -> MutexGuard<'_, MuxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Sets the msize that Rversion negotiated.

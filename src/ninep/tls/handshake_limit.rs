@@ -3,8 +3,9 @@
 //! Any peer that reaches the port can open unlimited unauthenticated connections. At the limit, a new handshake evicts
 //! the oldest one of the source that has the most.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 const HANDSHAKES_MAX: usize = 128;
@@ -38,7 +39,7 @@ fn source_key(address: SocketAddr) -> IpAddr {
 
 impl HandshakeLimiter {
     fn lock(&self) -> MutexGuard<'_, Vec<PendingHandshake>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers a handshake, evicting another if the limit is exceeded.

@@ -3,6 +3,7 @@
 
 use super::{CurrentCertificate, ServerStream, provider};
 use crate::identity::Identity;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -12,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use x509_parser::extensions::GeneralName;
@@ -79,9 +80,7 @@ impl HttpsAcceptor {
     fn certificate(&self) -> Option<CertificateDer<'static>> {
         match &self.source {
             CertificateSource::Node(identity) => Some(identity.credentials().certificate.clone()),
-            CertificateSource::Files(files) => {
-                files.loaded.lock().unwrap_or_else(PoisonError::into_inner).1.cert.first().cloned()
-            }
+            CertificateSource::Files(files) => files.loaded.lock().1.cert.first().cloned(),
         }
     }
 
@@ -131,7 +130,7 @@ struct ReloadingCertificate {
 
 impl ResolvesServerCert for ReloadingCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         let versions = self.files.versions();
         if versions != loaded.0 {
             loaded.0 = versions;

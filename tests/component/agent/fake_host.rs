@@ -10,9 +10,10 @@ use blixard::engine::state::VmId;
 use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::guest::client::GuestClient;
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -62,7 +63,7 @@ pub struct FakeHost {
 
 impl FakeHost {
     fn shared(&self) -> MutexGuard<'_, FakeHostState> {
-        self.shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Installs a fault rule and resets the call log.

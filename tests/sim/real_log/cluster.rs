@@ -5,8 +5,9 @@ use super::oracle::Oracle;
 use super::tofu::Tofu;
 use super::transport::Packets;
 use crate::world::World;
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The place in Raft's membership that a host should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,10 +30,6 @@ pub struct Cluster {
     roles: Mutex<Vec<WantedRole>>,
     packets: Mutex<Packets>,
     oracle: Mutex<Oracle>,
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub fn raft_id(host: usize) -> u64 {
@@ -58,11 +55,11 @@ impl Cluster {
     }
 
     pub fn role(&self, host: usize) -> WantedRole {
-        lock(&self.roles)[host]
+        self.roles.lock()[host]
     }
 
     pub fn set_role(&self, host: usize, role: WantedRole) {
-        lock(&self.roles)[host] = role;
+        self.roles.lock()[host] = role;
     }
 
     /// The hosts that should have one of these roles.
@@ -71,11 +68,11 @@ impl Cluster {
     }
 
     pub fn packets(&self) -> MutexGuard<'_, Packets> {
-        lock(&self.packets)
+        self.packets.lock()
     }
 
     pub fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        lock(&self.oracle)
+        self.oracle.lock()
     }
 
     /// Reports a violation on a host, unless it has halted: all its disk operations then fail.

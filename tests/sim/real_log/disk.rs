@@ -7,11 +7,12 @@ use crate::random::Random;
 use crate::world::World;
 use blixard::engine::log::raft::{Disk, DiskFile, InlineExecutor, OpenMode};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const SECTOR_BYTES: usize = 512;
@@ -116,7 +117,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, DiskState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// An independent disk with the same contents.

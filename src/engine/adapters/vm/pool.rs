@@ -9,10 +9,11 @@ use super::{REQUEST_FILE, VmAdapter, exec_request, request_file_error};
 use crate::process::WarmVmGuard;
 use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream, daemon_run_id};
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -82,7 +83,7 @@ impl PoolAdapter {
     }
 
     fn state(&self) -> MutexGuard<'_, WarmPoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The number of warm VMs.

@@ -8,9 +8,10 @@ use crate::process::{ProcessAdapter, VmProcessSpec};
 use crate::{Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream};
 use async_trait::async_trait;
 use blixard_engine_hypervisor::qemu::{EXEC_SLOTS, exec_socket};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The file in the run directory that holds the path of the attempt's channel.
 const CHANNEL_FILE: &str = "visit";
@@ -34,14 +35,14 @@ pub(super) struct ChannelClaim {
 
 impl ChannelClaim {
     fn new(socket: PathBuf, counts: &ChannelCounts) -> ChannelClaim {
-        *counts.lock().unwrap_or_else(PoisonError::into_inner).entry(socket.clone()).or_default() += 1;
+        *counts.lock().entry(socket.clone()).or_default() += 1;
         ChannelClaim { socket, counts: counts.clone() }
     }
 }
 
 impl Drop for ChannelClaim {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         if let Some(count) = counts.get_mut(&self.socket) {
             *count -= 1;
         }
@@ -57,7 +58,7 @@ impl SharedVmAdapter {
     /// Claims the least used channel of this VM.
     fn claim_channel(&self, vm: &Path) -> Option<ChannelClaim> {
         let socket = {
-            let counts = self.channel_counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let counts = self.channel_counts.lock();
             let count = |socket: &PathBuf| counts.get(socket).copied().unwrap_or(0);
             (0..EXEC_SLOTS).map(|number| exec_socket(vm, number)).min_by_key(count)
         };

@@ -6,9 +6,10 @@
 use super::shape::Shape;
 use super::{VmAdapter, request_file_error};
 use crate::{Adapter, AdapterError, AttemptOutcome, AttemptSpec, OutputStream};
+use parking_lot::{Mutex, MutexGuard};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl Templates {
     }
 
     fn entries(&self) -> MutexGuard<'_, Vec<Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     /// The template for a job. If there is none, it is made for the next one.

@@ -6,14 +6,15 @@ use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::CONTAINER_KERNEL;
 use blixard_text::{hex, name};
 use blixard_util::blocking;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
@@ -64,12 +65,12 @@ impl KernelImages {
 
     /// The files that the last scan ignored.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.warnings.lock().clone()
     }
 
     fn note_ignored_files(&self) {
         let ignored = ignored_files(&self.dir);
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.warnings.lock();
         ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| blixard_util::warn!("{warning}"));
         *warnings = ignored;
     }

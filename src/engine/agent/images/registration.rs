@@ -8,7 +8,8 @@ use blixard_engine::Engine;
 use blixard_engine_state::{Command, NodeId};
 use blixard_text::Code;
 use futures::future::BoxFuture;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The images directory is rescanned once it has not changed for this long.
@@ -38,7 +39,7 @@ impl Registration<'_> {
     }
 
     fn faults(&self) -> MutexGuard<'_, Vec<String>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        self.faults.lock()
     }
 
     async fn watch_images_dir(&self) -> Result<std::convert::Infallible, String> {

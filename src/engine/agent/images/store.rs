@@ -13,12 +13,13 @@ use blixard_text::Refusal;
 use blixard_util::blocking;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore};
 
 /// Imports that a node runs at once. Each may hold a few MiB of buffers and a sandboxed program. Others wait.
@@ -154,10 +155,10 @@ impl ImageStore {
     }
 
     pub(super) fn uploads(&self) -> MutexGuard<'_, BTreeMap<ImportId, UploadInput>> {
-        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.uploads.lock()
     }
 
     pub(super) fn all_progress(&self) -> MutexGuard<'_, BTreeMap<ImportId, ImportProgress>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 }

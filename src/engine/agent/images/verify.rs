@@ -8,12 +8,13 @@ use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{Command, NodeId, Vm};
 use blixard_text::Refusal;
 use blixard_util::blocking;
+use parking_lot::Mutex;
 use sha2::Sha256;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Beyond this many files, all results are forgotten.
 const FILES_MAX: usize = 4_096;
@@ -75,7 +76,7 @@ impl ImageVerifier {
     pub(super) async fn is_damaged(&self, sha256: &str) -> bool {
         let blob = self.path(sha256);
         let slot = {
-            let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut verdicts = self.verdicts.lock();
             if verdicts.len() > FILES_MAX {
                 verdicts.clear();
             }
@@ -88,7 +89,7 @@ impl ImageVerifier {
 fn check(blob: &Path, slot: &Mutex<Option<Verdict>>) -> io::Result<bool> {
     let metadata = blob.metadata()?;
     let version = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
-    let mut verdict = slot.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut verdict = slot.lock();
     if let Some(known) = verdict.filter(|known| known.version == version) {
         return Ok(known.is_damaged);
     }

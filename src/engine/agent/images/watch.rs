@@ -4,12 +4,12 @@
 //! directory, which is detected by polling /proc/self/mountinfo (proc(5)).
 
 use blixard_util::mountinfo;
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -46,7 +46,7 @@ impl ImagesWatch {
         let self_changes = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
         let dir = images.canonicalize()?;
         let mount = mount_of(&dir, &mounts()?);
-        *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = (dir, mount);
+        *self.watched.lock() = (dir, mount);
         inotify::add_watch(self.events.get_ref(), images, changes | self_changes | WatchFlags::ONLYDIR)?;
         // Hidden directories are not images yet.
         let is_image = |entry: &std::fs::DirEntry| !entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -71,7 +71,7 @@ impl ImagesWatch {
     /// Waits until the directory is on a different mount.
     async fn remounted(&self) -> io::Result<()> {
         loop {
-            let (dir, previous) = self.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let (dir, previous) = self.watched.lock().clone();
             if mount_of(&dir, &mounts()?) != previous {
                 return Ok(());
             }

@@ -26,11 +26,12 @@ use blixard_util::backoff::Backoff;
 use blixard_util::mutants::{Mutant, injected};
 use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -88,11 +89,11 @@ struct JobsShared {
 
 impl JobsShared {
     fn known(&self) -> MutexGuard<'_, Arc<State>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn actors(&self) -> MutexGuard<'_, HashMap<JobId, Arc<Notify>>> {
-        self.actors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.actors.lock()
     }
 
     /// The run directory of a VM, if it is on this node.

@@ -16,10 +16,11 @@ use blixard_engine_hypervisor::FenceSpec;
 use blixard_engine_state::{Command, Lease, NodeId, Principal, State};
 use blixard_text::Code;
 use blixard_util::mutants::{Mutant, injected};
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -148,7 +149,7 @@ impl LeaseHolder {
     }
 
     fn file(&self) -> MutexGuard<'_, Option<DeadlineFile>> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner)
+        self.file.lock()
     }
 
     fn is_unbounded(&self) -> bool {

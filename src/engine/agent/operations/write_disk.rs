@@ -14,8 +14,9 @@ use blixard_util::failpoint;
 use blixard_util::supervisor::{RestartPolicy, WeakSupervisor};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -63,7 +64,7 @@ impl DiskWrites {
         let task = move |stop: CancellationToken| {
             let volumes = weak.upgrade();
             // It is gone if the task is restarted after a panic.
-            let pending = pending.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let pending = pending.lock().take();
             async move {
                 match (volumes, disk, pending) {
                     (Some(volumes), DiskKey::Root(vm), pending) => {

@@ -10,7 +10,7 @@ use blixard_util::blocking;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -28,22 +28,22 @@ pub struct KeyStore {
     /// Held from reading the file until a change is reported, so that no report is out of date.
     update_lock: Mutex<()>,
     /// The problem with the file at its last use.
-    fault: std::sync::Mutex<Option<String>>,
+    fault: parking_lot::Mutex<Option<String>>,
 }
 
 impl KeyStore {
     pub fn new(engine: Engine, node: NodeId, data_dir: &Path, fetch: FetchKeys) -> KeyStore {
         let path = KeyRing::path(data_dir);
-        KeyStore { engine, node, path, fetch, update_lock: Mutex::new(()), fault: std::sync::Mutex::default() }
+        KeyStore { engine, node, path, fetch, update_lock: Mutex::new(()), fault: parking_lot::Mutex::default() }
     }
 
     /// The problem with this node's key file, if its last use found one.
     pub fn fault(&self) -> Option<String> {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.fault.lock().clone()
     }
 
     fn set_fault(&self, fault: Option<String>) {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        *self.fault.lock() = fault;
     }
 
     /// The key for new data, once it is on a second node. Creates one if the cluster has none that is usable.

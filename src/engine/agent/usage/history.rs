@@ -2,8 +2,8 @@
 
 use blixard_engine::local::usage::{HostUsageRow, UsageRow, VmUsageRow};
 use blixard_engine_state::VmId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const KEEP_MS: u64 = 3_600_000;
 /// Bounds a ring even if the wall clock does not advance. A VM's ring takes 20 kB.
@@ -49,7 +49,7 @@ impl UsageHistory {
     }
 
     fn rings(&self) -> MutexGuard<'_, Rings> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -12,9 +12,10 @@ use blixard_engine_state::{
 };
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -156,7 +157,7 @@ fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
 }
 
 fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {
-    shared.actors.lock().unwrap_or_else(PoisonError::into_inner)
+    shared.actors.lock()
 }
 
 /// Makes every running actor decide again.
@@ -225,7 +226,7 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
             let Some(shared) = shared else { return Ok(()) };
             loop {
                 let goal = shared.engine.state().vms.get(id).map(|vm| VmGoal::of(vm));
-                *task_goal.lock().unwrap_or_else(PoisonError::into_inner) = goal;
+                *task_goal.lock() = goal;
                 VmActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
                 // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
                 // one.
@@ -247,7 +248,7 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     let task = format!("vm/{id}/{index}");
     let (weak, name) = (Arc::downgrade(shared), task.clone());
     let given_up = move |failure| async move {
-        let goal = *last_goal.lock().unwrap_or_else(PoisonError::into_inner);
+        let goal = *last_goal.lock();
         if let Some(shared) = weak.upgrade() {
             give_up(&shared, id, goal.map(|goal| ActorSlot::GivenUp { task: name, goal }), failure).await;
         }

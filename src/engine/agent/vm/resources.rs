@@ -10,11 +10,11 @@ use blixard_engine_volumes::holds_data;
 use blixard_util::atomic_file;
 use blixard_util::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
@@ -232,7 +232,7 @@ impl Leftovers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(Resource, String)>> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 }
 

@@ -2,6 +2,7 @@
 //! user.
 
 use blixard_util::task::{LinkedTask, TaskKind};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
@@ -59,7 +60,7 @@ impl FileWatcher {
     }
 
     fn watch(&self, path: &Path, flags: WatchFlags) -> io::Result<WatchedFile> {
-        let inotify_task = match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        let inotify_task = match &mut *self.0.lock() {
             Some(inotify_task) if inotify_task.task.failure().is_none() => inotify_task.clone(),
             slot => slot.insert(Arc::new(InotifyTask::new()?)).clone(),
         };
@@ -95,7 +96,7 @@ impl InotifyTask {
 
 impl InotifyWatches {
     fn watched(&self) -> MutexGuard<'_, BTreeMap<i32, watch::Sender<()>>> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watched.lock()
     }
 
     fn add(&self, path: &Path, flags: WatchFlags) -> io::Result<watch::Receiver<()>> {

@@ -7,9 +7,10 @@ use super::qmp::{self, BlockInfo, Monitor};
 use super::{Accelerator, disk_chain, disk_links};
 use crate::{Address, Device, DeviceKind, Devices, HotPlug, HypervisorError, LaunchSpec};
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -39,7 +40,7 @@ impl LiveDevices {
     }
 
     pub(super) fn spec(&self) -> MutexGuard<'_, LaunchSpec> {
-        self.spec.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spec.lock()
     }
 
     async fn has_all(&self, ids: &[String]) -> Result<bool> {

@@ -56,10 +56,11 @@ use super::{
 use async_trait::async_trait;
 use blixard_util::blocking;
 use host_watch::Fingerprint;
+use parking_lot::{Mutex, MutexGuard};
 use processes::{find_unrecorded, record_of, vm_processes_below};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Under TCG, QEMU before 9.0 loses dirty pages in a migration if the size of memory is a multiple of 256 KiB. Newer
 /// versions get the padding too, because their guests may migrate to an older one and on from there.
@@ -143,7 +144,7 @@ impl Qemu {
     }
 
     fn probed(&self) -> MutexGuard<'_, Probed> {
-        self.probed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.probed.lock()
     }
 }
 

@@ -15,11 +15,12 @@ use blixard_engine_host::fence_deadline::{allows, mark_fenced, next_check_ns, op
 use blixard_engine_host::{BootClock, HostClock, HostError, Processes};
 use blixard_guest::client::GuestClient;
 use blixard_util::task::TaskKind;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 
@@ -93,7 +94,7 @@ impl Simulated {
     }
 
     fn shared(&self) -> MutexGuard<'_, SimulatedHost> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets the behaviour of VMs launched from now on.

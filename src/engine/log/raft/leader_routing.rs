@@ -8,8 +8,8 @@ use crate::forward::{LeaderRequest, LeaderResponse, RequestOrigin};
 use blixard_util::clock::system_millis;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::MutexGuard;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -66,7 +66,7 @@ impl RaftLog {
     }
 
     fn refused_at(&self) -> MutexGuard<'_, Option<Progress>> {
-        self.refused_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refused_at.lock()
     }
 
     fn progress(&self) -> Progress {

@@ -168,7 +168,7 @@ pub struct RaftLog {
     /// result.
     last_read: tokio::sync::Mutex<(u64, Result<u64, AppendError>)>,
     /// See [`RaftLog::is_leader_stalled`].
-    refused_at: std::sync::Mutex<Option<leader_routing::Progress>>,
+    refused_at: parking_lot::Mutex<Option<leader_routing::Progress>>,
 }
 
 impl std::fmt::Debug for RaftLog {
@@ -251,7 +251,7 @@ impl RaftLog {
             options,
             reads_started: AtomicU64::new(0),
             last_read: tokio::sync::Mutex::new((0, Ok(0))),
-            refused_at: std::sync::Mutex::default(),
+            refused_at: parking_lot::Mutex::default(),
         };
         if let Err(error) = log.bootstrap_or_join(&member.others).await {
             log.close().await;

@@ -9,8 +9,8 @@ use super::state_machine::RaftSequencer;
 use super::types::{RaftTypes, Vote};
 use openraft::Raft;
 use openraft::raft::VoteRequest;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ impl VoteTally {
     /// Records that `voter` has granted `vote`. Returns all that have, including the candidate, whose own vote was
     /// durable before it sent a request. None if there is a newer candidacy.
     pub(super) fn record(&self, vote: Vote, voter: u64) -> Option<BTreeSet<u64>> {
-        let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tally = self.0.lock();
         tally.take_if(|(counted, _)| *counted < vote);
         let (counted, granted) = tally.get_or_insert_with(|| (vote, BTreeSet::from([vote.leader_id.node_id])));
         (*counted == vote).then(|| {
@@ -77,7 +77,7 @@ struct PauseState {
 
 impl ElectionPause {
     fn state(&self) -> MutexGuard<'_, PauseState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Fails during a pause.

@@ -7,7 +7,8 @@ use crate::SnapshotGate;
 use blixard_util::blocking;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -41,7 +42,7 @@ impl SnapshotReceiver {
     }
 
     fn transfer(&self) -> MutexGuard<'_, Transfer> {
-        self.transfer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.transfer.lock()
     }
 
     pub(super) fn is_active(&self) -> bool {

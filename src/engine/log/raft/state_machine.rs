@@ -12,8 +12,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot, SnapshotMeta};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The state shared between the state machine and the log's readers.
 #[derive(Debug, Clone, Default)]
@@ -29,21 +30,20 @@ impl SequencerShared {
         SequencerShared { numbers: Arc::default(), newest_snapshot: Arc::new(Mutex::new(newest)) }
     }
 
-    /// Poisoning is ignored: no code can panic in the middle of a change.
     pub(super) fn numbers(&self) -> MutexGuard<'_, SeqIndex> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.numbers.lock()
     }
 
     /// Records that a snapshot was saved. The one with the highest sequence number wins, regardless of write order.
     pub(super) fn record_snapshot(&self, metadata: SnapshotMetadata) {
-        let mut newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest_snapshot.lock();
         if newest.as_ref().is_none_or(|newest| newest.seq <= metadata.seq) {
             *newest = Some(metadata);
         }
     }
 
     fn newest_snapshot(&self) -> Option<SnapshotOf<RaftTypes, SnapshotSource>> {
-        let newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let newest = self.newest_snapshot.lock().clone();
         newest.map(|metadata| to_openraft_snapshot(SnapshotSource::Local(metadata)))
     }
 }

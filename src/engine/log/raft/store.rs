@@ -15,12 +15,13 @@ use futures::stream::{self, Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 /// The size of the cache of recent entries, which are about to be replicated.
@@ -108,9 +109,8 @@ impl RaftStore {
         RaftStore { precommit_feed: Some(feed), ..self }
     }
 
-    /// Poisoning is ignored: no code can panic in the middle of a change.
     fn state(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues frames behind all earlier writes. Only Raft's core calls this, one call at a time; concurrent calls could

@@ -5,11 +5,12 @@ use super::store::{ArchiveStore, Position, Records, StoreError};
 use async_trait::async_trait;
 use blixard_engine_state::{ArchiveRecord, Job, JobId};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Clones share their contents, which stand for a disk: they outlive an engine, without the records still in its feed.
 #[derive(Debug, Clone, Default)]
@@ -35,7 +36,7 @@ impl MemoryStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 }
 

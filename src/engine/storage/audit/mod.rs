@@ -21,10 +21,11 @@ use blixard_util::blocking;
 use blixard_util::task::TaskKind;
 use files::SegmentWriter;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -277,7 +278,7 @@ impl AuditWriter {
                 lines.push_str(&new.text);
             }
             AuditStore::Memory(buffer) => {
-                let mut buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut buffer = buffer.lock();
                 buffer.extend(new.text.lines().filter_map(|line| Some((line::seq(line)?, line.to_owned()))));
                 let too_many = buffer.len().saturating_sub(MEMORY_LINES_MAX);
                 buffer.drain(..too_many);
@@ -309,7 +310,7 @@ impl AuditReader {
                 files::read_after(dir, cursor, seq, max).map(|(first_seq, lines)| AuditLines { first_seq, lines })
             }
             AuditStore::Memory(buffer) => {
-                let buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
+                let buffer = buffer.lock();
                 let first_seq = buffer.front().map_or(1, |(first, _)| *first);
                 let lines = buffer.iter().filter(|(number, _)| *number > seq).take(max);
                 Ok(AuditLines { first_seq, lines: lines.map(|(_, line)| line.clone()).collect() })

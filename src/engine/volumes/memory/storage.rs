@@ -2,9 +2,10 @@
 
 use crate::{Layout, Result, VolumeError};
 use blixard_engine_state::{FoundSnapshot, OperationId, SnapshotId, VmId};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The space that a written block takes.
 pub const BLOCK_BYTES: u64 = 64 << 10;
@@ -181,6 +182,6 @@ impl MemoryStorage {
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -15,9 +15,10 @@ use blixard_fs_tree::{ABORT_OFFSET, Handle, OpenMode, gone};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
 static OUTCOME: TaskKind = TaskKind::new("disk-write-outcome");
@@ -48,7 +49,7 @@ pub(crate) struct FinalSizes(Mutex<HashMap<DiskKey, Weak<AtomicU64>>>);
 
 impl FinalSizes {
     fn watch(&self, disk: DiskKey, size: &Arc<AtomicU64>) {
-        let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sizes = self.0.lock();
         sizes.retain(|_, size| size.strong_count() > 0);
         sizes.insert(disk, Arc::downgrade(size));
     }
@@ -61,7 +62,7 @@ impl Extension for FinalSizes {
             (kind::VOLUMES, "data") => DiskKey::Named(VolumeId(object)),
             _ => return,
         };
-        let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sizes = self.0.lock();
         if let Some(size) = sizes.get(&disk).and_then(Weak::upgrade) {
             size.fetch_max(bytes, Ordering::SeqCst);
         }

@@ -13,7 +13,8 @@ use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -73,7 +74,7 @@ impl Handle for NewFile {
         let file = self.clone();
         self.reply.compute(data.len(), async move {
             let (number, started) = file.open.record_error(start(&file.open, file.starter, data).await)?;
-            *file.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(started);
+            *file.started.lock() = Some(started);
             Ok(number)
         })
     }

@@ -5,9 +5,10 @@ use crate::core::qid::MEMBER_MAX;
 use crate::core::server::Extension;
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
 
 /// Sessions per VM: half of the commands that the guest agent accepts.
@@ -35,10 +36,6 @@ pub(super) struct Slot {
     key: Key,
 }
 
-fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn keys_of(vm: VmId) -> RangeInclusive<Key> {
     (vm, 0)..=(vm, u64::MAX)
 }
@@ -64,7 +61,7 @@ impl ExecSessions {
 
     /// Reserves a number. At the limit, a session that only lingers after its status was read makes room.
     pub(super) fn reserve(&self, vm: VmId, is_dial: bool) -> Result<Slot, Refusal> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if table.sessions.range(keys_of(vm)).count() >= if is_dial { DIAL_SESSIONS_MAX } else { SESSIONS_PER_VM_MAX } {
             let mut started = table.sessions.range(keys_of(vm)).filter_map(|(key, entry)| Some((*key, entry.clone()?)));
             let (key, spent) = started.find(|(_, session)| session.is_spent()).ok_or_else(|| too_many(vm))?;
@@ -83,12 +80,12 @@ impl ExecSessions {
 
     /// A session, if it belongs to this user.
     pub(super) fn get(&self, vm: VmId, number: u64, user: &str) -> Option<Arc<HostExecSession>> {
-        lock(&self.table).sessions.get(&(vm, number))?.clone().filter(|session| session.is_visible_to(user))
+        self.table.lock().sessions.get(&(vm, number))?.clone().filter(|session| session.is_visible_to(user))
     }
 
     /// The numbers of a user's sessions in a VM, in ascending order.
     pub(super) fn numbers(&self, vm: VmId, user: &str) -> Vec<u64> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let is_own =
             |entry: &Option<Arc<HostExecSession>>| entry.as_ref().is_some_and(|session| session.is_visible_to(user));
         table.sessions.range(keys_of(vm)).filter(|(_, entry)| is_own(entry)).map(|((_, number), _)| *number).collect()
@@ -104,14 +101,14 @@ impl Slot {
 
     /// Makes the started session visible.
     pub(super) fn publish(self, session: Arc<HostExecSession>) -> Slot {
-        lock(&self.table).sessions.insert(self.key, Some(session));
+        self.table.lock().sessions.insert(self.key, Some(session));
         self
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        lock(&self.table).sessions.remove(&self.key);
+        self.table.lock().sessions.remove(&self.key);
     }
 }
 
@@ -130,14 +127,14 @@ mod tests {
     #[test]
     fn the_limit_is_per_vm_and_numbers_wrap_around_those_in_use() {
         let sessions = ExecSessions::new();
-        lock(&sessions.table).last_number = MEMBER_MAX - 1;
+        sessions.table.lock().last_number = MEMBER_MAX - 1;
         let mut slots: Vec<Slot> =
             (0..SESSIONS_PER_VM_MAX).map(|_| sessions.reserve(VmId(1), false).unwrap()).collect();
         assert_eq!((slots[0].number(), slots[1].number()), (MEMBER_MAX, 1));
         assert_eq!(sessions.reserve(VmId(1), false).err().map(|refusal| refusal.code), Some(Code::NoSpace));
         assert!(sessions.reserve(VmId(2), false).is_ok());
         let freed = slots.pop().unwrap().number();
-        lock(&sessions.table).last_number = 0;
+        sessions.table.lock().last_number = 0;
         assert_eq!(sessions.reserve(VmId(1), false).unwrap().number(), freed);
     }
 }

@@ -10,10 +10,11 @@ use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use std::future::pending;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio::time::timeout;
@@ -195,7 +196,7 @@ impl HostExecSession {
 
     /// Queues input for the command: all of it or nothing.
     pub(super) async fn write_input(&self, data: Bytes) -> Result<(), Refusal> {
-        let sender = self.input.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let sender = self.input.lock().clone();
         let ended = || match self.input_mode {
             InputMode::None => Refusal::busy("busy: this session takes no input; start it with in=open"),
             InputMode::Open | InputMode::Held => Refusal::busy("busy: the command's input is closed"),
@@ -210,7 +211,7 @@ impl HostExecSession {
 
     /// Ends the input after the queued writes.
     pub(super) fn end_input(&self) {
-        self.input.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.input.lock().take();
     }
 
     /// Waits until no other open file reads this output. Two readers would each get parts of it.

@@ -4,6 +4,7 @@
 //! leaves the directory. Calls block, because the process serves one request at a time.
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use rs9p::error::errno::{EBADF, EBUSY, EINVAL, EOPNOTSUPP};
 use rs9p::fcall::{
     Data, DirEntry, DirEntryData, FCall, GetAttrMask, P92000L, QId, SetAttr, SetAttrMask, StatFs, Time, VERSION_UNKNOWN,
@@ -15,7 +16,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 const DATA_BYTES_MAX: u32 = 128 << 10;
 /// The largest message.
@@ -37,17 +38,13 @@ pub(super) struct Handle {
     entries: Mutex<Vec<DirEntry>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Handle {
     fn file(&self) -> Result<Arc<File>> {
-        Ok(lock(&self.file).clone().ok_or(EBADF)?)
+        Ok(self.file.lock().clone().ok_or(EBADF)?)
     }
 
     fn set(&self, file: impl Into<Arc<File>>) -> Result<QId> {
-        Ok(qid(&lock(&self.file).insert(file.into()).metadata()?))
+        Ok(qid(&self.file.lock().insert(file.into()).metadata()?))
     }
 
     /// A path to this very file, even if that is a link.
@@ -175,7 +172,7 @@ impl Filesystem for Directory {
     }
 
     async fn rreaddir(&self, fid: &Fid, offset: u64, count: u32) -> Result {
-        let mut entries = lock(&fid.aux.entries);
+        let mut entries = fid.aux.entries.lock();
         if offset == 0 {
             *entries = list(&fid.aux.path()?)?;
         }
@@ -259,7 +256,7 @@ impl Filesystem for Directory {
     async fn rremove(&self, fid: &Fid) -> Result {
         let path = self.name_of(&fid.aux)?;
         // rs9p keeps the fid.
-        let file = lock(&fid.aux.file).take().ok_or(EBADF)?;
+        let file = fid.aux.file.lock().take().ok_or(EBADF)?;
         if file.metadata()?.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) }?;
         Ok(FCall::RRemove)
     }

@@ -1,6 +1,6 @@
 //! A member's archive: the real feed and writer, on the simulated disk and network.
 
-use crate::real_log::cluster::{Cluster, WantedRole, lock};
+use crate::real_log::cluster::{Cluster, WantedRole};
 use crate::real_log::disk::SimDisk;
 use crate::real_log::transport::SimTransport;
 use async_trait::async_trait;
@@ -13,9 +13,10 @@ use blixard::engine::storage::archive::{
 };
 use blixard::text::Refusal;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// The durable contents of a host's archive.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ pub struct ArchiveDisk {
 
 impl ArchiveDisk {
     pub fn store(&self) -> MemoryStore {
-        lock(&self.store).clone()
+        self.store.lock().clone()
     }
 
     pub fn is_lost(&self) -> bool {
@@ -36,7 +37,7 @@ impl ArchiveDisk {
 
     /// Erases the archive of a host that is down.
     pub fn erase(&self) {
-        *lock(&self.store) = MemoryStore::default();
+        *self.store.lock() = MemoryStore::default();
         self.is_lost.store(true, Ordering::Relaxed);
     }
 }

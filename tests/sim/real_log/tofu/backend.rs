@@ -3,7 +3,7 @@
 
 use super::Tofu;
 use super::oracle::Document;
-use crate::real_log::cluster::{Cluster, lock};
+use crate::real_log::cluster::Cluster;
 use crate::world::World;
 use blixard::engine::Engine;
 use blixard::engine::state::secret::WrappedKey;
@@ -70,7 +70,7 @@ impl Backend {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let (inbox, mut requests) = mpsc::unbounded_channel();
-        lock(&self.tofu.inboxes)[self.host] = Some(inbox);
+        self.tofu.inboxes.lock()[self.host] = Some(inbox);
         while let Some((request, client)) = requests.recv().await {
             let backend = self.clone();
             tokio::spawn(async move {

@@ -4,7 +4,7 @@
 use super::Tofu;
 use super::backend::{Request, Response};
 use super::oracle::Document;
-use crate::real_log::cluster::{Cluster, WantedRole, lock};
+use crate::real_log::cluster::{Cluster, WantedRole};
 use crate::real_log::host::paused_runtime;
 use crate::world::World;
 use blixard::engine::state::tofu::WriteIntent;
@@ -144,7 +144,7 @@ impl Client {
     async fn send(&self, request: Request) -> Option<Response> {
         let members = self.cluster.hosts_with(&[WantedRole::Voter, WantedRole::Learner]);
         let host = *self.world().random().pick(&members)?;
-        let inbox = lock(&self.tofu.inboxes)[host].clone().filter(|_| self.is_busy())?;
+        let inbox = self.tofu.inboxes.lock()[host].clone().filter(|_| self.is_busy())?;
         let (client, response) = oneshot::channel();
         inbox.send((request, client)).ok()?;
         tokio::time::timeout(RESPONSE_TIMEOUT, response).await.ok()?.ok()

@@ -9,11 +9,11 @@ pub use archive::{ArchiveDisk, SimGate, start_archive};
 pub use backend::{Backend, create_workspace};
 pub use clients::Clients;
 
-use super::cluster::lock;
 use crate::world::World;
 use backend::Inbox;
 use oracle::Oracle;
-use std::sync::{Arc, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// The part of a cluster that exists only in this scenario.
 pub struct Tofu {
@@ -34,6 +34,6 @@ impl Tofu {
     }
 
     pub fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        lock(&self.oracle)
+        self.oracle.lock()
     }
 }

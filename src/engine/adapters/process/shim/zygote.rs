@@ -16,6 +16,7 @@ use crate::process::sandbox::exec::restrict_privileges;
 use crate::process::sandbox::fork::{Forked, SingleThreaded, exit_with};
 use crate::process::sandbox::prebuilt::{NamespaceCache, Prebuilt};
 use crate::process::sandbox::rootfs::with_context;
+use parking_lot::Mutex;
 use rustix::cmsg_space;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;
@@ -31,7 +32,6 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
 
 /// The descriptors sent for each job: its run directory, its listening socket and, if it has any, its secrets.
 const FDS_PER_JOB: usize = 3;
@@ -67,7 +67,7 @@ impl Zygote {
         secrets: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
         let fds: Vec<_> = [run_dir, socket].into_iter().chain(secrets).collect();
-        let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.connection.lock();
         match connection.as_ref().map(|connection| send_fds(connection, &fds)) {
             // There is no zygote yet, or it was killed.
             None | Some(Err(Errno::PIPE | Errno::CONNRESET)) => {}

@@ -2,10 +2,11 @@
 
 use blixard_text::size;
 use blixard_util::blocking;
+use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The largest agent. A debug build, which build.rs strips too, has about 6 MiB.
@@ -41,12 +42,12 @@ impl GuestAgent {
 
     /// The file that was usable at the last read.
     pub(crate) fn path(&self) -> Option<PathBuf> {
-        self.last_read.lock().unwrap_or_else(PoisonError::into_inner).clone()?.ok()
+        self.last_read.lock().clone()?.ok()
     }
 
     /// A line for the node's status if no file was usable at the last read.
     pub(crate) fn warning(&self) -> Option<String> {
-        let error = self.last_read.lock().unwrap_or_else(PoisonError::into_inner).clone()?.err()?;
+        let error = self.last_read.lock().clone()?.err()?;
         Some(format!(
             "{error}; ready, exec and cp will not work in VMs of disk images; install blixard-guest there, or set \
              guest_agent"
@@ -60,7 +61,7 @@ impl GuestAgent {
         let timed_out = |_| Err(not_found(&self.candidates, "reading it timed out"));
         let result = tokio::time::timeout(READ_TIMEOUT, reading).await.unwrap_or_else(timed_out).flatten();
         let outcome = result.as_ref().map(|executable| executable.path.clone()).map_err(String::clone);
-        *self.last_read.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+        *self.last_read.lock() = Some(outcome);
         result.ok()
     }
 }

@@ -5,11 +5,11 @@ use super::checksums::{self, LINE_BYTES_MAX, Stretches};
 use super::line;
 use blixard_util::task::TaskKind;
 use blixard_util::{atomic_file, disk_reserve};
+use parking_lot::{Mutex, MutexGuard};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -348,7 +348,7 @@ impl std::fmt::Debug for ReadCursor {
 
 impl ReadCursor {
     fn position(&self) -> MutexGuard<'_, Option<CursorPosition>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Resumes after `seq`, if that is within the cached page. Returns at most `max` cached lines and the rest of their
