@@ -97,7 +97,7 @@ fn incremental_backup() {
 fn failover() {
     let lab = Lab::new(3);
     let mut nodes = lab::cluster_with_hypervisor("qemu", &lab, 3);
-    let script = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup/ceph"));
+    let script = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/ceph"));
     let mut ceph = nodes[0].command_of(script, &[lab.dir().join("ceph").to_str().unwrap(), &nodes[0].address()]);
     let mut ceph = ceph.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     ceph.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();

@@ -1,5 +1,5 @@
 // node screenshots.js DIRECTORY MINUTES: gives the empty cluster in $BLIXARD work to do, and takes the screenshots of
-// the manual. setup/screenshots starts the cluster and runs this.
+// the manual. tests/tools/screenshots starts the cluster and runs this.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { blixard, launchBrowser } from "./test/support.js";

@@ -13,6 +13,7 @@ pub use blixard_ipam as ipam;
 pub use blixard_ninep as ninep;
 pub use blixard_peers as peers;
 pub use blixard_serve as serve;
+pub use blixard_text as text;
 pub use blixard_util as util;
 
 /// The replicated state machine, its log, and the agent that runs VMs and jobs on each host.
@@ -34,24 +35,11 @@ pub mod fs {
     pub use blixard_fs_http as http;
     pub use blixard_fs_ninep as ninep;
     pub use blixard_fs_remote as remote;
-
-    pub mod access {
-        pub use blixard_fs_tree::{logins, sessions};
-    }
-
-    pub mod core {
-        pub use blixard_fs_tree as tree;
-    }
+    pub use blixard_fs_tree as tree;
 }
 
 /// The protocol between a host and its guests, and the guest agent.
 pub mod guest {
     pub use blixard_guest::*;
     pub use blixard_guest_agent as agent;
-}
-
-/// Parsing and printing.
-pub mod text {
-    pub use blixard_engine_state::attr_table;
-    pub use blixard_text::*;
 }

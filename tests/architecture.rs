@@ -18,14 +18,15 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["engine::failure", "engine::log", "engine::state", "engine::host::files", "engine::host::sparse"],
     ),
     // Client commands use nothing but the tree.
-    ("cli", &["ninep", "userdata"]),
-    ("cli::args", &["cli", "cluster", "config", "engine::host::fence"]),
-    ("cli::dispatch", &["cli", "cluster", "config", "engine", "ninep", "oci", "serve"]),
-    ("cli::doctor", &["cli", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
-    ("cli::guest_access::ssh", &["cli", "guest::ssh_keys", "ninep"]),
+    ("cli", &["backup", "client", "ninep", "userdata"]),
+    ("cli::args", &["backup", "cli", "client", "cluster", "config", "engine::host::fence"]),
+    ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "ninep", "oci", "serve"]),
+    ("cli::doctor", &["cli", "client", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
+    ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["fs::reference"]),
-    ("cli::mount", &["cli", "fs::fuse", "fs::remote", "ninep"]),
-    ("cli::vms::backup::plan", &["cli", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"]),
+    ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
+    ("backup", &["client", "ninep"]),
+    ("backup::plan", &["backup", "client", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"]),
 ];
 
 /// Libraries that are confined to a part of a crate, so that they can be replaced.
@@ -40,7 +41,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),
-    ("tar", &["cli", "engine::agent::images::registry", "engine::agent::jobs", "oci"]),
+    ("tar", &["backup", "cli", "engine::agent::images::registry", "engine::agent::jobs", "oci"]),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
 ];
@@ -206,6 +207,17 @@ fn spawning_is_confined() {
     }
     let exempt = others.iter().filter(|source| source.text.contains("disallowed_methods")).map(Source::module);
     assert_eq!(exempt.collect::<Vec<_>>(), SPAWNERS, "use util::supervisor or util::task");
+}
+
+#[test]
+fn one_function_deletes_disks_or_sets_them_aside() {
+    let mut calls = Vec::new();
+    for source in sources("src/engine/agent") {
+        for call in [".delete(", "::delete(", ".set_aside(", "::set_aside("] {
+            calls.extend(source.text.matches(call).map(|_| source.module()));
+        }
+    }
+    assert_eq!(calls, ["engine::agent::volumes::dispose"; 2], "use Volumes::carry_out, which asks `fate`");
 }
 
 /// Kinds with one name would share a line in the status and a series in the metrics.

@@ -44,7 +44,7 @@ pub(super) enum Command {
     Restore(restore::RestoreArgs),
     /// Prune a directory of backups, or fetch one from its off-site copy
     #[command(subcommand)]
-    BackupDir(super::vms::backup::directory::DirectoryCommand),
+    BackupDir(blixard_backup::directory::DirectoryCommand),
     /// Mount a node's tree on a directory, for the current user only, until SIGINT or SIGTERM
     #[command(override_usage = "blixard mount [OPTIONS] [DIAL] <DIR>")]
     Mount {

@@ -1,8 +1,9 @@
 //! The commands that talk to a running node. They are ordinary 9P clients.
 
-use super::failure::{Failure, at, explained};
 use super::files::{self, WaitTimeout};
 use super::{context, guest_access, history, image, jobs, secret, specs, vms};
+use blixard_client::failure::{Failure, at, explained};
+use blixard_client::text::cat;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
 use clap::{Args, Subcommand};
 use std::io::{self, Write};
@@ -277,7 +278,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientComman
             if *sync {
                 client.read_all("sync").await.map_err(at("sync"))?;
             }
-            files::cat(client, paths).await
+            cat(client, paths).await
         }
         ClientCommand::Write { path, text, wait: None, .. }
             if matches!(text.as_deref(), None | Some("-")) && jobs::input_of(path).is_some() =>

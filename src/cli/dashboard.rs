@@ -1,8 +1,8 @@
 //! `blixard dashboard`: prints a one-time URL that logs a browser in.
 
-use super::failure::{Failure, at};
-use super::files::quote_attribute;
-use super::output::print;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::text::quote_attribute;
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_text::Code;

@@ -3,9 +3,9 @@
 
 use super::args::{Command, CommandLine, Internal, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
-use super::failure::explained;
-use super::output::print_error;
 use super::{context, mount, mount_helper, proxy, top, users};
+use blixard_client::failure::explained;
+use blixard_client::output::print_error;
 use blixard_cluster::{bootstrap, ca, key, restore};
 use blixard_config::Config;
 use blixard_engine::storage::archive;
@@ -88,7 +88,7 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
         Internal::Fence(arguments) => fence::run(&arguments.into()),
         Internal::Shim => shim::run(),
         Internal::RunBackup => exit_code(client::block_on(async {
-            super::vms::backup::plan::main().await.map_err(|failure| failure.to_string())
+            blixard_backup::plan::main().await.map_err(|failure| failure.to_string())
         })),
         Internal::ConvertContainer { bytes_max, tag } => exit_code(
             blixard_oci::convert(Path::new("/input"), "/output", tag.as_deref(), bytes_max)

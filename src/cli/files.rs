@@ -1,9 +1,11 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
-use super::failure::{Failure, at};
 use super::kind::Kind;
-use super::output::{print, stdout_closed};
-use super::{json, progress, spec_file, userdata, warnings};
+use super::{spec_file, userdata};
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::text::{print_file, quote_attribute};
+use blixard_client::{json, progress, warnings};
 use blixard_ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
 use blixard_ninep::linux::{Attributes, mode, open};
 use blixard_ninep::{MSIZE_MAX, Qid};
@@ -74,14 +76,6 @@ pub(super) async fn remove(client: &Client, path: &str) -> Result<(), Failure> {
             )))
         }
         removed => removed.map_err(at(path)),
-    }
-}
-
-/// Quotes `attr=value` in the tree's syntax. The shell has already removed its own quotes.
-pub(super) fn quote_attribute(word: &str) -> String {
-    match word.split_once('=') {
-        Some((attr, value)) => format!("{attr}={}", attrs::quote(value)),
-        None => attrs::quote(word).into_owned(),
     }
 }
 
@@ -190,29 +184,6 @@ pub(super) fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     io::stdin().lock().take(u64::from(MSIZE_MAX) + 1).read_to_end(&mut text).map_err(Failure::Input)?;
     Ok(text)
-}
-
-pub(super) async fn cat(client: &Client, paths: &[String]) -> Result<(), Failure> {
-    for path in paths {
-        let file = client.open(path, open::READ_ONLY).await.map_err(at(path))?;
-        tokio::select! {
-            copied = print_file(&file, path) => copied?,
-            () = stdout_closed() => return Err(Failure::PipeClosed),
-        }
-    }
-    Ok(())
-}
-
-pub(super) async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
-    let mut offset = 0;
-    loop {
-        let part = file.read(offset).await.map_err(at(path))?;
-        if part.is_empty() {
-            return Ok(());
-        }
-        print(&part)?;
-        offset += part.len() as u64;
-    }
 }
 
 pub(super) async fn status(client: &Client) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! `KEY=VALUE` conditions on the `json` of objects.
 
-use crate::failure::Failure;
-use crate::json::Object;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
 use blixard_text::{attrs::shown, size, yes_no};
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,10 +1,11 @@
 //! `blixard image import`.
 
-use super::failure::{Failure, at};
-use super::files::{quote_attribute, write_line};
-use super::output::print;
+use super::files::write_line;
 use super::tiny;
-use crate::json::Object;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::text::quote_attribute;
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use bytes::Bytes;
@@ -81,7 +82,7 @@ impl Import {
         let directory = directory(&self.name)?;
         let (line, input) = self.request()?;
         write_line(client, "images/new", &line).await?;
-        super::warnings::of_images(line.as_bytes());
+        blixard_client::warnings::of_images(line.as_bytes());
         let path = format!("{directory}/wait");
         let wait = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         let data_path = format!("{directory}/data");

@@ -1,14 +1,16 @@
 //! `list`, `show`, `delete` and the verbs of `ctl`, for every kind of object.
 
-use crate::failure::{Failure, explained};
-use crate::files::{self, cat, quote_attribute};
+use crate::files::{self};
 use crate::filter::Filter;
-use crate::json::{self, Object, settle};
 use crate::kind::Kind;
-use crate::output::{confirm, print, print_error};
-use crate::progress::with_spinner;
+use crate::vms::describe;
 use crate::vms::group::Group;
-use crate::vms::{describe, parse_vm, wait};
+use blixard_client::failure::{Failure, explained};
+use blixard_client::json::{self, Object, settle};
+use blixard_client::output::{confirm, print, print_error};
+use blixard_client::progress::with_spinner;
+use blixard_client::text::{cat, quote_attribute};
+use blixard_client::vm::{parse_vm, until_deleted, until_devices_are_set};
 use blixard_ninep::client::Client;
 use blixard_text::columns::Table;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -188,7 +190,7 @@ impl ObjectCommand {
         }
         // The first column is the number or the name.
         let keys = BTreeSet::from_iter(rows.iter().flatten().map(String::as_bytes));
-        let table = client.read_all(&path).await.map_err(crate::failure::at(&path))?;
+        let table = client.read_all(&path).await.map_err(blixard_client::failure::at(&path))?;
         let mut lines = table.split_inclusive(|byte| *byte == b'\n');
         let is_selected = |line: &&[u8]| line.split(|byte| *byte == b' ').next().is_some_and(|key| keys.contains(key));
         lines.next().into_iter().chain(lines.filter(is_selected)).try_for_each(print)
@@ -221,7 +223,7 @@ impl ObjectCommand {
         }
         let exit_code = self.write_each(client, &objects, self.kind.delete_verb().unwrap_or_default().0, &[]).await?;
         if self.kind.is_vm() {
-            wait::until_deleted(client, objects.iter().map(|(_, vm)| vm.id())).await;
+            until_deleted(client, objects.iter().map(|(_, vm)| vm.id())).await;
         }
         Ok(exit_code)
     }
@@ -271,6 +273,10 @@ impl ObjectCommand {
             if done.is_ok() && self.kind.is_vm() && verb == "set" {
                 done = describe::after_set(client, &object.id(), attrs.iter().any(|word| word.starts_with("ssh-key=")))
                     .await;
+            }
+            let vm = object.number(if self.kind.is_vm() { "id" } else { "vm" });
+            if let (Ok(()), "set", Some(vm)) = (&done, verb, vm) {
+                until_devices_are_set(client, &vm.to_string(), attrs).await;
             }
             let awaited =
                 AWAITED_VERBS.iter().find(|(kind, verbs, _)| *kind == self.kind.singular() && verbs.contains(&verb));

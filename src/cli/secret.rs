@@ -1,9 +1,10 @@
 //! `blixard secret set`, and the client side of `blixard cluster key rotate|export`.
 
-use super::failure::{Failure, at};
-use super::files::{quote_attribute, write_line};
-use super::output::print;
-use crate::json::Object;
+use super::files::write_line;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::text::quote_attribute;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};

@@ -1,8 +1,8 @@
 //! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
 
-use crate::failure::{Failure, at};
-use crate::files::cat;
-use crate::output::{confirm, print};
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::{confirm, print};
+use blixard_client::text::cat;
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::{escaped, yes_no};

@@ -1,11 +1,11 @@
-//! `blixard image import tiny`: builds the small kernel image with a built-in copy of setup/make-tiny.
+//! `blixard image import tiny`: builds the small kernel image with a built-in copy of guest-image/make-tiny.
 //!
 //! Kernel images are never uploaded. So the build writes to the images directory of the node, which must be on this
 //! host, and the node finds the result by itself.
 
-use super::failure::{Failure, at};
-use super::output::print;
-use crate::json::Object;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::print;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::hex;
@@ -21,10 +21,10 @@ use tokio::time::timeout;
 pub(super) const NAME: &str = "tiny";
 
 const SCRIPTS: [(&str, &str); 4] = [
-    ("make-tiny", include_str!("../../setup/make-tiny")),
-    ("image.sh", include_str!("../../setup/image.sh")),
-    ("guest/container", include_str!("../../setup/guest/container")),
-    ("guest/init", include_str!("../../setup/guest/init")),
+    ("make-tiny", include_str!("../../guest-image/make-tiny")),
+    ("image.sh", include_str!("../../guest-image/image.sh")),
+    ("container", include_str!("../../guest-image/container")),
+    ("init", include_str!("../../guest-image/init")),
 ];
 /// Enough to download a kernel over a slow link.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -99,7 +99,7 @@ fn lock(images: &Path) -> Result<File, Failure> {
 /// Returns the path of the main script.
 fn write_scripts(images: &Path) -> io::Result<PathBuf> {
     let dir = images.join(".cache/setup");
-    fs::create_dir_all(dir.join("guest"))?;
+    fs::create_dir_all(&dir)?;
     SCRIPTS.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))?;
     Ok(dir.join("make-tiny"))
 }

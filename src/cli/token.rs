@@ -1,8 +1,8 @@
 //! `blixard token issue|list|revoke`.
 
-use super::failure::{Failure, at};
-use super::files::quote_attribute;
-use super::output::print;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::text::quote_attribute;
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, columns::Table, name};
@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), F
 async fn list(client: &Client, only: Option<&str>) -> Result<(), Failure> {
     let users = match only {
         Some(user) => vec![user.to_owned()],
-        None => crate::json::filter_map(client, "users", |user| Some(user.label())).await?,
+        None => blixard_client::json::filter_map(client, "users", |user| Some(user.label())).await?,
     };
     let mut table = Table::new(&HEADING);
     for user in users {

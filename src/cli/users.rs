@@ -1,9 +1,9 @@
 //! `blixard users add`: creates a user together with an identity.
 
-use super::failure::{Failure, at};
-use super::files::quote_attribute;
-use super::output::print;
-use crate::json::Object;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::text::quote_attribute;
 use blixard_ninep::client::{Client, ClientError, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};

@@ -259,7 +259,7 @@ impl Config {
         }
     }
 
-    /// The guest agent that is configured, or the one that setup/make-tiny installs.
+    /// The guest agent that is configured, or the one that guest-image/make-tiny installs.
     pub fn guest_agent_path(&self) -> PathBuf {
         self.guest_agent.clone().unwrap_or_else(|| self.images.join(".blixard-guest.gz"))
     }

@@ -33,6 +33,10 @@ impl SimClient {
             if !self.world.busy.load(Ordering::Relaxed) {
                 continue;
             }
+            if self.world.has_volumes() && self.world.random().percent(50) {
+                migration::volume_client::act(&self).await;
+                continue;
+            }
             if self.world.config.migration.is_some() {
                 migration::client::act(&mut self).await;
                 continue;

@@ -6,8 +6,7 @@ use crate::world::World;
 use blixard::engine::agent::OpenRemoteDisk;
 use blixard::engine::hypervisor::LaunchSpec;
 use blixard::engine::hypervisor::ROOT_DISK;
-use blixard::engine::local::vm_disks;
-use blixard::engine::state::{SnapshotId, Vm, VmId};
+use blixard::engine::state::{Disk, DiskKey, SnapshotId, VmId, VolumeId};
 use blixard::engine::volumes::MemoryDriver;
 use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::text::{Code, Refusal};
@@ -43,29 +42,27 @@ impl fmt::Display for Storage {
     }
 }
 
-/// One copy of a VM's disk.
+/// One copy of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DiskKey {
+pub struct DiskCopy {
     pub storage: Storage,
-    pub vm: u64,
+    pub disk: DiskKey,
 }
 
-impl DiskKey {
-    /// The path is `DATA/vms/ID/FILE` or `SHARED/vms/ID-CREATED/FILE`.
-    pub fn at(host: usize, path: &Path) -> DiskKey {
+impl DiskCopy {
+    /// The path is `DATA/vms/ID/FILE` or `SHARED/vms/ID-CREATED/FILE`, with `volumes` for a named volume.
+    pub fn at(host: usize, path: &Path) -> DiskCopy {
         let name = |depth| path.iter().nth_back(depth).and_then(|name| name.to_str()).unwrap_or_default();
         let storage = if name(3) == SHARED_DIR { Storage::Shared } else { Storage::Host(host) };
-        DiskKey { storage, vm: name(1).split('-').next().and_then(|id| id.parse().ok()).unwrap_or_default() }
+        let id = name(1).split('-').next().and_then(|id| id.parse().ok()).unwrap_or_default();
+        let disk = if name(2) == "volumes" { DiskKey::Named(VolumeId(id)) } else { DiskKey::Root(VmId(id)) };
+        DiskCopy { storage, disk }
     }
 
     /// The copy that is authoritative according to the log.
-    pub fn of(vm: &Vm) -> Option<DiskKey> {
-        let storage = if vm.volume.shared_storage.is_some() {
-            Storage::Shared
-        } else {
-            Storage::Host(vm.disk_node()?.0 as usize - 1)
-        };
-        Some(DiskKey { storage, vm: vm.id.0 })
+    pub fn of(disk: &Disk) -> Option<DiskCopy> {
+        let storage = if disk.storage.is_some() { Storage::Shared } else { Storage::Host(disk.node?.0 as usize - 1) };
+        Some(DiskCopy { storage, disk: disk.key })
     }
 }
 
@@ -73,9 +70,9 @@ impl DiskKey {
 #[derive(Default)]
 pub struct DiskModel {
     storages: BTreeMap<Storage, MemoryStorage>,
-    /// The serial number of the last write to the authoritative disk, by VM and `DiskId::since`. Every start of a VM
+    /// The serial number of the last write to the authoritative disk, by key and `DiskId::since`. Every start of a VM
     /// counts as a write.
-    newest: BTreeMap<(u64, u64), u64>,
+    newest: BTreeMap<(DiskKey, u64), u64>,
     pub writes: u64,
     /// The blocks of a disk after each write.
     blocks: BTreeMap<u64, BTreeMap<u64, u64>>,
@@ -95,25 +92,25 @@ impl DiskModel {
         MemoryDriver::Resident { local, shared: self.storage(Storage::Shared), delay: STEP_DELAY }
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = DiskKey> {
+    pub fn keys(&self) -> impl Iterator<Item = DiskCopy> {
         let storages = self.storages.iter();
-        storages.flat_map(|(&storage, held)| held.vms().into_iter().map(move |vm| DiskKey { storage, vm: vm.0 }))
+        storages.flat_map(|(&storage, held)| held.disks().into_iter().map(move |disk| DiskCopy { storage, disk }))
     }
 
     /// The serial number of the last write to a copy, or 0 if there was none.
-    pub fn read(&self, key: DiskKey) -> Option<u64> {
+    pub fn read(&self, key: DiskCopy) -> Option<u64> {
         self.read_at(key, None)
     }
 
     /// None if it does not exist, or if any block differs from what that write had left.
-    pub fn read_at(&self, key: DiskKey, at: Option<SnapshotId>) -> Option<u64> {
-        let blocks = self.storages.get(&key.storage)?.get(VmId(key.vm))?.view(at).ok()?;
+    pub fn read_at(&self, key: DiskCopy, at: Option<SnapshotId>) -> Option<u64> {
+        let blocks = self.storages.get(&key.storage)?.get(key.disk)?.view(at).ok()?;
         let serial = blocks.get(&SERIAL_BLOCK).copied().unwrap_or_default();
         self.blocks.get(&serial).map_or(blocks.is_empty(), |written| *written == blocks).then_some(serial)
     }
 
     /// Returns the previous contents. The new ones are lost if the copy does not exist.
-    fn replace(&mut self, key: DiskKey, serial: u64) -> Option<u64> {
+    fn replace(&mut self, key: DiskCopy, serial: u64) -> Option<u64> {
         let previous = self.read(key);
         let before = previous.and_then(|previous| self.blocks.get(&previous)).cloned().unwrap_or_default();
         let storage = self.storage(key.storage);
@@ -123,7 +120,7 @@ impl DiskModel {
         // A simulated guest cannot pause, so only the agents meet a full storage.
         storage.set_capacity(None);
         for block in (0..=DATA_BLOCKS).filter(|block| before.get(block) != after.get(block)) {
-            let _absent = storage.write(VmId(key.vm), block, after.get(&block).copied().unwrap_or_default());
+            let _absent = storage.write(key.disk, block, after.get(&block).copied().unwrap_or_default());
         }
         storage.set_capacity(self.full.filter(|(full, _)| *full == key.storage).map(|_| 0));
         previous
@@ -142,48 +139,55 @@ impl DiskModel {
         }
     }
 
-    pub fn newest(&self, vm: &Vm) -> Option<u64> {
-        self.newest.get(&(vm.id.0, vm.volume.id.since)).copied()
+    pub fn newest(&self, disk: &Disk) -> Option<u64> {
+        self.newest.get(&(disk.key, disk.id.since)).copied()
     }
 
     /// Records that the VM's disk must now be as it was after this write.
-    pub fn expect(&mut self, vm: &Vm, serial: u64) {
-        self.newest.insert((vm.id.0, vm.volume.id.since), serial);
+    pub fn expect(&mut self, disk: &Disk, serial: u64) {
+        self.newest.insert((disk.key, disk.id.since), serial);
+    }
+
+    /// Records that a change has left the disk with its old or its new contents.
+    pub fn accept(&mut self, disk: &Disk) {
+        if let Some(serial) = DiskCopy::of(disk).and_then(|copy| self.read(copy)) {
+            self.expect(disk, serial);
+        }
     }
 
     /// Records a write by a running guest, and returns its serial number.
-    pub fn write(&mut self, key: DiskKey) -> u64 {
+    pub fn write(&mut self, key: DiskCopy) -> u64 {
         self.writes += 1;
         let previous = self.replace(key, self.writes);
-        let mut of_vm = self.newest.range_mut((key.vm, 0)..=(key.vm, u64::MAX));
-        if let Some((_, newest)) = of_vm.find(|(_, newest)| Some(**newest) == previous) {
+        let mut of_disk = self.newest.range_mut((key.disk, 0)..=(key.disk, u64::MAX));
+        if let Some((_, newest)) = of_disk.find(|(_, newest)| Some(**newest) == previous) {
             *newest = self.writes;
         }
         self.writes
     }
 
     /// Stores the contents that a migration has sent.
-    pub fn mirror(&mut self, key: DiskKey, contents: u64) {
+    pub fn mirror(&mut self, key: DiskCopy, contents: u64) {
         self.replace(key, contents);
     }
 
     /// Whether the authoritative copy has the VM's last write.
-    pub fn is_current(&self, vm: &Vm) -> bool {
-        DiskKey::of(vm).zip(self.newest(vm)).is_none_or(|(key, newest)| self.read(key) == Some(newest))
+    pub fn is_current(&self, disk: &Disk) -> bool {
+        DiskCopy::of(disk).zip(self.newest(disk)).is_none_or(|(key, newest)| self.read(key) == Some(newest))
     }
 
     /// Records that a VM process starts and writes to its disk.
     pub fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
         let Some(disk) = machine.devices.disk(ROOT_DISK) else { return };
         self.writes += 1;
-        let found = self.replace(DiskKey::at(host, &disk.active), self.writes);
+        let found = self.replace(DiskCopy::at(host, &disk.active), self.writes);
         let reference = world.reference();
         let Some(vm) = reference.state.vms.get(VmId(machine.vm)) else { return };
         if vm.disk_node() != Some(id_of(host)) {
             // The start has been superseded, so it writes to a disk that is no longer authoritative.
             return;
         }
-        let newest = self.newest.insert((machine.vm, vm.volume.id.since), self.writes);
+        let newest = self.newest.insert((DiskKey::Root(vm.id), vm.volume.id.since), self.writes);
         if vm.generation == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
@@ -198,7 +202,6 @@ impl DiskModel {
 pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
     let world = world.clone();
     Arc::new(move |node, disk| {
-        let vm_disks::DiskKey::Root(vm) = disk else { panic!("the simulator has no named volumes") };
         let world = world.clone();
         let read = async move {
             let (slow_ms, fails) = {
@@ -211,11 +214,15 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
             if fails || !is_up {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
-            let mut volume = world.disks().storage(Storage::Host(host)).get(vm);
-            if world.vms().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
-                let wanted = world.reference().state.vms.get(vm).and_then(|vm| vm.operations.disk_move());
-                if wanted.is_some_and(|disk| disk.from == node) {
-                    world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
+            let mut volume = world.disks().storage(Storage::Host(host)).get(disk);
+            if world.vms().is_open(DiskCopy { storage: Storage::Host(host), disk }) {
+                let state = world.reference().state.clone();
+                let source = match disk {
+                    DiskKey::Root(vm) => state.vms.get(vm).and_then(|vm| Some(vm.operations.disk_move()?.from)),
+                    DiskKey::Named(id) => state.volumes.get(id).and_then(|volume| volume.target().and(volume.node)),
+                };
+                if source == Some(node) {
+                    world.violation(format!("{disk:?} is copied from node {node} while a guest has it there"));
                 }
                 // The requester has not yet seen that the move was rolled back. Return a value that no VM has written,
                 // so that starting from it is a violation.

@@ -35,6 +35,8 @@ pub enum Scenario {
     Cluster,
     /// The same, with live migration.
     Migration,
+    /// The same, with named volumes, backup plans and saved memory.
+    Volumes,
     /// The engine on the real log.
     Raft,
     /// The same, with OpenTofu clients and the archive.
@@ -46,6 +48,7 @@ impl Scenario {
     pub fn of(mutant: Mutant) -> Scenario {
         match mutant.describe().0.split('-').next() {
             Some("source" | "target" | "switchover" | "heir") => Scenario::Migration,
+            Some("volume") => Scenario::Volumes,
             Some("raft") => Scenario::Raft,
             Some("tofu" | "archive") => Scenario::Tofu,
             _ => Scenario::Cluster,
@@ -57,6 +60,7 @@ impl Scenario {
         match self {
             Scenario::Cluster => None,
             Scenario::Migration => Some("--migration"),
+            Scenario::Volumes => Some("--volumes"),
             Scenario::Raft => Some("--raft"),
             Scenario::Tofu => Some("--tofu"),
         }
@@ -82,6 +86,7 @@ fn is_active_enough(scenario: Scenario, report: &Report) -> bool {
     match scenario {
         Scenario::Cluster => commands >= COMMANDS_MIN && faults >= FAULTS_MIN && expiries >= EXPIRIES_MIN,
         Scenario::Migration => migrations.completed >= MIGRATIONS_MIN && faults >= FAULTS_MIN,
+        Scenario::Volumes => report.counts.attachments > 0 && report.counts.resumes > 0 && faults >= FAULTS_MIN,
         Scenario::Raft => commands >= RAFT_COMMANDS_MIN && power_failures >= POWER_FAILURES_MIN,
         Scenario::Tofu => states >= STATES_MIN && power_failures >= POWER_FAILURES_MIN,
     }

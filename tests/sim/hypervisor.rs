@@ -1,16 +1,17 @@
 //! Simulated hypervisor and process table of one host. Calls fail, hang or return false results at the host's current
 //! fault rates.
 
-use crate::migration::{MACHINE_TYPE, guest, transfer};
+use crate::migration::{MACHINE_TYPE, guest, transfer, volumes};
 use crate::vm_processes::{Stage, VmProcess, boot_id, power_off};
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, CpuSpec, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable,
-    MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, CpuSpec, Device, GuestLink, HotPlug, Hypervisor, HypervisorError, Instance, LaunchSpec,
+    Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::guest::client::GuestClient;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -216,6 +217,40 @@ impl Instance for VmHandle {
     fn record(&self) -> VmProcessId {
         self.process.record.clone()
     }
+
+    fn hot_plug(&self) -> Option<&dyn HotPlug> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl HotPlug for VmHandle {
+    async fn open(&self, _device: &Device) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+
+    async fn plug(&self, device: &Device) -> Result<(), HypervisorError> {
+        let plug =
+            async { self.ensure_exists().map(|()| volumes::open(&self.host.world, &self.process, device, true)) };
+        self.host.call("plugging", None, plug).await
+    }
+
+    async fn unplug(&self, name: &str) -> Result<(), HypervisorError> {
+        let unplug = async { self.ensure_exists().map(|()| volumes::close(&self.host.world, &self.process, name)) };
+        self.host.call("unplugging", None, unplug).await
+    }
+
+    async fn ejected(&self) {
+        std::future::pending().await
+    }
+
+    async fn limit(&self, _name: &str, _iops: u32, _bandwidth: u64) -> Result<(), HypervisorError> {
+        Ok(())
+    }
+
+    async fn change_medium(&self, _name: &str, _iso: Option<&Path>) -> Result<(), HypervisorError> {
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -321,6 +356,16 @@ impl Migratable for VmHandle {
     ) -> Result<(), HypervisorError> {
         let send = transfer::send(&self.host.world, &self.process, channels, bandwidth, progress);
         transfer::bounded(&self.process, self.host.call("sending", None, send)).await
+    }
+
+    async fn save_memory(&self, to: OwnedFd) -> Result<(), HypervisorError> {
+        let save = async { volumes::save_memory(&self.host.world, &self.process, to).map_err(|_| failed("saving")) };
+        transfer::bounded(&self.process, self.host.call("saving", None, save)).await
+    }
+
+    async fn load_memory(&self, from: OwnedFd) -> Result<(), HypervisorError> {
+        let load = async { volumes::load_memory(&self.host.world, &self.process, from).map_err(|_| failed("loading")) };
+        transfer::bounded(&self.process, self.host.call("loading", None, load)).await
     }
 
     async fn abort_migration(&self) -> Result<(), HypervisorError> {

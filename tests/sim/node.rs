@@ -162,8 +162,12 @@ impl Node {
             let (world, node, run) = (self.world.clone(), self.index, self.runs);
             (Arc::new(SimLog { world, node, run, watermark_at_open }), committed)
         };
-        let runtime =
-            Builder::new_current_thread().enable_time().start_paused(true).event_interval(interval).build()?;
+        let mut builder = Builder::new_current_thread();
+        if self.world.has_volumes() {
+            // Memory is saved through a socket pair. This thread has both ends, so the run stays deterministic.
+            builder.enable_io();
+        }
+        let runtime = builder.enable_time().start_paused(true).event_interval(interval).build()?;
         let handles = Arc::new(NodeHandles::default());
         let daemon = run_daemon(
             self.world.clone(),

@@ -199,10 +199,14 @@ impl PlacementOracle {
             );
             is_left && node.up && !node.lease.expired
         };
-        let tied = disk_at.filter(|id| !state.nodes.get(*id).is_some_and(releases_disks));
+        // A VM without a local first disk goes to its local volumes.
+        let volumes = state.volumes.attached_to(vm).filter(|volume| volume.is_local() && !vm.has_local_disk());
+        let mut holders = disk_at.into_iter().chain(volumes.filter_map(|volume| volume.node));
+        let tied = holders.find(|id| !state.nodes.get(*id).is_some_and(releases_disks));
         state.nodes.iter().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
             let (memory, cpus) = self.usage(state, node.id, Some(vm.id));
             unfit_reason(state, vm, node).is_none()
+                && vm.resume.as_ref().is_none_or(|resume| node.missing_hardware(&resume.memory.hardware).is_none())
                 && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
                 && cpus + u64::from(vm.spec.cpus) <= capacity(node).1
         })

@@ -3,6 +3,7 @@
 
 use crate::clocks::HostClocks;
 use crate::disks::SHARED_DIR;
+use crate::driver::Scenario;
 use crate::faults::FaultSchedule;
 use crate::migration::faults::MigrationFaults;
 use crate::migration::{self, MigrationCounts};
@@ -52,6 +53,9 @@ pub struct Counts {
     pub disks: u64,
     /// The reverts, clones and removals of snapshots whose results were checked.
     pub disk_jobs: u64,
+    /// Volumes that were attached, and processes that have loaded saved memory.
+    pub attachments: u64,
+    pub resumes: u64,
     pub migrations: MigrationCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
@@ -99,6 +103,8 @@ impl Counts {
         self.moves += more.moves;
         self.disks += more.disks;
         self.disk_jobs += more.disk_jobs;
+        self.attachments += more.attachments;
+        self.resumes += more.resumes;
         self.migrations.add(more.migrations);
         self.fenced += more.fenced;
         self.joined += more.joined;
@@ -549,9 +555,9 @@ pub fn report_failures(world: &World, scenario: impl FnOnce() -> Result<(), BoxE
 }
 
 /// Runs a seed in this process. The run is deterministic only in a fresh process.
-pub fn run(seed: u64, dir: &Path, with_migration: bool, printed: bool) -> Report {
+pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
     let nodes = [3, 3, 3, 5, 5, 7][(seed % 6) as usize];
-    let world = World::new(seed, nodes, with_migration, printed);
+    let world = World::new(seed, nodes, scenario, printed);
     report_failures(&world, || simulate(&world, dir));
     let (history, reference, machines) = (world.history(), world.reference(), world.vms());
     if printed && !world.violations().is_empty() {
@@ -570,6 +576,8 @@ pub fn run(seed: u64, dir: &Path, with_migration: bool, printed: bool) -> Report
             moves: reference.placements.moves,
             disks: world.disks().moved,
             disk_jobs: reference.snapshots.checked,
+            attachments: reference.snapshots.attachments,
+            resumes: reference.snapshots.resumes,
             migrations: reference.placements.migrations,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),

@@ -71,6 +71,10 @@ struct Arguments {
     /// Migrate VMs live, with faults at each step. A seed then qualifies with 5 completed migrations and 3 faults.
     #[arg(long, conflicts_with_all = ["raft", "tofu"])]
     migration: bool,
+    /// Add named volumes, backup plans, suspends and forks to that. A seed then qualifies with an attachment, a resume
+    /// and 3 faults.
+    #[arg(long, conflicts_with_all = ["raft", "tofu", "migration"])]
+    volumes: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
@@ -127,6 +131,7 @@ fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
     let chosen = arguments.raft.then_some(Scenario::Raft).or(arguments.tofu.then_some(Scenario::Tofu));
     let chosen = chosen.or(arguments.migration.then_some(Scenario::Migration));
+    let chosen = chosen.or(arguments.volumes.then_some(Scenario::Volumes));
     let scenario = chosen.or(mutant.map(Scenario::of)).unwrap_or(Scenario::Cluster);
     if arguments.list_mutants {
         for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
@@ -158,7 +163,9 @@ fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
         SearchOptions { scenario, seeds, first: arguments.first, time_limit, mutant, fail_fast: mutant.is_some() };
     let summary = driver::run_many(options)?;
     match scenario {
-        Scenario::Cluster | Scenario::Migration => print_summary(scenario, &summary, started.elapsed()),
+        Scenario::Cluster | Scenario::Migration | Scenario::Volumes => {
+            print_summary(scenario, &summary, started.elapsed())
+        }
         Scenario::Raft | Scenario::Tofu => print_raft_summary(scenario, &summary, started.elapsed()),
     }
     let flag = scenario.flag().map(|flag| format!(" {flag}")).unwrap_or_default();
@@ -198,14 +205,14 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
         panics.push(format!("panic: {panic}"));
     }));
     let report = match scenario {
-        Scenario::Cluster | Scenario::Migration => {
-            run::run(seed, tempfile::tempdir()?.path(), scenario == Scenario::Migration, arguments.trace)
+        Scenario::Cluster | Scenario::Migration | Scenario::Volumes => {
+            run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.trace)
         }
         Scenario::Raft | Scenario::Tofu => real_log::run(seed, scenario, arguments.trace),
     };
     if arguments.one {
         println!("{}", driver::encode_report(&report)?);
-    } else if matches!(scenario, Scenario::Cluster | Scenario::Migration) {
+    } else if matches!(scenario, Scenario::Cluster | Scenario::Migration | Scenario::Volumes) {
         print_report(seed, &report);
     } else {
         print_raft_report(scenario, seed, &report);
@@ -273,7 +280,10 @@ fn print_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
         summary.counts.queue_commands,
         summary.counts.simulated_ms / 3_600_000
     );
-    if scenario == Scenario::Migration {
+    if scenario == Scenario::Volumes {
+        println!("attachments: {}, starts from saved memory: {}", summary.counts.attachments, summary.counts.resumes);
+    }
+    if scenario != Scenario::Cluster {
         println!("migrations: {}", summary.counts.migrations);
         println!("reverts, clones and removals of snapshots: {}", summary.counts.disk_jobs);
     }

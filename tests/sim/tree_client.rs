@@ -1,7 +1,7 @@
 //! A path-based client of the file tree.
 
 use blixard::fs::Server;
-use blixard::fs::core::tree::{Caller, Completion, Credential, FileKind, Handle, OpenMode, QidPath, Tree};
+use blixard::fs::tree::{Caller, Completion, Credential, FileKind, Handle, OpenMode, QidPath, Tree};
 use blixard::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;

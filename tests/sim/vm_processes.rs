@@ -3,8 +3,9 @@
 //! This is the ground truth, independent of any report. Two simultaneous processes of one VM, or with one address, are
 //! a violation, unless a migration keeps one of them stopped.
 
-use crate::disks::DiskKey;
+use crate::disks::DiskCopy;
 use crate::migration::guest::{Guests, Memory};
+use crate::migration::volumes;
 use crate::world::World;
 use blixard::engine::host::BootClock;
 use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
@@ -61,6 +62,8 @@ pub struct ProcessStatus {
     pub is_reported_dead: bool,
     pub stage: Stage,
     pub memory: Memory,
+    /// The named volumes that it has open, by the names of their devices.
+    pub volumes: BTreeMap<String, DiskCopy>,
 }
 
 pub struct VmProcess {
@@ -68,7 +71,7 @@ pub struct VmProcess {
     pub vm: u64,
     pub generation: u64,
     pub migration_epoch: u64,
-    pub disk: Option<DiskKey>,
+    pub disk: Option<DiskCopy>,
     pub run_dir: PathBuf,
     addresses: Vec<IpAddr>,
     pub record: VmProcessId,
@@ -85,6 +88,14 @@ pub struct VmProcess {
 impl VmProcess {
     pub fn exists(&self) -> bool {
         !self.status.borrow().gone
+    }
+
+    pub fn volumes(&self) -> Vec<DiskCopy> {
+        self.status.borrow().volumes.values().copied().collect()
+    }
+
+    pub fn disk_named(&self, device: &str) -> Option<DiskCopy> {
+        if device == ROOT_DISK { self.disk } else { self.status.borrow().volumes.get(device).copied() }
     }
 
     pub fn stage(&self) -> Stage {
@@ -129,7 +140,7 @@ pub struct VmProcesses {
     all: BTreeMap<u32, Arc<VmProcess>>,
     dying: BTreeMap<(u64, u32), ()>,
     last_pid: u32,
-    guests: Guests,
+    pub guests: Guests,
     fault_rates: BTreeMap<usize, FaultRates>,
     pub launches: u64,
     /// VMs that a fence has killed.
@@ -151,6 +162,11 @@ impl VmProcesses {
     /// The number of processes whose guest has powered off and that were not killed yet.
     pub fn lingering(&self) -> usize {
         self.all.values().filter(|machine| machine.exists() && machine.status.borrow().exit.is_some()).count()
+    }
+
+    pub fn is_open(&self, copy: DiskCopy) -> bool {
+        let mut running = self.all.values().filter(|machine| machine.status.borrow().exit.is_none());
+        running.any(|machine| machine.disk == Some(copy) || machine.volumes().contains(&copy))
     }
 
     /// The host with the most VMs that have a fence.
@@ -312,7 +328,7 @@ impl VmProcesses {
             vm: machine.vm,
             generation: machine.generation,
             migration_epoch: machine.migration_epoch,
-            disk: machine.devices.disk(ROOT_DISK).map(|disk| DiskKey::at(host, &disk.active)),
+            disk: machine.devices.disk(ROOT_DISK).map(|disk| DiskCopy::at(host, &disk.active)),
             run_dir: machine.run_dir.clone(),
             addresses,
             record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },
@@ -324,6 +340,9 @@ impl VmProcesses {
         });
         drop(random);
         world.trace(format_args!("vm {} generation {} starts on node {}", machine.vm, machine.generation, host + 1));
+        for device in &machine.devices.list {
+            volumes::open(world, &process, device, !machine.is_incoming);
+        }
         if machine.is_incoming {
             process.enter(world, Stage::Receiving);
         } else {

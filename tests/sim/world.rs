@@ -2,6 +2,7 @@
 
 use crate::attempts::Attempts;
 use crate::disks::DiskModel;
+use crate::driver::Scenario;
 use crate::history::History;
 use crate::job_client::InputHistory;
 use crate::migration::MigrationConfig;
@@ -82,7 +83,7 @@ struct Trace {
 }
 
 impl World {
-    pub fn new(seed: u64, nodes: usize, with_migration: bool, printed: bool) -> Arc<World> {
+    pub fn new(seed: u64, nodes: usize, scenario: Scenario, printed: bool) -> Arc<World> {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
@@ -94,7 +95,8 @@ impl World {
                 memory_bytes: MEMORY_BYTES,
                 is_large: false,
                 resident_jobs: crate::eviction::resident_jobs(seed),
-                migration: with_migration.then(|| MigrationConfig::new(&mut random)),
+                migration: (scenario != Scenario::Cluster)
+                    .then(|| MigrationConfig::new(&mut random, scenario == Scenario::Volumes)),
             },
         )
     }
@@ -130,6 +132,10 @@ impl World {
             left: AtomicU64::new(0),
             upstream_switches: AtomicU64::new(0),
         })
+    }
+
+    pub fn has_volumes(&self) -> bool {
+        self.config.migration.is_some_and(|config| config.has_volumes)
     }
 
     /// The node name of a host.

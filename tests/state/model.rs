@@ -187,7 +187,7 @@ impl Model {
             Command::ImageSetUsers { .. } | Command::Declare(_) => panic!("sharing and specs have their own tests"),
             Command::Storage { .. } | Command::Plan { .. } => panic!("storages and plans have their own tests"),
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
-                panic!("volumes have their own tests")
+                panic!("volumes have their own model")
             }
             Command::Token { .. } => panic!("tokens have their own tests"),
             Command::JobNew { .. }

@@ -8,7 +8,7 @@ pub fn python() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let lock = std::fs::File::create(target.join(".python.lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("setup/make-python");
-    assert!(Command::new(script).arg(target).status().unwrap().success(), "setup/make-python failed");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/make-python");
+    assert!(Command::new(script).arg(target).status().unwrap().success(), "tests/fixtures/make-python failed");
     target.join("python/bin/python")
 }

@@ -2,7 +2,7 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{self, Table};
-use crate::json::{self, Object};
+use blixard_client::json::{self, Object};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine_agent::find_guest_agent;

@@ -3,9 +3,9 @@
 use super::dial::parse_local;
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
-use crate::failure::{Failure, at};
-use crate::progress::with_spinner;
-use crate::vms::follow;
+use blixard_client::failure::{Failure, at};
+use blixard_client::progress::with_spinner;
+use blixard_client::vm::follow;
 use blixard_ninep::client::{Client, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;

@@ -2,10 +2,10 @@
 
 use super::Sink;
 use super::session::Session;
-use crate::failure::{Failure, explained};
-use crate::json::Object;
 use crate::listen;
-use crate::output::log_to_stderr;
+use blixard_client::failure::{Failure, explained};
+use blixard_client::json::Object;
+use blixard_client::output::log_to_stderr;
 use blixard_ninep::client::Client;
 use clap::Args;
 use futures::future::try_join_all;
@@ -65,7 +65,7 @@ impl Forward {
         // Its name may pass to another VM.
         let vm = Object::of_vm(client, &self.vm).await?.id();
         let path = format!("vms/{vm}/dial");
-        client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(crate::failure::at(&path))?;
+        client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(blixard_client::failure::at(&path))?;
         let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
             serve_tcp(address, |socket| Self::serve(client, &vm, socket, port)).await
         };

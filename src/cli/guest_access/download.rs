@@ -6,7 +6,7 @@ use super::merge::merge;
 use super::paths::{DOWNLOAD_BITS, GuestPath, is_standard_stream, local};
 use super::session::{Session, SessionFile};
 use super::unpack::unpack;
-use crate::failure::Failure;
+use blixard_client::failure::Failure;
 use blixard_ninep::client::Client;
 use bytes::Bytes;
 use std::fs::{self, DirBuilder, File, Permissions};

@@ -3,7 +3,7 @@
 use super::session::{Session, attribute};
 use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
-use crate::failure::Failure;
+use blixard_client::failure::Failure;
 use blixard_ninep::client::Client;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;

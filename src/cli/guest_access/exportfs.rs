@@ -2,9 +2,9 @@
 
 use super::dial::{connect, while_connected};
 use super::session::{Session, attribute};
-use crate::failure::Failure;
-use crate::json::Object;
 use crate::listen::{serve_private, socket_path};
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
 use blixard_ninep::client::Client;
 use clap::Args;
 use std::io::{self, Read, Write};

@@ -22,7 +22,7 @@ pub(super) use exec::{Exec, exec};
 pub(super) use exportfs::{Exportfs, is_export};
 pub(super) use ssh::{Inventory, Ssh};
 
-use super::failure::{Failure, at};
+use blixard_client::failure::{Failure, at};
 use blixard_ninep::client::{Client, ClientError, Follow};
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;

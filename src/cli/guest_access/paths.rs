@@ -1,6 +1,6 @@
 //! Local and guest paths of `blixard cp`, and the mode bits that a copy keeps.
 
-use crate::failure::Failure;
+use blixard_client::failure::Failure;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;

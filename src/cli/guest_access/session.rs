@@ -1,8 +1,8 @@
 //! The client of one session in `vms/ID/exec`.
 
 use super::{Sink, code_of, vm_directory};
-use crate::failure::{Failure, at};
-use crate::output::warn;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::warn;
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;

@@ -1,11 +1,11 @@
 //! `blixard ssh` and `blixard inventory`: OpenSSH, with `blixard dial` as its ProxyCommand.
 
 use super::session::Session;
-use crate::failure::Failure;
 use crate::filter::Filter;
-use crate::json::Object;
-use crate::output::print;
 use crate::vms::group::usable;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::print;
 use blixard_guest::ssh_keys::DEFAULT_USER_SCRIPT;
 use blixard_ninep::client::Client;
 use clap::Args;

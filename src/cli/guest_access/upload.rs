@@ -2,8 +2,8 @@
 
 use super::paths::{GuestPath, PERMISSION_BITS, copy_name, is_standard_stream, local, not_utf8};
 use super::session::Session;
-use crate::failure::Failure;
 use crate::pack::{self, Holes};
+use blixard_client::failure::Failure;
 use blixard_ninep::client::Client;
 use futures::future::BoxFuture;
 use std::io;

@@ -1,7 +1,7 @@
 //! `blixard console --vnc`: connects each local viewer to `vms/ID/vnc`.
 
 use super::dial::{serve_tcp, while_connected};
-use crate::failure::{Failure, at, explained};
+use blixard_client::failure::{Failure, at, explained};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use std::net::SocketAddr;

@@ -6,10 +6,10 @@ mod usage;
 
 pub(super) use usage::{Usage, usage};
 
-use super::failure::{Failure, at};
-use super::files::print_file;
 use super::files::read_stdin;
-use super::output::warn;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::warn;
+use blixard_client::text::print_file;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;

@@ -1,8 +1,8 @@
 //! `blixard usage`: CPU and memory hours per user, computed by one query.
 
 use super::{FormatArgs, print_rows};
-use crate::failure::{Failure, at};
-use crate::output::warn;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::warn;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::kv;

@@ -1,7 +1,7 @@
 //! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
 
-use crate::failure::Failure;
-use crate::output::warn;
+use blixard_client::failure::Failure;
+use blixard_client::output::warn;
 use blixard_text::attrs;
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -2,10 +2,10 @@
 
 use super::received::Received;
 use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_job, read_state};
-use crate::failure::{Failure, at};
-use crate::json::Object;
-use crate::output::{print, stdout_closed};
-use crate::progress::{Spinner, record_output, with_spinner};
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::{print, stdout_closed};
+use blixard_client::progress::{Spinner, record_output, with_spinner};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;

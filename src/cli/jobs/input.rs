@@ -1,8 +1,8 @@
 //! A job's input from the command line: standard input, an archive, or a directory as a tar archive.
 
 use super::{cancel_one, read_job};
-use crate::failure::{Failure, at};
 use crate::pack::{self, Holes};
+use blixard_client::failure::{Failure, at};
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;

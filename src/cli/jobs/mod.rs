@@ -7,11 +7,12 @@ mod received;
 mod run_words;
 mod simulated;
 
-use crate::failure::{Failure, at};
-use crate::files::{cat, quote_attribute, write_line};
-use crate::json::Object;
-use crate::output::print;
-use crate::warnings;
+use crate::files::write_line;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::text::{cat, quote_attribute};
+use blixard_client::warnings;
 use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;

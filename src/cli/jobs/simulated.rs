@@ -1,7 +1,7 @@
 //! The warning that a job may be placed on a node that only simulates it.
 
-use crate::json::Object;
-use crate::output;
+use blixard_client::json::Object;
+use blixard_client::output;
 use blixard_ninep::client::Client;
 
 /// Warns if the cluster has simulated nodes.

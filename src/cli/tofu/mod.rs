@@ -2,9 +2,9 @@
 
 mod diff;
 
-use super::failure::{Failure, at};
-use super::files::cat;
-use super::output::print;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::text::cat;
 use blixard_ninep::client::Client;
 use blixard_text::{Code, name};
 use clap::Subcommand;

@@ -6,9 +6,9 @@ use super::model::keys::Decoder;
 use super::model::view::{Message, Target, View};
 use super::render;
 use super::screen::Screen;
-use crate::failure::{Failure, explained};
 use crate::guest_access::OpenConsole;
-use crate::vms;
+use blixard_client::failure::{Failure, explained};
+use blixard_client::vm::write;
 use blixard_ninep::client::Client;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
@@ -92,7 +92,7 @@ fn connected(feed: &Feed) -> Result<Rc<Client>, Failure> {
 async fn send(feed: &Feed, verb: &str, vm: Target) -> Result<Reply, Failure> {
     let client = connected(feed)?;
     // The name may have passed to another VM, but a number is never reused.
-    vms::write(&client, &vm.id.to_string(), "ctl", &format!("{verb}\n")).await?;
+    write(&client, &vm.id.to_string(), "ctl", &format!("{verb}\n")).await?;
     Ok(Reply::Message(Message::Note(format!("{}: {verb} accepted", vm.label))))
 }
 

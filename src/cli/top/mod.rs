@@ -13,8 +13,8 @@ mod render;
 mod screen;
 
 use super::client::ConnectArgs;
-use super::failure::Failure;
 use super::guest_access::{catch_all_signals, exit_code_for};
+use blixard_client::failure::Failure;
 use std::process::ExitCode;
 
 /// Runs until the user quits or a signal arrives. Only the first connection has to succeed.

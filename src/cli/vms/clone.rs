@@ -1,10 +1,10 @@
 //! `blixard clone`: the verb `clone`, and the wait for the copy.
 
 use super::wait::{self, Goal};
-use super::{follow, parse_name, parse_vm, write};
-use crate::failure::Failure;
-use crate::json::Object;
-use crate::output::print;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, write};
 use blixard_ninep::client::Client;
 use blixard_text::Refusal;
 use clap::Args;
@@ -36,7 +36,7 @@ pub(super) async fn run(client: &Client, arguments: &CloneArgs) -> Result<(), Fa
         wait::until(client, &id, Goal::Stopped, None).await?;
         if snapshot.is_none() {
             // The source is busy until its temporary snapshot is gone.
-            follow(client, source, |vm| vm.text("disk_job").is_none()).await?;
+            follow(client, source, |vm| disk_work(vm).is_none()).await?;
         }
         let status = Object::of_vm(client, &id).await?;
         let error = status.message("error");

@@ -1,10 +1,10 @@
 //! What `list`, `set`, `delete` and `logs` say about a VM.
 
-use super::follow;
-use crate::failure::{Failure, at};
-use crate::files::{cat, print_file};
-use crate::json::Object;
-use crate::output::{print, print_error, stdout_closed};
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::{print, print_error, stdout_closed};
+use blixard_client::text::{cat, print_file};
+use blixard_client::vm::follow;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::size;

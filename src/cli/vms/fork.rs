@@ -1,11 +1,13 @@
 //! `blixard fork`: one write to `vms/new`, and the wait for the copies.
 
+use super::parse_duration;
 use super::wait::{self, Goal};
-use super::{parse_duration, write};
-use crate::failure::{Failure, at};
-use crate::files::{quote_attribute, write_line};
-use crate::json::Object;
-use crate::output::print;
+use crate::files::write_line;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::{print, warn};
+use blixard_client::text::quote_attribute;
+use blixard_client::vm::write;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use clap::Args;
@@ -49,6 +51,10 @@ pub(super) async fn run(client: &Client, fork: &Fork) -> Result<(), Failure> {
             return Err(roll_back(client, fork, &forks, failure).await);
         }
     }
+    let first = Object::of_vm(client, ids.lines().next().unwrap_or_default()).await.unwrap_or_default();
+    if first.value("volumes").is_array() && first.value("spec/expire_volumes").is_null() {
+        warn("a fork's copies of volumes will stay after it is deleted; expire-volumes=yes deletes them with it");
+    }
     print(&reply)
 }
 
@@ -82,6 +88,9 @@ async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
     write(client, &vm.id(), "ctl", &format!("kill\nset expires=1ms{unprotect}\n")).await?;
     // The stream ends with the VM.
     while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
+    if vm.value("spec/expire_volumes") == true {
+        return Ok(());
+    }
     for name in vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str()) {
         write_line(client, &format!("volumes/{name}/ctl"), "delete").await?;
     }

@@ -1,7 +1,7 @@
 //! `--all` and `--tag`.
 
-use crate::failure::Failure;
-use crate::json::{self, Object};
+use blixard_client::failure::Failure;
+use blixard_client::json::{self, Object};
 use blixard_ninep::client::Client;
 use clap::Args;
 

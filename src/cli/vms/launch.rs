@@ -1,15 +1,15 @@
 //! `blixard launch`: `vms/new`, `userdata`, `start` and `ready` in one command.
 
-use super::backup::operation::is_supported;
+use super::parse_duration;
 use super::wait::{self, Goal};
-use super::{parse_duration, write};
-use crate::failure::{Failure, at};
-use crate::files::quote_attribute;
-use crate::json::Object;
-use crate::output::{print, warn};
-use crate::{userdata, warnings};
+use crate::userdata;
+use blixard_backup::operation::is_supported;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::{print, warn};
+use blixard_client::text::quote_attribute;
+use blixard_client::vm::{create, write};
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
 use blixard_text::attrs::shown;
 use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
@@ -97,15 +97,6 @@ fn read_userdata(launch: &Launch, path: &Path) -> Result<String, Failure> {
         warn(format!("{}: 'users:' lacks the entry 'default', which is the user for ssh-key=", path.display()));
     }
     Ok(String::from_utf8_lossy(&blixard_userdata::verbatim(userdata.text.as_bytes())).into_owned())
-}
-
-/// Returns the VM's number.
-pub(super) async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
-    let path = "vms/new";
-    let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
-    let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;
-    warnings::after_new(client, "vms", spec, &number).await;
-    Ok(String::from_utf8_lossy(&number).trim().to_owned())
 }
 
 async fn start(client: &Client, id: &str, userdata: Option<&str>) -> Result<(), Failure> {

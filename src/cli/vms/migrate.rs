@@ -1,10 +1,10 @@
 //! `blixard migrate`: the verbs `migrate` and `migrate-cancel`, and the wait for the outcome.
 
-use super::{follow, parse_name, parse_vm, write};
-use crate::failure::Failure;
-use crate::json::Object;
-use crate::output::print;
-use crate::progress::Spinner;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::progress::Spinner;
+use blixard_client::vm::{follow, parse_name, parse_vm, stalled_volume, write};
 use blixard_ninep::client::Client;
 use blixard_text::size;
 use clap::Args;
@@ -44,16 +44,19 @@ pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<(), Fail
     if *no_wait {
         return Ok(());
     }
-    let is_over =
-        |vm: &Object| vm.text("migration").or(vm.text("disk_from")).is_none() || vm.text("disk_trouble").is_some();
     let status = tokio::select! {
         status = follow(client, vm, is_over) => status?,
         Err(failure) = show_progress(client, vm) => return Err(failure),
     };
-    if status.text("disk_trouble").is_some() {
-        let trouble = status.message("disk_trouble");
+    if let Some(trouble) = status.text("disk_trouble").map(blixard_text::one_line) {
         return Err(Failure::Vm(format!(
             "VM {vm} has not moved yet: {trouble}; its node retries until you run 'blixard migrate {vm} --cancel'"
+        )));
+    }
+    if let Some(trouble) = stalled_volume(&status).map(blixard_text::one_line) {
+        let back = before.get("node");
+        return Err(Failure::Vm(format!(
+            "VM {vm} lacks a volume: {trouble}; 'blixard migrate {vm} {back}' moves it back"
         )));
     }
     let error = match status.text("migration_error") {
@@ -67,6 +70,12 @@ pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<(), Fail
         (error, "running", node) => Err(Failure::Vm(format!("VM {vm} was not migrated and stays on {node}: {error}"))),
         (error, state, _) => Err(Failure::Vm(format!("VM {vm} was not migrated and is in state '{state}': {error}"))),
     }
+}
+
+/// True once the VM and its volumes have arrived, or the move has failed or is stalled.
+fn is_over(vm: &Object) -> bool {
+    let is_moving = vm.text("migration").or(vm.text("disk_from")).or(vm.text("devices")).is_some();
+    !is_moving || vm.text("disk_trouble").or(stalled_volume(vm)).is_some()
 }
 
 /// Runs until it is dropped, unless there is no terminal.

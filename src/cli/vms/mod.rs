@@ -1,6 +1,5 @@
 //! Commands that create, start and stop VMs.
 
-pub(crate) mod backup;
 mod clone;
 pub(super) mod describe;
 mod fork;
@@ -11,11 +10,10 @@ mod power;
 mod snapshot;
 pub(super) mod wait;
 
-use super::failure::{Failure, at, explained};
-use crate::json::Object;
+use blixard_client::failure::Failure;
+use blixard_client::vm::{parse_name, parse_vm, write};
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
-use blixard_text::{Code, Refusal, duration, name};
+use blixard_text::{Refusal, duration};
 use clap::Subcommand;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -49,9 +47,9 @@ pub enum VmCommand {
         name: String,
     },
     /// Save a running or stopped VM to a directory; only data that the directory lacks is transferred
-    Backup(backup::save::Backup),
+    Backup(blixard_backup::save::Backup),
     /// Restore a VM or its missing disk from a directory of backups and print its number, or list or verify the backups
-    RestoreVm(backup::restore::RestoreVm),
+    RestoreVm(blixard_backup::restore::RestoreVm),
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -72,8 +70,10 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
         VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
-        VmCommand::Backup(arguments) => backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
-        VmCommand::RestoreVm(arguments) => backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Backup(arguments) => blixard_backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::RestoreVm(arguments) => {
+            blixard_backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS)
+        }
         VmCommand::Pause(targets) => power::run(client, "pause", targets, wait::Goal::Paused).await,
         VmCommand::Suspend(targets) => power::run(client, "suspend", targets, wait::Goal::Suspended).await,
         VmCommand::Fork(arguments) => fork::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
@@ -91,47 +91,4 @@ fn parse_duration(text: &str) -> Result<Duration, Refusal> {
 
 fn print_duration(time: Duration) -> String {
     duration::print(time.as_millis().try_into().unwrap_or(u64::MAX))
-}
-
-fn parse_name(text: &str) -> Result<String, Refusal> {
-    name::check(text).map(|()| text.to_owned())
-}
-
-/// A VM's name or number.
-pub(super) fn parse_vm(text: &str) -> Result<String, Refusal> {
-    if text.parse::<u64>().is_err() {
-        name::check(text)?;
-    }
-    Ok(text.to_owned())
-}
-
-/// Writes to a file of a VM and closes it. A failure has the server's message.
-pub(super) async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
-    let path = format!("vms/{vm}/{file}");
-    let written = async {
-        match client.open(&path, open::WRITE_ONLY).await {
-            Err(error) if error.is_refused_with(Code::NotFound) => Err(Failure::no_vm(vm)),
-            file => file.map_err(at(&path))?.write(0, text.as_bytes()).await.map_err(at(&path)),
-        }
-    };
-    explained(client, written).await
-}
-
-/// Follows a VM's events until `is_done`. Its `wait` file would also block while it waits for capacity or a retry.
-pub(super) async fn follow(
-    client: &Client,
-    vm: &str,
-    mut is_done: impl FnMut(&Object) -> bool,
-) -> Result<Object, Failure> {
-    let path = format!("vms/{vm}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    loop {
-        let status = Object::of_vm(client, vm).await?;
-        if is_done(&status) {
-            return Ok(status);
-        }
-        if events.read(0).await.map_err(at(&path))?.is_empty() {
-            return Err(Failure::Vm(format!("VM {vm} was deleted")));
-        }
-    }
 }

@@ -2,10 +2,11 @@
 
 use super::group::Group;
 use super::wait::{self, Goal};
-use super::{parse_duration, parse_vm, print_duration, write};
-use crate::failure::Failure;
-use crate::json::Object;
-use crate::output::print;
+use super::{parse_duration, print_duration};
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_client::vm::{parse_vm, write};
 use blixard_ninep::client::Client;
 use clap::Args;
 use std::io::{self, Write};
@@ -86,8 +87,15 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
     }
     let started = Instant::now();
     for vm in accepted.into_iter().filter(|_| !targets.no_wait) {
-        let remaining = targets.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
-        match wait::until(client, vm, goal, remaining).await {
+        let remaining = || targets.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+        let reached = async {
+            if goal == Goal::Ready {
+                // A resumed guest is ready before its volumes have dropped the layers of the suspend.
+                wait::until(client, vm, Goal::Running, remaining()).await?;
+            }
+            wait::until(client, vm, goal, remaining()).await
+        };
+        match reached.await {
             Ok(state) => print(format!("{vm} {state}\n").as_bytes())?,
             Err(failure) => fail(failure),
         }

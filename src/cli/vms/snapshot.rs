@@ -1,11 +1,12 @@
 //! `blixard snapshot create`, `list`, `revert` and `rm`.
 
+use super::parse_duration;
 use super::wait::{self, Goal};
-use super::{follow, parse_duration, parse_name, parse_vm, write};
-use crate::failure::{Failure, at};
-use crate::json::Object;
-use crate::output::print;
-use crate::progress::Spinner;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::{Object, settle};
+use blixard_client::output::{print, warn};
+use blixard_client::progress::{Spinner, with_spinner};
+use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, stalled_volume, write};
 use blixard_ninep::client::Client;
 use clap::{Args, Subcommand};
 use std::time::Duration;
@@ -87,15 +88,51 @@ async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Fail
     if status.get("disk_job_error").starts_with("reverting") {
         return Err(job_failure(&target.vm, &status));
     }
-    if status.get("desired") == "running" && status.get("state") != "failed" {
-        wait::until(client, &target.vm, Goal::Running, target.timeout).await?;
+    let snapshot = Object::read_lines(client, &format!("vms/{}/snapshots/{name}/status", target.vm)).await;
+    if let Some(volumes) = snapshot.unwrap_or_default().text("other_volumes") {
+        warn(format!("these volumes keep their data, because they were attached after the snapshot: {volumes}"));
+    }
+    let goal = match status.get("desired") {
+        _ if status.get("state") == "failed" => return Ok(()),
+        "running" => Goal::Running,
+        "paused" => Goal::Paused,
+        _ => return Ok(()),
+    };
+    wait::until(client, &target.vm, goal, target.timeout).await.map(drop)
+}
+
+async fn remove(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
+    let snapshot =
+        Object::read_lines(client, &format!("vms/{}/snapshots/{name}/status", target.vm)).await.unwrap_or_default();
+    let Some(status) = request(client, target, &format!("remove-snapshot name={name}\n")).await? else { return Ok(()) };
+    if status.snapshots().contains(&name) {
+        return Err(job_failure(&target.vm, &status));
+    }
+    if let Some(trouble) = stalled_volume(&status) {
+        return Err(Failure::Vm(format!("the snapshot is removed, but its space is not free yet: {trouble}")));
+    }
+    for volume in snapshot.get("volumes").split_terminator(',') {
+        check_merged(client, volume, target.timeout).await?;
     }
     Ok(())
 }
 
-async fn remove(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
-    let Some(status) = request(client, target, &format!("remove-snapshot name={name}\n")).await? else { return Ok(()) };
-    if status.snapshots().contains(&name) { Err(job_failure(&target.vm, &status)) } else { Ok(()) }
+/// A volume that has been detached since the snapshot merges its layer apart from the VM.
+async fn check_merged(client: &Client, name: &str, limit: Option<Duration>) -> Result<(), Failure> {
+    let directory = format!("volumes/{name}");
+    // A confined user cannot read volumes.
+    let Ok(mut volume) = Object::read(client, &directory).await else { return Ok(()) };
+    if volume.get("state") == "merging" {
+        let merged = with_spinner("waiting for its volumes", settle(client, &directory));
+        let timed_out = Failure::Vm(format!("timed out: see 'blixard cat {directory}/status'"));
+        tokio::time::timeout(limit.unwrap_or(Duration::MAX), merged).await.or(Err(timed_out))??;
+        volume = Object::read_if_exists(client, &directory).await?.unwrap_or_default();
+    }
+    if volume.get("error").starts_with("merging") {
+        let error = volume.message("error");
+        return Err(Failure::Vm(format!("the snapshot is removed, but volume '{name}' keeps its layer: {error}")));
+    }
+    Ok(())
 }
 
 /// Writes the line to `ctl`. Unless `--no-wait` is given, waits for the VM's disk jobs and returns its status.
@@ -115,8 +152,7 @@ async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<
 
 async fn wait_for_jobs(client: &Client, vm: &str) -> Result<Object, Failure> {
     let spinner = Spinner::new(vm);
-    follow(client, vm, |status| status.text("disk_job").map(|job| spinner.set_label(format!("{vm}: {job}"))).is_none())
-        .await
+    follow(client, vm, |status| disk_work(status).map(|job| spinner.set_label(format!("{vm}: {job}"))).is_none()).await
 }
 
 fn job_failure(vm: &str, status: &Object) -> Failure {

@@ -1,17 +1,15 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
-use crate::failure::{Failure, at};
-use crate::json::Object;
-use crate::output::warn;
-use crate::progress;
+use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
+use blixard_client::output::warn;
+use blixard_client::progress;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use std::time::Duration;
 
 /// The time for one request, so that a VM that has reached its goal is not reported as timed out.
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// A node that is down deletes its VMs when it is back.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,19 +65,6 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
     }
     let cloud_init_failed = goal == Goal::Ready && status.get("cloud_init") == "error";
     if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(Failure::Vm(explain(&status))) }
-}
-
-/// Waits for those of the VMs that are being deleted. Each keeps its ports, addresses and quota until it is gone.
-pub(crate) async fn until_deleted(client: &Client, ids: impl IntoIterator<Item = String>) {
-    let wait = async {
-        for id in ids {
-            // An error means that it is gone, or that this client cannot see the deletion end.
-            let _status = super::follow(client, &id, |status| status.get("state") != "deleting").await;
-        }
-    };
-    if tokio::time::timeout(DELETE_TIMEOUT, progress::with_spinner("deleting", wait)).await.is_err() {
-        warn("the deletion continues in the background; see 'blixard list state=deleting'");
-    }
 }
 
 /// Describes the VM's state and names the command to run next.

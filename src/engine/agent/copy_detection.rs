@@ -66,7 +66,7 @@ mod tests {
         let start_ticks = start_ticks(pid).unwrap().unwrap();
         let process = VmProcessId { pid, start_ticks, boot_id: boot_id().unwrap() };
         let machine = LaunchSpec { vm: 7, generation: 2, run_dir, ..LaunchSpec::default() };
-        records.write(&VmRecord { machine, process: Some(process), exit: None }).unwrap();
+        records.write(&VmRecord { machine, process: Some(process), exit: None, unconfigured: Vec::new() }).unwrap();
         records
     }
 

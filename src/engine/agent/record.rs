@@ -16,6 +16,9 @@ pub(crate) struct VmRecord {
     pub(crate) process: Option<VmProcessId>,
     /// The exit status. It is saved before the process is discarded, and removed with the record once it is in the log.
     pub(crate) exit: Option<VmExit>,
+    /// The slots that changed while the guest could not configure their devices.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unconfigured: Vec<u8>,
 }
 
 /// The directory that holds all VMs' directories.

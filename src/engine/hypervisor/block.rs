@@ -3,7 +3,7 @@
 use crate::HypervisorError;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The data of a disk, as a volume driver hands it to the hypervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +114,14 @@ pub trait BlockControl: Send + Sync {
     async fn add_layers(&self, id: u64, overlays: &[(&str, PathBuf)]) -> Result<(), HypervisorError>;
     /// True if [`BlockControl::add_layers`] has taken effect.
     async fn has_layer(&self, device: &str, id: u64) -> Result<bool, HypervisorError>;
+    /// Until the result is dropped, the death of this process does not leave the guest waiting for
+    /// [`BlockControl::end_merge`]. `upper` is the name that the caller gives to the remaining layer.
+    async fn guard_merge(
+        &self,
+        device: &str,
+        merge: &LayerMerge,
+        upper: &Path,
+    ) -> Result<Box<dyn Send>, HypervisorError>;
     /// Starts or continues a merge. Returns true once the remaining layer has all data. The disk then reads the same
     /// with and without the other one until [`BlockControl::end_merge`], for which the guest's I/O may have to wait.
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError>;

@@ -3,7 +3,7 @@
 use super::upload::UploadSender;
 use crate::ChunkReader;
 use async_trait::async_trait;
-use blixard_engine_state::{SnapshotId, VmId, VolumeId};
+use blixard_engine_state::{DiskKey, SnapshotId, VmId, VolumeId};
 use blixard_text::Refusal;
 use blixard_text::chunk_request::ChunkRequest;
 use bytes::Bytes;
@@ -11,13 +11,6 @@ use std::collections::BTreeSet;
 
 /// The largest [`FirmwareState`]. OVMF's variable store has 528 KiB.
 pub const FIRMWARE_STATE_BYTES_MAX: u64 = 1 << 20;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum DiskKey {
-    /// The first disk of a VM.
-    Root(VmId),
-    Named(VolumeId),
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirmwareState {

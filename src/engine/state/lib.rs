@@ -144,7 +144,7 @@ pub use volume::search::Search;
 pub use volume::snapshot::{
     FoundSnapshot, MemoryFile, Resume, ResumeCause, SavedMemory, Snapshot, SnapshotOrigin, SnapshotPhase,
 };
-pub use volume::{Contents, DeletedVolumes, DiskId, FoundVolume, Volume};
+pub use volume::{Contents, DeletedVolumes, Disk, DiskId, DiskKey, FoundVolume, PendingWrite, Volume};
 
 use blixard_ipam::Ipam;
 use blixard_util::clock::HybridTime;

@@ -38,7 +38,7 @@ impl State {
         new.nodes.restore(first, seq, now);
         new.images.restore(seq, now);
         new.vms.restore(&self.nodes, &mut new.ipam, &mut new.operations, Moment { seq, now, has_volumes: true });
-        new.volumes.restore(Moment { seq, now, has_volumes: true });
+        new.volumes.restore(&mut new.operations, Moment { seq, now, has_volumes: true });
         let underlay = new.nodes.underlay();
         new.ipam.follow(&underlay, now, seq)?;
         new.jobs.restore(&mut new.queues, seq, now);

@@ -1,5 +1,6 @@
 //! What every driver must do. qemu-io plays the guest of the real ones.
 
+use crate::Place;
 use crate::ceph::{Namespace, Pool};
 use crate::memory::MemoryStorage;
 use crate::*;
@@ -52,7 +53,7 @@ impl Ceph {
     fn start() -> Ceph {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
-        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../setup/ceph"));
+        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/fixtures/ceph"));
         let mut process = command
             .arg(dir.path())
             .args(["127.0.0.1", &port])
@@ -124,8 +125,7 @@ impl Disk {
             named: None,
             vm: VmId(1),
             data_dir: data.path().to_owned(),
-            shared: None,
-            ceph: ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, &namespace)),
+            place: ceph.as_ref().map_or(Place::Local, |ceph| Place::Ceph(Namespace::new(&ceph.pool, &namespace))),
             owner: rustix::process::geteuid().is_root().then_some((65_534, 65_534)),
             image: kind.has_image().then_some((image.into(), blob)),
             io_lock: Arc::default(),
@@ -180,7 +180,7 @@ impl Disk {
     /// Fills a block. Zeros become a hole that hides the layers below.
     pub(crate) async fn write(&self, block: usize, byte: u8) {
         if self.kind == Kind::Memory {
-            return self.storage.write(self.volume.vm, block as u64, byte.into()).unwrap();
+            return self.storage.write(self.volume.key(), block as u64, byte.into()).unwrap();
         }
         let fill = if byte == 0 { "-z".to_owned() } else { format!("-P {byte}") };
         self.qemu_io(&format!("write {fill} {} {BLOCK}", block * BLOCK)).await;
@@ -202,7 +202,7 @@ impl Disk {
     pub(crate) async fn read(&self, at: Option<u64>) -> Result<Vec<u8>> {
         let at = at.map(SnapshotId);
         if self.kind == Kind::Memory {
-            let view = self.storage.get(self.volume.vm).unwrap().view(at)?;
+            let view = self.storage.get(self.volume.key()).unwrap().view(at)?;
             let layout = self.layout().await;
             let snapshot = layout.snapshots.iter().find(|snapshot| Some(snapshot.id) == at);
             let blocks = 0..snapshot.map_or(layout.disk_bytes, |snapshot| snapshot.disk_bytes) / BLOCK as u64;
@@ -346,7 +346,9 @@ async fn check_clone(kind: Kind) {
     let source = Disk::with_history(kind).await;
     let mut clone = source.clone();
     clone.volume.vm = VmId(2);
-    clone.volume.ceph = source.ceph.as_ref().map(|ceph| Namespace::new(&ceph.pool, &new_namespace()));
+    if let Some(ceph) = &source.ceph {
+        clone.volume.place = Place::Ceph(Namespace::new(&ceph.pool, &new_namespace()));
+    }
     clone.driver.create(&clone.volume, Origin::Snapshot(&source.volume, SnapshotId(2))).await.unwrap();
     source.driver.delete(&source.volume).await.unwrap();
     assert_eq!(source.driver.inspect(&source.volume).await.unwrap(), Data::Absent);

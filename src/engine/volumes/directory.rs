@@ -7,7 +7,7 @@ use crate::error::off_thread;
 use crate::{LABEL_FILE, Label, Labelled, Result, SharedStorage, VolumeError};
 use blixard_engine_host::files::{ignore_missing, remove_if_exists};
 use blixard_engine_hypervisor::qemu::disk_links::LINKS_DIR;
-use blixard_engine_state::{DiskImage, VmId, VolumeId};
+use blixard_engine_state::{DiskImage, DiskKey, VmId, VolumeId};
 use blixard_util::{atomic_file, disk_reserve};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -62,6 +62,16 @@ impl Companion {
     }
 }
 
+/// The kind of storage that a volume is on.
+#[derive(Debug, Clone)]
+pub enum Place {
+    /// The node's data directory.
+    Local,
+    /// The shared directory, and the volume's name there.
+    Shared(Arc<SharedStorage>, String),
+    Ceph(Namespace),
+}
+
 /// Locates a volume, which may not exist.
 #[derive(Debug, Clone)]
 pub struct VolumeRef {
@@ -70,9 +80,7 @@ pub struct VolumeRef {
     /// The id and the directory name of a named volume; None for a VM's first disk.
     pub named: Option<(VolumeId, String)>,
     pub data_dir: PathBuf,
-    /// The storage of a shared volume, and its name there.
-    pub shared: Option<(Arc<SharedStorage>, String)>,
-    pub ceph: Option<Namespace>,
+    pub place: Place,
     /// The uid and gid of the VM's process.
     pub owner: Option<(u32, u32)>,
     /// The VM's disk image or ISO, and its path on this node.
@@ -84,12 +92,25 @@ pub struct VolumeRef {
 impl VolumeRef {
     /// True if other nodes can reach it too.
     pub fn is_shared(&self) -> bool {
-        self.shared.is_some() || self.ceph.is_some()
+        !matches!(self.place, Place::Local)
+    }
+
+    pub fn is_in_shared_directory(&self) -> bool {
+        matches!(self.place, Place::Shared(..))
+    }
+
+    /// None outside Ceph.
+    pub fn namespace(&self) -> Option<&Namespace> {
+        if let Place::Ceph(namespace) = &self.place { Some(namespace) } else { None }
+    }
+
+    pub fn key(&self) -> DiskKey {
+        DiskKey::of(self.vm, self.named.as_ref().map(|(id, _)| *id))
     }
 
     /// Where it is, for a message.
     pub fn location(&self) -> String {
-        self.ceph.as_ref().map_or_else(|| self.directory().display().to_string(), Namespace::to_string)
+        self.namespace().map_or_else(|| self.directory().display().to_string(), Namespace::to_string)
     }
 
     pub fn directory(&self) -> PathBuf {
@@ -98,10 +119,10 @@ impl VolumeRef {
     }
 
     fn root_and_name(&self) -> (&Path, String) {
-        match (&self.shared, &self.named) {
-            (Some((storage, name)), _) => (storage.root(), name.clone()),
-            (None, Some((_, name))) => (&self.data_dir, name.clone()),
-            (None, None) => (&self.data_dir, self.vm.to_string()),
+        match (&self.place, &self.named) {
+            (Place::Shared(storage, name), _) => (storage.root(), name.clone()),
+            (_, Some((_, name))) => (&self.data_dir, name.clone()),
+            (_, None) => (&self.data_dir, self.vm.to_string()),
         }
     }
 
@@ -117,8 +138,11 @@ impl VolumeRef {
 
     /// Fails if it is on shared storage that is not available. Call this before any other access.
     pub async fn reach(&self) -> Result<()> {
-        self.ceph.iter().try_for_each(|namespace| namespace.pool.check_usable())?;
-        let Some((storage, _)) = &self.shared else { return Ok(()) };
+        let storage = match &self.place {
+            Place::Local => return Ok(()),
+            Place::Shared(storage, _) => storage,
+            Place::Ceph(namespace) => return namespace.pool.check_usable(),
+        };
         let paths = [self.directory().with_file_name(""), self.directory(), self.directory().join(LINKS_DIR)];
         // Opening a directory makes an NFS client notice the names that other nodes have changed in it.
         let refresh = |path: &PathBuf| ignore_missing(fs::read_dir(path).map(drop));
@@ -127,7 +151,7 @@ impl VolumeRef {
 
     /// The label, and whether the marker exists.
     pub async fn marks(&self) -> Result<(Labelled, bool)> {
-        if let Some(namespace) = &self.ceph {
+        if let Some(namespace) = self.namespace() {
             let (label, marker) = tokio::try_join!(namespace.record(LABEL_FILE), namespace.record(CREATED))?;
             return Ok((Labelled::parse(&label), !marker.is_empty()));
         }
@@ -144,7 +168,7 @@ impl VolumeRef {
     }
 
     pub async fn set_label(&self, label: Label) -> Result<()> {
-        if let Some(namespace) = &self.ceph {
+        if let Some(namespace) = self.namespace() {
             return namespace.set_record(LABEL_FILE, label.to_string().as_bytes()).await;
         }
         self.io(move |volume| {
@@ -155,7 +179,11 @@ impl VolumeRef {
     }
 
     pub async fn mark_created(&self) -> Result<()> {
-        if let Some(namespace) = &self.ceph {
+        if self.named.is_some() {
+            // The log has always recorded their creation.
+            return Ok(());
+        }
+        if let Some(namespace) = self.namespace() {
             return namespace.mark(CREATED).await;
         }
         self.io(|volume| {
@@ -168,7 +196,7 @@ impl VolumeRef {
 
     /// Empty if it does not exist.
     pub async fn companion(&self, companion: Companion) -> Result<Vec<u8>> {
-        match &self.ceph {
+        match self.namespace() {
             Some(namespace) if companion == Companion::UefiVars => namespace.image(UEFI_VARS).read_small().await,
             Some(namespace) => namespace.record(companion.name()).await,
             None => self.io(move |volume| read_settled(&volume.companion_path(companion))).await,
@@ -177,7 +205,7 @@ impl VolumeRef {
 
     /// Empty contents remove it.
     pub async fn set_companion(&self, companion: Companion, contents: Vec<u8>) -> Result<()> {
-        match &self.ceph {
+        match self.namespace() {
             Some(namespace) if companion == Companion::UefiVars => {
                 namespace.image(UEFI_VARS).write_small(&contents).await
             }
@@ -239,10 +267,10 @@ impl VolumeRef {
 
     pub(crate) fn create_directory(&self) -> Result<()> {
         let directory = self.directory();
-        if self.shared.is_some() {
+        if self.is_in_shared_directory() {
             create_searchable(&directory.join(LINKS_DIR))?;
         }
-        if self.shared.is_some() || self.named.is_some() {
+        if self.is_in_shared_directory() || self.named.is_some() {
             directory.parent().map_or(Ok(()), create_searchable)?;
         }
         Ok(create_searchable(&directory)?)
@@ -282,7 +310,7 @@ impl VolumeRef {
         let directory = self.directory();
         remove_matching(&directory, |name| is_data(name) || is_temporary(name) || is_companion(name))?;
         self.remove_marker()?;
-        match self.shared.is_some() || self.named.is_some() {
+        match self.is_in_shared_directory() || self.named.is_some() {
             true => Ok(ignore_missing(fs::remove_dir_all(directory))?),
             false => Ok(remove_if_exists(&directory.join(LABEL_FILE))?),
         }
@@ -297,10 +325,14 @@ pub fn markers_dir(root: &Path) -> PathBuf {
 /// The VM's uid can traverse the directory to reach its disk, but cannot list it.
 pub fn create_searchable(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    if directory.metadata()?.permissions().mode() & 0o7777 | 0o010 == RESTRICTED_MODE {
+    if is_restricted(directory)? {
         return Ok(());
     }
     fs::set_permissions(directory, PermissionsExt::from_mode(0o711))
+}
+
+pub(crate) fn is_restricted(directory: &Path) -> io::Result<bool> {
+    Ok(directory.metadata()?.permissions().mode() & 0o7777 | 0o010 == RESTRICTED_MODE)
 }
 
 /// True if a volume's directory has files that may hold a guest's data. It blocks.

@@ -1,6 +1,6 @@
 //! The label of a volume, which identifies its VM and its copy.
 
-use blixard_engine_state::{DiskId, NamedVolume, Vm};
+use blixard_engine_state::{Disk, DiskId};
 use std::fmt;
 
 /// The file in a volume's directory that holds its [`Label`].
@@ -18,16 +18,8 @@ pub struct Label {
 }
 
 impl Label {
-    pub fn of(vm: &Vm) -> Label {
-        Label { vm_created: vm.created.0, disk: vm.volume.id, is_incoming: false }
-    }
-
-    pub fn incoming(vm: &Vm, copy: u64) -> Label {
-        Label::of(vm).for_copy(copy)
-    }
-
-    pub fn of_named(volume: &NamedVolume) -> Label {
-        Label { vm_created: volume.created.0, disk: volume.copy, is_incoming: false }
+    pub fn of(disk: &Disk) -> Label {
+        Label { vm_created: disk.created, disk: disk.id, is_incoming: false }
     }
 
     /// The label of the copy that the entry `copy` has requested.

@@ -26,7 +26,7 @@ mod transfer;
 pub use chunks::ChunkSet;
 pub use dir::DirDriver;
 pub use directory::{
-    Companion, NAMED_DIR, VolumeRef, create_searchable, holds_data, markers_dir, names_in, set_directory_aside,
+    Companion, NAMED_DIR, Place, VolumeRef, create_searchable, holds_data, markers_dir, names_in, set_directory_aside,
 };
 pub use error::{Result, VolumeError};
 pub use label::{LABEL_FILE, Label, Labelled};
@@ -52,6 +52,11 @@ pub trait VolumeDriver: Send + Sync + 'static {
     async fn verify(&self, volume: &VolumeRef) -> Result<()>;
     /// Makes a volume usable that another node or cluster has left. `taken` are the snapshots that the log records.
     async fn adopt(&self, volume: &VolumeRef, taken: Vec<SnapshotId>) -> Result<()>;
+    /// Puts the volume's image where [`VolumeDriver::create`] needs it, which can take long.
+    async fn prepare_image(&self, _volume: &VolumeRef) -> Result<()> {
+        Ok(())
+    }
+
     /// Creates the volume atomically.
     async fn create(&self, volume: &VolumeRef, from: Origin<'_>) -> Result<()>;
     /// Like [`Origin::Snapshot`], but the volume may have that snapshot too, as a layer that it shares with its

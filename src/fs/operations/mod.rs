@@ -77,13 +77,14 @@ pub(super) static KIND: KindTable = KindTable {
     find: |_, _| None,
     object: |state, id| {
         let record = state.operations.get(OperationId(id))?;
-        // The progress of a running operation is stored in its VM.
+        // The progress of a running operation is stored in its VM or volume.
+        let volume_seq = record.busy_volume(state).map_or(0, |volume| volume.changed_seq);
         let vm = state.vms.get(record.vm).filter(|_| record.ended.is_none());
         Some(ObjectMeta {
             name: None,
             owner: state.owner_of(AccessTarget::Operation(record.id)).map(str::to_owned),
             changed: record.ended.unwrap_or(record.started),
-            changed_seq: vm.map_or(0, |vm| vm.changed_seq).max(record.changed_seq),
+            changed_seq: vm.map_or(volume_seq, |vm| vm.changed_seq).max(record.changed_seq),
         })
     },
     after: |state, after| Box::new(state.operations.after(OperationId(after)).map(|record| (record.id.0, None))),

@@ -51,7 +51,17 @@ pub(super) static KINDS: [Kind; 5] = [
 
 impl Kind {
     pub(super) fn attributes(&self, state: &State, name: &str) -> Option<String> {
-        (self.print)(state, (self.table.find)(state, name)?)
+        let id = (self.table.find)(state, name)?;
+        let mut text = (self.print)(state, id)?;
+        // An export leaves them out, because it must also apply to a cluster that lacks the volumes.
+        if self.table.entity == ObjectKind::Vm {
+            let volumes =
+                Vec::from_iter(state.volumes.attached_to(state.vms.get(VmId(id))?).map(|volume| &*volume.name));
+            if !volumes.is_empty() {
+                text += &format!(" volume={}", volumes.join(","));
+            }
+        }
+        Some(text)
     }
 
     /// The ids and names of the objects that the user may change, in the order of their names.

@@ -210,7 +210,9 @@ fn advice(state: &State, kind: &Kind, name: &str) -> Option<String> {
             let vm = state.vms.named(name)?;
             let mut running = vm.effective_spec().clone();
             running.disk_bytes = vm.disk_to_grow().or(running.disk_bytes);
-            let restart = running.pending_changes(&vm.spec).map(|changes| format!("needs a restart for {changes}"));
+            let restart = running
+                .pending_changes(&vm.spec, state.rules())
+                .map(|changes| format!("needs a restart for {changes}"));
             let orphan =
                 state.users.named(&vm.owner).is_none().then(|| format!("belongs to '{}', who is not a user", vm.owner));
             let warning = crate::vms::warning::of(state, vm).map(|warning| format!("has a warning: {warning}"));

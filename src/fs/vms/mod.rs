@@ -27,8 +27,8 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
-use blixard_engine::local::vm_disks::{DiskKey, FirmwareState};
-use blixard_engine_state::{Command, Conditions, ObjectKind, Permission, VmId, VmVerb};
+use blixard_engine::local::vm_disks::FirmwareState;
+use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VmId, VmVerb};
 use blixard_text::{Refusal, duration};
 
 static FILES: &[FileDef] = &[

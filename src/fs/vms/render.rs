@@ -146,7 +146,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("cpu-model", cpu_model(vm))
         .line("cpus", current.cpus)
         .line("memory", size::print(current.memory_bytes))
-        .optional_line("next-start", current.pending_changes(&vm.spec))
+        .optional_line("next-start", current.pending_changes(&vm.spec, request.state.rules()))
         .optional_line("disk", current.disk_bytes.map(size::print))
         .optional_line("storage", storage(vm))
         .optional_line("storage-name", storage_name(vm))
@@ -164,6 +164,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("ha", current.ha)
         .optional_line("protect", vm.spec.is_protected().then_some("yes"))
         .optional_line("expires", vm.expires_at_ms.map(rfc3339))
+        .optional_line("expire-volumes", vm.spec.expires_volumes().then_some("yes"))
         .optional_line("saved-memory", saved_memory(vm).map(size::print))
         .line("owner", &vm.owner)
         .optional_line("users", comma_list(&vm.spec.users))
@@ -265,7 +266,11 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("ssh_keys", ssh_keys(vm).map(Value::from)),
         (
             "next_start",
-            vm.run.started_spec.as_ref().and_then(|_| vm.effective_spec().pending_changes(&vm.spec)).map(Value::from),
+            vm.run
+                .started_spec
+                .as_ref()
+                .and_then(|_| vm.effective_spec().pending_changes(&vm.spec, state.rules()))
+                .map(Value::from),
         ),
     ];
     let entries = entries.into_iter().chain(migration::json_entries(state, vm)).chain(devices::json_entries(state, vm));

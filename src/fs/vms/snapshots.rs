@@ -109,7 +109,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let text =
         FIELDS.into_iter().zip(fields(snapshot)).fold(KeyValues::new(), |text, (key, value)| text.line(key, value));
     let volumes = Vec::from_iter(request.state.volumes.in_snapshot(vm, snapshot.id).map(|(volume, _)| &*volume.name));
-    Ok(text.optional_line("volumes", (!volumes.is_empty()).then(|| volumes.join(","))).print())
+    let others = Vec::from_iter(request.state.volumes.outside_snapshot(vm, snapshot.id).map(|volume| &*volume.name));
+    let text = text
+        .optional_line("volumes", (!volumes.is_empty()).then(|| volumes.join(",")))
+        .optional_line("other-volumes", (!others.is_empty()).then(|| others.join(",")));
+    Ok(text.print())
 }
 
 /// The verb `snapshot`.

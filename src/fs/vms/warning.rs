@@ -3,8 +3,8 @@
 use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm};
 
 pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
-    let warnings: Vec<String> =
-        unmet_constraint(state, vm).into_iter().chain(other_family(vm)).chain(confined_user(state, vm)).collect();
+    let all = [unmet_constraint(state, vm), shared_node(state, vm), other_family(vm), confined_user(state, vm)];
+    let warnings = Vec::from_iter(all.into_iter().flatten());
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
@@ -12,7 +12,8 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
     let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
-    vm.changed_seq.max(nodes_changed.max(users_changed).unwrap_or(0))
+    let vms_changed = vm.spec.constraints.anti_affinity.is_some().then(|| state.directory(ObjectKind::Vm).objects.seq);
+    vm.changed_seq.max(nodes_changed.max(users_changed).max(vms_changed).unwrap_or(0))
 }
 
 fn is_constrained(vm: &Vm) -> bool {
@@ -36,6 +37,18 @@ fn unmet_constraint(state: &State, vm: &Vm) -> Option<String> {
         };
         format!("there is no node{name}{arch}{labels}, so the VM cannot start: {remedy}")
     })
+}
+
+fn shared_node(state: &State, vm: &Vm) -> Option<String> {
+    if !vm.breaks_anti_affinity(state) {
+        return None;
+    }
+    let group = vm.spec.constraints.anti_affinity.as_ref()?;
+    let node = &state.nodes.get(vm.node?)?.name;
+    Some(format!(
+        "another VM with anti-affinity={group} runs on node '{node}', so this one cannot start there again; move one \
+         of them with 'migrate'"
+    ))
 }
 
 fn other_family(vm: &Vm) -> Option<String> {

@@ -8,7 +8,7 @@ use blixard_engine_state::{Command, State, VolumeChanges, VolumeSource, VolumeVe
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, size, yes_no};
 
-pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 11] {
     [
         AttributeDoc::new("name", "NAME", "up to 20 characters; required"),
         AttributeDoc::new("size", "SIZE", "1M to 16T; required unless it is a copy"),
@@ -19,6 +19,10 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 10] {
         AttributeDoc {
             default: Some("yes".to_owned()),
             ..AttributeDoc::new("backup", "yes|no", "whether the backups of its VM include it")
+        },
+        AttributeDoc {
+            default: Some("no".to_owned()),
+            ..AttributeDoc::new("protect", "yes|no", "whether deleting it and replacing its data are refused")
         },
         AttributeDoc::new("owner", "USER", "admins only"),
         AttributeDoc::new("storage", "NAME", "see storage/list"),
@@ -73,6 +77,7 @@ fn changes(attributes: &Attributes<'_>) -> Result<VolumeChanges, Refusal> {
         iops: attributes.number("iops")?,
         bandwidth: attributes.parsed("bandwidth", size::parse)?,
         backup: attributes.parsed("backup", yes_no::parse)?,
+        protect: attributes.parsed("protect", yes_no::parse)?,
         owner: attributes.parsed("owner", parse_name)?,
         storage: attributes.parsed("storage", parse_name)?,
     })

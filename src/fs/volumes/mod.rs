@@ -11,8 +11,7 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, json, streams};
 use super::vms::disk;
-use blixard_engine::local::vm_disks::DiskKey;
-use blixard_engine_state::{Command, Conditions, ObjectKind, Permission, VolumeId, VolumeVerb};
+use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VolumeId, VolumeVerb};
 use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -124,7 +123,7 @@ pub(super) static KIND: KindTable = KindTable {
 static VERBS: &[Verb] = &[
     Verb {
         name: "set",
-        attributes: &["size", "iops", "bandwidth", "backup", "owner", "version", "id"],
+        attributes: &["size", "iops", "bandwidth", "backup", "protect", "owner", "version", "id"],
         help: "change attributes, also while it is in use; size=+5G adds to it; owner= is for admins",
         action: VerbAction::Command(|request, line| verb(request, line, attrs::set(line)?)),
     },
@@ -137,7 +136,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "delete",
         attributes: &["version", "id"],
-        help: "remove the volume and its data; fails while it is attached",
+        help: "remove the volume and its data; fails while it is attached or protected",
         action: VerbAction::Command(|request, line| verb(request, line, VolumeVerb::Delete)),
     },
 ];

@@ -28,6 +28,8 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("iops", volume.settings.iops)
         .line("bandwidth", size::print(volume.settings.bandwidth))
         .line("backup", yes_no::print(!volume.settings.skips_backups))
+        .line("protect", yes_no::print(volume.is_protected))
+        .optional_line("operation", volume.operation())
         .line("owner", &volume.owner)
         .line("version", volume.version)
         .line("created", rfc3339(volume.created.millis()))
@@ -39,8 +41,8 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         strings: "node moving-to error",
-        numbers: "id size vm snapshots iops bandwidth version",
-        flags: "backup",
+        numbers: "id size vm snapshots iops bandwidth operation version",
+        flags: "backup protect",
         ..json::Types::default()
     };
     Ok(types.print(&status(request)?))

@@ -1,4 +1,4 @@
-//! A guest whose root is a container image: its entry point, and its user. setup/guest/container mounts that root.
+//! A guest whose root is a container image: its entry point, and its user. guest-image/container mounts that root.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

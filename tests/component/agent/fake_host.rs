@@ -6,7 +6,7 @@ use blixard::engine::hypervisor::{
     Capabilities, Console, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable, Power, Simulated,
     SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
-use blixard::engine::state::VmId;
+use blixard::engine::state::{DiskKey, VmId};
 use blixard::engine::volumes::memory::MemoryStorage;
 use blixard::guest::client::GuestClient;
 use futures::FutureExt;
@@ -101,13 +101,13 @@ impl FakeHost {
 
     /// The number of disks that the VM has.
     pub fn disk_count(&self, vm: u64) -> usize {
-        self.disks.get(VmId(vm)).iter().count()
+        self.disks.get(DiskKey::Root(VmId(vm))).iter().count()
     }
 
     /// The number of resources held by all VMs.
     pub fn resource_count(&self) -> usize {
         let shared = self.shared();
-        shared.taps.len() + shared.cgroups.len() + self.disks.vms().len() + self.simulated.run_dirs().len()
+        shared.taps.len() + shared.cgroups.len() + self.disks.disks().len() + self.simulated.run_dirs().len()
     }
 
     /// The run directories of the VM's processes.

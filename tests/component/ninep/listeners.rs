@@ -102,8 +102,8 @@ async fn silent_connection_times_out() {
 
 #[test]
 fn no_user_takes_more_connections_than_remain_for_others() {
-    use blixard::fs::access::sessions::USERS_CONNECTIONS_MAX;
     use blixard::fs::ninep::limits::CONNECTIONS_MAX;
+    use blixard::fs::tree::sessions::USERS_CONNECTIONS_MAX;
     // Both ends of each connection are in this process.
     let (soft, hard) = descriptor_limits();
     let needed = 2 * CONNECTIONS_MAX as u64 + 100;

@@ -12,7 +12,7 @@
 //!     /link -> dir            a symbolic link
 //!     /many/0 .. /many/4999   a large directory
 
-use blixard::fs::core::tree::{
+use blixard::fs::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
     gone,
 };

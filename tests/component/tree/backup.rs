@@ -4,7 +4,7 @@ use super::harness::{Cluster, read_all, resolve};
 use blixard::engine::state::{Command, Principal, Role, VmId, VmReport};
 use blixard::engine::storage::backup;
 use blixard::engine::storage::backup::BackupError;
-use blixard::fs::core::tree::{Handle, OpenMode, Tree};
+use blixard::fs::tree::{Handle, OpenMode, Tree};
 use blixard::text::Code;
 use sha2::{Digest, Sha256};
 use std::sync::Arc;

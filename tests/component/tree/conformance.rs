@@ -1,7 +1,7 @@
 //! Conformance: rules that hold for every file in the tree, whatever its contents.
 
 use super::harness::{Cluster, read_all, resolve, write};
-use blixard::fs::core::tree::{CreateKind, FileKind, Handle, OpenMode, QidPath, Stat, Tree};
+use blixard::fs::tree::{CreateKind, FileKind, Handle, OpenMode, QidPath, Stat, Tree};
 use blixard::text::Code;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::harness::Cluster;
 use blixard::engine::state::{Command, Role, VmSpec};
-use blixard::fs::core::tree::{DirEntry, FileKind, Tree};
+use blixard::fs::tree::{DirEntry, FileKind, Tree};
 
 /// At most `max` entries after a cookie.
 fn read_entries(cluster: &Cluster, path: &str, after: u64, max: usize) -> Vec<DirEntry> {

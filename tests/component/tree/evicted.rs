@@ -3,7 +3,7 @@
 use super::harness::{Cluster, blocks, read_all, read_next, resolve, write};
 use blixard::engine::state::{Command, ExitKind, JobExit, JobId, JobReport, JobState, NodeId};
 use blixard::fs::Server;
-use blixard::fs::core::tree::{FileKind, OpenMode, Stat, Tree};
+use blixard::fs::tree::{FileKind, OpenMode, Stat, Tree};
 use blixard::text::Code;
 use std::collections::BTreeMap;
 

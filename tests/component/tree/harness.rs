@@ -9,7 +9,7 @@ use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
 use blixard::engine::{ChunkReader, Engine, EngineOptions, GuestAccess, LocalJobs, LocalNode, LocalVms};
 use blixard::fs::Server;
-use blixard::fs::core::tree::{
+use blixard::fs::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
 };
 use blixard::guest::client::GuestClient;

@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, read_all};
 use blixard::engine::state::{Command, HealthState, NodePart, NodeProblem};
-use blixard::fs::core::tree::OpenMode;
+use blixard::fs::tree::OpenMode;
 use blixard::text::Code;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use super::harness::{Cluster, blocks, read_all, resolve, write};
 use blixard::engine::state::rules::RULES_HISTORY;
 use blixard::engine::storage::archive::{Archive, ArchiveOptions, SqliteStore};
 use blixard::engine::{EngineArchive, EngineOptions};
-use blixard::fs::core::tree::{Handle, OpenMode};
+use blixard::fs::tree::{Handle, OpenMode};
 use blixard::text::{Code, Refusal};
 use std::sync::Arc;
 use tempfile::TempDir;

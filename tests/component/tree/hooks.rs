@@ -1,7 +1,7 @@
 //! The files of `/hooks`: bad input, and who sees a URL. No sender runs here.
 
 use super::harness::{Cluster, read_all};
-use blixard::fs::core::tree::OpenMode;
+use blixard::fs::tree::OpenMode;
 use blixard::text::Code;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: true };

@@ -3,8 +3,8 @@
 use super::harness::Cluster;
 use super::tokens::{credential, id_of, request};
 use crate::support::wait::{wait_for_async, with_timeout};
-use blixard::fs::access::sessions::ConnectionIdentity;
 use blixard::fs::http::{Limits, Server, ServerOptions};
+use blixard::fs::tree::sessions::ConnectionIdentity;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

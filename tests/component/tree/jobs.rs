@@ -3,7 +3,7 @@
 use super::harness::{Cluster, read_all, read_next, resolve, write};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
-use blixard::fs::core::tree::{Handle, OpenMode, Tree};
+use blixard::fs::tree::{Handle, OpenMode, Tree};
 use std::time::Duration;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };

@@ -2,7 +2,7 @@
 
 use super::harness::Cluster;
 use blixard::engine::state::{Command, JobId, JobState, VmId, VmReport};
-use blixard::fs::core::tree::OpenMode;
+use blixard::fs::tree::OpenMode;
 use blixard::text::Code;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };

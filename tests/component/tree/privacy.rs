@@ -5,7 +5,7 @@ use blixard::engine::state::rules::RULES_STORED_INPUT;
 use blixard::engine::state::tofu::TofuVerb;
 use blixard::engine::state::{CloudInit, CloudInitStatus, Command, JobId, JobReport, VmId, VmReport};
 use blixard::engine::state::{HookId, Principal};
-use blixard::fs::core::tree::{FileKind, Handle, OpenMode, StreamRequest, Tree};
+use blixard::fs::tree::{FileKind, Handle, OpenMode, StreamRequest, Tree};
 use blixard::text::Code;
 use std::collections::BTreeSet;
 use std::sync::Arc;

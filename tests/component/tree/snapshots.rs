@@ -3,7 +3,7 @@
 use super::harness::{Cluster, blocks, read_next, resolve};
 use blixard::engine::state::rules::RULES_HISTORY;
 use blixard::engine::state::{Command, DiskJobOutcome, VmId, VmReport};
-use blixard::fs::core::tree::{OpenMode, Tree};
+use blixard::fs::tree::{OpenMode, Tree};
 use blixard::text::Code;
 
 async fn report(cluster: &Cluster, report: VmReport) {

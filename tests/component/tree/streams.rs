@@ -4,7 +4,7 @@ use super::harness::{Cluster, blocks, read_all, read_next, resolve, write};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::log::worker_log::{FeedAssembler, FeedBatch, FeedLine};
 use blixard::engine::state::{Command, VmId, VmReport};
-use blixard::fs::core::tree::{Completion, Handle, OpenMode};
+use blixard::fs::tree::{Completion, Handle, OpenMode};
 use bytes::Bytes;
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, read_all, resolve, write};
 use blixard::engine::state::{Command, VmId, VmReport};
-use blixard::fs::core::tree::{OpenMode, Tree};
+use blixard::fs::tree::{OpenMode, Tree};
 
 fn report(report: VmReport) -> Command {
     Command::VmReport { vm: VmId(1), generation: 1, report }

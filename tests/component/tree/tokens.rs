@@ -5,7 +5,7 @@ use crate::support::wait::wait_for_async;
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_SHARING;
 use blixard::engine::state::{Command, Principal, TOKENS_MAX, TokenVerb};
-use blixard::fs::core::tree::{Credential, Tree};
+use blixard::fs::tree::{Credential, Tree};
 use blixard::text::{Code, Refusal};
 use blixard::util::token;
 

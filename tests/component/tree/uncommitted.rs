@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, resolve};
 use blixard::engine::state::{Command, VmId, VmReport};
-use blixard::fs::core::tree::{Completion, OpenMode};
+use blixard::fs::tree::{Completion, OpenMode};
 
 #[tokio::test]
 async fn blocked_readers_wake_and_the_commit_replaces_the_preview() {

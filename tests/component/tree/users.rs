@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, blocks, read_all, resolve, write};
 use blixard::engine::state::{Command, Role, VmId};
-use blixard::fs::core::tree::{Caller, Credential, DirEntry, FileKind, OpenMode, QidPath, Tree};
+use blixard::fs::tree::{Caller, Credential, DirEntry, FileKind, OpenMode, QidPath, Tree};
 use blixard::text::Code;
 use std::collections::BTreeSet;
 

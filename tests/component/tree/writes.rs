@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, read_all, read_next, resolve, write};
 use blixard::engine::state::{Command, Role};
-use blixard::fs::core::tree::{OpenMode, Tree};
+use blixard::fs::tree::{OpenMode, Tree};
 use blixard::text::Code;
 
 #[tokio::test(flavor = "multi_thread")]

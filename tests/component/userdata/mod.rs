@@ -12,7 +12,11 @@ mod slow {
         let library = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("cloud-init");
         let mut oracle = Command::new("/usr/bin/python3");
         let output = oracle.args(["-c", include_str!("oracle.py")]).env("PYTHONPATH", library).output().unwrap();
-        assert!(output.status.success(), "see setup/make-cloud-init: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "see tests/fixtures/make-cloud-init: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
 
         let mut counts = [0, 0];
         let mut differences = String::new();

@@ -31,13 +31,13 @@ pub async fn act(client: &mut SimClient) {
 }
 
 /// Sends the verb to a random VM that passes the filter.
-async fn send(client: &SimClient, verb: &str, filter: impl Fn(&Vm) -> bool) {
+pub async fn send(client: &SimClient, verb: &str, filter: impl Fn(&Vm) -> bool) {
     let ids = client.vm_ids(filter);
     let Some(id) = client.world.random().pick(&ids).copied() else { return };
     client.write_vm_ctl(id, verb).await;
 }
 
-async fn send_for_snapshot(client: &SimClient, words: &str) {
+pub async fn send_for_snapshot(client: &SimClient, words: &str) {
     let state = client.world.reference().state.clone();
     let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|one| (vm.id.0, one.name.clone())));
     let snapshots: Vec<_> = snapshots.collect();

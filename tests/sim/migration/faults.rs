@@ -1,6 +1,6 @@
 //! Faults aimed at the steps of migrations and disk jobs. Those are brief, so faults at random times rarely hit them.
 
-use crate::disks::DiskKey;
+use crate::disks::DiskCopy;
 use crate::faults::{FaultKind, FaultSchedule};
 use crate::operator::root;
 use crate::run::Simulation;
@@ -55,7 +55,9 @@ impl MigrationFaults {
         let vms: Vec<_> = world.reference().state.vms.iter().filter(|vm| !vm.operations.is_empty()).cloned().collect();
         for vm in vms {
             let Some(job) = vm.operations.disk_job().and_then(|job| vm.operations.get(job.kind())) else { continue };
-            let (Some(operation), Some(node), Some(disk)) = (job.id, vm.node, DiskKey::of(&vm)) else { continue };
+            let (Some(operation), Some(node), Some(disk)) = (job.id, vm.node, DiskCopy::of(&vm.disk())) else {
+                continue;
+            };
             if !self.job_steps.insert((operation, job.is_irreversible)) || !world.random().percent(percent) {
                 continue;
             }

@@ -4,15 +4,18 @@ use crate::operator::id_of;
 use crate::vm_processes::VmProcess;
 use crate::world::World;
 use blixard::engine::state::{ActualState, VmId};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A guest's memory.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Memory {
     /// The number of its last write. It rises across all boots of the VM.
     pub serial: u64,
     /// The value that it last wrote to its disk, or 0 without a disk.
     pub disk: u64,
+    /// The sum of the values that it last saw on its volumes.
+    pub volumes: u64,
 }
 
 /// The last write of each VM to its memory, in any process.
@@ -28,8 +31,13 @@ impl Guests {
         self.write(world, process);
     }
 
+    /// A revert or a fork makes older memory the current one.
+    pub fn rewind(&mut self, vm: u64, memory: Memory) {
+        self.0.insert(vm, memory.serial);
+    }
+
     pub fn run(&mut self, world: &World, process: &VmProcess) {
-        let Memory { serial, disk } = process.status.borrow().memory;
+        let Memory { serial, disk, volumes } = process.status.borrow().memory;
         let newest = self.0.get(&process.vm).copied().unwrap_or_default();
         if serial != newest {
             world.violation(format!("{process} runs with stale memory: it has write {serial} of {newest}"));
@@ -37,13 +45,19 @@ impl Guests {
         if let Some(found) = process.disk.map(|key| world.disks().read(key)).filter(|found| *found != Some(disk)) {
             world.violation(format!("{process} reads {found:?} from its disk, but last wrote {disk}"));
         }
+        let found: Option<u64> = process.volumes().into_iter().map(|copy| world.disks().read(copy)).sum();
+        if found != Some(volumes) {
+            world
+                .violation(format!("{process} reads {found:?} from {:?}, but last wrote {volumes}", process.volumes()));
+        }
         self.write(world, process);
     }
 
     fn write(&mut self, world: &World, process: &VmProcess) {
         let serial = self.0.entry(process.vm).or_default();
         *serial += 1;
-        let memory = Memory { serial: *serial, disk: process.disk.map_or(0, |key| world.disks().write(key)) };
+        let volumes = process.volumes().into_iter().map(|copy| world.disks().write(copy)).sum();
+        let memory = Memory { serial: *serial, volumes, disk: process.disk.map_or(0, |key| world.disks().write(key)) };
         process.update_quietly(|status| status.memory = memory);
     }
 }

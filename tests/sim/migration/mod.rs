@@ -8,6 +8,8 @@ pub mod guest;
 pub mod settle;
 pub mod snapshots;
 pub mod transfer;
+pub mod volume_client;
+pub mod volumes;
 
 use crate::random::Random;
 use blixard::engine::state::{NodeScheduleState, State, Vm};
@@ -20,6 +22,8 @@ pub const MACHINE_TYPE: &str = "simulated-1";
 /// The variant of the scenario that a seed runs.
 #[derive(Debug, Clone, Copy)]
 pub struct MigrationConfig {
+    /// `--volumes`.
+    pub has_volumes: bool,
     pub has_shared_storage: bool,
     /// Jobs compete with migrations for capacity, but make a run much slower.
     pub has_jobs: bool,
@@ -30,10 +34,11 @@ pub struct MigrationConfig {
 }
 
 impl MigrationConfig {
-    pub fn new(random: &mut Random) -> MigrationConfig {
+    pub fn new(random: &mut Random, has_volumes: bool) -> MigrationConfig {
         MigrationConfig {
+            has_volumes,
             has_shared_storage: random.percent(35),
-            has_jobs: random.percent(15),
+            has_jobs: random.percent(15) && !has_volumes,
             has_mixed_cpus: random.percent(15),
             fault_percent: random.between(2, 12),
         }

@@ -1,29 +1,41 @@
 //! Checks that migrations leave nothing behind after the faults have stopped.
 
-use crate::disks::{DiskKey, Storage};
+use crate::disks::{DiskCopy, Storage};
 use crate::operator::id_of;
 use crate::run::Simulation;
 use crate::vm_processes::Stage;
-use blixard::engine::state::{ActualState, Vm, VmId};
+use blixard::engine::state::{ActualState, Vm};
 
 /// Describes something that has not settled yet. The caller has checked that only the expected processes exist.
 pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let world = &simulation.world;
     world.config.migration?;
     let (state, members) = (world.reference().state.clone(), simulation.members());
-    let is_kept = |key: &DiskKey| match key.storage {
+    let lost = world.reference().snapshots.lost.clone();
+    let is_kept = |key: &DiskCopy| match key.storage {
         Storage::Host(host) if !members.contains(&host) => true,
         // Once a disk was lost with its node, agents keep any other copy for the operator.
-        _ => state.vms.get(VmId(key.vm)).is_some_and(|vm| vm.volume.id.since != 0 || DiskKey::of(vm) == Some(*key)),
+        _ => match state.disk(key.disk) {
+            Some(disk) => disk.id.since != 0 || DiskCopy::of(&disk) == Some(*key),
+            None => lost.contains(&key.disk),
+        },
     };
     if let Some(key) = world.disks().keys().find(|key| !is_kept(key)) {
-        return Some(format!("a copy of the disk of vm {} remains on {}", key.vm, key.storage));
+        return Some(format!("a copy of {:?} remains on {}", key.disk, key.storage));
+    }
+    for volume in state.volumes.iter() {
+        if volume.work.is_some() {
+            return Some(format!("a volume is still busy: {volume:?}"));
+        }
+        if !world.disks().is_current(&volume.disk(&state)) {
+            return Some(format!("volume {} lacks its last write", volume.id));
+        }
     }
     state.vms.iter().find_map(|vm| {
         if !vm.operations.is_empty() {
             return Some(format!("vm {} is still busy: {:?}", vm.id, vm.operations));
         }
-        if !world.disks().is_current(vm) {
+        if !world.disks().is_current(&vm.disk()) {
             return Some(format!("the disk of vm {} lacks its last write", vm.id));
         }
         members.iter().find_map(|host| unsettled_on(simulation, vm, *host))

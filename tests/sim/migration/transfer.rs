@@ -63,13 +63,14 @@ async fn send_round(
     channels: &mut MigrationChannels,
     is_last: bool,
 ) -> Result<(), HypervisorError> {
-    if let Some(((_, channel), key)) = channels.disks.first_mut().zip(process.disk) {
+    for (device, channel) in &mut channels.disks {
+        let key = process.disk_named(device).ok_or_else(|| failed("no such disk"))?;
         let contents = world.disks().read(key).unwrap_or_default();
         write(channel, &[contents]).await?;
         read(channel).await?;
     }
-    let Memory { serial, disk } = process.status.borrow().memory;
-    write(&mut channels.memory, &[serial, disk, u64::from(is_last)]).await
+    let Memory { serial, disk, volumes } = process.status.borrow().memory;
+    write(&mut channels.memory, &[serial, disk, volumes, u64::from(is_last)]).await
 }
 
 pub fn abort(world: &World, process: &VmProcess) {
@@ -85,12 +86,17 @@ pub async fn receive(world: &World, process: &VmProcess, channels: MigrationChan
     let MigrationChannels { mut memory, mut disks } = channels;
     let mut is_last = false;
     while !is_last {
-        if let Some(((_, channel), key)) = disks.first_mut().zip(process.disk) {
+        for (device, channel) in &mut disks {
+            let key = process.disk_named(device).ok_or_else(|| failed("no such disk"))?;
             let contents = read(channel).await?;
             world.disks().mirror(key, contents);
             write(channel, &[contents]).await?;
         }
-        let received = Memory { serial: read(&mut memory).await?, disk: read(&mut memory).await? };
+        let received = Memory {
+            serial: read(&mut memory).await?,
+            disk: read(&mut memory).await?,
+            volumes: read(&mut memory).await?,
+        };
         process.update_quietly(|status| status.memory = received);
         is_last = read(&mut memory).await? != 0;
     }

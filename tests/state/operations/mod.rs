@@ -4,6 +4,7 @@ mod backups;
 mod failover;
 mod missing;
 mod table;
+mod volumes;
 
 use crate::cluster::{Cluster, user};
 use crate::migration::*;

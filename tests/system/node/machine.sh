@@ -19,7 +19,7 @@ if [ $# -gt 1 ]; then
     # Since Debian 13, this program starts the services.
     [ ! -e /lib/systemd/systemd-executor ] || cp /lib/systemd/systemd-executor "$root/usr/lib/systemd/"
     cp /lib/systemd/system/{*.target,*.slice,systemd-reboot.service} "$units/"
-    cp "$here"/../../../setup/*.service "$units/"
+    cp "$here"/../../../packaging/*.service "$units/"
     cp -rL /usr/share/{qemu,seabios} "$root/usr/share/"
     # The TCG accelerator module, at the path where QEMU looks for it. QEMU 10 has it built in.
     (cd /usr/lib && find ./*/qemu -name 'accel-tcg-*.so' -exec cp --parents -t "$root/usr/lib" {} +)

@@ -24,7 +24,7 @@ fn program(name: &str) -> Command {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let lock = File::create(target.join(".prometheus.lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    run(Command::new(source("setup/make-prometheus")).arg(target));
+    run(Command::new(source("tests/fixtures/make-prometheus")).arg(target));
     let mut command = Command::new(target.join("prometheus").join(name));
     command.stdin(Stdio::null());
     command

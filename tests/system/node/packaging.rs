@@ -102,7 +102,7 @@ fn stderr(output: &Output) -> String {
 
 #[test]
 fn the_packaged_configuration_sets_nothing_and_shows_every_key() {
-    let output = Command::new(format!("{CHECKOUT}/setup/deb/make-config")).output().unwrap();
+    let output = Command::new(format!("{CHECKOUT}/packaging/deb/make-config")).output().unwrap();
     let packaged = String::from_utf8(output.stdout).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     let load = |text: &str| {
@@ -152,7 +152,7 @@ fn run_script(script: &str) -> Output {
 #[test]
 fn a_module_without_a_file_must_be_built_in() {
     let output = run_script(
-        ". setup/image.sh; mkdir -p $work/lib/modules/6.8
+        ". guest-image/image.sh; mkdir -p $work/lib/modules/6.8
         echo kernel/drivers/virtio-pci.ko > $work/lib/modules/6.8/modules.builtin
         make_root $work $work/root virtio_pci virtio_net",
     );
@@ -162,10 +162,10 @@ fn a_module_without_a_file_must_be_built_in() {
 #[test]
 fn the_rules_for_swtpm_are_added_once_and_purged_alone() {
     let output = run_script(
-        "export DPKG_ROOT=$work; setup/allow-swtpm; ls $work
+        "export DPKG_ROOT=$work; packaging/allow-swtpm; ls $work
         rules=$work/etc/apparmor.d/local/usr.bin.swtpm; mkdir -p ${rules%/*}; touch ${rules/local}
-        printf '/srv/** r,' > $rules; setup/allow-swtpm; setup/allow-swtpm; grep -c tpm.state $rules
-        sh setup/deb/postrm purge; cat $rules",
+        printf '/srv/** r,' > $rules; packaging/allow-swtpm; packaging/allow-swtpm; grep -c tpm.state $rules
+        sh packaging/deb/postrm purge; cat $rules",
     );
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1\n/srv/** r,\n", "{output:?}");
 }

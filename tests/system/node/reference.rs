@@ -2,8 +2,8 @@
 //! committed page is current.
 
 use blixard::config::{Config, ConfigFlags};
+use blixard::engine::state::attr_table::AttributeDoc;
 use blixard::fs::reference::{self, FileDoc};
-use blixard::text::attr_table::AttributeDoc;
 use clap::{Arg, Command};
 use std::collections::BTreeMap;
 use std::path::Path;

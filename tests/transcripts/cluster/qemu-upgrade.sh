@@ -1,5 +1,5 @@
 # apt upgrades the system from Debian 12 to 13. Alpha then has QEMU 10.0, and beta keeps its copy of 7.2.
-$ [ -d /old-root ] || { echo "only a root of setup/roots.sh may be upgraded"; exit; }
+$ [ -d /old-root ] || { echo "only a root of tests/tools/roots.sh may be upgraded"; exit; }
 $ qemu_of() { "/proc/$(value vms/$1 pid)/exe" --version | grep -oP 'version \K\d+\.\d+'; }
 $ launch running disk=8M node=alpha; launch asleep disk=8M node=alpha; launch remote disk=8M node=beta
 $ blixard launch live desk memory=256M disk=8M firmware=uefi tpm=yes display=vnc node=alpha --no-wait >/dev/null

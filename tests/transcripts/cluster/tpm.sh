@@ -24,7 +24,7 @@ blixard: ...swtpm: Error: ...
 [exit 1]
 
 # The emulator would format a state whose header is damaged.
-$ state=$(find $SCRATCH -xdev -name tpm.state); ctl vault kill; dd if=/dev/zero of=$state bs=8 count=1 conv=notrunc status=none; cp $state $SCRATCH/damaged; blixard start vault
+$ state=$(find $SCRATCH -xdev -name tpm.state); blixard kill vault >/dev/null; dd if=/dev/zero of=$state bs=8 count=1 conv=notrunc status=none; cp $state $SCRATCH/damaged; blixard start vault
 blixard: ...its TPM state is damaged; revert to a snapshot, restore a backup, or delete ...
 [exit 1]
 $ cmp $state $SCRATCH/damaged; rm $state; ctl vault start; tpm_define vault

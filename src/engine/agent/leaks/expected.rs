@@ -2,12 +2,12 @@
 
 use super::compare::{Expected, Kind, Owner};
 use crate::network;
-use crate::volumes::{ceph, named, ready_snapshots, shared_name};
+use crate::volumes::{ceph, shared_name};
 use blixard_engine_adapters::SIMULATED;
 use blixard_engine_host::net::{Names, card_id, inventory, vm_of_card};
 use blixard_engine_hypervisor::qemu::CONTROL_SOCKETS;
 use blixard_engine_state::storage::{is_ceph, name_of};
-use blixard_engine_state::{ActualState, Contents, JobId, JobState, NodeId, State, StorageMove, Vm, VmId};
+use blixard_engine_state::{ActualState, Contents, DiskKey, JobId, JobState, NodeId, State, StorageMove, Vm, VmId};
 use blixard_engine_volumes::NAMED_DIR;
 use blixard_engine_volumes::dir::layer_name;
 use std::collections::BTreeSet;
@@ -60,8 +60,13 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     let (id, is_here) = (vm.id.0, vm.node == Some(node));
     let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
     let moving = vm.operations.storage_move().filter(|disk| disk.volume.is_none());
-    if allow_shared(expected, &vm.volume.shared_storage, moving, &ceph::namespace_of_vm(vm)) {
-        let name = shared_name(state, vm);
+    if allow_shared(
+        expected,
+        &vm.volume.shared_storage,
+        moving,
+        &ceph::namespace_of(DiskKey::Root(vm.id), vm.created.0),
+    ) {
+        let name = shared_name(state, &vm.identity().to_string());
         (disk_dir, marker) = (format!("{SHARED}/vms/{name}"), format!("{SHARED}/disks/{name}"));
         expected.allow_owner(&[Kind::Disk], Owner::SharedDisk(id, vm.created.0));
     }
@@ -86,7 +91,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         && moving.is_none()
         && has_disk(vm, host.markers.contains(&marker))
     {
-        for snapshot in ready_snapshots(vm).map(Some).chain([None]) {
+        for snapshot in vm.disk().layers.into_iter().map(Some).chain([None]) {
             expected.require(Kind::Disk, format!("{disk_dir}/{}", layer_name(snapshot)), &reason);
         }
     }
@@ -132,8 +137,12 @@ fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &Host
     for volume in state.volumes.iter() {
         let mut nodes = volume.nodes().chain(volume.vm.and_then(|vm| state.vms.get(vm)?.migration_target()));
         let moving = volume.vm.and_then(|vm| state.vms.get(vm)?.operations.storage_move());
-        if allow_shared(expected, &volume.shared_storage, moving, &ceph::namespace_of_volume(volume))
-            || volume.node.is_none()
+        if allow_shared(
+            expected,
+            &volume.shared_storage,
+            moving,
+            &ceph::namespace_of(DiskKey::Named(volume.id), volume.created.0),
+        ) || volume.node.is_none()
             || nodes.any(|at| at == node)
         {
             expected.allow_owner(&[Kind::Disk], Owner::Volume(volume.id.0, volume.created.0));
@@ -142,9 +151,9 @@ fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &Host
             _ if !host.has_qemu || !volume.is_ready_on(node) || volume.work.is_some() => continue,
             _ if is_ceph(volume.shared_storage.as_deref()) => continue,
             name if volume.is_local() => format!("{NAMED_DIR}/{name}"),
-            name => format!("{SHARED}/{NAMED_DIR}/{}", named::shared_name(state, &name)),
+            name => format!("{SHARED}/{NAMED_DIR}/{}", shared_name(state, &name)),
         };
-        for layer in named::taken_layers(volume).map(Some).chain([None]) {
+        for layer in volume.disk(state).layers.into_iter().map(Some).chain([None]) {
             expected.require(
                 Kind::Disk,
                 format!("{directory}/{}", layer_name(layer)),

@@ -3,54 +3,51 @@
 use crate::Agent;
 use crate::operations::backup::{Backup, VolumeBackup};
 use crate::operations::write_disk::{replace_companion, write_refusal};
-use crate::volumes::named::read_refusal;
 use async_trait::async_trait;
 use blixard_engine::ChunkReader;
-use blixard_engine::local::vm_disks::{ChunkSource, DiskKey, DiskUpload, FirmwareState, SnapshotChunks, VmDisks};
-use blixard_engine_state::{SnapshotId, VmId};
+use blixard_engine::local::vm_disks::{ChunkSource, DiskUpload, FirmwareState, SnapshotChunks, VmDisks};
+use blixard_engine_state::{DiskKey, SnapshotId, VmId};
 use blixard_engine_volumes::{Companion, VolumeError};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 
 impl Agent {
-    fn unreadable(&self, vm: VmId) -> impl FnOnce(VolumeError) -> Refusal {
-        move |error| self.0.volumes.read_refusal(vm, error)
+    fn unreadable(&self, disk: DiskKey) -> impl FnOnce(VolumeError) -> Refusal {
+        move |error| self.0.volumes.read_refusal(disk, error)
     }
 }
 
 #[async_trait]
 impl VmDisks for Agent {
     async fn export(&self, disk: DiskKey) -> Result<Option<ChunkReader>, Refusal> {
-        match disk {
-            DiskKey::Root(vm) => self.0.volumes.export(vm, None).await.map_err(self.unreadable(vm)),
-            DiskKey::Named(id) => self.0.volumes.export_named(id).await.map_err(read_refusal),
-        }
+        self.0.volumes.export(disk, None).await.map_err(self.unreadable(disk))
     }
 
     async fn export_snapshot(&self, vm: VmId, snapshot: SnapshotId) -> Result<Option<ChunkReader>, Refusal> {
-        self.0.volumes.export(vm, Some(snapshot)).await.map_err(self.unreadable(vm))
+        self.0.volumes.export(DiskKey::Root(vm), Some(snapshot)).await.map_err(self.unreadable(DiskKey::Root(vm)))
     }
 
     async fn read_for_move(&self, disk: DiskKey) -> Result<Option<ChunkReader>, Refusal> {
-        let read = match disk {
-            DiskKey::Root(vm) => self.0.volumes.read_for_move(vm).await.map_err(self.unreadable(vm)),
-            DiskKey::Named(id) => self.0.volumes.read_named_for_move(id).await.map(Some).map_err(read_refusal),
-        };
+        let read = self.0.volumes.read_for_move(disk).await.map_err(self.unreadable(disk));
         // The other node learns only the errno.
         read.inspect_err(|error| blixard_util::warn!(?disk, %error, "cannot send a disk to its new node"))
     }
 
     async fn chunks(&self, source: ChunkSource) -> Result<Box<dyn SnapshotChunks>, Refusal> {
         Ok(match source {
-            ChunkSource::Snapshot { vm, snapshot, volume, base } => {
-                Box::new(Backup::open(&self.0.volumes, vm, snapshot, volume, base).await.map_err(self.unreadable(vm))?)
+            ChunkSource::Snapshot { vm, snapshot, volume, base } => Box::new(
+                Backup::open(&self.0.volumes, vm, snapshot, volume, base)
+                    .await
+                    .map_err(self.unreadable(DiskKey::Root(vm)))?,
+            ),
+            ChunkSource::Detached(id) => {
+                Box::new(VolumeBackup::open(&self.0.volumes, id).map_err(self.unreadable(DiskKey::Named(id)))?)
             }
-            ChunkSource::Detached(id) => Box::new(VolumeBackup::open(&self.0.volumes, id).map_err(read_refusal)?),
         })
     }
 
     async fn firmware_state(&self, vm: VmId, kind: FirmwareState) -> Result<Vec<u8>, Refusal> {
-        self.0.volumes.companion(vm, companion(kind)).await.map_err(self.unreadable(vm))
+        self.0.volumes.companion(vm, companion(kind)).await.map_err(self.unreadable(DiskKey::Root(vm)))
     }
 
     async fn replace_firmware_state(&self, vm: VmId, kind: FirmwareState, store: &[u8]) -> Result<(), Refusal> {

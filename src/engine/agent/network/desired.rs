@@ -55,7 +55,7 @@ impl DesiredNetwork {
                 None => self.topology.migrated.remove(&id).is_some(),
             };
             changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
-            let [old, new] = [before, now].map(|vm| vm.and_then(|vm| vm.name.clone().zip(vm.ip)));
+            let [old, new] = [before, now].map(|vm| vm.and_then(|vm| name_and_addresses(vm)));
             if old != new {
                 old_names.extend(old);
                 new_names.extend(new);
@@ -68,7 +68,7 @@ impl DesiredNetwork {
         for (name, _) in old_names {
             self.names.addresses.remove(&*name);
         }
-        self.names.addresses.extend(new_names.into_iter().map(|(name, address)| (name.to_string(), address)));
+        self.names.addresses.extend(new_names.into_iter().map(|(name, addresses)| (name.to_string(), addresses)));
         self.names.version += 1;
         changed || !self.topology.guests.is_empty()
     }
@@ -138,6 +138,10 @@ impl DesiredNetwork {
         });
         cards.collect()
     }
+}
+
+fn name_and_addresses(vm: &Vm) -> Option<(Arc<str>, Vec<IpAddr>)> {
+    Some((vm.name.clone()?, vm.nics().map(|(_, nic)| nic.ip).collect()))
 }
 
 fn destination(rule: &EgressRule) -> Option<Destination> {

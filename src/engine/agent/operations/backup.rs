@@ -1,10 +1,9 @@
 //! Serves a snapshot's chunks to a backup. Each request pins the layers anew, so a merge waits for one request at most.
 
 use crate::volumes::Volumes;
-use crate::volumes::named::read_refusal;
 use async_trait::async_trait;
 use blixard_engine::local::vm_disks::SnapshotChunks;
-use blixard_engine_state::{NamedVolume, SnapshotId, VmId, VolumeId, Work};
+use blixard_engine_state::{DiskKey, NamedVolume, SnapshotId, VmId, VolumeId, Work};
 use blixard_engine_volumes::{ChunkSet, Result, SnapshotReader, VolumeRef, chunks};
 use blixard_text::Refusal;
 use blixard_text::chunk_request::ChunkRequest;
@@ -41,7 +40,7 @@ impl Backup {
         named: Option<VolumeId>,
         base: Option<SnapshotId>,
     ) -> Result<Backup> {
-        let (_, volume) = volumes.for_request(vm).await?;
+        let (_, volume) = volumes.for_request(DiskKey::Root(vm)).await?;
         Ok(Backup {
             volumes: volumes.clone(),
             volume,
@@ -61,7 +60,7 @@ impl Backup {
         let mut reader = match self.open.take().filter(|open| open.version == version) {
             Some(open) => open.reader,
             None => {
-                let place = volumes.readable(&vm, self.named).await?;
+                let place = volumes.readable(DiskKey::of(vm.id, self.named)).await?;
                 let driver = volumes.driver(&place);
                 let has_layer = |base: &SnapshotId| {
                     self.named.is_none_or(|id| volumes.named(id).is_ok_and(|named| named.layer(vm.id, *base).is_some()))
@@ -95,7 +94,9 @@ impl Backup {
 #[async_trait]
 impl SnapshotChunks for Backup {
     async fn reply(&mut self, request: ChunkRequest) -> std::result::Result<Vec<u8>, Refusal> {
-        self.try_reply(request).await.map_err(|error| self.volumes.read_refusal(self.volume.vm, error))
+        self.try_reply(request)
+            .await
+            .map_err(|error| self.volumes.read_refusal(DiskKey::of(self.volume.vm, self.named), error))
     }
 }
 
@@ -119,7 +120,7 @@ impl VolumeBackup {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
-                let (place, _) = volumes.own_named(volume.id).await?;
+                let place = volumes.readable(DiskKey::Named(volume.id)).await?;
                 volumes.driver(&place).read(&place, None).await?
             }
         };
@@ -137,6 +138,6 @@ impl VolumeBackup {
 #[async_trait]
 impl SnapshotChunks for VolumeBackup {
     async fn reply(&mut self, request: ChunkRequest) -> std::result::Result<Vec<u8>, Refusal> {
-        self.try_reply(request).await.map_err(read_refusal)
+        self.try_reply(request).await.map_err(|error| self.volumes.read_refusal(DiskKey::Named(self.volume.id), error))
     }
 }

@@ -1,34 +1,59 @@
-//! Creates the volume of a clone from another VM's snapshot on this node.
+//! Creates a disk as a copy of a VM's snapshot on this node.
 //!
 //! The state keeps the snapshot until the outcome is reported, so a copy that is interrupted at any point starts over.
 //! It destroys nothing, and so can be cancelled to the end.
 
-use crate::volumes::Volumes;
-use blixard_engine_state::{SnapshotId, Vm, VmId};
-use blixard_engine_volumes::{Companion, Labelled, Origin, Result, VolumeRef};
-use futures::future::OptionFuture;
+use crate::volumes::{Occasion, Volumes};
+use blixard_engine_state::{Disk, DiskKey, SnapshotId, VmId, VolumeId};
+use blixard_engine_volumes::{Change, Companion, Data, Origin, Result, VolumeRef};
+use tokio_util::sync::CancellationToken;
 
-/// Returns the size of the layer that a fork shares.
-pub(super) async fn run(volumes: &Volumes, vm: &Vm, volume: &VolumeRef, source: VmId, at: SnapshotId) -> Result<u64> {
-    // The first fork makes the copy that the others share.
-    let _turn = OptionFuture::from(vm.fork_source().map(|source| volumes.fork_locks.of(source).lock_owned())).await;
-    let _slot = volumes.reader_slot().await;
-    let (source_vm, _pinned) = volumes.pin(source, Some(at)).await?;
-    let source = volumes.readable(&source_vm, None).await?;
-    // Nothing says that an unlabelled disk is an earlier attempt.
-    if !volume.is_shared() && volume.marks().await?.0 == Labelled::No {
-        volumes.driver(volume).set_aside(volume).await?;
-    }
-    volumes.claim(vm, volume, &volumes.inspect(volume).await?).await?;
-    volume.set_companion(Companion::MachineType, source.companion(Companion::MachineType).await?).await?;
+#[derive(Clone, Copy)]
+pub(crate) struct Source {
+    pub(crate) vm: VmId,
+    pub(crate) snapshot: SnapshotId,
+    /// None for the VM's first disk.
+    pub(crate) volume: Option<VolumeId>,
+}
+
+/// Returns the size of the layer that a fork starts with.
+pub(crate) async fn run(volumes: &Volumes, disk: &Disk, volume: &VolumeRef, from: Source) -> Result<u64> {
+    let at = from.snapshot;
     let driver = volumes.driver(volume);
-    // This must not depend on the VM's state, which can change between two attempts.
-    let shared_bytes = if source_vm.volume.snapshot(at).is_some_and(|snapshot| snapshot.memory.is_some()) {
-        driver.fork(volume, &source, at).await?
+    // The log lists the layer of a fork's volume in advance, and that of its first disk afterwards.
+    let needs_layer = disk.layers.contains(&at);
+    // This must not depend on the fork's own state, which can change between two attempts.
+    let has_memory = volumes.vm(from.vm)?.volume.snapshot(at).is_some_and(|snapshot| snapshot.memory.is_some());
+    let is_fork = needs_layer || has_memory && disk.key.is_root();
+    // The first fork makes the copy that the others share.
+    let _turn = if is_fork { Some(volumes.fork_locks.of((from.vm, at)).lock_owned().await) } else { None };
+    let _slot = volumes.reader_slot().await;
+    let _pinned = volumes.pin(from.vm, Some(at)).await?;
+    let source = volumes.readable(DiskKey::of(from.vm, from.volume)).await?;
+    volumes.claim(disk, volume, Occasion::Create).await?;
+    if needs_layer
+        && let Data::Whole(layout) = driver.inspect(volume).await?
+        && let Some(layer) = layout.snapshots.first()
+    {
+        // An earlier attempt has taken the last step.
+        return Ok(layer.stored_bytes);
+    }
+    if disk.key.is_root() {
+        volume.set_companion(Companion::MachineType, source.companion(Companion::MachineType).await?).await?;
+    }
+    let mut layer_bytes = 0;
+    if is_fork {
+        layer_bytes = driver.fork(volume, &source, at).await?;
     } else {
-        driver.create(volume, Origin::Snapshot(&source, at)).await.map(|()| 0)?
-    };
+        driver.create(volume, Origin::Snapshot(&source, at)).await?;
+    }
     // The pin does not hold back a merge on another node.
     volumes.confirm_assigned(&source).await?;
-    volume.mark_created().await.map(|()| shared_bytes)
+    if needs_layer && layer_bytes == 0 {
+        // Its storage shares no layers, but a revert of the fork must include this disk.
+        driver.prepare(volume, Change::Snapshot(at)).await?;
+        layer_bytes = volumes.complete(volume, Change::Snapshot(at), None, &CancellationToken::new()).await?;
+    }
+    volume.mark_created().await?;
+    Ok(layer_bytes)
 }

@@ -2,15 +2,15 @@
 
 use super::{clone, memory};
 use crate::vm::hardware::Hardware;
-use crate::volumes::Volumes;
-use crate::volumes::named::device_name;
-use blixard_engine_hypervisor::{ROOT_DISK, VcpuState};
+use crate::volumes::{Volumes, device_name, interruptible};
+use blixard_engine_hypervisor::VcpuState;
 use blixard_engine_state::{
-    DiskJob, DiskJobOutcome, Operation, SnapshotId, State, Vm, VmReport, VolumeId, VolumeReport,
+    DesiredState, DiskJob, DiskJobOutcome, DiskKey, Operation, SnapshotId, State, Vm, VmReport, VolumeId, VolumeReport,
 };
-use blixard_engine_volumes::{Change, Data, Layout, LiveDisk, Progress, Result, VolumeError, VolumeRef, flush_guest};
+use blixard_engine_volumes::{Change, Data, Layout, LiveDisk, Result, VolumeError, VolumeRef, flush_guest};
 use blixard_text::Refusal;
 use blixard_util::failpoint;
+use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use tokio_util::sync::CancellationToken;
@@ -31,31 +31,27 @@ pub(crate) struct JobRun<'a> {
 /// The named volumes that a job changes together with the first disk. They merge their own layers.
 pub(crate) fn members(state: &State, vm: &Vm, job: DiskJob) -> Vec<VolumeId> {
     let (DiskJob::Take(id) | DiskJob::Revert(id)) = job else { return Vec::new() };
+    if job == DiskJob::Revert(id) && injected(Mutant::VolumeUnreverted) {
+        return Vec::new();
+    }
     state.volumes.in_snapshot(vm, id).filter(|(_, layer)| !layer.was_detached).map(|(volume, _)| volume.id).collect()
 }
 
 impl JobRun<'_> {
     /// Returns the outcome, or the request to go on. After an error the job must run again.
     pub(crate) async fn run(&self) -> Result<VmReport> {
-        let _writer = self.interruptible(self.volumes.lock(self.vm.id).map(Ok)).await?;
-        let _writers =
-            self.interruptible(join_all(self.members.iter().map(|id| self.volumes.lock_named(*id))).map(Ok)).await?;
-        let volume = self.interruptible(self.volumes.reach(self.vm)).await?;
-        let advance = self.advance(&volume).boxed();
-        // No other node takes over a guest that runs without a fence, and its I/O must not wait for a lease.
-        let stays = self.live.is_some() && !self.vm.run.fenced;
-        match if stays { advance.await } else { self.volumes.as_writer(&volume, advance).await } {
-            Err(error) if !error.is_unfinished() => {
-                // Storage that was unmounted during the job looks like missing files.
-                volume.reach().await?;
-                Ok(self.outcome(DiskJobOutcome::Failed(error.to_string())))
-            }
+        let keys = [DiskKey::Root(self.vm.id)].into_iter().chain(self.members.iter().copied().map(DiskKey::Named));
+        let _writers = self.interruptible(join_all(keys.map(|key| self.volumes.lock(key))).map(Ok)).await?;
+        let volume = self.interruptible(self.volumes.reach(&self.vm.disk())).await?;
+        match self.volumes.attempt(&volume, self.live.is_some(), self.advance(&volume).boxed()).await {
+            Err(error) if !error.is_unfinished() => Ok(self.outcome(DiskJobOutcome::Failed(error.to_string()))),
             result => result,
         }
     }
 
     async fn advance(&self, volume: &VolumeRef) -> Result<VmReport> {
         let JobRun { volumes, vm, operation, .. } = *self;
+        let root = vm.disk();
         let done = |stored_bytes| self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen: false });
         let change = match self.job {
             DiskJob::Take(id) => Change::Snapshot(id),
@@ -67,18 +63,19 @@ impl JobRun<'_> {
             DiskJob::Remove(id) => Change::Remove { id, may_damage: operation.id.is_some() },
             DiskJob::Revert(id) => Change::Revert(id),
             DiskJob::CloneFrom { vm: source, snapshot } => {
-                return self.interruptible(clone::run(volumes, vm, volume, source, snapshot)).await.map(done);
+                let source = clone::Source { vm: source, snapshot, volume: None };
+                return self.interruptible(clone::run(volumes, &root, volume, source)).await.map(done);
             }
         };
         let classify = |error| match error {
             VolumeError::Io(_) if operation.is_irreversible => VolumeError::unfinished(error),
             other => other,
         };
-        let layout = volumes.own_created(vm, volume).await.map_err(classify)?;
+        let (_, layout) = volumes.own_created(&root).await.map_err(classify)?;
         let mut disks = vec![volume.clone()];
         for id in self.members {
-            let (place, _) = volumes.own_named(*id).await.map_err(classify)?;
-            volumes.record_layers(*id, &place).await.map_err(classify)?;
+            let (place, _) = volumes.own_created(&volumes.disk(DiskKey::Named(*id))?).await.map_err(classify)?;
+            volumes.record_layers(&place).await.map_err(classify)?;
             disks.push(place);
         }
         if self.live.is_none() {
@@ -86,8 +83,9 @@ impl JobRun<'_> {
         }
         if !operation.is_irreversible {
             self.check_memory_can_load()?;
-            if matches!(change, Change::Revert(_)) {
-                self.interruptible(volumes.verify_image(vm, volume, &layout)).await?;
+            if let Change::Revert(id) = change {
+                self.interruptible(self.verify_memory(volume, id)).await?;
+                self.interruptible(volumes.verify_image(&root, volume, &layout)).await?;
             }
             for disk in &disks {
                 self.interruptible(self.prepare(disk, change)).await?;
@@ -117,6 +115,23 @@ impl JobRun<'_> {
         Err(VolumeError::Missing(format!("loading the memory needs {missing}, which this node's QEMU lacks; {remedy}")))
     }
 
+    /// A guest must not be killed for a revert whose memory is damaged.
+    async fn verify_memory(&self, volume: &VolumeRef, id: SnapshotId) -> Result<()> {
+        if self.vm.desired == DesiredState::Stopped {
+            // Only the disks go back.
+            return Ok(());
+        }
+        let Some(saved) = self.vm.volume.snapshot(id).and_then(|snapshot| snapshot.memory.as_ref()) else {
+            return Ok(());
+        };
+        match memory::open(self.volumes.driver(volume), volume, id, saved).await {
+            Err(error) if !error.is_unfinished() => Err(VolumeError::Missing(format!(
+                "its saved memory cannot be loaded: {error}; stop the VM to revert only its disks"
+            ))),
+            opened => opened.map(drop),
+        }
+    }
+
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
         let driver = self.volumes.driver(volume);
         if let Change::Remove { may_damage, .. } = change {
@@ -144,9 +159,10 @@ impl JobRun<'_> {
             return Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen }));
         }
         for named in disks.iter().skip(1) {
-            self.apply_to(named, change).await?;
+            self.volumes.complete(named, change, self.live, self.interrupt).await?;
         }
-        self.apply_to(root, change).await
+        let stored_bytes = self.volumes.complete(root, change, self.live, self.interrupt).await?;
+        Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen: false }))
     }
 
     /// The disks come first, because QEMU lets go of them once it has saved the guest.
@@ -181,35 +197,21 @@ impl JobRun<'_> {
     /// Returns the size of the first disk's layer, and whether the guest's file systems were frozen.
     async fn take_snapshot(&self, root: &VolumeRef, disks: &[VolumeRef], layer: SnapshotId) -> Result<(u64, bool)> {
         // Only Ceph's driver can take the snapshot of a mixed set.
-        let driver = self.volumes.driver(disks.iter().find(|disk| disk.ceph.is_some()).unwrap_or(root));
-        let names = Vec::from_iter(self.members.iter().copied().map(device_name));
-        let disks = Vec::from_iter(disks.iter().zip([ROOT_DISK].into_iter().chain(names.iter().map(String::as_str))));
+        let driver = self.volumes.driver(disks.iter().find(|disk| disk.namespace().is_some()).unwrap_or(root));
+        let names = Vec::from_iter(disks.iter().map(|disk| device_name(disk.key())));
+        let disks = Vec::from_iter(disks.iter().zip(names.iter().map(String::as_str)));
         let taken = driver.take_snapshot(&disks, layer, self.live.map(|live| live.instance)).await?;
         let mut sizes = taken.stored_bytes.into_iter();
         let root_bytes = sizes.next().unwrap_or_default();
         for (id, stored_bytes) in self.members.iter().zip(sizes) {
-            let report = self.volumes.report_named(*id, VolumeReport::Taken { layer, stored_bytes });
+            let report = self.volumes.report_volume(*id, VolumeReport::Taken { layer, stored_bytes });
             self.interruptible(report).await.map_err(VolumeError::unfinished)?;
         }
         Ok((root_bytes, taken.was_frozen))
     }
 
-    async fn apply_to(&self, volume: &VolumeRef, change: Change) -> Result<VmReport> {
-        loop {
-            match self.volumes.driver(volume).apply(volume, change, self.live).await? {
-                Progress::Copying => {
-                    self.interruptible(self.volumes.driver(volume).copy(volume, change, self.live)).await?
-                }
-                Progress::Done { stored_bytes, was_frozen } => {
-                    return Ok(self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen }));
-                }
-            }
-        }
-    }
-
     async fn interruptible<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let interrupted = || VolumeError::unfinished(Refusal::again("interrupted by another step"));
-        self.interrupt.run_until_cancelled(work).await.ok_or_else(interrupted)?
+        interruptible(self.interrupt, work).await
     }
 
     fn outcome(&self, outcome: DiskJobOutcome) -> VmReport {

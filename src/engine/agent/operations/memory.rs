@@ -3,7 +3,7 @@
 
 use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::Instance;
-use blixard_engine_state::{MemoryFile, SnapshotId};
+use blixard_engine_state::{MemoryFile, SavedMemory, SnapshotId};
 use blixard_engine_volumes::{Result, VolumeDriver, VolumeError, VolumeRef};
 use blixard_text::hex;
 use blixard_util::blocking;
@@ -54,7 +54,14 @@ async fn read_chunk(mut socket: UnixStream) -> io::Result<Option<(Bytes, UnixStr
 }
 
 /// Checks the whole file, and returns it positioned at the hypervisor's stream.
-pub(crate) async fn verify(file: File, expected: MemoryFile) -> Result<(Hardware, File)> {
+pub(crate) async fn open(
+    driver: &dyn VolumeDriver,
+    volume: &VolumeRef,
+    id: SnapshotId,
+    saved: &SavedMemory,
+) -> Result<(Hardware, File)> {
+    let expected = saved.file.clone().ok_or_else(|| VolumeError::Missing("it was never saved".to_owned()))?;
+    let file = driver.open_memory(volume, id).await?;
     let check = move || {
         let mut reader = BufReader::with_capacity(CHUNK_BYTES, &file);
         let mut hash = Sha256::new();

@@ -4,8 +4,9 @@
 //! prepares, asks, and only then changes the volume. One without an id began under older rules, and does not ask.
 
 pub(crate) mod backup;
-mod clone;
+pub(crate) mod clone;
 pub(crate) mod disk_job;
 pub(crate) mod memory;
+pub(crate) mod retry;
 pub(crate) mod transfer;
 pub(crate) mod write_disk;

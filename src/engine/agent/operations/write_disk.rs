@@ -1,14 +1,14 @@
 //! A write to `vms/ID/disk` or `volumes/NAME/data`, which replaces a volume, and one to a companion file.
 
-use crate::volumes::{Holding, Volumes};
+use crate::volumes::{Fate, Holding, Occasion, Volumes};
 use blixard_engine::local::upload::{self, UploadReceiver};
-use blixard_engine::local::vm_disks::{DiskKey, DiskUpload};
+use blixard_engine::local::vm_disks::DiskUpload;
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::{
-    Command, DiskWrite, DiskWriteStatus, Operation, OperationId, OperationKind, Principal, Vm, VmId, VmReport,
-    VolumeId, VolumeReport,
+    Command, Disk, DiskKey, DiskWrite, DiskWriteStatus, OperationKind, PendingWrite, Principal, Vm, VmId, VmReport,
+    VolumeReport,
 };
-use blixard_engine_volumes::{Change, Chunks, Companion, Label, Labelled, Result, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Change, Chunks, Companion, Data, Label, Labelled, Result, VolumeError, VolumeRef};
 use blixard_text::{Code, Refusal};
 use blixard_util::failpoint;
 use blixard_util::supervisor::{RestartPolicy, WeakSupervisor};
@@ -30,7 +30,7 @@ const INSTALL_ATTEMPTS_MAX: u32 = 12;
 const INSTALL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A write that has not started yet: its data, and the channel for the admission result.
-type PendingWrite = (UploadReceiver<Bytes>, oneshot::Sender<Result<()>>);
+type Request = (UploadReceiver<Bytes>, oneshot::Sender<Result<()>>);
 
 /// Runs each write in a task of its own, because it outlives the close of the file.
 pub(crate) struct DiskWrites {
@@ -58,7 +58,7 @@ impl DiskWrites {
         if has_arrived { self.spawn(DiskKey::Root(vm.id), None) } else { Ok(()) }
     }
 
-    fn spawn(&self, disk: DiskKey, pending: Option<PendingWrite>) -> Result<()> {
+    fn spawn(&self, disk: DiskKey, pending: Option<Request>) -> Result<()> {
         let weak = Arc::downgrade(&self.volumes);
         let pending = Mutex::new(pending);
         let task = move |stop: CancellationToken| {
@@ -66,16 +66,9 @@ impl DiskWrites {
             // It is gone if the task is restarted after a panic.
             let pending = pending.lock().take();
             async move {
-                match (volumes, disk, pending) {
-                    (Some(volumes), DiskKey::Root(vm), pending) => {
-                        stop.run_until_cancelled(run(&volumes, vm, pending)).await;
-                        stop.run_until_cancelled(volumes.tidy(vm)).await;
-                    }
-                    (Some(volumes), DiskKey::Named(id), Some(pending)) => {
-                        stop.run_until_cancelled(upload_named(&volumes, id, pending)).await;
-                        stop.run_until_cancelled(volumes.tidy_named(id)).await;
-                    }
-                    _ => {}
+                if let Some(volumes) = volumes {
+                    stop.run_until_cancelled(run(&volumes, disk, pending)).await;
+                    stop.run_until_cancelled(volumes.tidy(disk)).await;
                 }
                 Ok(())
             }
@@ -106,77 +99,93 @@ pub(crate) fn write_refusal(error: VolumeError) -> Refusal {
     }
 }
 
-async fn run(volumes: &Volumes, id: VmId, pending: Option<PendingWrite>) {
-    let _writer = volumes.lock(id).await;
-    let Some((mut data, started)) = pending else {
-        if current(volumes, id).is_ok() {
-            report_outcome(volumes, id, install_with_retry(volumes, id).await.map_err(write_refusal)).await;
-        }
-        return;
+async fn run(volumes: &Volumes, key: DiskKey, request: Option<Request>) {
+    let _writer = volumes.lock(key).await;
+    let Some((mut data, started)) = request else {
+        return finish(volumes, key, None).await;
     };
-    let volume = match admit(volumes, id).await.map_err(write_refusal) {
+    let volume = match admit(volumes, key).await.map_err(write_refusal) {
         Ok(volume) => volume,
         Err(refusal) => {
             let _ = started.send(Err(refusal.clone().into()));
             // The log may have admitted it after all.
             if refusal.code == Code::TimedOut {
-                report_outcome(volumes, id, Err(refusal)).await;
+                while volumes.engine.sync().await.is_err() {
+                    tokio::time::sleep(INSTALL_RETRY_DELAY).await;
+                }
+                report_outcome(volumes, key, Err(refusal)).await;
             }
             return;
         }
     };
     // The writer may have given up. Its upload then ends as interrupted.
     let _ = started.send(Ok(()));
-    let outcome = write(volumes, &volume, &mut data).await.map_err(write_refusal);
-    if let Err(refusal) = &outcome {
+    if let Err(refusal) = upload(volumes, &volume, &mut data).await.map_err(write_refusal) {
         data.failure().set(refusal.clone());
+        drop(data);
+        return report_outcome(volumes, key, Err(refusal)).await;
     }
-    drop(data);
-    report_outcome(volumes, id, outcome).await;
+    finish(volumes, key, Some(data)).await;
 }
 
-async fn admit(volumes: &Volumes, id: VmId) -> Result<VolumeRef> {
-    let (vm, volume) = volumes.for_request(id).await?;
+async fn admit(volumes: &Volumes, key: DiskKey) -> Result<VolumeRef> {
+    let (_, volume) = volumes.for_request(key).await?;
     // Preparing discards what another operation has prepared.
-    check_replaceable(&volumes.engine.state(), &vm)?;
+    let request = match key {
+        DiskKey::Root(vm) => {
+            check_replaceable(&volumes.engine.state(), &*volumes.vm(vm)?)?;
+            let report = VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing));
+            Command::VmReport { vm, generation: 0, report }
+        }
+        DiskKey::Named(id) => {
+            volumes.engine.state().check_volume_replaceable(&volumes.named(id)?)?;
+            Command::VolumeReport { volume: id, report: VolumeReport::Writing }
+        }
+    };
     volumes.driver(&volume).prepare(&volume, Change::Replace { id: None, keeps_old: false }).await?;
-    let report = VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing));
-    volumes.engine.submit(Principal::Agent, vec![Command::VmReport { vm: id, generation: 0, report }]).await?;
+    volumes.engine.submit(Principal::Agent, vec![request]).await?;
     Ok(volume)
 }
 
-/// The VM and its write. Only the holder of the volume's lock starts one on this node, so it is never another write.
-fn current(volumes: &Volumes, id: VmId) -> Result<(Arc<Vm>, Operation)> {
-    let vm = volumes.vm(id)?;
-    match vm.operations.get(OperationKind::WriteDisk).cloned() {
-        Some(operation) if vm.disk_node() == Some(volumes.node) => Ok((vm, operation)),
-        _ => {
-            let reason = vm.operations.disk_write().map(|write| write.error).unwrap_or_default();
-            Err(Refusal::again(format!("interrupted: the write has ended: {reason}")).into())
-        }
+/// The disk and its write. Only the holder of the volume's lock starts one on this node, so it is never another write.
+fn current(volumes: &Volumes, key: DiskKey) -> Result<(Disk, PendingWrite)> {
+    let disk = volumes.disk(key)?;
+    if let Some(write) = disk.write.filter(|_| disk.node == Some(volumes.node)) {
+        return Ok((disk, write));
     }
+    let reason = match key {
+        DiskKey::Root(id) => volumes.vm(id)?.operations.disk_write().map(|write| write.error),
+        DiskKey::Named(id) => volumes.named(id)?.error,
+    };
+    Err(Refusal::again(format!("interrupted: the write has ended: {}", reason.unwrap_or_default())).into())
 }
 
-async fn write(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<Bytes>) -> Result<()> {
-    let (vm, operation) = current(volumes, volume.vm)?;
-    let disk_bytes = vm.spec.disk_bytes.unwrap_or_default();
+/// Receives the data, and commits that the write can no longer be cancelled.
+async fn upload(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<Bytes>) -> Result<()> {
+    let (disk, write) = current(volumes, volume.key())?;
+    let is_restore = volumes.vm(volume.vm).is_ok_and(|vm| vm.operations.has(OperationKind::Restore));
+    let disk_bytes = disk.bytes.unwrap_or_default();
     tokio::select! {
         biased;
-        cancelled = until_cancelled(volumes, vm.id) => cancelled?,
-        uploaded = volumes.driver(volume).upload(volume, operation.id, disk_bytes, chunks(data)) => uploaded?,
+        cancelled = until_cancelled(volumes, disk.key) => cancelled?,
+        uploaded = volumes.driver(volume).upload(volume, write.id, disk_bytes, chunks(data)) => uploaded?,
     }
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
-    if !vm.operations.has(OperationKind::Restore)
-        && matches!(volumes.inspect(volume).await?.holding(&vm, volume), Holding::Own(old) if !old.snapshots.is_empty())
+    if !is_restore
+        && disk.key.is_root()
+        && matches!(volumes.inspect(volume).await?.holding(&disk, volume), Holding::Own(old) if !old.snapshots.is_empty())
     {
         return Err(Refusal::busy("the disk is busy: it has snapshots; start the vm once to list them").into());
     }
     failpoint::reach(&volume.data_dir, "disk-write-prepared").await;
-    if let Some(operation) = operation.id {
-        volumes.report(&vm, VmReport::Irreversible { operation }).await?;
+    if let Some(operation) = write.id.filter(|_| write.is_cancellable) {
+        match disk.key {
+            DiskKey::Root(id) => volumes.report(&*volumes.vm(id)?, VmReport::Irreversible { operation }).await?,
+            DiskKey::Named(id) => volumes.report_volume(id, VolumeReport::Prepared { work: operation.0 }).await?,
+        }
     }
     failpoint::reach(&volume.data_dir, "disk-write-irreversible").await;
-    install_with_retry(volumes, vm.id).await
+    Ok(())
 }
 
 fn chunks(data: &mut UploadReceiver<Bytes>) -> Chunks<'_> {
@@ -188,98 +197,82 @@ fn chunks(data: &mut UploadReceiver<Bytes>) -> Chunks<'_> {
     .boxed()
 }
 
-/// Receives the data of a named volume. Its reconciler installs that once the lock is free.
-async fn upload_named(volumes: &Volumes, id: VolumeId, (mut data, started): PendingWrite) {
-    let _writer = volumes.lock_named(id).await;
-    let admitted = async {
-        let volume = volumes.named(id)?;
-        let place = volumes.reach_named(&volume).await?;
-        // Preparing discards what other work has prepared.
-        volumes.confirm_assigned(&place).await?;
-        volumes.engine.state().check_volume_replaceable(&volumes.named(id)?)?;
-        volumes.driver(&place).prepare(&place, Change::Replace { id: None, keeps_old: false }).await?;
-        volumes
-            .engine
-            .submit(Principal::Agent, vec![Command::VolumeReport { volume: id, report: VolumeReport::Writing }])
-            .await?;
-        Ok((place, volumes.named(id)?.work.ok_or_else(VolumeError::upload_interrupted)?.id, volume.settings.bytes))
-    };
-    let (place, work, bytes) = match admitted.await {
-        Ok(admitted) => admitted,
-        Err(error) => {
-            let _ = started.send(Err(error));
-            // If the log has admitted it after all, only its empty file shows that it has failed.
-            while volumes.engine.sync().await.is_err() {
-                tokio::time::sleep(INSTALL_RETRY_DELAY).await;
-            }
-            return;
-        }
-    };
-    let _ = started.send(Ok(()));
-    let uploaded = volumes.driver(&place).upload(&place, Some(OperationId(work)), bytes, chunks(&mut data)).await;
-    if let Err(refusal) = uploaded.map_err(write_refusal) {
-        data.failure().set(refusal.clone());
-        drop(data);
-        let _stale = volumes.report_named(id, VolumeReport::Failed { work, reason: refusal.message }).await;
-    }
-}
-
 /// Ends only with an error.
-async fn until_cancelled(volumes: &Volumes, id: VmId) -> Result<()> {
+async fn until_cancelled(volumes: &Volumes, key: DiskKey) -> Result<()> {
     let mut changes = volumes.engine.coalesced_changes();
     loop {
         changes.mark_seen();
-        current(volumes, id)?;
+        current(volumes, key)?;
         changes.changed().await.map_err(Refusal::again)?;
     }
 }
 
-async fn install_with_retry(volumes: &Volumes, id: VmId) -> Result<()> {
+/// Installs the upload of a first disk. A named volume's reconciler does that once the lock is free.
+async fn finish(volumes: &Volumes, key: DiskKey, data: Option<UploadReceiver<Bytes>>) {
+    let DiskKey::Root(id) = key else { return };
+    let mut outcome = install(volumes, key).await;
     for _ in 1..INSTALL_ATTEMPTS_MAX {
-        match install(volumes, id).await {
-            Err(error) if error.is_unfinished() => blixard_util::warn!(vm = %id, %error, "cannot replace its disk yet"),
-            result => return result,
-        }
+        let Some(error) = outcome.as_ref().err().filter(|error| error.is_unfinished()) else { break };
+        blixard_util::warn!(vm = %id, %error, "cannot replace its disk yet");
         tokio::time::sleep(INSTALL_RETRY_DELAY).await;
+        outcome = install(volumes, key).await;
     }
-    install(volumes, id).await
+    let outcome = outcome.map_err(write_refusal);
+    if let (Some(data), Err(refusal)) = (data, &outcome) {
+        data.failure().set(refusal.clone());
+    }
+    report_outcome(volumes, key, outcome).await;
 }
 
-async fn install(volumes: &Volumes, id: VmId) -> Result<()> {
-    let (vm, operation) = current(volumes, id)?;
-    if operation.id.is_some() && !operation.is_irreversible {
+/// The files show whether the upload was completed. The caller holds the disk's lock.
+pub(crate) async fn install(volumes: &Volumes, key: DiskKey) -> Result<()> {
+    let (disk, write) = current(volumes, key)?;
+    if write.is_cancellable {
         return Err(VolumeError::upload_interrupted());
     }
-    let volume = volumes.reach(&vm).await.map_err(VolumeError::unfinished)?;
+    let volume = volumes.reach(&disk).await.map_err(VolumeError::unfinished)?;
     let replace = async {
-        let old = volumes.inspect(&volume).await.map_err(VolumeError::unfinished)?;
-        // The log knows nothing of a disk that was put here by hand for a VM that has had none.
-        let is_known = old.label != Labelled::No || old.was_created;
-        let is_replaced = matches!(old.holding(&vm, &volume), Holding::Own(old) if old.snapshots.is_empty());
-        let change = Change::Replace { id: operation.id, keeps_old: !(is_known && is_replaced) };
+        let fate = fate_of_old(volumes, &disk, &volume).await.map_err(VolumeError::unfinished)?;
+        let change = Change::Replace { id: write.id, keeps_old: fate != Fate::Delete };
         volumes.driver(&volume).apply(&volume, change, None).await?;
-        if !volume.is_shared() {
-            volume.set_label(Label::of(&vm)).await.map_err(VolumeError::unfinished)?;
-        }
+        volume.set_label(Label::of(&disk)).await.map_err(VolumeError::unfinished)?;
         volume.mark_created().await.map_err(VolumeError::unfinished)
     };
     volumes.as_writer(&volume, replace).await
 }
 
-async fn report_outcome(volumes: &Volumes, id: VmId, outcome: std::result::Result<(), Refusal>) {
-    let Ok(vm) = volumes.vm(id) else { return };
-    let write = match outcome {
-        Ok(()) => DiskWrite::new(DiskWriteStatus::Done),
-        Err(refusal) => DiskWrite::failed(&refusal.message),
+async fn fate_of_old(volumes: &Volumes, disk: &Disk, volume: &VolumeRef) -> Result<Fate> {
+    let old = volumes.inspect(volume).await?;
+    // The log knows nothing of a disk that was put here by hand for a VM that has had none.
+    let is_known = old.label != Labelled::No || old.was_created;
+    let is_one_layer = matches!(old.data, Data::Whole(layout) if layout.snapshots.is_empty());
+    volumes.fate_of(volume, Some(disk), Occasion::Replace { is_all_known: is_known && is_one_layer }).await
+}
+
+async fn report_outcome(volumes: &Volumes, key: DiskKey, outcome: std::result::Result<(), Refusal>) {
+    let Ok((disk, write)) = current(volumes, key) else { return };
+    let work = write.id.map_or(0, |id| id.0);
+    let reported = async {
+        let (id, write) = match (key, outcome) {
+            (DiskKey::Root(id), Ok(())) => (id, DiskWrite::new(DiskWriteStatus::Done)),
+            (DiskKey::Root(id), Err(refusal)) => (id, DiskWrite::failed(&refusal.message)),
+            (DiskKey::Named(id), Ok(())) => {
+                return volumes.report_volume(id, VolumeReport::Done { work, stored_bytes: 0 }).await;
+            }
+            (DiskKey::Named(id), Err(refusal)) => {
+                return volumes.report_volume(id, VolumeReport::Failed { work, reason: refusal.message }).await;
+            }
+        };
+        volumes.report(&*volumes.vm(id)?, VmReport::DiskWrite(write)).await
     };
-    if let Err(error) = volumes.report(&vm, VmReport::DiskWrite(write)).await {
-        blixard_util::warn!(vm = %id, %error, "the outcome of a write to its disk was not recorded");
+    if let Err(error) = reported.await {
+        blixard_util::warn!(disk = disk.name, %error, "the outcome of a write was not recorded");
     }
 }
 
 /// The next start gives the file to the VM's uid.
 pub(crate) async fn replace_companion(volumes: &Volumes, id: VmId, companion: Companion, store: &[u8]) -> Result<()> {
-    let (vm, volume) = volumes.for_request(id).await?;
-    volumes.own_created(&vm, &volume).await?;
+    let (disk, volume) = volumes.for_request(DiskKey::Root(id)).await?;
+    volumes.own_created(&disk).await?;
     volume.set_companion(companion, store.to_vec()).await
 }

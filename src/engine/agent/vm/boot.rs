@@ -16,7 +16,7 @@ pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) 
             .extend(vm.name.as_ref().filter(|_| vm.is_container()).map(|name| format!(" blixard.host={name}")));
         return Ok(Boot::Kernel(KernelBoot { kernel: image.kernel, initrd: image.initrd, cmdline: image.cmdline }));
     };
-    let volume = volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+    let volume = volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;
     let is_uefi = vm.spec.firmware.unwrap_or(image.firmware) == Firmware::Uefi;
     let uefi_vars = is_uefi.then(|| VarStore::File(volume.companion_path(Companion::UefiVars)));
     Ok(Boot::Firmware {

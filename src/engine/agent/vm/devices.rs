@@ -2,13 +2,13 @@
 
 use super::seed::Seed;
 use crate::AgentOptions;
-use crate::volumes::named::device_name;
+use crate::volumes::device_name;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::Network;
 use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Address, HypervisorError, Nic};
 use blixard_engine_state::vm::device::{self, DeviceKind, NicModel, Plug, PlugPhase, Plugged, VmNic};
-use blixard_engine_state::{State, Vm, VolumeId};
+use blixard_engine_state::{DiskKey, State, Vm, VolumeId};
 use blixard_ipam::{Attachment, Pool};
 use std::path::PathBuf;
 
@@ -83,7 +83,7 @@ pub(super) fn plan_plug(
 
 /// The name of a device in the VM's process.
 pub(super) fn plug_name(plug: &Plug) -> String {
-    plug.volume().map_or_else(|| format!("net{}", plug.slot), device_name)
+    plug.volume().map(DiskKey::Named).map_or_else(|| format!("net{}", plug.slot), device_name)
 }
 
 fn tap(state: &State, vm: &Vm, slot: u8, card: &VmNic, link_settings: impl Fn(&Pool) -> Nic) -> Option<Backend> {

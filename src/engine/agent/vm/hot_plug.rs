@@ -5,15 +5,16 @@
 use super::devices::{DevicePlan, iso, plan_plug, plug_name};
 use super::start::prepare_device;
 use crate::record::VmRecord;
-use crate::volumes::named::device_name;
+use crate::volumes::device_name;
 use crate::{AgentShared, network};
 use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, ROOT_DISK};
 use blixard_engine_state::vm::device::{self, DeviceChange, Plug, PlugPhase};
-use blixard_engine_state::{ActualState, Vm};
+use blixard_engine_state::{ActualState, DiskKey, Vm};
 use blixard_engine_volumes::ceph::DISK;
 use blixard_guest::script;
 use blixard_text::Code;
+use blixard_util::mutants::{Mutant, injected};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -39,6 +40,11 @@ impl LiveVm<'_> {
         };
         if changed.is_ok() && self.vm.run.guest_ready && self.vm.actual == ActualState::Running {
             self.configure_guest(|other| other == plug && plug.phase == PlugPhase::Adding).await;
+        } else if changed.is_ok() {
+            let mut record = self.record()?;
+            record.unconfigured.retain(|slot| *slot != plug.slot);
+            record.unconfigured.push(plug.slot);
+            self.shared.records.write(&record).map_err(unfinished)?;
         }
         changed.map_err(|error| match error {
             HypervisorError::Permanent(reason) => refused(format!("cannot {action} '{}': {reason}", plug.name())),
@@ -58,8 +64,24 @@ impl LiveVm<'_> {
         Ok(())
     }
 
+    /// Configures the devices that were plugged while the guest was paused or not ready, or after a boot all of them.
+    /// The others stay as the guest's administrator has left them.
+    pub(super) async fn catch_up(&self, has_booted: bool) {
+        let slots = self.record().map(|record| record.unconfigured).unwrap_or_default();
+        if !slots.is_empty() || has_booted && !self.vm.plugs.is_empty() {
+            self.configure_guest(|plug| plug.phase == PlugPhase::Present && (has_booted || slots.contains(&plug.slot)))
+                .await;
+        }
+        if !slots.is_empty()
+            && let Ok(record) = self.record()
+        {
+            // After a failure they are configured once more.
+            let _best_effort = self.shared.records.write(&VmRecord { unconfigured: Vec::new(), ..record });
+        }
+    }
+
     /// Gives the selected NICs their addresses, and the volumes their links if the guest has no udev.
-    pub(super) async fn configure_guest(&self, is_selected: impl Fn(&Plug) -> bool) {
+    async fn configure_guest(&self, is_selected: impl Fn(&Plug) -> bool) {
         let state = self.shared.engine.state();
         let line = |plug: &Plug| {
             let Some(nic) = plug.nic() else { return Some(format!("disk {}\n", plug.name())) };
@@ -98,7 +120,9 @@ impl LiveVm<'_> {
             hot_plug.open(device).await?;
             let volumes = &self.shared.volumes;
             let admitted = async {
-                volumes.admit_writer(self.vm, &[(&volumes.reach_named(&volumes.named(id)?).await?, DISK)]).await
+                volumes
+                    .admit_writer(self.vm, &[(&volumes.reach(&volumes.disk(DiskKey::Named(id))?).await?, DISK)])
+                    .await
             };
             admitted.await.map_err(refused)?;
         }
@@ -125,7 +149,9 @@ impl LiveVm<'_> {
             if !force && plug.volume().is_some() && self.vm.run.guest_ready {
                 self.check_unused(plug.name()).await?;
             }
-            hot_plug.unplug(&name).await?;
+            if !injected(Mutant::VolumeKeptOpen) {
+                hot_plug.unplug(&name).await?;
+            }
             if let Some(id) = plug.volume()
                 && let Err(error) = self.shared.volumes.revoke_key(id).await
             {
@@ -172,7 +198,7 @@ impl LiveVm<'_> {
             hot_plug.limit(&name, iops, bandwidth).await?;
         }
         for volume in state.volumes.plugged_into(self.vm) {
-            block.grow(&device_name(volume.id), volume.settings.bytes).await?;
+            block.grow(&device_name(DiskKey::Named(volume.id)), volume.settings.bytes).await?;
         }
         Ok(())
     }
@@ -183,7 +209,8 @@ impl LiveVm<'_> {
         let spec = &self.vm.spec;
         let root = (ROOT_DISK.to_owned(), spec.iops.unwrap_or_default(), spec.bandwidth.unwrap_or_default());
         let volumes = state.volumes.plugged_into(self.vm);
-        let named = volumes.map(|volume| (device_name(volume.id), volume.settings.iops, volume.settings.bandwidth));
+        let named = volumes
+            .map(|volume| (device_name(DiskKey::Named(volume.id)), volume.settings.iops, volume.settings.bandwidth));
         spec.disk_bytes.map(|_| root).into_iter().chain(named).collect()
     }
 

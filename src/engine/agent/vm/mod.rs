@@ -2,7 +2,6 @@
 
 pub(super) mod actor;
 mod boot;
-mod ceph;
 mod decide;
 mod devices;
 mod directory;

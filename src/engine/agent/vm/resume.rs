@@ -8,7 +8,7 @@ use crate::operations::memory;
 use crate::volumes::Volumes;
 use blixard_engine_hypervisor::qemu::Template;
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec};
-use blixard_engine_state::{Resume, ResumeCause, Vm};
+use blixard_engine_state::{DiskKey, Resume, ResumeCause, Vm};
 use blixard_engine_volumes::{Result, VolumeError};
 use blixard_util::{blocking, failpoint};
 use std::fs::File;
@@ -87,9 +87,9 @@ async fn prepare(
 }
 
 async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, File)> {
-    let volume = volumes.reach(&*volumes.vm(vm.fork_source().map_or(vm.id, |(source, _)| source))?).await?;
-    let expected = from.memory.file.clone().ok_or_else(|| VolumeError::Missing("it was never saved".to_owned()))?;
-    memory::verify(volumes.driver(&volume).open_memory(&volume, from.snapshot).await?, expected).await
+    let owner = vm.fork_source().map_or(vm.id, |(source, _)| source);
+    let volume = volumes.reach(&volumes.disk(DiskKey::Root(owner))?).await?;
+    memory::open(volumes.driver(&volume), &volume, from.snapshot, &from.memory).await
 }
 
 async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(Hardware, Template)>> {
@@ -113,7 +113,7 @@ async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(H
 async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
     let changed = |disk: &str| Err(VolumeError::Missing(format!("{disk} has changed since")));
     if vm.fork_source().is_none()
-        && let Some(volume) = volumes.engine.state().volumes.outside_snapshot(vm, from.snapshot)
+        && let Some(volume) = volumes.engine.state().volumes.outside_snapshot(vm, from.snapshot).next()
     {
         return changed(&format!("volume '{}'", volume.name));
     }
@@ -121,7 +121,7 @@ async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
         return Ok(());
     }
     for plug in vm.plugs.iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
-        let place = volumes.readable(vm, plug.and_then(|plug| plug.volume())).await?;
+        let place = volumes.readable(DiskKey::of(vm.id, plug.and_then(|plug| plug.volume()))).await?;
         let changes =
             volumes.driver(&place).changes(&place, from.snapshot, None).await.map_err(VolumeError::unfinished)?;
         if changes.is_none_or(|changes| !changes.is_empty()) {

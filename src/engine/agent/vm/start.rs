@@ -1,17 +1,18 @@
 //! The VM start sequence: acquires resources in order, each with its undo.
 
+use super::boot;
 use super::devices::{self, Backend, DevicePlan};
 use super::directory::claim_vm_dir;
 use super::resources::{Resource, StartGuard};
 use super::teardown::{SearchScope, kill_processes, remove_record};
-use super::{boot, ceph};
 use crate::record::{VmRecord, VmRecords};
+use crate::volumes::launch;
 use crate::{AgentShared, network};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{
     Boot, Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, VmProcessId,
 };
-use blixard_engine_state::{State, Vm};
+use blixard_engine_state::{DiskKey, State, Vm};
 use blixard_engine_volumes::Companion;
 use blixard_ipam::Pool;
 use blixard_util::blocking;
@@ -58,7 +59,8 @@ impl StartFiles {
     }
 
     async fn write_record(self, machine: LaunchSpec, process: Option<VmProcessId>) -> io::Result<()> {
-        self.run(move |records| records.write(&VmRecord { machine, process, exit: None })).await
+        self.run(move |records| records.write(&VmRecord { machine, process, exit: None, unconfigured: Vec::new() }))
+            .await
     }
 }
 
@@ -80,7 +82,7 @@ pub(crate) async fn start(
     kill_processes(shared, vm, None, scope).await.map_err(HypervisorError::Transient)?;
     let mut guard = StartGuard::new(&shared.host, &shared.leftovers);
     let acquiring = async {
-        match ceph::upload_image(&shared.volumes, &plan.vm).await {
+        match launch::prepare_image(&shared.volumes, &plan.vm).await {
             Ok(()) => tokio::time::timeout(START_TIMEOUT, acquire(shared, &files, plan, &mut guard)).await,
             Err(error) => Ok(Err(error)),
         }
@@ -136,7 +138,7 @@ async fn acquire(
     let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others)).await;
     services.transpose().and(prepared)?;
     machine.devices = shared.hypervisor.tune(machine.devices).await?;
-    ceph::prepare_uefi(&shared.volumes, &vm, &mut machine).boxed().await?;
+    launch::prepare_uefi(&shared.volumes, &vm, &mut machine).boxed().await?;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
         machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
     }
@@ -144,7 +146,7 @@ async fn acquire(
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     let spawned = |process| files.clone().write_record(machine.clone(), Some(process)).boxed();
     let instance = shared.hypervisor.launch(&machine, &spawned).await?;
-    ceph::admit(&shared.volumes, &vm, &machine, &*instance).boxed().await?;
+    launch::admit(&shared.volumes, &vm, &machine, &*instance).boxed().await?;
     Ok((machine, instance))
 }
 
@@ -233,10 +235,12 @@ pub(super) async fn prepare_device(
     backend: Backend,
 ) -> Result<DeviceKind, HypervisorError> {
     match backend {
-        Backend::Disk => shared.volumes.activate(vm, machine.is_migration_target()).await.map(DeviceKind::Disk),
+        Backend::Disk => {
+            shared.volumes.activate(vm, DiskKey::Root(vm.id), machine.is_migration_target()).await.map(DeviceKind::Disk)
+        }
         Backend::Volume { id, serial } => Ok(DeviceKind::Volume {
             serial,
-            source: shared.volumes.activate_named(id, machine.is_migration_target()).await?,
+            source: shared.volumes.activate(vm, DiskKey::Named(id), machine.is_migration_target()).await?,
         }),
         Backend::Tap(mut nic, network, card) => {
             let owner = machine.run_as.map(|(uid, _)| uid);
@@ -251,8 +255,9 @@ pub(super) async fn prepare_device(
         Backend::Iso(path) => Ok(DeviceKind::Cdrom(path)),
         Backend::Display => Ok(DeviceKind::Display),
         Backend::Tpm => {
-            let volume = shared.volumes.locate(vm).map_err(|error| HypervisorError::Transient(error.to_string()))?;
-            Ok(DeviceKind::Tpm(match machine.is_migration_target() && volume.shared.is_some() {
+            let volume =
+                shared.volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+            Ok(DeviceKind::Tpm(match machine.is_migration_target() && volume.is_in_shared_directory() {
                 true => volume.incoming_tpm(machine.migration_epoch),
                 false => volume.companion_path(Companion::Tpm),
             }))

@@ -1,17 +1,17 @@
 //! This node's part of moving a disk to another storage. Each phase starts over after a crash.
 
 use super::actor::VM_RETRY_DELAY;
-use super::ceph::var_store;
 use crate::AgentShared;
 use crate::follow::{for_each_key, until};
-use crate::volumes::named::device_name;
-use blixard_engine_hypervisor::{
-    BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec, ROOT_DISK,
+use crate::volumes::launch::var_store;
+use crate::volumes::{Occasion, device_name};
+use blixard_engine_hypervisor::{BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec};
+use blixard_engine_state::{
+    Disk, DiskKey, MovePhase, MoveReport, ObjectKind, OperationKind, State, StorageMove, Vm, VmId, VmReport,
 };
-use blixard_engine_state::{MovePhase, MoveReport, ObjectKind, OperationKind, State, StorageMove, Vm, VmId, VmReport};
 use blixard_engine_volumes::ceph::{DISK, UEFI_VARS};
 use blixard_engine_volumes::{
-    Access, Change, Companion, Label, Labelled, Layout, Origin, Result, VolumeError, VolumeRef, read_chunks,
+    Access, Change, Companion, Label, Layout, Origin, Result, VolumeError, VolumeRef, read_chunks,
 };
 use blixard_text::Refusal;
 use futures::FutureExt;
@@ -42,10 +42,13 @@ async fn run_phase(shared: &AgentShared, id: VmId, copy: u64, is_copying: bool) 
     })
     .await;
     loop {
-        let Ok(vm) = volumes.vm(id) else { return };
+        let state = shared.engine.state();
+        let Some(vm) = state.vms.get(id).cloned() else { return };
         let is_current = |disk: &&StorageMove| disk.copy == copy && is_copying == (disk.phase == MovePhase::Copying);
-        let Some(disk) = vm.operations.storage_move().filter(is_current) else { return };
-        let mover = Mover { shared, vm: &vm, disk, device: disk.volume.map_or(ROOT_DISK.to_owned(), device_name) };
+        let Some(moving) = vm.operations.storage_move().filter(is_current) else { return };
+        let Some(disk) = state.disk(DiskKey::of(id, moving.volume)) else { return };
+        drop(state);
+        let mover = Mover { shared, vm: &vm, moving, device: device_name(disk.key), disk };
         let Err(error) = mover.advance().await else { return };
         blixard_util::warn!(vm = %id, %error, "the move of its disk was interrupted; retrying");
         tokio::time::sleep(VM_RETRY_DELAY).await;
@@ -55,14 +58,16 @@ async fn run_phase(shared: &AgentShared, id: VmId, copy: u64, is_copying: bool) 
 struct Mover<'a> {
     shared: &'a AgentShared,
     vm: &'a Vm,
-    disk: &'a StorageMove,
+    moving: &'a StorageMove,
+    /// As of the same state as the move.
+    disk: Disk,
     device: String,
 }
 
 impl Mover<'_> {
     async fn advance(&self) -> Result<()> {
         let volumes = &self.shared.volumes;
-        if self.disk.phase == MovePhase::Copying {
+        if self.moving.phase == MovePhase::Copying {
             // The report of an earlier attempt may have switched the disk.
             self.confirm().await?;
         } else {
@@ -71,25 +76,27 @@ impl Mover<'_> {
         let instance = self.process().await?;
         let block = instance.as_deref().and_then(Instance::block);
         if let Some(block) = block {
-            block.end_move(&self.device, (self.disk.phase == MovePhase::Switched).then_some(self.disk.copy)).await?;
+            block
+                .end_move(&self.device, (self.moving.phase == MovePhase::Switched).then_some(self.moving.copy))
+                .await?;
         }
-        let report = match self.disk.phase {
+        let report = match self.moving.phase {
             MovePhase::Copying => self.copy(block).await.unwrap_or_else(|error| MoveReport::Failed(error.to_string())),
             MovePhase::Switched => {
                 self.adopt_target(instance.as_deref()).await?;
-                self.delete_unused(&self.disk.from).await?
+                self.delete_unused(&self.moving.from).await?
             }
-            MovePhase::Failed(_) => self.delete_unused(&self.disk.to).await?,
+            MovePhase::Failed(_) => self.delete_unused(&self.moving.to).await?,
         };
         blixard_util::failpoint::reach(&self.shared.options.data_dir, "storage-move-report").await;
-        volumes.report(self.vm, VmReport::StorageMove { copy: self.disk.copy, report }).await
+        volumes.report(self.vm, VmReport::StorageMove { copy: self.moving.copy, report }).await
     }
 
     /// Checks that the cluster is still in this phase, and expects it of this node.
     async fn confirm(&self) -> Result<()> {
         self.shared.engine.sync().await?;
         let vm = self.shared.volumes.vm(self.vm.id)?;
-        if vm.operations.storage_move() == Some(self.disk) && vm.node == Some(self.shared.options.node) {
+        if vm.operations.storage_move() == Some(self.moving) && vm.node == Some(self.shared.options.node) {
             return Ok(());
         }
         Err(Refusal::stale("the move has gone on").into())
@@ -98,7 +105,7 @@ impl Mover<'_> {
     /// The launch of the process that the move began with, while that may exist.
     fn machine(&self) -> Result<Option<LaunchSpec>> {
         let machine = self.shared.records.read(self.vm.id.0)?.map(|record| record.machine);
-        Ok(machine.filter(|machine| self.disk.is_live && machine.generation == self.disk.generation))
+        Ok(machine.filter(|machine| self.moving.is_live && machine.generation == self.moving.generation))
     }
 
     async fn process(&self) -> Result<Option<Arc<dyn Instance>>> {
@@ -111,29 +118,23 @@ impl Mover<'_> {
         Ok(self.machine()?.map(|_| instance))
     }
 
-    /// The disk's place on a storage, and its label as of the log.
-    async fn reach(&self, storage: &Option<Arc<str>>) -> Result<(VolumeRef, Label)> {
-        let volumes = &self.shared.volumes;
-        let (place, label) = match self.disk.volume.map(|id| volumes.named(id)).transpose()? {
-            Some(volume) => (volumes.locate_named(&volume, storage.as_ref())?, Label::of_named(&volume)),
-            None => (volumes.locate_on(self.vm, storage.as_ref())?, Label::of(self.vm)),
-        };
-        place.reach().await.map(|()| (place, label))
+    /// The disk's place on a storage.
+    async fn reach(&self, storage: &Option<Arc<str>>) -> Result<VolumeRef> {
+        let place = self.shared.volumes.locate_on(&self.disk, storage.as_ref())?;
+        place.reach().await.map(|()| place)
     }
 
     async fn copy(&self, block: Option<&dyn BlockControl>) -> Result<MoveReport> {
         let volumes = &self.shared.volumes;
-        let (source, label) = self.reach(&self.disk.from).await?;
-        let (target, _) = self.reach(&self.disk.to).await?;
-        let layout = match self.disk.volume {
-            Some(id) => Some(volumes.own_named(id).await?.1),
-            None => volumes.own(self.vm, &source).await?,
-        };
+        let source = self.reach(&self.moving.from).await?;
+        let target = self.reach(&self.moving.to).await?;
+        let layout = volumes.own(&self.disk, &source).await?;
         if layout.as_ref().is_some_and(|layout| !layout.snapshots.is_empty()) {
             return Err(Refusal::busy("it has snapshots; remove them first").into());
         }
         let copy = async {
-            self.clear(&target, label.for_copy(self.disk.copy)).await?;
+            volumes.carry_out(&target, Some(&self.disk), Occasion::MoveStorage).await?;
+            target.set_label(Label::of(&self.disk).for_copy(self.moving.copy)).await?;
             let uses_image = match (layout, block) {
                 (None, _) => true,
                 (Some(layout), Some(block)) => self.mirror(&source, &target, &layout, block).await?,
@@ -142,15 +143,6 @@ impl Mover<'_> {
             Ok(MoveReport::Copied { uses_image })
         };
         volumes.as_writer(&target, copy).await
-    }
-
-    async fn clear(&self, target: &VolumeRef, incoming: Label) -> Result<()> {
-        let driver = self.shared.volumes.driver(target);
-        if target.marks().await?.0 != Labelled::As(incoming) {
-            driver.set_aside(target).await?;
-        }
-        driver.delete(target).await?;
-        target.set_label(incoming).await
     }
 
     /// Returns whether the target uses the image. QEMU does not see the image under a disk in Ceph, and so copies it.
@@ -162,21 +154,21 @@ impl Mover<'_> {
         block: &dyn BlockControl,
     ) -> Result<bool> {
         let volumes = &self.shared.volumes;
-        let uses_image = layout.uses_image && source.ceph.is_none();
-        volumes.verify_image(self.vm, source, layout).await?;
+        let uses_image = layout.uses_image && source.namespace().is_none();
+        volumes.verify_image(&self.disk, source, layout).await?;
         let empty = VolumeRef { image: target.image.clone().filter(|_| uses_image), ..target.clone() };
         volumes.driver(target).create(&empty, Origin::Image { bytes: layout.disk_bytes }).await?;
         copy_companions(source, target).await?;
-        block.open_target(&self.device, self.disk.copy, &self.device_on(target).await?.1).await?;
+        block.open_target(&self.device, self.moving.copy, &self.device_on(target).await?.1).await?;
         volumes.admit_writer(self.vm, &[(target, DISK)]).await?;
-        block.mirror(&self.device, self.disk.copy).await?;
+        block.mirror(&self.device, self.moving.copy).await?;
         Ok(uses_image)
     }
 
     async fn copy_stopped(&self, source: &VolumeRef, target: &VolumeRef, layout: &Layout) -> Result<()> {
         let volumes = &self.shared.volumes;
         let _slot = volumes.reader_slot().await;
-        volumes.verify_image(self.vm, source, layout).await?;
+        volumes.verify_image(&self.disk, source, layout).await?;
         let exported = volumes.driver(source).export(source, None).await?;
         let (reader, _) = exported.ok_or_else(|| Refusal::invalid("a simulated disk cannot be moved"))?;
         let driver = volumes.driver(target);
@@ -209,8 +201,8 @@ impl Mover<'_> {
 
     /// Confirms the new copy, and brings the UEFI variables and the record of a running VM along.
     async fn adopt_target(&self, instance: Option<&dyn Instance>) -> Result<()> {
-        let (target, label) = self.reach(&self.disk.to).await?;
-        target.set_label(label).await?;
+        let target = self.reach(&self.moving.to).await?;
+        target.set_label(Label::of(&self.disk)).await?;
         let Some((block, hot_plug)) = instance.and_then(|instance| instance.block().zip(instance.hot_plug())) else {
             return Ok(());
         };
@@ -219,13 +211,13 @@ impl Mover<'_> {
         let has_vars = self
             .machine()?
             .is_some_and(|machine| machine.boot.firmware().is_some_and(|firmware| firmware.uefi_vars.is_some()));
-        let vars = (has_vars && self.disk.volume.is_none()).then(|| var_store(&target, &source));
+        let vars = (has_vars && self.moving.volume.is_none()).then(|| var_store(&target, &source));
         if let Some(vars) = &vars {
-            block.move_uefi_vars(self.disk.copy, vars).await?;
+            block.move_uefi_vars(self.moving.copy, vars).await?;
             self.shared.volumes.admit_writer(self.vm, &[(&target, UEFI_VARS)]).await?;
         }
         let record = self.shared.records.read(self.vm.id.0)?;
-        let Some(mut record) = record.filter(|record| record.machine.generation == self.disk.generation) else {
+        let Some(mut record) = record.filter(|record| record.machine.generation == self.moving.generation) else {
             return Ok(());
         };
         record
@@ -246,12 +238,8 @@ impl Mover<'_> {
         self.confirm().await?;
         let volumes = &self.shared.volumes;
         let deleted = async {
-            let (place, label) = self.reach(storage).await?;
-            let is_unused = match self.disk.phase {
-                MovePhase::Switched => place.is_shared() || self.disk.node == volumes.node,
-                _ => place.marks().await?.0 == Labelled::As(label.for_copy(self.disk.copy)),
-            };
-            if is_unused { volumes.as_writer(&place, volumes.driver(&place).delete(&place)).await } else { Ok(()) }
+            let place = self.reach(storage).await?;
+            volumes.as_writer(&place, volumes.carry_out(&place, Some(&self.disk), Occasion::MoveStorage)).await
         };
         if let Err(error) = deleted.await {
             blixard_util::warn!(vm = %self.vm.id, %error, "cannot delete the unused copy of its disk");
@@ -264,5 +252,5 @@ async fn copy_companions(source: &VolumeRef, target: &VolumeRef) -> Result<()> {
     for companion in Companion::ALL {
         target.set_companion(companion, source.companion(companion).await?).await?;
     }
-    if target.named.is_none() { target.mark_created().await } else { Ok(()) }
+    target.mark_created().await
 }

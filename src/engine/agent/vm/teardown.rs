@@ -7,7 +7,7 @@ use crate::condition::Condition;
 use blixard_engine_host::HostParts;
 use blixard_engine_hypervisor::qemu::disk_links;
 use blixard_engine_hypervisor::{Hypervisor, HypervisorError, VmProcessId};
-use blixard_engine_state::VmId;
+use blixard_engine_state::{DiskKey, VmId};
 use blixard_engine_volumes::VolumeError;
 use std::path::{Path, PathBuf};
 
@@ -134,7 +134,8 @@ pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), RemoveEr
     // Kill first: the disk and the address are in use while the VM runs.
     kill_processes(shared, vm, None, SearchScope::Known).await.map_err(RemoveError::Process)?;
     let mut is_released = release(shared, vm).await;
-    if shared.volumes.dispose(VmId(vm)).await? {
+    shared.volumes.forget_writers(VmId(vm)).await;
+    if shared.volumes.dispose(DiskKey::Root(VmId(vm)), 0).await? {
         is_released &= shared.leftovers.release(&Resource::Directory(shared.records.vm_dir(vm)), &shared.host).await;
     }
     if is_released { Ok(()) } else { Err(RemoveError::Leftovers) }

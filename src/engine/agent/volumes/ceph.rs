@@ -4,7 +4,7 @@ use super::Volumes;
 use crate::options::AgentOptions;
 use crate::secrets::{KeyStore, open_setting};
 use blixard_engine_state::storage::{CephStorage, is_ceph};
-use blixard_engine_state::{NamedVolume, NodeId, State, Vm, VmId, VolumeId};
+use blixard_engine_state::{DiskKey, NodeId, State, Vm, VmId, VolumeId};
 use blixard_engine_volumes::ceph::{Pool, PoolLimits};
 use blixard_engine_volumes::{Locks, Result, VolumeError, VolumeRef};
 use blixard_text::Refusal;
@@ -13,12 +13,8 @@ use std::sync::Arc;
 
 pub(crate) const VOLUME_PREFIX: &str = "volume-";
 
-pub(crate) fn namespace_of_vm(vm: &Vm) -> String {
-    format!("vm-{}", vm.identity())
-}
-
-pub(crate) fn namespace_of_volume(volume: &NamedVolume) -> String {
-    format!("{VOLUME_PREFIX}{}", volume.directory_name())
+pub(crate) fn namespace_of(key: DiskKey, created: u64) -> String {
+    format!("{}{}", if key.is_root() { "vm-" } else { VOLUME_PREFIX }, key.identity(created))
 }
 
 pub(crate) struct Pools {
@@ -60,7 +56,7 @@ impl Pools {
 impl Volumes {
     /// Cuts off the earlier writers of a volume that no process on this node has open.
     pub(crate) async fn fence(&self, volume: &VolumeRef) -> Result<()> {
-        let Some(namespace) = &volume.ceph else { return Ok(()) };
+        let Some(namespace) = volume.namespace() else { return Ok(()) };
         let fence = async {
             let writers = namespace.writers().await?;
             self.confirm_assigned(volume).await?;
@@ -72,16 +68,14 @@ impl Volumes {
     /// The places of the VM's disks that are in Ceph.
     pub(crate) fn in_ceph(&self, vm: &Vm) -> Result<Vec<VolumeRef>> {
         let state = self.engine.state();
-        let named = state.volumes.plugged_into(vm).filter(|volume| is_ceph(volume.shared_storage.as_deref()));
-        let named = named.map(|volume| self.locate_named(volume, volume.shared_storage.as_ref()));
-        vm.volume.is_on_ceph().then(|| self.locate(vm)).into_iter().chain(named).collect()
+        let disks = [vm.disk()].into_iter().chain(state.volumes.plugged_into(vm).map(|volume| volume.disk(&state)));
+        disks.filter(|disk| is_ceph(disk.storage.as_deref())).map(|disk| self.locate(&disk)).collect()
     }
 
     /// Records the process of this generation as a writer of these images. It may write them only after a success.
     pub(crate) async fn admit_writer(&self, vm: &Vm, images: &[(&VolumeRef, &str)]) -> Result<()> {
-        let records = Vec::from_iter(
-            images.iter().filter_map(|(volume, image)| Some(volume.ceph.as_ref()?.record_writers(image))),
-        );
+        let records =
+            Vec::from_iter(images.iter().filter_map(|(volume, image)| Some(volume.namespace()?.record_writers(image))));
         if futures::future::try_join_all(records).await?.is_empty() {
             return Ok(());
         }
@@ -96,22 +90,19 @@ impl Volumes {
 
     /// Takes the key of a volume from the process that has closed it.
     pub(crate) async fn revoke_key(&self, id: VolumeId) -> Result<()> {
-        let place = self.reach_named(&self.named(id)?).await?;
-        let Some(namespace) = &place.ceph else { return Ok(()) };
+        let place = self.reach(&self.disk(DiskKey::Named(id))?).await?;
+        let Some(namespace) = place.namespace() else { return Ok(()) };
         self.confirm_assigned(&place).await?;
         namespace.revoke().await
     }
 
     /// Follows a VM that has left this node. A record that stays costs only an entry in Ceph's blocklist.
-    pub(super) async fn forget_writers(&self, id: VmId) {
+    pub(crate) async fn forget_writers(&self, id: VmId) {
         let Some(vm) = self.vm(id).ok().filter(|vm| vm.node != Some(self.node)) else { return };
         for volume in self.in_ceph(&vm).unwrap_or_default() {
             // A volume that has passed to another VM on this node has that process in its records.
-            let _writer = match &volume.named {
-                Some((id, _)) => Some(self.lock_named(*id).await),
-                None => None,
-            };
-            if let Some(namespace) = &volume.ceph
+            let _writer = self.lock(volume.key()).await;
+            if let Some(namespace) = volume.namespace()
                 && self.check_assigned(&volume).is_err()
                 && volume.reach().await.is_ok()
             {

@@ -1,116 +1,135 @@
-//! Every removal of a volume or of its temporary files. Data is deleted only if it [is obsolete](is_obsolete).
+//! Every removal of a disk's data or of its temporary files. [`fate`] decides, and [`Volumes::carry_out`] acts.
 
 use super::Volumes;
-use super::ownership::is_obsolete;
-use blixard_engine::local::vm_disks::DiskKey;
+use super::fate::{Fate, Found, Logged, Occasion, fate};
 use blixard_engine_host::HostError;
-use blixard_engine_state::{ActualState, State, Vm, VmId};
+use blixard_engine_state::{Disk, DiskKey, State, VmId, VmIdentity};
 use blixard_engine_volumes::{Data, Label, Labelled, Result, VolumeRef};
 use blixard_text::Refusal;
-use blixard_util::mutants::{Mutant, injected};
 use std::time::Duration;
 
 /// A deletion that takes longer goes on, and is reported as failed until a later attempt finds it done.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Volumes {
-    /// Follows the deletion of a VM, or its move to another node. Returns true if its directory is no longer needed.
-    pub(crate) async fn dispose(&self, id: VmId) -> Result<bool> {
-        let _writer = self.lock(id).await;
-        if let Some(vm) = self.vm(id).ok().filter(|vm| vm.volume.shared_storage.is_some() && self.deletes(vm)) {
-            let volume = self.reach(&vm).await?;
-            if !self.inspect(&volume).await?.is_of(&vm) {
-                self.driver(&volume).set_aside(&volume).await?;
-            }
-            self.delete(&volume).await?;
+    /// `as_of` is the disk as the caller's work knows it. With None, the current state counts.
+    pub(crate) async fn fate_of(&self, volume: &VolumeRef, as_of: Option<&Disk>, occasion: Occasion) -> Result<Fate> {
+        let (label, _) = volume.marks().await?;
+        let is_shared = volume.is_shared();
+        let has_data =
+            is_shared || volume.has_files().await? || self.driver(volume).inspect(volume).await? != Data::Absent;
+        // The state is read last, so that it is no older than the label.
+        let mut log = logged(&self.engine.state(), volume, label);
+        if let Some(disk) = as_of {
+            log.disk = Some(disk.clone());
         }
-        self.forget_writers(id).await;
-        let volume = self.local(id);
-        let copy = self.inspect(&volume).await?;
-        let has_data = copy.data != Data::Absent || volume.has_files().await?;
+        Ok(fate(&log, self.node, Found { label, has_data, is_shared }, occasion))
+    }
+
+    /// Gives the data in a place its fate, and returns that.
+    pub(crate) async fn carry_out(&self, volume: &VolumeRef, as_of: Option<&Disk>, occasion: Occasion) -> Result<Fate> {
+        let fate = self.fate_of(volume, as_of, occasion).await?;
+        if fate == Fate::SetAside {
+            self.driver(volume).set_aside(volume).await?;
+        }
+        // After data has been set aside this removes the remains, unless the place stays in use.
+        if fate != Fate::Keep && !matches!(occasion, Occasion::Start | Occasion::Create) {
+            self.driver(volume).delete(volume).await?;
+        }
+        Ok(fate)
+    }
+
+    /// Follows the deletion of a disk, or its move to another node. Returns true if its directory is no longer needed.
+    /// Only a named volume needs `created`.
+    pub(crate) async fn dispose(&self, key: DiskKey, created: u64) -> Result<bool> {
+        let _writer = self.lock(key).await;
+        // The local space does not wait for a shared storage that is down.
+        let fate = self.sweep(&self.local(key, created)).await?;
+        if let Some(shared) = self.deleted_from_shared_storage(key, created)? {
+            shared.reach().await?;
+            self.sweep(&shared).await?;
+        }
+        Ok(fate != Fate::Keep)
+    }
+
+    fn deleted_from_shared_storage(&self, key: DiskKey, created: u64) -> Result<Option<VolumeRef>> {
         let state = self.engine.state();
-        let is_obsolete = is_obsolete(&state, self.node, id, copy.label) || injected(Mutant::DiskLeft);
-        // Such a copy must not come to look abandoned as the log grows.
-        let is_undecided =
-            matches!(copy.label, Labelled::As(label) if label.is_incoming && label.disk.copy > state.seq());
-        if self.keeps(&state, id, has_data, is_obsolete || is_undecided) {
-            return Ok(false);
+        if let Some(disk) = state.disk(key).filter(|disk| disk.storage.is_some() && disk.deleter == Some(self.node)) {
+            return self.locate(&disk).map(Some);
         }
-        if !is_obsolete {
-            self.driver(&volume).set_aside(&volume).await?;
+        // A volume's record goes first, and so its storage is unknown. The monitor of a Ceph pool looks there.
+        let Some(storage) = &self.shared_storage else { return Ok(None) };
+        if key.is_root() || !state.volumes.was_deleted(&key.identity(created)) {
+            return Ok(None);
         }
-        self.delete(&volume).await.map(|()| true)
+        Ok(Some(VolumeRef { place: self.place_on(Some(&storage.id()), key, created)?, ..self.local(key, created) }))
     }
 
-    fn deletes(&self, vm: &Vm) -> bool {
-        vm.actual == ActualState::Deleting && vm.node == Some(self.node)
-    }
-
-    /// True if the directory stays as it is. A copy that is kept is there for a later search.
-    fn keeps(&self, state: &State, id: VmId, has_data: bool, must_go: bool) -> bool {
-        let here = Some(self.node);
-        match state.vms.get(id) {
-            // Data must not wait for a future VM with this number.
-            None => !has_data && !state.vms.ever_existed(id),
-            Some(vm) if self.deletes(vm) => false,
-            Some(vm) if vm.node == here || vm.migration_target() == here => true,
-            Some(vm) if !vm.has_local_disk() || injected(Mutant::DiskLeft) => false,
-            Some(vm) => vm.disk_node().is_none_or(|holder| holder == self.node) || has_data && !must_go,
-        }
+    async fn sweep(&self, volume: &VolumeRef) -> Result<Fate> {
+        let swept = tokio::time::timeout(DELETE_TIMEOUT, self.carry_out(volume, None, Occasion::Sweep)).await;
+        swept.map_err(|_| HostError(format!("timed out after {}s", DELETE_TIMEOUT.as_secs())))?
     }
 
     /// Makes room for an incoming copy, and labels it. The caller holds the volume's lock.
     pub(crate) async fn clear_for(&self, volume: &VolumeRef, incoming: Label) -> Result<()> {
-        let (label, _) = volume.marks().await?;
-        if self.vm(volume.vm)?.disk_node().is_none_or(|holder| holder == self.node) {
-            return Err(Refusal::stale("its disk is not on another node any more").into());
+        if self.carry_out(volume, None, Occasion::Receive(incoming)).await? == Fate::Keep {
+            return Err(Refusal::stale("the disk is not on another node any more").into());
         }
-        if !is_obsolete(&self.engine.state(), self.node, volume.vm, label) {
-            self.driver(volume).set_aside(volume).await?;
-        }
-        self.delete(volume).await?;
         volume.set_label(incoming).await
-    }
-
-    pub(super) async fn delete(&self, volume: &VolumeRef) -> Result<()> {
-        let timed_out = |_| HostError(format!("timed out after {}s", DELETE_TIMEOUT.as_secs()));
-        tokio::time::timeout(DELETE_TIMEOUT, self.driver(volume).delete(volume)).await.map_err(timed_out)?
     }
 
     /// Frees what was prepared for operations that have ended or can start over. A task that holds the volume's lock
     /// does that itself.
-    pub(crate) async fn tidy(&self, id: VmId) {
-        let Ok(_writer) = self.writer_locks.of(DiskKey::Root(id)).try_lock_owned() else { return };
-        let Some(vm) = self.vm(id).ok().filter(|vm| !needs_prepared(vm)) else { return };
+    pub(crate) async fn tidy(&self, key: DiskKey) {
+        let Ok(_writer) = self.writer_locks.of(key).try_lock_owned() else { return };
+        let Some(disk) = self.disk(key).ok().filter(|disk| !disk.needs_prepared) else { return };
         let discarded = async {
-            let volume = self.reach(&vm).await?;
+            let volume = self.reach(&disk).await?;
             self.confirm_assigned(&volume).await?;
             self.discard(&volume).await
         };
         if let Err(error) = discarded.await {
-            blixard_util::info!(vm = %id, %error, "the temporary files of its disk stay until its next use");
+            blixard_util::info!(disk = disk.name, %error, "its temporary files stay until its next use");
         }
     }
 
     /// The caller holds the volume's lock.
     pub(super) async fn discard(&self, volume: &VolumeRef) -> Result<()> {
-        if self.vm(volume.vm).is_ok_and(|vm| needs_prepared(&vm)) {
-            Ok(())
-        } else {
-            self.driver(volume).discard(volume).await
+        if self.disk(volume.key()).is_ok_and(|disk| disk.needs_prepared) {
+            return Ok(());
         }
+        self.driver(volume).discard(volume).await
     }
 
     /// At startup: removes the temporary files that the previous run left in a VM's directory.
     pub(crate) async fn recover(&self, id: VmId) {
-        let volume = self.local(id);
+        let volume = self.local(DiskKey::Root(id), 0);
         if let Err(error) = volume.remove_scratch_files().await.and(self.discard(&volume).await) {
             blixard_util::warn!(vm = %id, %error, "cannot remove the temporary files of its disk");
         }
     }
 }
 
-fn needs_prepared(vm: &Vm) -> bool {
-    let job = vm.operations.disk_job().and_then(|job| vm.operations.get(job.kind()));
-    vm.is_disk_being_written() || job.is_some_and(|job| job.is_irreversible)
+fn logged(state: &State, volume: &VolumeRef, label: Labelled) -> Logged {
+    let key = volume.key();
+    let mut disk = state.disk(key);
+    let was_deleted = match (&volume.named, label) {
+        (None, Labelled::As(label)) => {
+            state.deleted_volumes.contains(VmIdentity { id: volume.vm, created: label.vm_created }, label.disk)
+        }
+        (None, Labelled::No | Labelled::Malformed) => false,
+        (Some((_, directory)), _) => {
+            // A restored cluster may have given the number to another volume.
+            disk.take_if(|disk| key.identity(disk.created) != *directory);
+            let is_foreign = matches!(label, Labelled::As(label) if key.identity(label.vm_created) != *directory);
+            disk.is_none() && !is_foreign && state.volumes.was_deleted(directory)
+        }
+    };
+    Logged {
+        disk,
+        was_deleted,
+        is_reusable: key.is_root(),
+        is_future: !state.vms.ever_existed(volume.vm),
+        seq: state.seq(),
+    }
 }

@@ -1,16 +1,20 @@
 //! The volumes that this node can reach. A [`VolumeDriver`] stores them; this module decides from the log which copy
-//! is a VM's own, and when one may be created, read or deleted.
+//! is a [`Disk`]'s own, and when one may be created, read or deleted.
 
 mod activate;
 pub(crate) mod ceph;
+mod change;
 mod dispose;
+mod fate;
+pub(crate) mod launch;
 pub(crate) mod named;
 mod ownership;
 pub(crate) mod pool_monitor;
 mod read;
 pub(crate) mod search;
 
-pub(crate) use activate::start_error;
+pub(crate) use change::interruptible;
+pub(crate) use fate::{Fate, Occasion};
 pub(crate) use ownership::{Holding, LocalCopy};
 
 use crate::AgentOptions;
@@ -19,13 +23,15 @@ use crate::lease::renew::LeaseHolder;
 use crate::report::report;
 use crate::vm::resources::{Leftovers, Resource};
 use blixard_engine::Engine;
-use blixard_engine::local::vm_disks::DiskKey;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::HostParts;
-use blixard_engine_state::{Command, NodeId, SnapshotId, SnapshotPhase, State, Vm, VmId, VmReport};
+use blixard_engine_hypervisor::ROOT_DISK;
+use blixard_engine_state::{
+    Command, Disk, DiskKey, NamedVolume, NodeId, SnapshotId, State, Vm, VmId, VmReport, VolumeId, VolumeReport,
+};
 use blixard_engine_volumes::ceph::Namespace;
 use blixard_engine_volumes::{
-    Label, Labelled, Layout, Locks, RbdDriver, Result, SharedStorage, VolumeDriver, VolumeError, VolumeRef, dir,
+    Label, Labelled, Layout, Locks, Place, RbdDriver, Result, SharedStorage, VolumeDriver, VolumeError, VolumeRef, dir,
 };
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -53,21 +59,21 @@ pub(crate) struct Volumes {
     /// Counts the merges that have begun. Readers of snapshots hold it.
     merge_counts: Locks<VmId, RwLock<u64>>,
     pub(crate) fork_locks: Locks<(VmId, SnapshotId), Mutex<()>>,
+    /// The steps that hold up a guest share it, so that a shutdown can wait for them.
+    short_steps: RwLock<()>,
 }
 
-/// The name of a VM's volume on shared storage. Other clusters use the same numbers, and so does one that was restored
-/// from an older backup. A restore keeps all parts of the name.
-pub(crate) fn shared_name(state: &State, vm: &Vm) -> String {
-    format!("{}-{}", vm.identity(), state.cluster().unwrap_or_default())
+/// The name of a disk on shared storage, which other clusters may use too. A restore keeps all parts of the name.
+pub(crate) fn shared_name(state: &State, identity: &str) -> String {
+    format!("{identity}-{}", state.cluster().unwrap_or_default())
 }
 
-pub(crate) fn ready_snapshots(vm: &Vm) -> impl Iterator<Item = SnapshotId> {
-    vm.volume.snapshots.iter().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).map(|snapshot| snapshot.id)
-}
-
-pub(crate) fn damaged_snapshots(vm: &Vm) -> Vec<SnapshotId> {
-    let snapshots = vm.volume.snapshots.iter();
-    snapshots.filter(|one| one.phase == SnapshotPhase::Damaged || one.was_damaged).map(|one| one.id).collect()
+/// The name of a disk in its VM's process.
+pub(crate) fn device_name(key: DiskKey) -> String {
+    match key {
+        DiskKey::Root(_) => ROOT_DISK.to_owned(),
+        DiskKey::Named(id) => format!("vol{id}"),
+    }
 }
 
 impl Volumes {
@@ -99,11 +105,27 @@ impl Volumes {
             writer_locks: Locks::default(),
             merge_counts: Locks::default(),
             fork_locks: Locks::default(),
+            short_steps: RwLock::default(),
         })
     }
 
     pub(crate) fn driver(&self, volume: &VolumeRef) -> &dyn VolumeDriver {
-        if volume.ceph.is_some() { &RbdDriver } else { &*self.file_driver }
+        match volume.place {
+            Place::Local | Place::Shared(..) => &*self.file_driver,
+            Place::Ceph(_) => &RbdDriver,
+        }
+    }
+
+    pub(crate) fn disk(&self, key: DiskKey) -> Result<Disk> {
+        Ok(self
+            .engine
+            .state()
+            .disk(key)
+            .ok_or_else(|| Refusal::not_found("the disk was not found: it has been deleted"))?)
+    }
+
+    pub(crate) fn named(&self, id: VolumeId) -> Result<NamedVolume> {
+        Ok(self.engine.state().volumes.existing(id)?)
     }
 
     pub(crate) fn vm(&self, id: VmId) -> Result<Arc<Vm>> {
@@ -114,65 +136,82 @@ impl Volumes {
         Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.generation, report: what }]).await?)
     }
 
-    pub(crate) async fn lock(&self, vm: VmId) -> OwnedMutexGuard<()> {
-        self.writer_locks.of(DiskKey::Root(vm)).lock_owned().await
+    pub(crate) async fn report_volume(&self, volume: VolumeId, what: VolumeReport) -> Result<()> {
+        Ok(report(&self.engine, &[Command::VolumeReport { volume, report: what }]).await?)
     }
 
-    /// The place in the data directory for this VM number.
-    fn local(&self, vm: VmId) -> VolumeRef {
-        let owner = self.host.guest_ids(vm.0);
+    pub(crate) async fn lock(&self, key: DiskKey) -> OwnedMutexGuard<()> {
+        self.writer_locks.of(key).lock_owned().await
+    }
+
+    /// A disk's place in the data directory. That of a first disk depends only on its VM's number.
+    fn local(&self, key: DiskKey, created: u64) -> VolumeRef {
+        let (vm, named) = match key {
+            DiskKey::Root(vm) => (vm, None),
+            DiskKey::Named(id) => (VmId(0), Some((id, key.identity(created)))),
+        };
         VolumeRef {
             vm,
+            named,
             data_dir: self.data_dir.clone(),
-            shared: None,
-            ceph: None,
-            named: None,
-            owner,
+            place: Place::Local,
+            owner: self.host.guest_ids(vm.0),
             image: None,
-            io_lock: self.io_locks.of(DiskKey::Root(vm)),
+            io_lock: self.io_locks.of(key),
         }
     }
 
     /// Does no I/O. Use [`Volumes::reach`] before touching the volume.
-    pub(crate) fn locate(&self, vm: &Vm) -> Result<VolumeRef> {
-        self.locate_on(vm, vm.volume.shared_storage.as_ref())
+    pub(crate) fn locate(&self, disk: &Disk) -> Result<VolumeRef> {
+        self.locate_on(disk, disk.storage.as_ref())
     }
 
-    pub(crate) fn locate_on(&self, vm: &Vm, storage: Option<&Arc<str>>) -> Result<VolumeRef> {
-        let mut volume = self.local(vm.id);
-        volume.image = vm.boot.as_ref().map(|image| (image.clone(), blobs::path(&self.data_dir, &image.sha256)));
-        self.on_storage(volume, storage, shared_name(&self.engine.state(), vm), &ceph::namespace_of_vm(vm))
+    pub(crate) fn locate_on(&self, disk: &Disk, storage: Option<&Arc<str>>) -> Result<VolumeRef> {
+        let vm = disk.vm.unwrap_or(VmId(0));
+        Ok(VolumeRef {
+            vm,
+            place: self.place_on(storage, disk.key, disk.created)?,
+            owner: self.host.guest_ids(vm.0),
+            image: disk.image.as_ref().map(|(_, image)| (image.clone(), blobs::path(&self.data_dir, &image.sha256))),
+            ..self.local(disk.key, disk.created)
+        })
     }
 
-    /// Turns a local place into the one with this name in the shared directory, or this namespace in Ceph.
-    fn on_storage(&self, local: VolumeRef, id: Option<&Arc<str>>, name: String, namespace: &str) -> Result<VolumeRef> {
-        let Some(id) = id else { return Ok(local) };
+    fn place_on(&self, storage: Option<&Arc<str>>, key: DiskKey, created: u64) -> Result<Place> {
+        let Some(id) = storage else { return Ok(Place::Local) };
         let state = self.engine.state();
         if let Some(storage) = state.storages.with_id(id) {
-            return Ok(VolumeRef { ceph: Some(Namespace::new(&self.pools.open(&state, storage), namespace)), ..local });
+            return Ok(Place::Ceph(Namespace::new(
+                &self.pools.open(&state, storage),
+                &ceph::namespace_of(key, created),
+            )));
         }
-        let storage = self.shared_storage.clone().filter(|storage| storage.id() == *id);
-        Ok(VolumeRef { shared: Some((storage.ok_or_else(|| VolumeError::NoStorage(id.to_string()))?, name)), ..local })
+        match &self.shared_storage {
+            Some(storage) if storage.id() == *id => {
+                Ok(Place::Shared(storage.clone(), shared_name(&state, &key.identity(created))))
+            }
+            _ => Err(VolumeError::NoStorage(id.to_string())),
+        }
     }
 
     /// Fails if the volume is on shared storage that is not available.
-    pub(crate) async fn reach(&self, vm: &Vm) -> Result<VolumeRef> {
-        let volume = self.locate(vm)?;
+    pub(crate) async fn reach(&self, disk: &Disk) -> Result<VolumeRef> {
+        let volume = self.locate(disk)?;
         volume.reach().await?;
         // The directory may be a leftover from when the VM last left this node.
         self.leftovers.claim(&Resource::Directory(volume.directory())).await;
         Ok(volume)
     }
 
-    /// A VM and the place of its volume, for a user's request.
-    pub(crate) async fn for_request(&self, id: VmId) -> Result<(Arc<Vm>, VolumeRef)> {
+    /// A disk and its place, for a user's request.
+    pub(crate) async fn for_request(&self, key: DiskKey) -> Result<(Disk, VolumeRef)> {
         // The node that forwarded the request may be ahead of this one.
-        if !self.vm(id).is_ok_and(|vm| vm.disk_node() == Some(self.node)) {
+        if !self.disk(key).is_ok_and(|disk| disk.node == Some(self.node)) {
             self.engine.sync().await?;
         }
-        let volume = self.reach(&*self.vm(id)?).await?;
+        let volume = self.reach(&self.disk(key)?).await?;
         self.confirm_assigned(&volume).await?;
-        Ok((self.vm(id)?, volume))
+        Ok((self.disk(key)?, volume))
     }
 
     /// Only the VM's node may change a shared volume, or rely on its layers staying unchanged.
@@ -184,28 +223,10 @@ impl Volumes {
     }
 
     fn check_assigned(&self, volume: &VolumeRef) -> Result<()> {
-        let node = match &volume.named {
-            _ if !volume.is_shared() => return Ok(()),
-            Some((id, _)) => self.engine.state().volumes.existing(*id)?.node,
-            None => self.vm(volume.vm)?.node,
-        };
-        if node == Some(self.node) {
+        if !volume.is_shared() || self.disk(volume.key())?.node == Some(self.node) {
             return Ok(());
         }
         Err(Refusal::again("interrupted: the disk has moved to another node; try again").into())
-    }
-
-    /// Runs work that changes a volume. If another node may take over, the work ends before this node's lease does.
-    pub(crate) async fn as_writer<T>(&self, volume: &VolumeRef, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let confirmed = async {
-            self.confirm_assigned(volume).await.map_err(VolumeError::unfinished)?;
-            work.await
-        };
-        if !volume.is_shared() || self.engine.state().nodes.iter().len() == 1 {
-            return confirmed.await;
-        }
-        let lost = || VolumeError::unfinished(Refusal::again("interrupted: this node could not renew its lease"));
-        self.lease.while_held(confirmed).await.ok_or_else(lost)?
     }
 
     pub(crate) async fn inspect(&self, volume: &VolumeRef) -> Result<LocalCopy> {
@@ -213,45 +234,57 @@ impl Volumes {
         Ok(LocalCopy { label, was_created, data: self.driver(volume).inspect(volume).await? })
     }
 
-    /// Checks that the volume is the VM's own and whole, and readies it for use. None if it was never created.
-    pub(crate) async fn own(&self, vm: &Vm, volume: &VolumeRef) -> Result<Option<Layout>> {
-        self.check_no_stray_process(vm.id)?;
+    /// Checks that the volume is the disk's own and whole, and readies it for use. None if it was never created.
+    pub(crate) async fn own(&self, disk: &Disk, volume: &VolumeRef) -> Result<Option<Layout>> {
+        self.check_usable(disk)?;
         let copy = self.inspect(volume).await?;
-        match copy.holding(vm, volume) {
-            Holding::Own(layout) => self.adopt(vm, volume, &copy).await.map(|()| Some(layout)),
+        match copy.holding(disk, volume) {
+            Holding::Own(layout) => {
+                // A search may have found it, or an operator may have put it here.
+                if disk.node == Some(self.node) {
+                    self.driver(volume).adopt(volume, disk.layers.clone()).await?;
+                    confirm_label(disk, volume, copy.label).await?;
+                }
+                Ok(Some(layout))
+            }
             Holding::NotCreated => Ok(None),
-            Holding::Gone(reason) => Err(VolumeError::Missing(reason)),
-            // Permission to read this VM's disk must not expose another VM's.
+            Holding::Gone(reason) => {
+                // The storage may have been unmounted since it was checked.
+                volume.reach().await?;
+                Err(VolumeError::Missing(reason))
+            }
+            // Permission to read this disk must not expose another VM's.
             Holding::Foreign(reason) => Err(VolumeError::Refused(Refusal::busy(format!(
-                "vm {} is busy: {reason}; put the right disk there, or start the vm, which moves this one aside",
-                vm.id
+                "{} is busy: {reason}; put the right disk there, or start the vm, which moves this one aside",
+                disk.name
             )))),
         }
     }
 
-    fn check_no_stray_process(&self, vm: VmId) -> Result<()> {
-        if let Some(process) = self.leftovers.processes_of(vm.0).first() {
-            let message = format!("the disk of vm {vm} is busy: {process} cannot be killed, and may write to it");
+    fn check_usable(&self, disk: &Disk) -> Result<()> {
+        // Unlike a first disk, a volume without contents does not get them at a start.
+        if let DiskKey::Named(id) = disk.key {
+            self.named(id)?.check_usable()?;
+        }
+        if disk.node.is_some_and(|node| node != self.node) {
+            return Err(Refusal::again(format!("interrupted: {} is not on this node; try again", disk.name)).into());
+        }
+        if let Some(vm) = disk.vm
+            && let Some(process) = self.leftovers.processes_of(vm.0).first()
+        {
+            let message = format!("{} is busy: {process} cannot be killed, and may write to it", disk.name);
             return Err(Refusal::busy(message).into());
         }
         Ok(())
     }
 
     /// Like [`Volumes::own`], for a volume that must exist.
-    pub(crate) async fn own_created(&self, vm: &Vm, volume: &VolumeRef) -> Result<Layout> {
-        let layout = self.own(vm, volume).await?;
-        layout.ok_or_else(|| VolumeError::Missing("its disk is created at the first start".to_owned()))
-    }
-
-    /// Takes over a copy that a search has found, or that an operator has put in place.
-    async fn adopt(&self, vm: &Vm, volume: &VolumeRef, copy: &LocalCopy) -> Result<()> {
-        if vm.disk_node() != Some(self.node) {
-            return Ok(());
+    pub(crate) async fn own_created(&self, disk: &Disk) -> Result<(VolumeRef, Layout)> {
+        let volume = self.reach(disk).await?;
+        match self.own(disk, &volume).await? {
+            Some(layout) => Ok((volume, layout)),
+            None => Err(VolumeError::Missing("its disk is created at the first start".to_owned())),
         }
-        self.driver(volume).adopt(volume, ready_snapshots(vm).collect()).await?;
-        // `vm` may be out of date, so a label never goes back here.
-        let is_current = matches!(copy.label, Labelled::As(label) if label.disk >= vm.volume.id && !label.is_incoming);
-        if is_current || volume.is_shared() { Ok(()) } else { volume.set_label(Label::of(vm)).await }
     }
 
     /// The blobs under the volumes on shared storage.
@@ -259,4 +292,10 @@ impl Volumes {
         let Some(storage) = &self.shared_storage else { return Ok(BTreeSet::new()) };
         storage.access(|root| dir::bases(&root.join("vms"))).await
     }
+}
+
+/// `disk` may be out of date, so a label never goes back here.
+async fn confirm_label(disk: &Disk, volume: &VolumeRef, found: Labelled) -> Result<()> {
+    let is_current = matches!(found, Labelled::As(label) if label.disk >= disk.id && !label.is_incoming);
+    if is_current || volume.is_shared() { Ok(()) } else { volume.set_label(Label::of(disk)).await }
 }

@@ -1,12 +1,13 @@
 //! Probes each Ceph storage from this node. One node also measures it, and frees what the cluster has deleted.
 
-use super::Volumes;
 use super::ceph::VOLUME_PREFIX;
+use super::named::parse_directory_name;
+use super::{Occasion, Volumes};
 use crate::follow::{for_each_key, until};
 use crate::report::report;
-use blixard_engine_state::{Command, ObjectKind, State, StorageVerb};
+use blixard_engine_state::{Command, DiskKey, ObjectKind, State, StorageVerb};
 use blixard_engine_volumes::ceph::{Namespace, Pool};
-use blixard_engine_volumes::{Result, rbd};
+use blixard_engine_volumes::{Place, Result, VolumeRef, rbd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,8 +94,10 @@ impl Monitor<'_> {
 
     async fn free_if_deleted(&self, pool: &Arc<Pool>, name: &str) -> Result<()> {
         let namespace = Namespace::new(pool, name);
-        if name.strip_prefix(VOLUME_PREFIX).is_some_and(|directory| self.state().volumes.was_deleted(directory)) {
-            return rbd::delete(&namespace).await;
+        let deleted = name.strip_prefix(VOLUME_PREFIX).filter(|directory| self.state().volumes.was_deleted(directory));
+        if let Some((id, created)) = deleted.and_then(parse_directory_name) {
+            let volume = VolumeRef { place: Place::Ceph(namespace), ..self.volumes.local(DiskKey::Named(id), created) };
+            return self.volumes.carry_out(&volume, None, Occasion::Sweep).await.map(drop);
         }
         let is_unknown = |hash: &str| {
             self.state().images.iter().filter_map(|image| image.disk.as_ref()).all(|disk| disk.sha256 != hash)

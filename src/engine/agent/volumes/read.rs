@@ -1,9 +1,9 @@
 //! Reading volumes and their snapshots, and keeping readers apart from the merges that change frozen layers.
 
-use super::{Volumes, ready_snapshots};
+use super::Volumes;
 use blixard_engine::ChunkReader;
-use blixard_engine_state::{DiskJob, SnapshotId, Vm, VmId};
-use blixard_engine_volumes::{Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
+use blixard_engine_state::{Disk, DiskJob, DiskKey, SnapshotId, Vm, VmId, VolumeReport};
+use blixard_engine_volumes::{Access, Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
 use blixard_text::Refusal;
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
@@ -32,7 +32,7 @@ impl Volumes {
             changes.mark_seen();
             let vm = self.vm(id)?;
             let is_being_taken = at.is_some_and(|at| vm.operations.disk_job() == Some(DiskJob::Take(at)));
-            if !is_being_taken && at.is_some_and(|at| ready_snapshots(&vm).all(|ready| ready != at)) {
+            if !is_being_taken && at.is_some_and(|at| !vm.disk().layers.contains(&at)) {
                 return Err(Refusal::not_found("the snapshot was not found: it has failed or been removed").into());
             }
             if !is_being_taken
@@ -51,11 +51,11 @@ impl Volumes {
     }
 
     /// Checks the image under a volume before its bytes are copied. A damaged one is fetched again.
-    pub(crate) async fn verify_image(&self, vm: &Vm, volume: &VolumeRef, layout: &Layout) -> Result<()> {
-        let Some((image, _)) = volume.image.as_ref().filter(|_| layout.uses_image && volume.ceph.is_none()) else {
+    pub(crate) async fn verify_image(&self, disk: &Disk, volume: &VolumeRef, layout: &Layout) -> Result<()> {
+        let Some((name, image)) = disk.image.as_ref().filter(|_| layout.uses_image && volume.namespace().is_none())
+        else {
             return Ok(());
         };
-        let name = &vm.spec.image;
         if self.images.verify(name, &image.sha256).await? {
             return Ok(());
         }
@@ -63,67 +63,120 @@ impl Volumes {
         Err(Refusal::again(message).into())
     }
 
+    /// The place of a disk, checked for reading its snapshots.
+    pub(crate) async fn readable(&self, key: DiskKey) -> Result<VolumeRef> {
+        let disk = self.disk(key)?;
+        let (volume, layout) = self.own_created(&disk).await?;
+        self.verify_image(&disk, &volume, &layout).await?;
+        Ok(volume)
+    }
+
     /// Streams a snapshot or the whole disk as an image file. None for a data disk that has no data.
-    pub(crate) async fn export(&self, id: VmId, at: Option<SnapshotId>) -> Result<Option<ChunkReader>> {
-        let (vm, volume) = self.for_request(id).await?;
+    pub(crate) async fn export(&self, key: DiskKey, at: Option<SnapshotId>) -> Result<Option<ChunkReader>> {
+        self.for_request(key).await?;
         let slot = self.try_reader_slot()?;
-        let busy = |reason: &str| Refusal::busy(format!("the disk of vm {id} is busy: it is {reason}")).into();
-        vm.check_not_failed_clone()?;
-        if let Some(job) = vm.disk_job_text().filter(|_| at.is_none()) {
-            return Err(busy(&format!("{job}; wait for that")));
-        }
-        let (vm, _pinned) = self.pin(id, at).await?;
-        let Some(layout) = self.own(&vm, &volume).await? else {
-            return if vm.boot.is_some() { Err(busy("created at the first start")) } else { Ok(None) };
+        let _pinned = self.admit_export(key, at).await?;
+        let disk = self.disk(key)?;
+        let volume = self.reach(&disk).await?;
+        let Some(layout) = self.own(&disk, &volume).await? else {
+            let busy = Refusal::busy(format!("{} is busy: it is created at the first start", disk.name));
+            return if disk.image.is_some() { Err(busy.into()) } else { Ok(None) };
         };
-        self.verify_image(&vm, &volume, &layout).await?;
+        self.verify_image(&disk, &volume, &layout).await?;
         let exported = self.driver(&volume).export(&volume, at).await;
         // The pin does not hold back a merge on another node.
         self.confirm_assigned(&volume).await?;
         Ok(exported?.map(|(reader, length)| stream(slot, reader).with_length(length)))
     }
 
-    /// Streams a volume to the node that its VM moves to. None if it was never created.
-    pub(crate) async fn read_for_move(&self, id: VmId) -> Result<Option<ChunkReader>> {
-        let (vm, volume) = self.for_request(id).await?;
-        if vm.disk_node() != Some(self.node) {
-            return Err(Refusal::again(format!("interrupted: the disk of vm {id} is not on this node")).into());
+    /// The log has other rules for each kind: a VM's layers are pinned, and a named volume must be idle.
+    async fn admit_export(&self, key: DiskKey, at: Option<SnapshotId>) -> Result<Option<OwnedRwLockReadGuard<u64>>> {
+        match key {
+            DiskKey::Root(id) => {
+                let vm = self.vm(id)?;
+                vm.check_not_failed_clone()?;
+                if let Some(job) = vm.disk_job_text().filter(|_| at.is_none()) {
+                    return Err(
+                        Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")).into()
+                    );
+                }
+                Ok(Some(self.pin(id, at).await?.1))
+            }
+            DiskKey::Named(id) => {
+                let _writer = self.lock(key).await;
+                self.engine.sync().await?;
+                let named = self.named(id)?;
+                named.check_idle()?;
+                self.engine.state().check_volume_unused(&named)?;
+                // It may have been given a larger size while no guest had it.
+                let Some(volume) = self.own_unused(&self.disk(key)?).await? else { return Ok(None) };
+                let grow = self.driver(&volume).activate(&volume, Access::Exclusive { bytes: named.settings.bytes });
+                self.as_writer(&volume, grow).await?;
+                Ok(None)
+            }
         }
-        let slot = self.try_reader_slot()?;
-        if self.own(&vm, &volume).await?.is_none() {
+    }
+
+    /// Like [`Volumes::own`], for a disk that no process has open.
+    async fn own_unused(&self, disk: &Disk) -> Result<Option<VolumeRef>> {
+        let volume = self.reach(disk).await?;
+        let owned = self.own(disk, &volume).await;
+        // The log accepts this report about a first disk only from a start.
+        if let (DiskKey::Named(id), Err(VolumeError::Missing(reason))) = (disk.key, &owned) {
+            self.report_volume(id, VolumeReport::Missing { reason: reason.clone() }).await?;
+        }
+        if owned?.is_none() {
             return Ok(None);
         }
+        self.fence(&volume).await?;
+        Ok(Some(volume))
+    }
+
+    /// Streams a disk to the node that it moves to. None if it was never created.
+    pub(crate) async fn read_for_move(&self, key: DiskKey) -> Result<Option<ChunkReader>> {
+        let slot = self.try_reader_slot()?;
+        let _writer = self.lock(key).await;
+        // The node that asks may be ahead of this one.
+        self.engine.sync().await?;
+        let disk = self.disk(key)?;
+        let is_leaving = disk.node == Some(self.node) && disk.expected_on.iter().any(|node| *node != self.node);
+        if !is_leaving {
+            return Err(Refusal::again(format!("interrupted: {} is not moving from this node", disk.name)).into());
+        }
+        let Some(volume) = self.own_unused(&disk).await? else { return Ok(None) };
         Ok(Some(stream(slot, self.driver(&volume).send(&volume, Transfer::Move).await?)))
     }
 
     /// Empty if the VM has none.
     pub(crate) async fn companion(&self, id: VmId, companion: Companion) -> Result<Vec<u8>> {
-        let (vm, volume) = self.for_request(id).await?;
+        let (disk, volume) = self.for_request(DiskKey::Root(id)).await?;
         let store = volume.companion(companion).await?;
         // The store belongs with the disk, which may be another VM's.
-        Ok(if store.is_empty() || self.own(&vm, &volume).await?.is_some() { store } else { Vec::new() })
+        Ok(if store.is_empty() || self.own(&disk, &volume).await?.is_some() { store } else { Vec::new() })
     }
 
     /// The answer to a user whose read has failed.
-    pub(crate) fn read_refusal(&self, id: VmId, error: VolumeError) -> Refusal {
-        let unreadable = |reason: String| Refusal::fault(format!("the disk of vm {id} cannot be read: {reason}"));
-        match (error, self.vm(id)) {
+    pub(crate) fn read_refusal(&self, key: DiskKey, error: VolumeError) -> Refusal {
+        let state = self.engine.state();
+        let (name, image) = state.disk(key).map_or(("the disk".to_owned(), None), |disk| (disk.name, disk.image));
+        match (error, image) {
             (VolumeError::Refused(refusal), _) => refusal,
-            (VolumeError::NoSpace, _) => Refusal::no_space(format!(
-                "no capacity: exporting the disk of vm {id} needs free space for a full copy on its node"
-            )),
-            (VolumeError::NoImage, Ok(vm)) => {
-                let name = &vm.spec.image;
-                match self.engine.state().images.named(name).and_then(|image| image.failure()) {
-                    Some(reason) => unreadable(format!("its image '{name}' has failed: {reason}")),
-                    None => Refusal::again(format!("busy: this node is still fetching the image '{name}'")),
+            (VolumeError::NoSpace, _) => {
+                Refusal::no_space(format!("no capacity: exporting {name} needs free space for a full copy on its node"))
+            }
+            (VolumeError::NoImage, Some((image, _))) => {
+                match state.images.named(&image).and_then(|image| image.failure()) {
+                    Some(reason) => {
+                        Refusal::fault(format!("{name} cannot be read: its image '{image}' has failed: {reason}"))
+                    }
+                    None => Refusal::again(format!("busy: this node is still fetching the image '{image}'")),
                 }
             }
-            (error, _) => unreadable(error.to_string()),
+            (error, _) => Refusal::fault(format!("{name} cannot be read: {error}")),
         }
     }
 }
 
-pub(super) fn stream(slot: OwnedSemaphorePermit, mut reader: Reader) -> ChunkReader {
+fn stream(slot: OwnedSemaphorePermit, mut reader: Reader) -> ChunkReader {
     ChunkReader::spawn(slot, move |out| std::io::copy(&mut reader, out).map(drop))
 }

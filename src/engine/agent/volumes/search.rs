@@ -1,8 +1,8 @@
 //! Answers the cluster's searches for missing volumes. It changes no file.
 
-use super::{Volumes, damaged_snapshots};
-use blixard_engine_state::{FoundSnapshot, FoundVolume, Search, Vm, VmId, VmReport};
-use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError, VolumeRef};
+use super::Volumes;
+use blixard_engine_state::{Disk, DiskKey, FoundSnapshot, FoundVolume, Search, Vm, VmId, VmReport, VolumeReport};
+use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::StreamExt;
 use std::sync::Arc;
@@ -29,36 +29,35 @@ async fn run(volumes: &Volumes) -> std::result::Result<(), String> {
         let awaits = |vm: &&Vm| vm.volume.search().is_some_and(|search| search.awaits(volumes.node));
         let asked: Vec<VmId> =
             volumes.engine.state().vms.with_missing_volume().filter(awaits).map(|vm| vm.id).collect();
-        futures::stream::iter(asked).for_each_concurrent(CONCURRENT_SEARCHES_MAX, |id| answer(volumes, id)).await;
+        futures::stream::iter(asked)
+            .for_each_concurrent(CONCURRENT_SEARCHES_MAX, |id| answer(volumes, DiskKey::Root(id)))
+            .await;
         changes.changed().await?;
     }
 }
 
-async fn answer(volumes: &Volumes, id: VmId) {
-    let Ok(vm) = volumes.vm(id) else { return };
-    let Some(round) = vm.volume.search().map(|search| search.round) else { return };
-    let report = |found| volumes.report(&vm, VmReport::VolumeSearched { round, found });
-    let Err(error) = async { report(find_disk(volumes, &vm).await?).await }.await else { return };
-    blixard_util::warn!(vm = %id, %error, "this node has no usable copy of the vm's missing disk");
-    if let Err(error) = report(None).await {
-        blixard_util::info!(vm = %id, %error, "the answer to a search was not recorded");
+/// Does nothing unless the disk's search awaits this node.
+pub(super) async fn answer(volumes: &Volumes, key: DiskKey) {
+    let Ok(disk) = volumes.disk(key) else { return };
+    let Some(search) = disk.contents.search().filter(|search| search.awaits(volumes.node)) else { return };
+    let answered = async { report(volumes, key, search.round, find(volumes, &disk, search).await?).await };
+    let Err(error) = answered.await else { return };
+    blixard_util::warn!(disk = disk.name, %error, "this node has no usable copy of a missing disk");
+    if let Err(error) = report(volumes, key, search.round, None).await {
+        blixard_util::info!(disk = disk.name, %error, "the answer to a search was not recorded");
     }
 }
 
-async fn find_disk(volumes: &Volumes, vm: &Vm) -> Result<Option<FoundVolume>> {
-    let Some(search) = vm.volume.search() else { return Ok(None) };
-    let found = find(volumes, volumes.reach(vm).await, vm.created.0, search).await?;
-    Ok(found.map(|found| FoundVolume { snapshots: found_snapshots(vm, found.snapshots), ..found }))
+async fn report(volumes: &Volumes, key: DiskKey, round: u64, found: Option<FoundVolume>) -> Result<()> {
+    match key {
+        DiskKey::Root(id) => volumes.report(&*volumes.vm(id)?, VmReport::VolumeSearched { round, found }).await,
+        DiskKey::Named(id) => volumes.report_volume(id, VolumeReport::Searched { round, found }).await,
+    }
 }
 
-/// The complete copy in a place, if its label has this creation time.
-pub(super) async fn find(
-    volumes: &Volumes,
-    reached: Result<VolumeRef>,
-    created: u64,
-    search: &Search,
-) -> Result<Option<FoundVolume>> {
-    let volume = match reached {
+/// The complete copy in the disk's place, if its label has the disk's time of creation.
+async fn find(volumes: &Volumes, disk: &Disk, search: &Search) -> Result<Option<FoundVolume>> {
+    let volume = match volumes.reach(disk).await {
         Err(VolumeError::NoStorage(_)) => return Ok(None),
         reached => reached?,
     };
@@ -70,7 +69,7 @@ pub(super) async fn find(
         _ if volume.is_shared() && search.former_storage.is_some() => return Ok(None),
         _ if volume.is_shared() => None,
         Labelled::No => None,
-        Labelled::As(label) if label.vm_created == created => Some(label.disk),
+        Labelled::As(label) if label.vm_created == disk.created => Some(label.disk),
         Labelled::As(_) | Labelled::Malformed => return Ok(None),
     };
     let layout = match copy.data {
@@ -80,13 +79,13 @@ pub(super) async fn find(
     };
     volumes.driver(&volume).verify(&volume).await?;
     let Layout { disk_bytes, uses_image, snapshots } = layout;
+    let snapshots = found_snapshots(disk, snapshots);
     let layers = serde_json::from_slice(&volume.companion(Companion::Layers).await?).unwrap_or_default();
     Ok(Some(FoundVolume { id, disk_bytes, is_self_contained: !uses_image, snapshots, layers }))
 }
 
 /// A snapshot is damaged if either the volume or the log says so.
-pub(super) fn found_snapshots(vm: &Vm, mut snapshots: Vec<FoundSnapshot>) -> Vec<FoundSnapshot> {
-    let damaged = damaged_snapshots(vm);
-    snapshots.iter_mut().for_each(|found| found.is_damaged |= damaged.contains(&found.id));
+pub(super) fn found_snapshots(disk: &Disk, mut snapshots: Vec<FoundSnapshot>) -> Vec<FoundSnapshot> {
+    snapshots.iter_mut().for_each(|found| found.is_damaged |= disk.damaged_layers.contains(&found.id));
     snapshots
 }

@@ -135,8 +135,8 @@ pub struct AllowedPort {
 /// The names of all VMs in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNames {
-    /// Addresses by name, without the domain.
-    pub addresses: BTreeMap<String, IpAddr>,
+    /// Addresses by name, without the domain. That of the first card comes first.
+    pub addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Grows with each change, so that a change is detected without comparing all names.
     pub version: u64,
 }

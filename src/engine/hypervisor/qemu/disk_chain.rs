@@ -45,14 +45,33 @@ pub(super) async fn node_names(monitor: &Monitor) -> Result<Vec<String>, Hypervi
 }
 
 pub(super) async fn grow(monitor: &Monitor, device: &str, bytes: u64) -> Result<(), HypervisorError> {
-    let Nodes { active, drive, .. } = Nodes::query(monitor, device).await?;
-    let drives = monitor.execute(qmp::QueryBlock {}).await?;
-    let disk = drives.into_iter().find(|other| other.qdev == drive).and_then(|found| found.inserted);
+    let (active, size) = active_layer(monitor, device).await?;
     // block_resize would shrink it without complaint.
-    if disk.ok_or_else(no_disk)?.image.virtual_size < bytes {
+    if size < bytes {
         monitor.execute(qmp::BlockResize { node_name: &active, size: bytes }).await?;
     }
     Ok(())
+}
+
+/// Makes the guest read the size of each disk again, which it does after any resize.
+pub(super) async fn announce_sizes(monitor: &Monitor, devices: &Devices) {
+    for disk in devices.list.iter().filter(|device| device.source().is_some()) {
+        let resize = async {
+            let (active, size) = active_layer(monitor, &disk.name).await?;
+            monitor.execute(qmp::BlockResize { node_name: &active, size }).await
+        };
+        if let Err(error) = resize.await {
+            blixard_util::warn!(disk = disk.name, %error, "the guest may see an old size of its disk until it reboots");
+        }
+    }
+}
+
+/// Its node and its size.
+async fn active_layer(monitor: &Monitor, device: &str) -> Result<(String, u64), HypervisorError> {
+    let Nodes { active, drive, .. } = Nodes::query(monitor, device).await?;
+    let drives = monitor.execute(qmp::QueryBlock {}).await?;
+    let disk = drives.into_iter().find(|other| other.qdev == drive).and_then(|found| found.inserted);
+    Ok((active, disk.ok_or_else(no_disk)?.image.virtual_size))
 }
 
 /// Opens a disk as the node `top`, with the node `image` under it.

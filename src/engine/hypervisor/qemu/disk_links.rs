@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 pub const LINKS_DIR: &str = "links";
 
 /// A node's link, relative to the run directory.
-fn name(node: &str) -> String {
+pub(super) fn name(node: &str) -> String {
     format!("{node}{LINK_SUFFIX}")
 }
 

@@ -2,20 +2,57 @@
 //!
 //! A commit of the active layer ends with a pivot, after which the upper file is stale. Nobody could tell after a crash
 //! whether that had happened. The job is therefore finalized by hand: while it is pending, both files are equal and
-//! QEMU holds back the guest's I/O, and the caller replaces the upper file with the lower one.
+//! QEMU holds back the guest's I/O, and the caller replaces the upper file with the lower one. If the caller dies
+//! meanwhile, a [`Guard`] releases the guest.
 
 use super::block_job::{create, create_mirror, find, transient, wait_for};
 use super::disk_chain::{Nodes, close_unused_layers};
+use super::disk_links;
 use super::qmp::{self, JobStatus, Monitor};
 use crate::{HypervisorError, LayerMerge, MergeDirection, ROOT_DISK};
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, HypervisorError>;
 
 /// How long one call waits for a job to catch up with the guest's last writes, or to end.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A process that ends a pending commit once its input closes.
+pub(super) struct Guard(Child);
+
+impl Drop for Guard {
+    /// The signal comes before the input closes, so the guard never acts beside a live daemon.
+    fn drop(&mut self) {
+        let _exited = self.0.start_kill();
+    }
+}
+
+/// None for a merge that never holds up the guest.
+pub(super) async fn guard(
+    monitor: &Monitor,
+    device: &str,
+    merge: &LayerMerge,
+    run_dir: &Path,
+    upper: &Path,
+) -> Result<Option<Guard>> {
+    if merge.direction == MergeDirection::Up || merge.index + 1 != merge.frozen_layers {
+        return Ok(None);
+    }
+    let Nodes { frozen, active, .. } = Nodes::query(monitor, device).await?;
+    let Some(lower) = frozen.get(merge.index) else {
+        // QEMU has switched already.
+        return Ok(None);
+    };
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", include_str!("merge-guard.sh"), "merge-guard", &job_id(device)]).arg(upper);
+    command.args([lower, &active].map(|node| run_dir.join(disk_links::name(node))));
+    command.stdin(Stdio::piped()).stdout(monitor.share_socket()?).stderr(Stdio::null()).process_group(0);
+    Ok(Some(Guard(command.spawn().map_err(transient)?)))
+}
 
 pub(super) async fn advance(monitor: &Monitor, device: &str, merge: &LayerMerge) -> Result<bool> {
     let id = &*job_id(device);

@@ -20,7 +20,7 @@ use blixard_engine_host::process::Process;
 use blixard_guest::client::GuestClient;
 use blixard_util::task::{LinkedTask, TaskKind};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -58,6 +58,8 @@ pub(super) struct QemuInstance {
     screen: Option<QemuScreen>,
     /// Held while a merge may have stopped the guest, and while the guest is being paused or resumed.
     vcpu_lock: Mutex<()>,
+    /// Its memory was loaded from a file, and its disks may have grown since that was saved.
+    has_stale_sizes: AtomicBool,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -77,6 +79,7 @@ impl QemuInstance {
         // Subscribe before querying, so that a shutdown in between is not missed.
         let events = monitor.events();
         let run_state = monitor.run_state().await?;
+        let has_stale_sizes = AtomicBool::new(spec.is_resumed && run_state != RunState::Running);
         let initial_exit = terminal_exit(run_state);
         let start_channel = channel.start();
         if !is_incoming || run_state == RunState::Running {
@@ -115,6 +118,7 @@ impl QemuInstance {
             screen: has_display.then(|| QemuScreen { monitor: monitor.clone(), run_dir: run_dir.clone().into() }),
             devices: LiveDevices::new(monitor.clone(), spec),
             vcpu_lock: Mutex::new(()),
+            has_stale_sizes,
             record,
             run_dir,
             is_incoming,
@@ -245,6 +249,15 @@ impl BlockControl for QemuInstance {
 
     async fn add_layers(&self, id: u64, overlays: &[(&str, PathBuf)]) -> Result<(), HypervisorError> {
         disk_chain::add_layers(&self.monitor, &self.devices.current(), &self.run_dir, id, overlays).await
+    }
+
+    async fn guard_merge(
+        &self,
+        device: &str,
+        merge: &LayerMerge,
+        upper: &Path,
+    ) -> Result<Box<dyn Send>, HypervisorError> {
+        Ok(Box::new(disk_merge::guard(&self.monitor, device, merge, &self.run_dir, upper).await?))
     }
 
     async fn advance_merge(&self, device: &str, merge: &LayerMerge) -> Result<bool, HypervisorError> {
@@ -380,6 +393,9 @@ impl Power for QemuInstance {
         // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
         if self.is_incoming {
             migration::announce(&self.monitor).await;
+        }
+        if self.has_stale_sizes.swap(false, Ordering::Relaxed) {
+            disk_chain::announce_sizes(&self.monitor, &self.devices.current()).await;
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
     let number = 1_000 + index;
     match doc.form.as_str() {
         "LABEL,..." => (format!("rack:{number}"), ","),
-        "USER,..." => (format!("user-{number}"), ","),
+        "USER,..." | "NAME,..." => (format!("user-{number}"), ","),
         "JOB,..." => (number.to_string(), ","),
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),

@@ -138,10 +138,21 @@ impl Plan {
     }
 
     pub fn selects(&self, state: &State, vm: &Vm) -> bool {
-        let is_named = vm.spec.tags.iter().any(|tag| lists(&self.spec.tag, tag))
-            || vm.name.as_ref().is_some_and(|name| lists(&self.spec.vms, name))
+        if vm.actual == ActualState::Deleting {
+            return false;
+        }
+        let is_named = vm.name.as_ref().is_some_and(|name| lists(&self.spec.vms, name))
             || state.volumes.attached_to(vm).any(|volume| lists(&self.spec.volumes, &volume.name));
-        (self.selects_all() || is_named) && vm.actual != ActualState::Deleting
+        if is_named {
+            return true;
+        }
+        let is_in_scope = self.selects_all() || vm.spec.tags.iter().any(|tag| lists(&self.spec.tag, tag));
+        if vm.spec.expires_volumes() {
+            // It is disposable, and has inherited its tags. But a volume that outlives it is saved only with it.
+            let mut lasting = state.volumes.attached_to(vm).filter(|volume| !volume.expires_with(vm));
+            return is_in_scope && lasting.any(|volume| !volume.settings.skips_backups);
+        }
+        is_in_scope
     }
 
     /// An attached volume is saved with its VM.

@@ -1,7 +1,7 @@
 //! The argument of handlers that touch several entities, and their permission checks.
 
 use crate::machine::context::Context;
-use crate::rules::RULES_VOLUMES;
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::{ANONYMOUS_USER, AccessTarget, Permission, Principal, State};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
@@ -29,6 +29,10 @@ pub(crate) struct Moment {
 impl<'t> Transaction<'t> {
     pub(crate) fn moment(&self) -> Moment {
         Moment { seq: self.cx.seq, now: self.cx.now, has_volumes: self.state.rules() >= RULES_VOLUMES }
+    }
+
+    pub(crate) fn has_volume_lifecycle(&self) -> bool {
+        self.state.rules() >= RULES_VOLUME_LIFECYCLE
     }
 
     /// The user who submitted the entry.

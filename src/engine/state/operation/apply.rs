@@ -6,9 +6,10 @@ use crate::machine::transaction::Transaction;
 use crate::support::keyword_enum::words;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::volume::named;
 use crate::{
-    AccessTarget, DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId,
-    OperationKind, Permission, Reply, State, Vm, VmId, VmSpec, Work,
+    DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
+    Reply, State, Vm, VmId, VmSpec, Work,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,13 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
     let record = tx.state.operations.get(id);
     let record =
         record.ok_or_else(|| Refusal::not_found(format!("operation {id} was not found: see operations/list")))?;
-    tx.check_permission(AccessTarget::Vm(record.vm), Permission::Control, format_args!("operation {id}"))?;
+    tx.check_permission(record.subject(), Permission::Control, format_args!("operation {id}"))?;
+    if let Some(volume) = record.busy_volume(tx.state).cloned() {
+        if verb != OperationVerb::Cancel {
+            return Err(needs_client(verb));
+        }
+        return named::operation::cancel(tx, volume);
+    }
     let Some((mut vm, operation)) = running(tx.state, id) else {
         return match (verb, &record.error) {
             (OperationVerb::Cancel | OperationVerb::Abandon, Some(_)) | (OperationVerb::Finish, None) => {
@@ -83,10 +90,14 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
             fail(tx, &mut vm, work, "its client did not finish it")
         }
         (OperationVerb::Renew | OperationVerb::Finish | OperationVerb::Abandon, _) => {
-            return Err(Refusal::invalid(format!("invalid verb: only a backup or a restore takes '{verb}'")));
+            return Err(needs_client(verb));
         }
     };
     apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+}
+
+fn needs_client(verb: OperationVerb) -> Refusal {
+    Refusal::invalid(format!("invalid verb: only a backup or a restore takes '{verb}'"))
 }
 
 fn running(state: &State, id: OperationId) -> Option<(Vm, Operation)> {

@@ -173,7 +173,7 @@ impl Vm {
             }
             DiskJob::Revert(id) => {
                 let name = name_of(id);
-                self.revert_memory(id);
+                self.revert_memory(id, tx.state.rules());
                 DiskJobEvent::Reverted.with(&name)
             }
             DiskJob::CloneFrom { vm, snapshot } => {

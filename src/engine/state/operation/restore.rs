@@ -97,8 +97,8 @@ pub(super) fn begin_in_place(
         reserve_disk(tx, &mut vm, disk_bytes)?;
     }
     // The old deadline would delete what is restored.
-    if vm.expires_at_ms.take().is_some() {
-        vm.spec = VmSpec { expires_ms: None, ..VmSpec::clone(&vm.spec) }.into();
+    if vm.expires_at_ms.take().is_some() || vm.spec.expires_volumes() {
+        vm.spec = VmSpec { expires_ms: None, expire_volumes: None, ..VmSpec::clone(&vm.spec) }.into();
     }
     begin(tx, &mut vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
     store_vm(tx, vm, EventKind::Restoring);

@@ -3,7 +3,8 @@
 use crate::machine::context::Context;
 use crate::machine::transaction::Moment;
 use crate::support::keyword_enum::words;
-use crate::{NodeId, OperationId, OperationKind, Vm, VmId};
+use crate::{AccessTarget, NamedVolume, NodeId, OperationId, OperationKind, State, Vm, VmId, VolumeId};
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ words!(
 pub struct OperationRecord {
     pub id: OperationId,
     pub kind: OperationKind,
+    /// 0 for the operation of a volume.
     pub vm: VmId,
     /// The VM's node when it started.
     pub node: Option<NodeId>,
@@ -37,9 +39,26 @@ pub struct OperationRecord {
     pub error: Option<Arc<str>>,
     /// The entry that started or ended it.
     pub changed_seq: u64,
+    /// The detached volume, with its name.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub volume: Option<(VolumeId, Arc<str>)>,
 }
 
 impl OperationRecord {
+    /// The object that it works on.
+    pub(crate) fn subject(&self) -> AccessTarget {
+        match self.volume {
+            Some((id, _)) => AccessTarget::Volume(id),
+            None => AccessTarget::Vm(self.vm),
+        }
+    }
+
+    /// Its volume, while it is running.
+    pub fn busy_volume<'s>(&self, state: &'s State) -> Option<&'s NamedVolume> {
+        let (id, _) = self.volume.as_ref()?;
+        state.volumes.get(*id).filter(|volume| volume.operation() == Some(self.id))
+    }
+
     pub fn state(&self) -> OperationState {
         match (self.ended, &self.error) {
             (None, _) => OperationState::Running,
@@ -110,6 +129,7 @@ impl Operations {
                 ended: None,
                 error: None,
                 changed_seq: at.seq,
+                volume: None,
             };
             self.all.insert(id, Arc::new(record));
         }
@@ -117,7 +137,26 @@ impl Operations {
         is_changed
     }
 
-    fn record_end(&mut self, id: OperationId, error: Option<Arc<str>>, at: Moment) {
+    pub(crate) fn begin_for_volume(&mut self, kind: OperationKind, volume: &NamedVolume, at: Moment) -> OperationId {
+        self.last_id += 1;
+        let id = OperationId(self.last_id);
+        let record = OperationRecord {
+            id,
+            kind,
+            vm: VmId(0),
+            node: volume.node,
+            description: format!("{} volume {}", volume.state(), volume.name).into(),
+            started: at.now,
+            ended: None,
+            error: None,
+            changed_seq: at.seq,
+            volume: Some((volume.id, volume.name.clone())),
+        };
+        self.all.insert(id, Arc::new(record));
+        id
+    }
+
+    pub(crate) fn record_end(&mut self, id: OperationId, error: Option<Arc<str>>, at: Moment) {
         let Some(record) = self.all.get_mut(&id).map(Arc::make_mut) else { return };
         record.ended = Some(at.now);
         record.error = error;

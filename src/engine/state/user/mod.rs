@@ -91,7 +91,7 @@ impl State {
             AccessTarget::Hook(id) => Some(&self.hooks.get(id)?.owner),
             AccessTarget::Volume(id) => Some(&self.volumes.get(id)?.owner),
             AccessTarget::Workspace(id) => Some(&self.workspaces.get(id)?.owner),
-            AccessTarget::Operation(id) => self.owner_of(AccessTarget::Vm(self.operations.get(id)?.vm)),
+            AccessTarget::Operation(id) => self.owner_of(self.operations.get(id)?.subject()),
             AccessTarget::Cluster => None,
         }
     }

@@ -1,6 +1,6 @@
 //! Affinity and anti-affinity groups, and where a VM counts as their member.
 
-use crate::{NodeId, Vm};
+use crate::{NodeId, State, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -30,6 +30,13 @@ impl AffinityGroup {
 }
 
 impl Vm {
+    /// True if another VM with its `anti-affinity=` runs on the node that this one runs on or is tied to.
+    pub fn breaks_anti_affinity(&self, state: &State) -> bool {
+        let Some((group, node)) = AffinityGroup::apart(self).zip(self.node) else { return false };
+        let is_there = self.is_active() || self.pinned_node(state) == Some(node);
+        is_there && state.vms.other_members_on(&group, node, self) > 0
+    }
+
     /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
     /// reservation.
     pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {

@@ -10,6 +10,7 @@ use crate::operation::migration::apply as migration;
 use crate::operation::{disk_job, storage_move, write};
 use crate::scheduler::capacity::capacity_freed;
 use crate::scheduler::vm_placement::{VmPlacement, place};
+use crate::volume::named::attach::delete_with_volumes;
 use crate::volume::{search, snapshot};
 use crate::{
     AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, OperationKind, Reply, Vm, VmId, VmReport,
@@ -55,7 +56,7 @@ pub(crate) fn vm_verb(
             vm.check_unprotected()?;
             vm.check_not_in(OperationKind::MoveStorage)?;
             check_not_read(tx.state, &vm, None)?;
-            vm.delete()
+            delete_with_volumes(tx, &mut vm)
         }
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
@@ -73,7 +74,7 @@ pub(crate) fn vm_verb(
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
     }?;
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
-        vm.check_fits_memory()?;
+        vm.check_fits_memory(tx.state.rules())?;
     }
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     check_quota(tx.state, &vm, needed)?;
@@ -139,10 +140,7 @@ pub(crate) fn vm_report(
         VmReport::Device { change, error } => device::plug::reported(tx, &mut vm, *change, error.as_deref()),
         VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
-        // A retry would boot the guest, which only a user may decide.
-        VmReport::Failed { message, .. }
-            if vm.actual == ActualState::Starting && vm.resume.is_some() && !vm.has_suspended_memory() =>
-        {
+        VmReport::Failed { message, may_retry } if is_last_try_to_resume(tx, &vm, *may_retry) => {
             vm.retries.is_held = true;
             VmTransition::Changed(vm.refuse_start(message))
         }
@@ -154,6 +152,18 @@ pub(crate) fn vm_report(
         _ => vm.report(report, tx.cx.now)?,
     };
     apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+}
+
+/// True if a failed start was to load memory, and must not be repeated whatever `restart=` says.
+fn is_last_try_to_resume(tx: &Transaction<'_>, vm: &Vm, may_retry: bool) -> bool {
+    if vm.actual != ActualState::Starting || vm.resume.is_none() {
+        return false;
+    }
+    if !vm.has_suspended_memory() {
+        // A retry would boot the guest, which only a user may decide.
+        return true;
+    }
+    !may_retry && tx.has_volume_lifecycle()
 }
 
 fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {

@@ -11,7 +11,7 @@ use crate::operation::admit::admit;
 use crate::scheduler::compatibility::check_live_features;
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::volume::location::check_storage;
-use crate::volume::named::attach::check_volume_failover;
+use crate::volume::named::attach::{attach_missing, check_volume_failover};
 use crate::volume::snapshot;
 use crate::{
     AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
@@ -81,19 +81,22 @@ pub(crate) fn redefine(
         ejected: given.ejected.or(kept.ejected),
         mac: given.mac.or(kept.mac),
         protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
+        volumes: Vec::new(),
         ..given.clone()
     });
     let new_owner = owner.filter(|owner| **owner != *old.owner);
-    if spec == old.spec && new_owner.is_none() {
+    let has_volumes = given.volumes.iter().all(|name| tx.state.volumes.is_attached(name, old));
+    if spec == old.spec && new_owner.is_none() && has_volumes {
         return Ok(Reply::Unchanged);
     }
     prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish })?;
     vm.set(old.name.clone(), spec)?;
-    vm.check_fits_memory()?;
+    vm.check_fits_memory(tx.state.rules())?;
     if vm.spec.expires_ms != old.spec.expires_ms {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
     }
     new_owner.map_or(Ok(()), |owner| change_owner(tx, &mut vm, owner))?;
+    attach_missing(tx, &mut vm, &given.volumes)?;
     check_quota(tx.state, &vm, vm.usage())?;
     apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
 }

@@ -8,6 +8,7 @@ use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
 use crate::volume::location::check_storage;
+use crate::volume::named::attach::attach_missing;
 use crate::volume::snapshot;
 use crate::{EventKind, ObjectKind, Reply, Vm, VmSpec};
 use blixard_text::Refusal;
@@ -21,7 +22,8 @@ pub(crate) fn create_vm(
 ) -> Result<Reply, Refusal> {
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
     let hardware = spec.hardware.or(tx.moment().has_volumes.then_some(LAYOUT_LATEST));
-    let vm = admit_vm(tx, vm_name, &VmSpec { hardware, ..spec.clone() }, owner)?;
+    let mut vm = admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner)?;
+    attach_missing(tx, &mut vm, &spec.volumes)?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
     Ok(reply)
@@ -35,6 +37,9 @@ pub(crate) fn admit_vm(
     owner: &str,
 ) -> Result<Vm, Refusal> {
     spec.check()?;
+    if !spec.volumes.is_empty() {
+        return Err(Refusal::invalid("invalid volume=: a restored VM gets those of its backup; attach others later"));
+    }
     let shared_storage = tx.state.storage_id(spec.storage.as_deref())?;
     check_storage(spec, shared_storage.as_ref())?;
     if let Some(vm_name) = vm_name {

@@ -4,6 +4,7 @@
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
+use crate::volume::named::attach::delete_with_volumes;
 use crate::{DesiredState, OperationKind, Vm, VmSpec};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
@@ -29,13 +30,14 @@ pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_stopping(vm));
     for id in Vec::from_iter(due.map(|vm| vm.id)) {
         let mut vm = tx.state.vms.existing(id)?;
-        // Its volumes outlive it, so the guest gets the time to unmount them.
-        let stopped = vm.stop(if vm.has_volumes() { vm.spec.grace_ms } else { 0 })?;
+        // The guest gets the time to unmount the volumes that outlive it.
+        let leaves_volumes = tx.state.volumes.attached_to(&vm).any(|volume| !volume.expires_with(&vm));
+        let stopped = vm.stop(if leaves_volumes { vm.spec.grace_ms } else { 0 })?;
         apply_vm_change(tx, vm, stopped, OnNoCapacity::Wait)?;
 
         let mut vm = tx.state.vms.existing(id)?;
         let is_unused = !vm.operations.has(OperationKind::MoveStorage) && check_not_read(tx.state, &vm, None).is_ok();
-        if is_unused && let Ok(deleted) = vm.delete() {
+        if is_unused && let Ok(deleted) = delete_with_volumes(tx, &mut vm) {
             apply_vm_change(tx, vm, deleted, OnNoCapacity::Wait)?;
         }
     }

@@ -177,7 +177,8 @@ pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
 
 pub(crate) fn check_operations(state: &State) -> Result<(), String> {
     state.operations.iter().filter(|record| record.ended.is_none()).try_for_each(|record| {
-        let is_held = state.vms.get(record.vm).is_some_and(|vm| vm.operations.numbered(record.id).is_some());
-        check_all(&[(is_held, "a running operation belongs to its VM")], || format!("{record:?}"))
+        let is_held = state.vms.get(record.vm).is_some_and(|vm| vm.operations.numbered(record.id).is_some())
+            || record.busy_volume(state).is_some();
+        check_all(&[(is_held, "a running operation belongs to its VM or volume")], || format!("{record:?}"))
     })
 }

@@ -11,12 +11,14 @@
 //! ```
 
 mod deleted;
+mod disk;
 pub(crate) mod location;
 pub mod named;
 pub(crate) mod search;
 pub mod snapshot;
 
 pub use deleted::DeletedVolumes;
+pub use disk::{Disk, DiskKey, PendingWrite};
 pub use search::{FoundVolume, Search};
 
 use crate::{Snapshot, SnapshotId};

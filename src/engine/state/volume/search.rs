@@ -23,7 +23,7 @@ pub struct Search {
     /// The volume's last known id. An older copy lacks writes, and is not adopted.
     pub wanted: DiskId,
     /// It had not been created, as far as the log knows. If no node has it, a start creates it.
-    pub(super) may_be_blank: bool,
+    pub may_be_blank: bool,
     /// The storage that it was on, if it has been given another since. An earlier move may have left a copy there.
     #[serde(default)]
     pub former_storage: Option<String>,

@@ -14,7 +14,7 @@ use super::format::qcow2_check;
 use super::owner::{is_fork_layer, set_owner};
 use super::qcow2::{self, Header};
 use super::space::stored_bytes;
-use crate::directory::{PARTIAL, PREPARED, holds_data, names_in, remove_matching, sync};
+use crate::directory::{PARTIAL, PREPARED, holds_data, is_restricted, names_in, remove_matching, sync};
 use crate::{Companion, Data, Layout, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::qemu::disk_links::{self, LINKS_DIR};
@@ -216,6 +216,10 @@ impl Files {
     /// Files that were copied by hand belong to root.
     pub(super) fn take_ownership(&self) -> Result<()> {
         let Some((uid, _)) = self.volume.owner else { return Ok(()) };
+        // A named volume may have passed to another VM since it was forked.
+        if is_restricted(&self.directory)? {
+            self.volume.restrict_directory()?;
+        }
         for layer in self.layers()? {
             let metadata = layer.metadata()?;
             if layer != self.active() && is_fork_layer(&metadata) {

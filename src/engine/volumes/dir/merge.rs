@@ -135,6 +135,8 @@ pub(super) async fn apply(files: &Files, id: SnapshotId, live: Option<LiveDisk<'
         None => return Ok(Progress::Copying),
         Some(live) => {
             let layers = merge.for_hypervisor();
+            let guard = live.block()?.guard_merge(live.device, &layers, &upper);
+            let _guard = guard.await.map_err(VolumeError::unfinished)?;
             match live.block()?.advance_merge(live.device, &layers).await {
                 Ok(true) => merge.join(files).await?,
                 Ok(false) => return Ok(Progress::Copying),

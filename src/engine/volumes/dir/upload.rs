@@ -15,7 +15,7 @@ use crate::directory::{UPLOAD, names_in, remove_matching, sync};
 use crate::error::off_thread;
 use crate::nbd::{Extents, NbdReader};
 use crate::scratch::ScratchFile;
-use crate::{Chunks, Progress, Result, VolumeError, VolumeRef};
+use crate::{Chunks, Place, Progress, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_state::OperationId;
 use blixard_text::{Code, Refusal, size};
@@ -25,9 +25,9 @@ use std::path::PathBuf;
 
 /// On shared storage each node has its own file, because a node may not know that the VM has left it.
 fn upload_path(files: &Files) -> PathBuf {
-    match &files.volume.shared {
-        Some((storage, _)) => files.directory.join(format!("{UPLOAD}-{}", storage.node())),
-        None => files.directory.join(UPLOAD),
+    match &files.volume.place {
+        Place::Shared(storage, _) => files.directory.join(format!("{UPLOAD}-{}", storage.node())),
+        Place::Local | Place::Ceph(_) => files.directory.join(UPLOAD),
     }
 }
 

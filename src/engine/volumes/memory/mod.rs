@@ -8,8 +8,8 @@ pub use storage::{BLOCK_BYTES, Blocks, MemoryStorage, MemoryVolume};
 use crate::directory::{PARTIAL, UPLOAD, read_small};
 use crate::transfer::{Decoder, Summary};
 use crate::{
-    Access, Change, Chunks, Data, LABEL_FILE, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken,
-    Transfer, VolumeDriver, VolumeRef,
+    Access, Change, ChunkSet, Chunks, Data, LABEL_FILE, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader,
+    Taken, Transfer, VolumeDriver, VolumeError, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_host::files::remove_if_exists;
@@ -17,9 +17,12 @@ use blixard_engine_hypervisor::{BlockSource, Instance, Qcow2Chain};
 use blixard_engine_state::{DiskFormat, OperationId, SnapshotId};
 use blixard_text::{Code, Refusal};
 use futures::TryStreamExt;
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 use storage::{Layer, Prepared, Slot};
 
@@ -39,7 +42,7 @@ pub enum MemoryDriver {
 impl MemoryDriver {
     fn storage(&self, volume: &VolumeRef) -> Option<&MemoryStorage> {
         let MemoryDriver::Resident { local, shared, .. } = self else { return None };
-        volume.named.is_none().then_some(if volume.shared.is_some() { shared } else { local })
+        Some(if volume.is_in_shared_directory() { shared } else { local })
     }
 
     async fn update<T: Send + 'static>(
@@ -48,7 +51,7 @@ impl MemoryDriver {
         change: impl FnOnce(&mut Slot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         match self.storage(volume) {
-            Some(storage) => storage.update(volume.vm, change),
+            Some(storage) => storage.update(volume.key(), change),
             None => volume.io(|volume| update_saved(volume, change)).await,
         }
     }
@@ -142,6 +145,15 @@ impl VolumeDriver for MemoryDriver {
         self.edit(volume, |slot| slot.volume = slot.volume.take().or(Some(created))).await
     }
 
+    async fn fork(&self, volume: &VolumeRef, source: &VolumeRef, id: SnapshotId) -> Result<u64> {
+        self.create(volume, Origin::Snapshot(source, id)).await?;
+        if volume.is_shared() {
+            return Ok(0);
+        }
+        self.apply(volume, Change::Snapshot(id), None).await?;
+        Ok(self.get(volume).await?.stored_bytes().max(1))
+    }
+
     async fn activate(&self, volume: &VolumeRef, access: Access) -> Result<BlockSource> {
         let grow = move |slot: &mut Slot| {
             let active = &mut slot.volume()?.active;
@@ -212,6 +224,34 @@ impl VolumeDriver for MemoryDriver {
         Err(Refusal::new(Code::Unsupported, "not supported: the disk of a simulated VM holds no data").into())
     }
 
+    async fn changes(&self, volume: &VolumeRef, base: SnapshotId, at: Option<SnapshotId>) -> Result<Option<ChunkSet>> {
+        let stored = self.get(volume).await?;
+        let old = stored.view(Some(base))?;
+        let new = stored.view(at)?;
+        let mut changes = ChunkSet::default();
+        for block in old.keys().chain(new.keys()).filter(|block| old.get(block) != new.get(block)) {
+            changes.add(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES);
+        }
+        Ok(Some(changes))
+    }
+
+    async fn store_memory(&self, volume: &VolumeRef, id: SnapshotId, data: Chunks<'_>) -> Result<()> {
+        let memory = data.map_ok(Vec::from).try_concat().await?;
+        self.pause().await;
+        let store = move |slot: &mut Slot| {
+            let layer = slot.volume()?.frozen.get_mut(&id.0);
+            layer.ok_or_else(|| VolumeError::invalid("the snapshot has not been taken"))?.memory = memory;
+            Ok(())
+        };
+        self.update(volume, store).await
+    }
+
+    async fn open_memory(&self, volume: &VolumeRef, id: SnapshotId) -> Result<File> {
+        let file = File::from(memfd_create("memory", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
+        file.write_all_at(&self.get(volume).await?.snapshot(id)?.memory, 0)?;
+        Ok(file)
+    }
+
     async fn send(&self, volume: &VolumeRef, transfer: Transfer) -> Result<Reader> {
         let mut sent = self.get(volume).await?;
         let disk_bytes = sent.active.disk_bytes;
@@ -240,7 +280,7 @@ impl VolumeDriver for MemoryDriver {
 
     async fn set_aside(&self, volume: &VolumeRef) -> Result<()> {
         if let Some(storage) = self.storage(volume) {
-            storage.set_aside(volume.vm);
+            storage.set_aside(volume.key());
         }
         volume.io(VolumeRef::move_files_aside).await
     }

@@ -1,7 +1,7 @@
 //! The data of the `memory` driver, which a simulated guest reads and writes directly.
 
 use crate::{Layout, Result, VolumeError};
-use blixard_engine_state::{FoundSnapshot, OperationId, SnapshotId, VmId};
+use blixard_engine_state::{DiskKey, FoundSnapshot, OperationId, SnapshotId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,11 +19,14 @@ pub(super) struct Layer {
     pub(super) disk_bytes: u64,
     pub(super) blocks: Blocks,
     pub(super) is_damaged: bool,
+    /// The saved memory of its snapshot.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) memory: Vec<u8>,
 }
 
 impl Layer {
     pub(super) fn new(disk_bytes: u64, blocks: Blocks) -> Layer {
-        Layer { disk_bytes, blocks, is_damaged: false }
+        Layer { disk_bytes, blocks, ..Layer::default() }
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {
@@ -95,7 +98,7 @@ pub(super) enum Prepared {
     Uploaded(Option<OperationId>, Layer),
 }
 
-/// All that a storage has for one VM.
+/// All that a storage has for one disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Slot {
     pub(super) volume: Option<MemoryVolume>,
@@ -122,8 +125,8 @@ pub struct MemoryStorage(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    slots: BTreeMap<VmId, Slot>,
-    aside: Vec<(VmId, MemoryVolume)>,
+    slots: BTreeMap<DiskKey, Slot>,
+    aside: Vec<(DiskKey, MemoryVolume)>,
     capacity_bytes: Option<u64>,
 }
 
@@ -137,35 +140,34 @@ impl MemoryStorage {
         self.lock().slots.values().map(Slot::stored_bytes).sum()
     }
 
-    /// The VMs that have a volume here.
-    pub fn vms(&self) -> Vec<VmId> {
-        self.lock().slots.iter().filter(|(_, slot)| slot.volume.is_some()).map(|(vm, _)| *vm).collect()
+    pub fn disks(&self) -> Vec<DiskKey> {
+        self.lock().slots.iter().filter(|(_, slot)| slot.volume.is_some()).map(|(disk, _)| *disk).collect()
     }
 
-    pub fn get(&self, vm: VmId) -> Option<MemoryVolume> {
-        self.lock().slots.get(&vm)?.volume.clone()
+    pub fn get(&self, disk: DiskKey) -> Option<MemoryVolume> {
+        self.lock().slots.get(&disk)?.volume.clone()
     }
 
     /// The volumes that were set aside, oldest first.
-    pub fn aside(&self) -> Vec<(VmId, MemoryVolume)> {
+    pub fn aside(&self) -> Vec<(DiskKey, MemoryVolume)> {
         self.lock().aside.clone()
     }
 
     /// A guest's write.
-    pub fn write(&self, vm: VmId, block: u64, value: u64) -> Result<()> {
-        self.update(vm, |slot| slot.volume().map(|volume| volume.write(block, value)))
+    pub fn write(&self, disk: DiskKey, block: u64, value: u64) -> Result<()> {
+        self.update(disk, |slot| slot.volume().map(|volume| volume.write(block, value)))
     }
 
-    pub(super) fn set_aside(&self, vm: VmId) {
+    pub(super) fn set_aside(&self, disk: DiskKey) {
         let mut contents = self.lock();
-        let volume = contents.slots.get_mut(&vm).and_then(|slot| slot.volume.take());
-        contents.aside.extend(volume.map(|volume| (vm, volume)));
+        let volume = contents.slots.get_mut(&disk).and_then(|slot| slot.volume.take());
+        contents.aside.extend(volume.map(|volume| (disk, volume)));
     }
 
     /// Changes a slot, unless `change` fails or the result does not fit.
-    pub(super) fn update<T>(&self, vm: VmId, change: impl FnOnce(&mut Slot) -> Result<T>) -> Result<T> {
+    pub(super) fn update<T>(&self, disk: DiskKey, change: impl FnOnce(&mut Slot) -> Result<T>) -> Result<T> {
         let mut contents = self.lock();
-        let mut slot = contents.slots.get(&vm).cloned().unwrap_or_default();
+        let mut slot = contents.slots.get(&disk).cloned().unwrap_or_default();
         let bytes_before = slot.stored_bytes();
         let result = change(&mut slot)?;
         let growth = slot.stored_bytes().saturating_sub(bytes_before);
@@ -174,9 +176,9 @@ impl MemoryStorage {
             return Err(VolumeError::NoSpace);
         }
         if slot == Slot::default() {
-            contents.slots.remove(&vm);
+            contents.slots.remove(&disk);
         } else {
-            contents.slots.insert(vm, slot);
+            contents.slots.insert(disk, slot);
         }
         Ok(result)
     }

@@ -16,7 +16,7 @@ const PIECE_BYTES: u64 = 4 << 20;
 /// The namespace of the volume's image, unless that is an ISO.
 pub(super) fn base(volume: &VolumeRef) -> Option<Namespace> {
     let (image, _) = volume.image.as_ref().filter(|(image, _)| image.format != DiskFormat::Iso)?;
-    Some(Namespace::new(&volume.ceph.as_ref()?.pool, &format!("{BASE_PREFIX}{}", image.sha256)))
+    Some(Namespace::new(&volume.namespace()?.pool, &format!("{BASE_PREFIX}{}", image.sha256)))
 }
 
 pub(super) async fn run(volume: &VolumeRef, from: Origin<'_>) -> Result<()> {
@@ -50,7 +50,7 @@ pub(super) async fn run(volume: &VolumeRef, from: Origin<'_>) -> Result<()> {
 }
 
 /// Puts the volume's image into its pool, unless it is there. It does nothing for a volume that is not in Ceph.
-pub async fn upload_base(volume: &VolumeRef) -> Result<()> {
+pub(super) async fn upload_base(volume: &VolumeRef) -> Result<()> {
     let Some(base) = base(volume) else { return Ok(()) };
     let exists = || async { base.image(DISK).info().await.map(|info| info.is_some()) };
     if exists().await? {

@@ -8,7 +8,7 @@ mod memory;
 mod replace;
 mod snapshot;
 
-pub use create::{BASE_PREFIX, remove_unused_base, upload_base};
+pub use create::{BASE_PREFIX, remove_unused_base};
 
 use crate::ceph::{DISK, Namespace, PARTIAL};
 use crate::nbd::{Extents, NBD_SCRIPT, NbdReader};
@@ -31,7 +31,7 @@ const ASIDE: &str = "removed-";
 pub struct RbdDriver;
 
 fn namespace(volume: &VolumeRef) -> Result<&Namespace> {
-    volume.ceph.as_ref().ok_or_else(|| VolumeError::invalid("the volume is not in Ceph"))
+    volume.namespace().ok_or_else(|| VolumeError::invalid("the volume is not in Ceph"))
 }
 
 fn no_transfer() -> VolumeError {
@@ -60,6 +60,10 @@ impl VolumeDriver for RbdDriver {
     /// Nothing in an image belongs to a node.
     async fn adopt(&self, _volume: &VolumeRef, _taken: Vec<SnapshotId>) -> Result<()> {
         Ok(())
+    }
+
+    async fn prepare_image(&self, volume: &VolumeRef) -> Result<()> {
+        create::upload_base(volume).await
     }
 
     async fn create(&self, volume: &VolumeRef, from: Origin<'_>) -> Result<()> {
@@ -178,7 +182,7 @@ impl VolumeDriver for RbdDriver {
 }
 
 /// Frees all of a volume except for what was set aside.
-pub async fn delete(namespace: &Namespace) -> Result<()> {
+async fn delete(namespace: &Namespace) -> Result<()> {
     remove_images(namespace, |name| !name.starts_with(ASIDE)).await?;
     namespace.remove().await
 }

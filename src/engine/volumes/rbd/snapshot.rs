@@ -22,8 +22,8 @@ struct Group<'a> {
 }
 
 pub(super) async fn take(disks: &[(&VolumeRef, &str)], id: SnapshotId, live: Option<&dyn Instance>) -> Result<Taken> {
-    let images = disks.iter().filter_map(|(volume, _)| volume.ceph.as_ref()).collect();
-    let files = disks.iter().copied().filter(|(volume, _)| volume.ceph.is_none()).collect();
+    let images = disks.iter().filter_map(|(volume, _)| volume.namespace()).collect();
+    let files = disks.iter().copied().filter(|(volume, _)| volume.namespace().is_none()).collect();
     let group = Group { id, images, files, live };
     let mut taken = Taken::default();
     if !group.is_complete().await.map_err(VolumeError::unfinished)? {
@@ -34,7 +34,7 @@ pub(super) async fn take(disks: &[(&VolumeRef, &str)], id: SnapshotId, live: Opt
     }
     let mut file_sizes = group.take_files().await.map_err(VolumeError::unfinished)?.stored_bytes.into_iter();
     for (volume, _) in disks {
-        taken.stored_bytes.push(match &volume.ceph {
+        taken.stored_bytes.push(match volume.namespace() {
             Some(namespace) => namespace.image(DISK).stored_bytes(id).await,
             None => file_sizes.next().unwrap_or_default(),
         });

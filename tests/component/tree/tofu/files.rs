@@ -4,7 +4,7 @@ use super::{Fixture, state};
 use crate::support::random::Random;
 use crate::support::wait::wait_for_async;
 use crate::tree::harness::{blocks, resolve, write};
-use blixard::fs::core::tree::{Handle, OpenMode, Tree};
+use blixard::fs::tree::{Handle, OpenMode, Tree};
 use blixard::text::{Code, Refusal, hex};
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ fn release_b30a01da_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node(
 
 fn upgrade_from(rules: u8) {
     let previous = std::env::var_os("BLIXARD_PREVIOUS").map(PathBuf::from);
-    let previous = previous.expect("BLIXARD_PREVIOUS must name the previous release's binary: see setup/build-release");
+    let previous =
+        previous.expect("BLIXARD_PREVIOUS must name the previous release's binary: see tests/tools/build-release");
     let current = Path::new(CURRENT);
     let lab = Lab::new(3);
     let _cleanup = JobCleanup::new(&lab);

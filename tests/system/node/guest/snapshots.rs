@@ -90,6 +90,11 @@ fn no_write_is_lost_when_a_merge_of_the_active_layer_is_interrupted() {
         drop(failpoint);
         if kills_qemu {
             kill_and_wait(pid);
+        } else {
+            let written =
+                || std::fs::read_to_string(node.data().join("vms/1/1/console.out")).unwrap().matches("wrote").count();
+            let before = written();
+            wait_for("the guest to write without its daemon", || written() > before + 2);
         }
         node.start();
         run(&node, "settle");

@@ -39,7 +39,7 @@ fn a_guest_in_ceph_resumes_with_its_volume_and_snapshot() {
     let mut node = node_from("ceph-24", "2026-12-30T05:22:53Z");
     let directory = node.dir().join("ceph");
     releases::unpack(&releases::directory().join("ceph-24/ceph.tar.zst"), &directory);
-    let mut ceph = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup/ceph"));
+    let mut ceph = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/ceph"));
     // The monitor's address is part of the fixture.
     ceph.arg(directory).args(["127.0.0.1", "3324"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut ceph = ceph.spawn().unwrap();

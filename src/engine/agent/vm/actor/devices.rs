@@ -67,6 +67,17 @@ impl VmActor {
         self.report(vm.generation, VmReport::Device { change, error }).await
     }
 
+    /// See [`LiveVm::catch_up`].
+    pub(super) async fn configure_devices(&self, vm: &Vm, has_booted: bool) {
+        let Some(owned) = &self.owned else { return };
+        let live = LiveVm { shared: &self.shared, vm, instance: &*owned.instance };
+        tokio::select! {
+            biased;
+            () = self.wait_until(|_| !self.should_keep_running(owned.generation)) => {}
+            () = live.catch_up(has_booted) => {}
+        }
+    }
+
     /// Resolves when the devices need another look, although the VM has not changed.
     pub(super) fn devices_disturbed<'a>(&'a self, vm: &'a Vm) -> BoxFuture<'a, ()> {
         let Some(owned) = &self.owned else { return std::future::pending().boxed() };

@@ -2,15 +2,11 @@
 
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
+use crate::operations::retry::Retry;
 use crate::operations::transfer;
 use blixard_engine_hypervisor::{HypervisorError, ROOT_DISK};
-use blixard_engine_state::{ActualState, DiskMove, Vm, VmReport};
-use blixard_util::backoff::Backoff;
-use std::time::Duration;
+use blixard_engine_state::{ActualState, DiskKey, DiskMove, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
-
-/// The first retries are quick, because the source node may not have applied the entry that authorizes the transfer.
-const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 impl VmActor {
     /// Fetches the disk from another node, retrying until it arrives or the move is cancelled.
@@ -33,7 +29,7 @@ impl VmActor {
 
     /// Marks a disk that has arrived as valid, if the log has confirmed it.
     pub(super) async fn confirm_disk(&self) -> Result<(), String> {
-        transfer::confirm(&self.shared.volumes, self.id)
+        transfer::confirm(&self.shared.volumes, DiskKey::Root(self.id))
             .await
             .map_err(|error| format!("cannot confirm the disk marker: {error}"))
     }
@@ -62,19 +58,19 @@ impl VmActor {
     }
 
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
-        let mut backoff = FETCH_BACKOFF;
+        let mut retry = Retry::new();
+        let disk = vm.disk();
+        let _writer = self.shared.volumes.lock(disk.key).await;
         let open = &self.shared.options.open_remote_disk;
-        while let Err(reason) = transfer::fetch(&self.shared.volumes, vm, disk_move, open).await {
+        while let Err(reason) = transfer::fetch(&self.shared.volumes, &disk, disk_move.copy, open).await {
             blixard_util::info!(vm = %self.id, from = %disk_move.from, %reason, "disk fetch failed; retrying");
-            let delay = backoff.next_delay();
-            if delay >= Duration::from_secs(1) {
-                let reason = format!(
-                    "{reason}; retrying; to run the vm where its disk is, undrain that node, then stop and start the vm"
-                );
+            if let Some(reason) = retry.reason_to_show(&reason) {
+                let reason =
+                    format!("{reason}; to run the vm where its disk is, undrain that node, then stop and start the vm");
                 let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;
             }
-            tokio::time::sleep(delay).await;
+            retry.pause().await;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use crate::operations::disk_job::{JobRun, members};
 use crate::vm::decide::VmStep;
 use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::ROOT_DISK;
-use blixard_engine_state::{ActualState, DiskJob, DiskJobOutcome, Operation, Vm, VmReport};
+use blixard_engine_state::{ActualState, DiskJob, DiskJobOutcome, DiskKey, Operation, Vm, VmReport};
 use blixard_engine_volumes::{LiveDisk, VolumeError};
 use futures::FutureExt;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ impl VmActor {
             Some(Err(error)) => return self.await_disk_job_retry(job, operation, error, stop).await,
             None => {}
         }
-        volumes.tidy(self.id).await;
+        volumes.tidy(DiskKey::Root(self.id)).await;
         for id in members {
-            volumes.tidy_named(*id).await;
+            volumes.tidy(DiskKey::Named(*id)).await;
         }
         Ok(())
     }

@@ -2,9 +2,7 @@
 
 use super::{VmActor, sleep_until, with_timeout};
 use crate::vm::decide::grace_ms;
-use crate::vm::hot_plug::LiveVm;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::vm::device::PlugPhase;
 use blixard_engine_state::{Vm, VmReport};
 use std::time::Duration;
 
@@ -36,13 +34,8 @@ impl VmActor {
             if !needs_resend {
                 return self.refresh_guest(vm, resumed, &*instance).await;
             }
-        } else if !vm.plugs.is_empty() {
-            let live = LiveVm { shared: &self.shared, vm, instance: &*instance };
-            tokio::select! {
-                biased;
-                () = self.wait_until(|_| !self.should_keep_running(generation)) => {}
-                () = live.configure_guest(|plug| plug.phase == PlugPhase::Present) => {}
-            }
+        } else {
+            self.configure_devices(vm, true).await;
         }
         self.report(generation, VmReport::GuestReady).await?;
         if !needs_resend {

@@ -37,7 +37,10 @@ impl VmActor {
             refreshed = tokio::time::timeout(REFRESH_TIMEOUT, self.refresh(vm, resumed, instance)) => refreshed,
         };
         match (refreshed.unwrap_or_else(|_| Err("its guest agent does not answer".into())), resumed.cause) {
-            (Ok(()), _) => self.report(vm.generation, VmReport::GuestReady).await,
+            (Ok(()), _) => {
+                self.configure_devices(vm, false).await;
+                self.report(vm.generation, VmReport::GuestReady).await
+            }
             (Err(error), ResumeCause::Fork(_)) => {
                 self.set_exited(VmExit::Unbootable(format!("the fork cannot get its own identity: {error}")));
                 Ok(())
@@ -58,6 +61,10 @@ impl VmActor {
         instance: &dyn Instance,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         instance.guest_ready().await?;
+        if instance.host_pid().is_none() {
+            // A simulated guest has no agent.
+            return Ok(());
+        }
         let guest = instance.guest().await?;
         let reseeded = guest.reseed().await;
         guest.write_ctl(&format!("clock {}", self.shared.engine.time()?.millis())).await?;

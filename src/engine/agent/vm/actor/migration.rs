@@ -8,7 +8,7 @@ use crate::vm::migration::incoming::{self, Arrival};
 use crate::vm::migration::outgoing;
 use crate::vm::teardown::{SearchScope, release};
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::{Migration, MigrationReport, Vm, VmReport};
+use blixard_engine_state::{DiskKey, Migration, MigrationReport, Vm, VmReport};
 use blixard_util::failpoint;
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
@@ -76,7 +76,7 @@ impl VmActor {
             if self.ensure_terminated(process.as_ref(), SearchScope::Everywhere, stop).await? {
                 release(&self.shared, self.id.0).await;
                 for volume in self.shared.engine.state().volumes.clone().attached_to(vm) {
-                    let disposed = self.shared.volumes.dispose_named(volume.id, &volume.directory_name()).await;
+                    let disposed = self.shared.volumes.dispose(DiskKey::Named(volume.id), volume.created.0).await;
                     disposed.map_err(|error| format!("cannot remove the copy of volume '{}': {error}", volume.name))?;
                 }
             }

@@ -170,6 +170,10 @@ impl VmActor {
             VmStep::Kill => self.kill().await,
             VmStep::Pause | VmStep::Resume => while_connected(instance(), self.set_running(stop)).await,
             VmStep::Release(report) => self.release(vm, report, stop).await,
+            VmStep::Report(VmReport::Resumed) if vm.run.guest_ready => {
+                self.configure_devices(vm, false).await;
+                self.report(vm.generation, VmReport::Resumed).await
+            }
             VmStep::Report(report) => self.report(vm.generation, report).await,
             VmStep::Remove => self.remove(vm, stop).await,
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,

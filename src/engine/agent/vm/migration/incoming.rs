@@ -10,7 +10,7 @@ use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
-use blixard_engine_state::{Migration, Vm};
+use blixard_engine_state::{DiskKey, Migration, Vm};
 use blixard_util::{blocking, failpoint};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -138,7 +138,7 @@ impl Receiver<'_> {
             let frame = read_frame(&mut channel, FRAME_TIMEOUT).await.map_err(HostError)?;
             Ok((!frame.is_empty()).then(|| (Bytes::from(frame), channel)))
         });
-        receive_frozen(&self.shared.volumes, &self.vm, disk.0, self.id, chunks.boxed())
+        receive_frozen(&self.shared.volumes, DiskKey::of(self.vm.id, disk.0), self.id, chunks.boxed())
             .await
             .map_err(|error| error.to_string())
     }

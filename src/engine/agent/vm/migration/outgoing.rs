@@ -8,7 +8,7 @@ use crate::vm::hardware::Hardware;
 use crate::vm::seed::Seed;
 use blixard_engine_hypervisor::{Channel, Instance, MigrationChannels, TransferProgress};
 use blixard_engine_state::{
-    Command, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
+    Command, DiskKey, Migration, MigrationPhase, MigrationProgress, MigrationReport, Principal, Vm, VmReport,
 };
 use blixard_util::{blocking, failpoint};
 use futures::TryStreamExt;
@@ -134,7 +134,8 @@ impl Sender<'_> {
             None => self.vm.volume.stored_snapshot_bytes(),
         };
         let unreadable = |error| format!("its disk cannot be read: {error}");
-        let mut chunks = send_frozen(&self.shared.volumes, self.vm, disk.0).await.map_err(unreadable)?;
+        let mut chunks =
+            send_frozen(&self.shared.volumes, DiskKey::of(self.vm.id, disk.0)).await.map_err(unreadable)?;
         let (started, mut sent_bytes) = (Instant::now(), 0_u64);
         while let Some(chunk) = chunks.try_next().await.map_err(unreadable)? {
             if !chunk.is_empty() {

@@ -2,9 +2,9 @@
 //! JSON. Nodes of different releases exchange them, so fields are only added.
 
 use crate::vm::hardware::Hardware;
-use crate::volumes::named::device_name;
+use crate::volumes::device_name;
 use blixard_engine_hypervisor::{Channel, ROOT_DISK};
-use blixard_engine_state::{State, Vm, VmId, VolumeId};
+use blixard_engine_state::{DiskKey, State, Vm, VmId, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -41,7 +41,7 @@ impl CopiedDisk {
     }
 
     pub(super) fn name(self) -> String {
-        self.0.map_or_else(|| ROOT_DISK.to_owned(), device_name)
+        self.0.map(DiskKey::Named).map_or_else(|| ROOT_DISK.to_owned(), device_name)
     }
 
     pub(super) fn files(self) -> ChannelKind {

@@ -2,23 +2,18 @@
 
 use super::work::Worker;
 use crate::follow::until;
-use crate::volumes::search::find;
+use crate::operations::retry::Retry;
+use crate::operations::transfer;
+use crate::volumes::{Volumes, search};
 use blixard_engine_state::volume::named::VolumeWork;
-use blixard_engine_state::{NamedVolume, NamedVolumes, VolumeId, VolumeReport};
+use blixard_engine_state::{DiskKey, NamedVolumes, VolumeId, VolumeReport};
 use blixard_engine_volumes::Result;
-use blixard_util::backoff::Backoff;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-/// The first retries are quick, because another node may not have applied the entry yet.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-/// From this delay on, the volume's status shows the reason.
-const STALL_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn start(worker: &Arc<Worker>, supervisor: &Supervisor) -> std::result::Result<(), String> {
     let weak = Arc::downgrade(worker);
@@ -26,7 +21,13 @@ pub(crate) fn start(worker: &Arc<Worker>, supervisor: &Supervisor) -> std::resul
         let worker = weak.upgrade();
         async move {
             let Some(worker) = worker else { return Ok(()) };
-            stop.run_until_cancelled(run(&worker)).await.unwrap_or(Ok(()))
+            // A merge must not be left while it holds up a guest.
+            let stopped = stop.cancelled().then(|()| worker.volumes.short_steps.write());
+            tokio::select! {
+                biased;
+                _idle = stopped => Ok(()),
+                ended = run(&worker) => ended,
+            }
         }
     })
 }
@@ -36,7 +37,7 @@ async fn run(worker: &Worker) -> std::result::Result<(), String> {
     let engine = &worker.volumes.engine;
     let mut changes = engine.coalesced_changes();
     let mut known = NamedVolumes::default();
-    let stored = worker.volumes.stored_named().await;
+    let stored = super::stored(&worker.volumes).await;
     let stored = stored.inspect_err(|error| blixard_util::warn!(%error, "cannot list the directories of volumes"));
     let mut due = BTreeSet::from_iter(stored.unwrap_or_default());
     let mut visited = BTreeSet::new();
@@ -45,12 +46,12 @@ async fn run(worker: &Worker) -> std::result::Result<(), String> {
         changes.mark_seen();
         let current = engine.state().volumes.clone();
         let changed = current.changed_since(&known).filter_map(|(old, new)| new.or(old));
-        due.extend(changed.map(|volume| (volume.id, volume.directory_name())));
+        due.extend(changed.map(|volume| (volume.id, volume.created.0)));
         known = current;
         for key in &due - &visited {
             due.remove(&key);
-            visited.insert(key.clone());
-            visits.push(visit(worker, key.0, key.1.clone()).map(|()| key).boxed());
+            visited.insert(key);
+            visits.push(visit(worker, key.0, key.1).map(move |()| key).boxed());
         }
         tokio::select! {
             biased;
@@ -60,50 +61,44 @@ async fn run(worker: &Worker) -> std::result::Result<(), String> {
     }
 }
 
-async fn visit(worker: &Worker, id: VolumeId, directory_name: String) {
+async fn visit(worker: &Worker, id: VolumeId, created: u64) {
     let volumes = &worker.volumes;
-    if let Some(volume) = volumes.named(id).ok().filter(|volume| volume.directory_name() == directory_name) {
-        if let Err(error) = answer_search(worker, &volume).await {
-            blixard_util::info!(volume = %volume.name, %error, "the answer to a search was not recorded");
-        }
+    let key = DiskKey::Named(id);
+    if volumes.disk(key).is_ok_and(|disk| disk.created == created) {
+        search::answer(volumes, key).await;
         if let Some(work) = worker.work_of(id) {
             tokio::select! {
                 biased;
                 () = until(&volumes.engine, || worker.work_of(id).as_ref() != Some(&work)) => {}
                 () = work_with_retry(worker, id, &work) => {}
             }
-            volumes.tidy_named(id).await;
+            volumes.tidy(key).await;
         }
     }
-    let mut backoff = RETRY_BACKOFF;
-    while let Err(error) = volumes.dispose_named(id, &directory_name).await
+    let mut retry = Retry::new();
+    while let Err(error) = update_files(volumes, key, created).await
         && worker.work_of(id).is_none()
     {
+        let directory_name = key.identity(created);
         blixard_util::warn!(directory_name, %error, "cannot remove the files of a volume; retrying");
-        tokio::time::sleep(backoff.next_delay()).await;
+        retry.pause().await;
     }
 }
 
-async fn answer_search(worker: &Worker, volume: &NamedVolume) -> Result<()> {
-    let volumes = &worker.volumes;
-    let Some(search) = volume.contents.search().filter(|search| search.awaits(volumes.node)) else { return Ok(()) };
-    let found = find(volumes, volumes.reach_named(volume).await, volume.created.0, search).await;
-    let found = found.inspect_err(|error| blixard_util::warn!(volume = %volume.name, %error, "its copy is not usable"));
-    volumes
-        .report_named(volume.id, VolumeReport::Searched { round: search.round, found: found.unwrap_or_default() })
-        .await
+/// Removes the files of a volume that was deleted or is elsewhere, and confirms a copy that has arrived.
+async fn update_files(volumes: &Volumes, key: DiskKey, created: u64) -> Result<()> {
+    volumes.dispose(key, created).await?;
+    let _writer = volumes.lock(key).await;
+    transfer::confirm(volumes, key).await
 }
 
 async fn work_with_retry(worker: &Worker, id: VolumeId, work: &VolumeWork) {
-    let mut backoff = RETRY_BACKOFF;
-    let mut shown = String::new();
+    let mut retry = Retry::new();
     while let Err(error) = worker.advance(id, work).await {
         blixard_util::info!(volume = %id, %error, "its work was interrupted; retrying");
-        let delay = backoff.next_delay();
-        let reason = format!("{error}; retrying");
-        if delay >= STALL_DELAY && std::mem::replace(&mut shown, reason.clone()) != reason {
-            let _stale = worker.volumes.report_named(id, VolumeReport::Stalled { work: work.id, reason }).await;
+        if let Some(reason) = retry.reason_to_show(&error) {
+            let _stale = worker.volumes.report_volume(id, VolumeReport::Stalled { work: work.id, reason }).await;
         }
-        tokio::time::sleep(delay).await;
+        retry.pause().await;
     }
 }

@@ -37,16 +37,24 @@ const DHCP: &[&str] = &[
     "--dhcp-option=tag:further,option:router",
 ];
 
-pub(super) fn hosts_file(names: &Names) -> PathBuf {
-    names.run_dir().join("hosts")
+pub(super) fn hosts_file(names: &Names, pool: u64) -> PathBuf {
+    names.run_dir().join(format!("hosts-{pool}"))
 }
 
 pub(super) fn dhcp_hosts_file(names: &Names, pool: u64) -> PathBuf {
     names.run_dir().join(format!("dhcp-hosts-{pool}"))
 }
 
-pub(super) fn hosts(names: &HostNames) -> String {
-    names.addresses.iter().map(|(name, address)| format!("{address} {name}.{DOMAIN}\n")).collect()
+/// A VM's name leads to its address in the asker's pool, or else to that of its first card.
+pub(super) fn hosts(names: &HostNames, pool: &Pool) -> String {
+    let mut text = String::new();
+    for (name, addresses) in &names.addresses {
+        let in_pool = addresses.iter().find(|address| pool.network.contains(**address));
+        if let Some(address) = in_pool.or(addresses.first()) {
+            text += &format!("{address} {name}.{DOMAIN}\n");
+        }
+    }
+    text
 }
 
 pub(super) fn dhcp_hosts<'t>(cards: impl Iterator<Item = (&'t u64, &'t Guest)>) -> String {
@@ -72,7 +80,7 @@ pub(super) fn arguments(names: &Names, id: u64, pool: &Pool, upstream: &[SocketA
     let mut arguments: Vec<String> = COMMON.iter().map(ToString::to_string).collect();
     arguments.push(format!("--interface={}", names.bridge(id)));
     if pool.dns {
-        arguments.push(format!("--addn-hosts={}", hosts_file(names).display()));
+        arguments.push(format!("--addn-hosts={}", hosts_file(names, id).display()));
         arguments.extend([format!("--local=/{DOMAIN}/"), "--domain-needed".to_owned()]);
         arguments.extend((!upstream.is_empty()).then(|| "--no-resolv".to_owned()));
         arguments.extend(upstream.iter().map(|server| format!("--server={}#{}", server.ip(), server.port())));

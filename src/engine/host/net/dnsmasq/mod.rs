@@ -49,13 +49,11 @@ pub(super) struct Servers {
     names: Names,
     upstream: Vec<SocketAddr>,
     running: BTreeMap<u64, Server>,
-    /// The version of the names in the hosts file.
-    names_version: Option<u64>,
 }
 
 impl Servers {
     pub(super) fn new(names: Names, upstream: Vec<SocketAddr>) -> Servers {
-        Servers { names, upstream, running: BTreeMap::new(), names_version: None }
+        Servers { names, upstream, running: BTreeMap::new() }
     }
 
     /// Starts, reloads and stops processes to match the topology. Returns a warning for each pool that is not served.
@@ -117,7 +115,10 @@ impl Servers {
             }
         }
         let dhcp_hosts = config::dhcp_hosts(members());
-        let names_version = pool.dns.then(|| self.write_names(hosts)).transpose()?;
+        let names_version = pool.dns.then_some(hosts.version);
+        if pool.dns && self.running.get(&id).is_none_or(|server| server.names_version != names_version) {
+            self.write(&config::hosts_file(&self.names, id), &config::hosts(hosts, pool))?;
+        }
         let hosts_changed = self.running.get(&id).is_none_or(|server| server.dhcp_hosts != dhcp_hosts);
         if hosts_changed {
             self.write(&config::dhcp_hosts_file(&self.names, id), &dhcp_hosts)?;
@@ -145,15 +146,6 @@ impl Servers {
         }
     }
 
-    /// Brings the hosts file up to date, and returns its version.
-    fn write_names(&mut self, hosts: &HostNames) -> Result<u64, HostError> {
-        if self.names_version != Some(hosts.version) {
-            self.write(&config::hosts_file(&self.names), &config::hosts(hosts))?;
-            self.names_version = Some(hosts.version);
-        }
-        Ok(hosts.version)
-    }
-
     /// Replaces a file atomically. Only root and dnsmasq's group can enter the directory.
     fn write(&self, path: &Path, text: &str) -> Result<(), HostError> {
         let (directory, temporary) = (self.names.run_dir(), path.with_extension("new"));
@@ -169,7 +161,6 @@ impl Servers {
     }
 
     fn remove_files(&mut self) {
-        self.names_version = None;
         if let Err(error) = ignore_missing(std::fs::remove_dir_all(self.names.run_dir())) {
             blixard_util::warn!(directory = %self.names.run_dir().display(), %error, "cannot remove dnsmasq's files");
         }

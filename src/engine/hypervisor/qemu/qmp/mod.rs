@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
@@ -51,6 +52,8 @@ pub(crate) struct Monitor {
     calls: mpsc::Sender<QmpCall>,
     events: broadcast::Sender<QmpEvent>,
     task: LinkedTask,
+    /// The task owns it, so that the connection ends with the task.
+    socket: Weak<OwnedFd>,
 }
 
 /// The QMP events that the daemon handles.
@@ -74,6 +77,8 @@ pub(super) enum QmpEvent {
 impl Monitor {
     /// Waits for the greeting and negotiates capabilities.
     pub(super) async fn connect(stream: UnixStream) -> Result<Monitor, HypervisorError> {
+        let owned_socket = Arc::new(stream.as_fd().try_clone_to_owned().map_err(socket_error)?);
+        let socket = Arc::downgrade(&owned_socket);
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         let greeting = tokio::time::timeout(RESPONSE_TIMEOUT, read_message(&mut reader)).await;
@@ -86,8 +91,8 @@ impl Monitor {
         }
         let (calls, call_queue) = mpsc::channel(QUEUE_MAX);
         let (events, _) = broadcast::channel(QUEUE_MAX);
-        let task = QMP.link(serve(reader, writer, call_queue, events.clone()));
-        let monitor = Monitor { calls, events, task };
+        let task = QMP.link(serve(reader, writer, call_queue, events.clone(), owned_socket));
+        let monitor = Monitor { calls, events, task, socket };
         monitor.execute(QmpCapabilities {}).await?;
         Ok(monitor)
     }
@@ -152,6 +157,11 @@ impl Monitor {
         self.task.ended().await
     }
 
+    /// The connection, for a process that takes it over if this one dies.
+    pub(super) fn share_socket(&self) -> Result<OwnedFd, HypervisorError> {
+        self.socket.upgrade().ok_or(HypervisorError::Gone)?.try_clone().map_err(socket_error)
+    }
+
     /// Subscribes to future events.
     pub(super) fn events(&self) -> broadcast::Receiver<QmpEvent> {
         self.events.subscribe()
@@ -171,6 +181,10 @@ pub(super) fn request<C: Command>(command: C) -> Value {
 pub(super) fn reply_to<C: Command>(messages: &[Value]) -> Option<C::Reply> {
     let message = messages.iter().find(|message| message.get("id").is_some_and(|id| id == C::NAME))?;
     C::Reply::deserialize(message.get("return")?).ok()
+}
+
+fn socket_error(error: io::Error) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot duplicate the connection to QEMU: {error}"))
 }
 
 fn timeout_error(operation: &str, timeout: Duration) -> HypervisorError {
@@ -216,6 +230,7 @@ async fn serve(
     mut writer: OwnedWriteHalf,
     mut call_queue: mpsc::Receiver<QmpCall>,
     events: broadcast::Sender<QmpEvent>,
+    _socket: Arc<OwnedFd>,
 ) -> Result<(), String> {
     let mut pending: BTreeMap<u64, oneshot::Sender<QmpResult>> = BTreeMap::new();
     let mut last_id = 0;

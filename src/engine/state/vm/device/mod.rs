@@ -7,7 +7,7 @@ pub(super) mod verb;
 
 pub use mac::Mac;
 pub use nic::{FIRST_NIC, FURTHER_NICS_MAX, NicSpec, VmNic};
-pub use plug::{ATTACHED_VOLUMES_MAX, DeviceChange, Plug, PlugPhase, Plugged};
+pub use plug::{DeviceChange, Plug, PlugPhase, Plugged};
 pub use verb::DeviceVerb;
 
 use crate::Vm;
@@ -17,6 +17,8 @@ use std::sync::Arc;
 
 /// The layout of new VMs. `apply` uses it, so a higher one needs new rules.
 pub const LAYOUT_LATEST: u8 = 1;
+/// With all their snapshots, they stay within QEMU's limit of open files.
+pub const ATTACHED_VOLUMES_MAX: usize = 16;
 
 words!(
     Display: "display" {

@@ -8,7 +8,7 @@
 //! Without a process each step is immediate. A device keeps its slot: a guest that is migrated with two disks' slots
 //! swapped reads the wrong disk.
 
-use super::VmNic;
+use super::{ATTACHED_VOLUMES_MAX, VmNic};
 use crate::event::truncate_message;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit;
@@ -19,8 +19,6 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// With all their snapshots, they stay within QEMU's limit of open files.
-pub const ATTACHED_VOLUMES_MAX: usize = 16;
 /// The slots of the VM's PCI bridge.
 const SLOTS: std::ops::Range<u8> = 1..32;
 

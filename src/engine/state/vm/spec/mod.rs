@@ -10,7 +10,7 @@ use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec};
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::network::EgressRule;
-use crate::rules::RULES_VOLUMES;
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
 use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
@@ -163,6 +163,12 @@ spec_and_changes! {
         /// The time until its deletion, counted from when this was set; 0 is never.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub expires_ms: Option<u64> = None => Option<u64>,
+        /// The copies of volumes that were made for it are deleted with it.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub expire_volumes: Option<bool> = None => Option<bool>,
+        /// The volumes to attach. Only a command has them; a stored VM has plugs.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub volumes: Vec<String> = Vec::new(),
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -209,6 +215,10 @@ impl VmSpec {
         self.protect == Some(true)
     }
 
+    pub fn expires_volumes(&self) -> bool {
+        self.expire_volumes == Some(true)
+    }
+
     pub fn has_display(&self) -> bool {
         self.display == Some(Display::Vnc)
     }
@@ -241,10 +251,30 @@ impl VmSpec {
     }
 
     /// The attributes of `next` that a VM running with this spec gets at its next start, if any.
-    pub fn pending_changes(&self, next: &VmSpec) -> Option<String> {
+    pub fn pending_changes(&self, next: &VmSpec, rules: u8) -> Option<String> {
         let mut text = String::new();
-        VmSpec::ATTRIBUTES.print_pending(self, next, &mut text).ok()?;
+        // Older rules take a default that is written out for a change.
+        if rules < RULES_VOLUME_LIFECYCLE {
+            VmSpec::ATTRIBUTES.print_pending(self, next, &mut text).ok()?;
+        } else if self != next {
+            VmSpec::ATTRIBUTES.print_pending(&self.with_defaults(), &next.with_defaults(), &mut text).ok()?;
+        }
         Some(text).filter(|text| !text.is_empty())
+    }
+
+    /// The same virtual hardware, with its defaults written out.
+    fn with_defaults(&self) -> VmSpec {
+        VmSpec {
+            hardware: self.hardware.or(Some(0)),
+            display: self.display.or(Some(Display::None)),
+            tpm: Some(self.has_tpm()),
+            secure_boot: Some(self.has_secure_boot()),
+            ejected: Some(self.is_ejected()),
+            boot_order: self.boot_order.or(Some(BootOrder::DiskFirst)),
+            disk_bus: self.disk_bus.or(Some(DiskBus::Virtio)),
+            nic_model: self.nic_model.or(Some(NicModel::Virtio)),
+            ..self.clone()
+        }
     }
 
     /// The `spec` object of a VM's `json`.

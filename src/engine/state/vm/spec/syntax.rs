@@ -2,7 +2,7 @@
 
 use crate::attr_table::syntax::{Form, Number, Printer, Syntax, Word};
 use crate::network::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
-use crate::vm::device::{LAYOUT_LATEST, Mac};
+use crate::vm::device::{ATTACHED_VOLUMES_MAX, LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
 use blixard_text::{Refusal, attrs::shown, ssh_key};
 use serde_json::Value;
@@ -230,6 +230,32 @@ impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
 
     fn json(&self, items: &Vec<T>) -> Value {
         items.iter().map(ToString::to_string).collect()
+    }
+}
+
+/// Names separated by commas, in the order of their slots.
+pub(super) struct VolumeNames;
+
+impl Syntax<Vec<String>> for VolumeNames {
+    fn form(&self) -> Form {
+        Form::list("NAME,...", ATTACHED_VOLUMES_MAX)
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
+        Ok(word.text.split_terminator(',').map(str::to_owned).collect())
+    }
+
+    fn check(&self, name: &str, volumes: &Vec<String>) -> Result<(), Refusal> {
+        check_count(name, volumes.len(), ATTACHED_VOLUMES_MAX)?;
+        volumes.iter().try_for_each(|volume| blixard_text::name::check(volume))
+    }
+
+    fn print(&self, volumes: &Vec<String>, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(volumes, ",")
+    }
+
+    fn json(&self, volumes: &Vec<String>) -> Value {
+        volumes.as_slice().into()
     }
 }
 

@@ -1,6 +1,8 @@
 //! The table of VM attributes.
 
-use super::syntax::{CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys};
+use super::syntax::{
+    CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys, VolumeNames,
+};
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
     IOPS, MEMORY_BYTES, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
@@ -9,7 +11,8 @@ use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, 
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUMES,
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUME_LIFECYCLE,
+    RULES_VOLUMES,
 };
 use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
@@ -274,6 +277,17 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .since(RULES_VOLUMES)
     .default_text("0")
     .json_key("expires_ms"),
+    row(
+        "expire-volumes",
+        settable!(expire_volumes, Optional(YesNo)),
+        "whether a fork's copies of volumes are deleted with it, and plans skip it",
+    )
+    .since(RULES_VOLUME_LIFECYCLE)
+    .default_text("no")
+    .json_key("expire_volumes"),
+    row("volume", fixed!(volumes, VolumeNames), "volumes to attach; see volumes/list")
+        .since(RULES_VOLUME_LIFECYCLE)
+        .without_json(),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

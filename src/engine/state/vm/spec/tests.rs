@@ -108,8 +108,8 @@ fn released_attributes_keep_their_order_and_json() {
 #[test]
 fn pending_changes_list_only_the_virtual_hardware() {
     let (current, next) = (spec("cdrom=a"), spec("cpus=2 priority=1 firmware=uefi"));
-    assert_eq!(current.pending_changes(&next).as_deref(), Some("cpus=2 firmware=uefi cdrom="));
-    assert_eq!(current.pending_changes(&spec("cdrom=a priority=1")), None);
+    assert_eq!(current.pending_changes(&next, crate::ENTRY_FORMAT).as_deref(), Some("cpus=2 firmware=uefi cdrom="));
+    assert_eq!(current.pending_changes(&spec("cdrom=a priority=1"), crate::ENTRY_FORMAT), None);
 }
 
 #[test]
@@ -126,4 +126,19 @@ fn the_documented_health_defaults_are_the_real_ones() {
     let words: Vec<String> = docs.map(|doc| format!("{}={}", doc.name, doc.default.unwrap())).collect();
     assert_eq!(words.len(), 6);
     assert_eq!(spec(&words.join(" ")).health_policy(), VmSpec::default().health_policy());
+}
+
+#[test]
+fn a_default_that_is_written_out_needs_no_restart() {
+    let current = spec("hardware=latest");
+    let mut checked = 0;
+    for doc in VmSpec::ATTRIBUTES.docs() {
+        let Some(default) = doc.default.filter(|default| !default.contains(' ')) else { continue };
+        let next = VmSpec { hardware: current.hardware, ..spec(&format!("{}={default}", doc.name)) };
+        assert_eq!(current.pending_changes(&next, crate::ENTRY_FORMAT), None);
+        assert_eq!(next.pending_changes(&current, crate::ENTRY_FORMAT), None);
+        checked += 1;
+    }
+    assert!(checked > 20);
+    assert!(spec("cpus=1").pending_changes(&spec("tpm=no"), crate::rules::RULES_VOLUMES).is_some());
 }

@@ -5,11 +5,13 @@ use super::placement::check_fits;
 use super::settle::{remove_volume, store_volume};
 use crate::attr_table::syntax::Syntax;
 use crate::machine::transaction::Transaction;
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::vm::lifecycle::store_vm;
 use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS};
 use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, VolumeId};
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, size, yes_no};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -34,9 +36,16 @@ pub struct VolumeChanges {
     /// Only `new` takes it.
     #[serde(default)]
     pub storage: Option<String>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub protect: Option<bool>,
 }
 
 impl VolumeChanges {
+    /// The rules that these changes need.
+    pub(crate) fn since(&self) -> u8 {
+        if self.protect.is_some() { RULES_VOLUME_LIFECYCLE } else { RULES_VOLUMES }
+    }
+
     pub(crate) fn apply(&self, tx: &Transaction<'_>, volume: &mut NamedVolume) -> Result<(), Refusal> {
         if let Some(owner) = self.owner.as_deref().filter(|owner| **owner != *volume.owner) {
             tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
@@ -44,6 +53,7 @@ impl VolumeChanges {
             volume.check_detached()?;
             volume.owner = owner.into();
         }
+        volume.is_protected = self.protect.unwrap_or(volume.is_protected);
         let settings = &mut volume.settings;
         let bytes = self.bytes.unwrap_or(settings.bytes).saturating_add(self.added_bytes.unwrap_or_default());
         if bytes < settings.bytes {
@@ -74,7 +84,11 @@ pub(crate) fn volume_verb(
         VolumeVerb::Delete if tx.state.volumes.is_read(id) => {
             return Err(volume.busy("it is being copied; wait for that"));
         }
-        VolumeVerb::Delete => volume.check_detached().map(|()| remove_volume(tx, &volume))?,
+        VolumeVerb::Delete => {
+            volume.check_unprotected()?;
+            volume.check_detached()?;
+            remove_volume(tx, &volume);
+        }
         VolumeVerb::Search if volume.contents.search().is_none() => return Ok(Reply::Unchanged),
         VolumeVerb::Search => {
             volume.contents.repeat_search(tx.cx.seq);
@@ -117,6 +131,7 @@ impl fmt::Display for VolumeChanges {
             ("iops=", self.iops.map(|iops| iops.to_string())),
             ("bandwidth=", self.bandwidth.map(size::print)),
             ("backup=", self.backup.map(|backup| yes_no::print(backup).to_owned())),
+            ("protect=", self.protect.map(|protect| yes_no::print(protect).to_owned())),
             ("storage=", self.storage.as_deref().map(|storage| quote(storage).into_owned())),
             ("owner=", self.owner.as_deref().map(|owner| quote(owner).into_owned())),
         ];

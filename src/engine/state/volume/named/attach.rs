@@ -1,13 +1,15 @@
 //! Attaching and detaching volumes, and their part in the operations of their VM.
 
 use super::placement::check_fits;
-use super::settle::store_volume;
+use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, check_serial};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::device::{PlugPhase, Plugged};
 use crate::volume::snapshot::CHAIN_MAX;
-use crate::{AccessTarget, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmSpec};
+use crate::{
+    AccessTarget, Contents, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmSpec,
+};
 use blixard_text::{Code, Refusal};
 
 pub(crate) fn attach(
@@ -51,6 +53,28 @@ pub(crate) fn attach(
     vm.plug(plugged)?;
     store_volume(tx, NamedVolume { vm: Some(vm.id), ..volume }, Some(EventKind::Attached(vm.id)));
     Ok(VmTransition::Changed(EventKind::Set))
+}
+
+/// `volume=`. A volume that is attached already keeps its serial.
+pub(crate) fn attach_missing(tx: &mut Transaction<'_>, vm: &mut Vm, names: &[String]) -> Result<(), Refusal> {
+    for name in names {
+        if !tx.state.volumes.is_attached(name, vm) {
+            attach(tx, vm, name, None)?;
+            vm.check_fits_memory(tx.state.rules())?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a stopped VM, and the volumes that expire with it.
+pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    let change = vm.delete()?;
+    for volume in tx.state.volumes.clone().attached_to(vm) {
+        if volume.expires_with(vm) {
+            remove_volume(tx, volume);
+        }
+    }
+    Ok(change)
 }
 
 pub(crate) fn detach(state: &State, vm: &mut Vm, name: &str, force: bool) -> Result<VmTransition, Refusal> {
@@ -132,6 +156,10 @@ impl State {
 
     /// Checks that a write to the volume's `data` can start.
     pub fn check_volume_replaceable(&self, volume: &NamedVolume) -> Result<(), Refusal> {
+        // Protection must not keep a volume from getting its first contents.
+        if volume.contents == Contents::Present {
+            volume.check_unprotected()?;
+        }
         volume.check_idle()?;
         self.check_volume_unused(volume)?;
         if volume.node.is_none() {

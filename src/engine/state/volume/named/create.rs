@@ -3,7 +3,9 @@
 use super::attach::check_volume_failover;
 use super::placement::{check_fits, roomiest};
 use super::settle::store_volume;
-use super::{NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask, check_serial};
+use super::{
+    Layer, NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask, check_serial,
+};
 use crate::machine::transaction::Transaction;
 use crate::storage::is_ceph;
 use crate::vm::device::Plugged;
@@ -151,9 +153,21 @@ pub(crate) fn clone_volumes(
         let mut copy = draft_for(tx, clone, &layer.serial, &layer.serial)?;
         copy.settings = VolumeSettings { bytes: layer.disk_bytes, ..volume.settings };
         copy.shared_storage.clone_from(&volume.shared_storage);
+        copy.is_copy_for_vm = tx.has_volume_lifecycle();
+        if tx.has_volume_lifecycle() && source.shares_layer(snapshot) {
+            copy.layers.push(forked_layer(volume, layer, clone.id));
+        }
         start(tx, copy, VolumeOrigin::Snapshot { vm: source.id, snapshot, volume: Some(volume.id) }, node)?;
     }
     Ok(())
+}
+
+/// A copy's part of the snapshot `forked`. Its size is an estimate until the copy has been made.
+fn forked_layer(source: &NamedVolume, layer: &Layer, fork: VmId) -> Layer {
+    let chain = source.layers.iter().filter(|older| older.id <= layer.id);
+    let stored_bytes = chain.filter_map(|older| older.stored_bytes).fold(0, u64::saturating_add);
+    let forked = Layer::new(layer.id, Some(fork), layer.serial.clone(), layer.disk_bytes);
+    Layer { stored_bytes: Some(stored_bytes.min(layer.disk_bytes)), ..forked }
 }
 
 fn node_to_read(state: &State, volume: &NamedVolume) -> Result<NodeId, Refusal> {
@@ -183,6 +197,9 @@ fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<NamedVolume, R
         created: tx.cx.now,
         changed: tx.cx.now,
         changed_seq: 0,
+        is_protected: false,
+        is_copy_for_vm: false,
+        stays_in_drain: false,
     })
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod apply;
 pub(crate) mod attach;
 pub(crate) mod create;
 pub(crate) mod invariants;
+pub(crate) mod operation;
 pub(crate) mod placement;
 pub(crate) mod report;
 pub(crate) mod restore;
@@ -27,8 +28,9 @@ pub use restore::SavedVolume;
 pub use table::NamedVolumes;
 
 use crate::support::keyword_enum::words;
-use crate::{Contents, DiskId, NodeId, SnapshotId, Usage, VmId, VolumeId};
+use crate::{Contents, DiskId, NodeId, OperationId, SnapshotId, Usage, Vm, VmId, VolumeId};
 use blixard_text::{Refusal, name};
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -70,6 +72,15 @@ pub struct NamedVolume {
     pub created: HybridTime,
     pub changed: HybridTime,
     pub changed_seq: u64,
+    /// It cannot be deleted, and its data cannot be replaced.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_protected: bool,
+    /// It was copied for the fork or clone that it is attached to, and has never been detached.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_copy_for_vm: bool,
+    /// Its move was cancelled, so the current drain of its node leaves it there.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub stays_in_drain: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +132,12 @@ pub struct VolumeWork {
     /// Reports repeat it. For a move, it is the entry that identifies the new copy.
     pub id: u64,
     pub task: VolumeTask,
+    /// Only a move or a write that began while the volume was detached has one. Other work is part of its VM's.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub operation: Option<OperationId>,
+    /// Its node has begun to install a write, which can no longer be cancelled.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_irreversible: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,6 +228,15 @@ impl NamedVolume {
         Some(format!("volume '{}' {problem}", self.name))
     }
 
+    /// True if the deletion of its VM deletes it too.
+    pub fn expires_with(&self, vm: &Vm) -> bool {
+        vm.spec.expires_volumes() && self.is_copy_for_vm && !self.is_protected
+    }
+
+    fn check_unprotected(&self) -> Result<(), Refusal> {
+        if self.is_protected { Err(self.busy("it is protected; 'set protect=no' first")) } else { Ok(()) }
+    }
+
     pub fn check_idle(&self) -> Result<(), Refusal> {
         if self.work.is_some() { Err(self.busy(&format!("it is {}; wait for that", self.state()))) } else { Ok(()) }
     }
@@ -244,7 +270,7 @@ impl NamedVolume {
     }
 
     fn begin(&mut self, task: VolumeTask, seq: u64) {
-        self.work = Some(VolumeWork { id: seq, task });
+        self.work = Some(VolumeWork { id: seq, task, operation: None, is_irreversible: false });
     }
 
     fn busy(&self, reason: &str) -> Refusal {

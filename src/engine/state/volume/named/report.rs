@@ -1,7 +1,7 @@
 //! The reports of nodes about named volumes, and the search for a missing one.
 
 use super::settle::store_volume;
-use super::{Layer, NamedVolume, VolumeTask};
+use super::{Layer, NamedVolume, VolumeTask, VolumeWork};
 use crate::event::truncate_message;
 use crate::machine::transaction::{Moment, Transaction};
 use crate::vm::ERROR_BYTES_MAX;
@@ -17,11 +17,11 @@ use std::fmt;
 pub enum VolumeReport {
     /// The node asks to start a write. A refusal forbids it.
     Writing,
-    /// The merge has passed its checks.
+    /// The merge or the write has passed its checks.
     Prepared {
         work: u64,
     },
-    /// After a merge, `stored_bytes` is the size of the layer that remains.
+    /// `stored_bytes` is the size of the layer that remains of a merge, or that a fork's copy starts with.
     Done {
         work: u64,
         stored_bytes: u64,
@@ -72,8 +72,10 @@ pub(crate) fn volume_report(tx: &mut Transaction<'_>, id: VolumeId, report: &Vol
             Some(EventKind::DiskWrite(DiskWriteStatus::Writing))
         }
         Prepared { .. } => {
-            if let Some(VolumeTask::Merge { is_prepared, .. }) = volume.work.as_mut().map(|work| &mut work.task) {
-                *is_prepared = true;
+            match &mut volume.work {
+                Some(VolumeWork { task: VolumeTask::Merge { is_prepared, .. }, .. }) => *is_prepared = true,
+                Some(VolumeWork { operation: Some(_), is_irreversible, .. }) => *is_irreversible = true,
+                Some(_) | None => {}
             }
             None
         }
@@ -129,6 +131,9 @@ impl NamedVolume {
             VolumeTask::Create(_) if self.contents == Contents::Blank => None,
             VolumeTask::Create(_) => {
                 self.contents = Contents::Present;
+                if let Some(forked) = self.layers.first_mut() {
+                    forked.stored_bytes = Some(stored_bytes);
+                }
                 Some(EventKind::Ready)
             }
             VolumeTask::Move { to } => {
@@ -151,8 +156,11 @@ impl NamedVolume {
         }
     }
 
-    fn work_failed(&mut self, reason: &str) -> EventKind {
+    pub(super) fn work_failed(&mut self, reason: &str) -> EventKind {
         let message = format!("{} it failed: {reason}", self.state());
+        if self.source().is_some() {
+            self.layers.clear();
+        }
         if let Some(VolumeTask::Merge { layer: failed, .. }) = self.work.take().map(|work| work.task) {
             self.layers.iter_mut().for_each(|layer| layer.is_stuck |= layer.id == failed);
         }

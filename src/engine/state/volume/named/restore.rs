@@ -56,6 +56,7 @@ pub(crate) fn reserve_volume(
     let storage = storage.filter(|id| tx.state.can_reach(&node, id.as_deref()));
     volume.shared_storage =
         old.as_ref().map(|old| &old.shared_storage).or(storage.as_ref()).unwrap_or(&vm.volume.shared_storage).clone();
+    volume.is_protected = old.as_ref().is_some_and(|old| old.is_protected);
     displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
     let settings = VolumeChanges {
         bytes: Some(saved.size),
@@ -72,6 +73,7 @@ fn reserve_intact(tx: &mut Transaction<'_>, volume: &NamedVolume, saved: &SavedV
     if *volume.name != saved.name || volume.settings.skips_backups {
         return Err(volume.busy("it has the serial of a saved volume, but another name or backup=no; detach it first"));
     }
+    volume.check_unprotected()?;
     if !tx.is_by_admin() {
         tx.state.check_volume_replaceable(volume)?;
     }

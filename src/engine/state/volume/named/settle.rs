@@ -8,13 +8,16 @@ use crate::scheduler::capacity::capacity_freed;
 use crate::vm::device::PlugPhase;
 use crate::vm::lifecycle::{store_vm, track};
 use crate::{
-    ActualState, Contents, DiskJob, EventKind, Node, NodeId, ObjectKind, OperationKind, State, Subject, Vm, VmId,
+    ActualState, Contents, DiskJob, DiskWriteStatus, EventKind, Node, NodeId, ObjectKind, OperationId, OperationKind,
+    State, Subject, Vm, VmId,
 };
+use std::sync::Arc;
 
 /// The most volumes that a drain copies from a node at once, apart from those that follow a VM.
 const DRAIN_MOVES_MAX: usize = 2;
 
-pub(crate) fn store_volume(tx: &mut Transaction<'_>, volume: NamedVolume, event: Option<EventKind>) {
+pub(crate) fn store_volume(tx: &mut Transaction<'_>, mut volume: NamedVolume, event: Option<EventKind>) {
+    track_operation(tx, &mut volume, event.as_ref());
     announce(tx, &volume, event);
     let at = tx.moment();
     if let Some(old) = tx.state.volumes.insert(volume, at) {
@@ -24,7 +27,43 @@ pub(crate) fn store_volume(tx: &mut Transaction<'_>, volume: NamedVolume, event:
 
 pub(crate) fn remove_volume(tx: &mut Transaction<'_>, volume: &NamedVolume) {
     announce(tx, volume, Some(EventKind::Removed));
+    if let Some(operation) = volume.operation() {
+        end_operation(tx, operation, Some("the volume was deleted"));
+    }
     tx.state.volumes.remove(volume.id);
+}
+
+/// Records the start and the end of a detached volume's move or write in the table of operations.
+fn track_operation(tx: &mut Transaction<'_>, volume: &mut NamedVolume, event: Option<&EventKind>) {
+    let earlier = tx.state.volumes.get(volume.id).and_then(NamedVolume::operation);
+    match earlier {
+        Some(_) if earlier == volume.operation() => tx.cx.touch(ObjectKind::Operation),
+        Some(done) if matches!(event, Some(EventKind::DiskMoved | EventKind::DiskWrite(DiskWriteStatus::Done))) => {
+            end_operation(tx, done, None);
+        }
+        Some(failed) => end_operation(tx, failed, volume.error.as_deref().or(Some("it is no longer needed"))),
+        None => {}
+    }
+    let kind = match event {
+        Some(EventKind::Moving(_)) => OperationKind::MoveDisk,
+        Some(EventKind::DiskWrite(DiskWriteStatus::Writing)) => OperationKind::WriteDisk,
+        _ => return,
+    };
+    if volume.vm.is_some() || !tx.has_volume_lifecycle() {
+        return;
+    }
+    let at = tx.moment();
+    let id = tx.state.operations.begin_for_volume(kind, volume, at);
+    if let Some(work) = &mut volume.work {
+        work.operation = Some(id);
+    }
+    tx.cx.touch_members(ObjectKind::Operation);
+}
+
+fn end_operation(tx: &mut Transaction<'_>, id: OperationId, error: Option<&str>) {
+    let at = tx.moment();
+    tx.state.operations.record_end(id, error.map(Into::into), at);
+    tx.cx.touch_members(ObjectKind::Operation);
 }
 
 fn announce(tx: &mut Transaction<'_>, volume: &NamedVolume, event: Option<EventKind>) {
@@ -51,10 +90,17 @@ pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
         } else if let Some(id) = tx.cx.unsettled_vms.pop_first() {
             let Ok(mut vm) = tx.state.vms.existing(id) else { continue };
             let was_waiting = vm.operations.has(OperationKind::Devices);
+            let old_problem = device_problem(&vm);
             track(tx, &mut vm);
 
             if was_waiting && !vm.operations.has(OperationKind::Devices) {
                 store_vm(tx, vm, EventKind::OperationDone(OperationKind::Devices));
+            } else if let Some(problem) = device_problem(&vm)
+                && old_problem.as_ref() != Some(&problem)
+                && tx.has_volume_lifecycle()
+            {
+                // Commands that wait for the VM follow its events.
+                store_vm(tx, vm, EventKind::trouble(&problem));
             } else {
                 tx.state.vms.annotate(tx.cx, vm);
             }
@@ -62,6 +108,10 @@ pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
             return;
         }
     }
+}
+
+fn device_problem(vm: &Vm) -> Option<Arc<str>> {
+    vm.operations.get(OperationKind::Devices)?.problem.clone()
 }
 
 /// Examines the volumes of a node whose drain can go on.
@@ -76,6 +126,7 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
     let vm = volume.vm.and_then(|id| state.vms.get(id)).filter(|vm| vm.plug_of(volume.id).is_some()).map(AsRef::as_ref);
     if let Some(former) = volume.vm.take_if(|_| vm.is_none()) {
         volume.layers.iter_mut().for_each(|layer| layer.was_detached = true);
+        volume.is_copy_for_vm = false;
         return Some(EventKind::Detached(former));
     }
     if let Some(vm) = vm {
@@ -120,6 +171,8 @@ fn release_layers(state: &State, volume: &mut NamedVolume) {
         let is_gone = |vm: &mut VmId| {
             state.vms.get(*vm).is_none_or(|vm| match vm.volume.snapshot(layer.id) {
                 Some(snapshot) => snapshot.base_of.is_some() && layer.was_detached,
+                // A fork gets its first snapshot once its first disk has been copied.
+                None if vm.operations.has(OperationKind::Clone) => false,
                 None => !vm.volume.is_missing(),
             })
         };
@@ -158,13 +211,18 @@ fn follow(state: &State, volume: &mut NamedVolume, vm: Option<&Vm>, seq: u64) ->
         // It has no data to move.
         volume.node = None;
     }
+    if volume.stays_in_drain && !is_evacuated {
+        volume.stays_in_drain = false;
+        volume.error = None;
+    }
     let has_other_work = volume.work.is_some() && volume.target().is_none();
     if has_other_work || volume.contents != Contents::Present || state.volumes.is_read(volume.id) {
         return None;
     }
     let target = match vm.and_then(|vm| vm.node) {
         Some(node) => Some(node).filter(|node| *node != from),
-        None => is_evacuated.then(|| drain_target(state, volume, from)).flatten(),
+        None if is_evacuated && !volume.stays_in_drain => drain_target(state, volume, from),
+        None => None,
     };
     if target == volume.target() {
         return None;
@@ -180,7 +238,9 @@ fn drain_target(state: &State, volume: &NamedVolume, from: NodeId) -> Option<Nod
     if let Some(target) = volume.target() {
         return state.nodes.get(target)?.check_schedulable().is_ok().then_some(target);
     }
-    let mut moving = state.volumes.on_node(from).filter(|other| other.target().is_some() && other.error.is_none());
-    let fits = |node: &Node| free_local_bytes(state, node) >= volume.space_bytes();
-    moving.nth(DRAIN_MOVES_MAX - 1).is_none().then(|| roomiest(state, volume, fits))?
+    let moving = state.volumes.on_node(from).filter(|other| other.target().is_some() && other.error.is_none());
+    if moving.take(DRAIN_MOVES_MAX).count() == DRAIN_MOVES_MAX {
+        return None;
+    }
+    roomiest(state, volume, |node: &Node| free_local_bytes(state, node) >= volume.space_bytes())
 }

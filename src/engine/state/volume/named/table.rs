@@ -2,6 +2,7 @@
 
 use super::{Layer, NamedVolume};
 use crate::machine::transaction::Moment;
+use crate::operation::Operations;
 use crate::support::index::{Counts, Sums, differences};
 use crate::user::usage::UsageByOwner;
 use crate::vm::device::PlugPhase;
@@ -98,9 +99,9 @@ impl NamedVolumes {
         own.filter_map(move |volume| Some((volume, volume.layer(vm.id, id)?)))
     }
 
-    /// An attached volume that a revert to the snapshot would leave alone.
-    pub fn outside_snapshot<'a>(&'a self, vm: &'a Vm, id: SnapshotId) -> Option<&'a NamedVolume> {
-        self.attached_to(vm).find(|volume| volume.layer(vm.id, id).is_none_or(|layer| layer.was_detached))
+    /// The attached volumes that a revert to the snapshot would leave alone.
+    pub fn outside_snapshot<'a>(&'a self, vm: &'a Vm, id: SnapshotId) -> impl Iterator<Item = &'a NamedVolume> {
+        self.attached_to(vm).filter(move |volume| volume.layer(vm.id, id).is_none_or(|layer| layer.was_detached))
     }
 
     /// True if the log says that the volume with this directory name was deleted.
@@ -115,6 +116,10 @@ impl NamedVolumes {
     pub(crate) fn existing_named(&self, name: &str) -> Result<&NamedVolume, Refusal> {
         let missing = || Refusal::not_found(format!("volume '{}' was not found: see volumes/list", shown(name)));
         self.named(name).ok_or_else(missing)
+    }
+
+    pub(crate) fn is_attached(&self, name: &str, vm: &Vm) -> bool {
+        self.attached_to(vm).any(|volume| *volume.name == *name)
     }
 
     pub(crate) fn related_to(&self, vm: VmId) -> impl Iterator<Item = &NamedVolume> {
@@ -169,9 +174,13 @@ impl NamedVolumes {
     }
 
     /// Detaches the volumes from the nodes of the cluster that was backed up.
-    pub(crate) fn restore(&mut self, at: Moment) {
+    pub(crate) fn restore(&mut self, operations: &mut Operations, at: Moment) {
+        let reason = "the cluster was restored from a backup";
         for mut volume in Vec::from_iter(self.iter().cloned()) {
-            volume.mark_missing("the cluster was restored from a backup", at);
+            if let Some(id) = volume.operation() {
+                operations.record_end(id, Some(reason.into()), at);
+            }
+            volume.mark_missing(reason, at);
             self.insert(volume, at);
         }
     }

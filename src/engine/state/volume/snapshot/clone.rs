@@ -75,6 +75,7 @@ pub(super) fn spec_of_copy(spec: &VmSpec) -> VmSpec {
         publish: Vec::new(),
         protect: None,
         expires_ms: None,
+        expire_volumes: None,
         users: Vec::new(),
         nics: spec.nics.iter().map(|nic| NicSpec { ip: None, ..nic.clone() }).collect(),
         ..spec.clone()

@@ -45,7 +45,7 @@ pub(crate) fn fork(
     let saved_keys = memory.spec.ssh_keys.clone();
     let mut vm = draft(tx, source, name, &spec, Some((node, id)))?;
     take_saved_slots(&mut vm, &memory);
-    if let Some(difference) = memory.hardware_difference(&vm) {
+    if let Some(difference) = memory.hardware_difference(&vm, tx.state.rules()) {
         return Err(Refusal::invalid(format!("invalid fork: the memory of '{snapshot}' was saved with {difference}")));
     }
     tx.state.check_user_quota(&vm.owner, vm.running_usage())?;
@@ -122,9 +122,14 @@ impl Vm {
         self.volume.last_snapshot_id = Some(id);
     }
 
+    /// True if the copies of this snapshot get that layer.
+    pub(crate) fn shares_layer(&self, id: SnapshotId) -> bool {
+        self.has_local_disk() && self.volume.snapshot(id).is_some_and(|snapshot| snapshot.memory.is_some())
+    }
+
     /// The size to expect of that layer in a copy of this snapshot; 0 if the copy gets none.
     pub(super) fn shared_layer_bytes(&self, id: SnapshotId) -> u64 {
-        let shared = self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some() && self.has_local_disk());
+        let shared = self.volume.snapshot(id).filter(|_| self.shares_layer(id));
         let chain = self.volume.snapshots.iter().filter(|snapshot| snapshot.id <= id);
         let stored_bytes = chain.map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add);
         shared.map_or(0, |snapshot| stored_bytes.min(snapshot.disk_bytes))

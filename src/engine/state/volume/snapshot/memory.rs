@@ -59,26 +59,26 @@ impl SavedMemory {
         self.file.as_ref().map_or(self.spec.memory_bytes, |file| file.bytes)
     }
 
-    /// How the hardware of the VM's next start differs. A guest does not notice a larger disk.
-    pub(super) fn hardware_difference(&self, vm: &Vm) -> Option<String> {
+    /// How the hardware of the VM's next start differs. A disk may have grown.
+    pub(super) fn hardware_difference(&self, vm: &Vm, rules: u8) -> Option<String> {
         let saved = VmSpec { disk_bytes: vm.spec.disk_bytes, ha: vm.spec.ha, ..VmSpec::clone(&self.spec) };
         let place = |plug: &Plug| (plug.slot, plug.phase, plug.name().to_owned());
         let has_other_plugs = self.plugs.iter().map(place).ne(vm.plugs.iter().map(place));
-        vm.spec.pending_changes(&saved).or_else(|| has_other_plugs.then(|| "other volumes or NICs".to_owned()))
+        vm.spec.pending_changes(&saved, rules).or_else(|| has_other_plugs.then(|| "other volumes or NICs".to_owned()))
     }
 
     /// Like [`SavedMemory::hardware_difference`], for a guest that keeps its addresses and volumes.
-    pub(super) fn difference(&self, vm: &Vm) -> Option<String> {
+    pub(super) fn difference(&self, vm: &Vm, rules: u8) -> Option<String> {
         let is_same = self.nics.iter().map(|nic| (nic.ip, nic.mac)).eq(vm.nics().map(|(_, nic)| (nic.ip, nic.mac)))
             && self.plugs.iter().map(Plug::volume).eq(vm.plugs.iter().map(Plug::volume));
-        self.hardware_difference(vm).or_else(|| (!is_same).then(|| "other addresses or volumes".to_owned()))
+        self.hardware_difference(vm, rules).or_else(|| (!is_same).then(|| "other addresses or volumes".to_owned()))
     }
 }
 
 /// The verb `snapshot memory=yes`.
 pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
     let change = take(tx, vm, name, SnapshotOrigin::User)?;
-    add_memory(vm).map(|()| change)
+    add_memory(vm, tx.state.rules()).map(|()| change)
 }
 
 /// The verb `suspend`.
@@ -90,11 +90,11 @@ pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition,
         return Ok(VmTransition::Unchanged);
     }
     let (_, change) = begin(tx, vm, None, "suspend", SnapshotOrigin::User, true)?;
-    add_memory(vm).map(|()| change)
+    add_memory(vm, tx.state.rules()).map(|()| change)
 }
 
 /// Extends the snapshot that has just been begun.
-fn add_memory(vm: &mut Vm) -> Result<(), Refusal> {
+fn add_memory(vm: &mut Vm, rules: u8) -> Result<(), Refusal> {
     let busy =
         |reason: &str| Refusal::busy(format!("the memory of {} cannot be saved (busy): {reason}", vm.display_name()));
     if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
@@ -103,7 +103,7 @@ fn add_memory(vm: &mut Vm) -> Result<(), Refusal> {
     if vm.is_resuming() {
         return Err(busy("it is still resuming; wait until it is ready"));
     }
-    if let Some(pending) = vm.effective_spec().pending_changes(&vm.spec) {
+    if let Some(pending) = vm.effective_spec().pending_changes(&vm.spec, rules) {
         return Err(busy(&format!("it needs a restart for {pending}")));
     }
     let memory = SavedMemory {
@@ -160,12 +160,12 @@ impl Vm {
     }
 
     /// Refuses a change that its saved memory would not fit.
-    pub(crate) fn check_fits_memory(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_fits_memory(&self, rules: u8) -> Result<(), Refusal> {
         let saving = self.snapshot_awaiting_memory().and_then(|snapshot| snapshot.memory.as_ref());
         let difference = match &self.resume {
-            Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self),
-            Some(resume) => resume.memory.difference(self),
-            None => saving.and_then(|memory| memory.difference(self)),
+            Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self, rules),
+            Some(resume) => resume.memory.difference(self, rules),
+            None => saving.and_then(|memory| memory.difference(self, rules)),
         };
         difference.map_or(Ok(()), |difference| {
             let vm = self.display_name();
@@ -186,9 +186,9 @@ impl Vm {
     }
 
     /// The disks have been reverted. Only a VM that should run gets the snapshot's memory too.
-    pub(crate) fn revert_memory(&mut self, id: SnapshotId) {
+    pub(crate) fn revert_memory(&mut self, id: SnapshotId, rules: u8) {
         let memory = self.volume.snapshot(id).and_then(|snapshot| snapshot.memory.clone());
-        let fitting = memory.filter(|memory| memory.difference(self).is_none());
+        let fitting = memory.filter(|memory| memory.difference(self, rules).is_none());
         self.resume = fitting.map(|memory| Resume { cause: ResumeCause::Revert, snapshot: id, memory });
     }
 

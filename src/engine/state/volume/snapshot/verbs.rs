@@ -101,9 +101,12 @@ fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<()
     }
     let Some(memory) = snapshot.memory.as_ref().filter(|_| vm.desired != DesiredState::Stopped) else { return Ok(()) };
     let detached = || {
-        Some(format!("volume '{}', which was detached since", state.volumes.outside_snapshot(vm, snapshot.id)?.name))
+        Some(format!(
+            "volume '{}', which was detached since",
+            state.volumes.outside_snapshot(vm, snapshot.id).next()?.name
+        ))
     };
-    memory.difference(vm).or_else(detached).map_or(Ok(()), |difference| {
+    memory.difference(vm, state.rules()).or_else(detached).map_or(Ok(()), |difference| {
         Err(Refusal::busy(format!(
             "{} is busy: the memory of '{}' was saved with {difference}; stop the VM to revert only its disks",
             vm.display_name(),

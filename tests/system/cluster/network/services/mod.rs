@@ -127,7 +127,7 @@ impl Fixture {
     }
 
     fn set_name(&mut self, name: &str, address: &str) {
-        self.names.addresses = [(name.to_owned(), ip(address))].into();
+        self.names.addresses = [(name.to_owned(), vec![ip(address)])].into();
         self.names.version += 1;
     }
 

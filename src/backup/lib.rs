@@ -1,0 +1,60 @@
+//! `blixard backup`, `blixard restore-vm` and the runs of plans: a VM in a directory of content-addressed chunks.
+//!
+//! The directory is a stored format, which docs/internals/vms.md specifies.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod detached;
+pub mod directory;
+mod download;
+mod manifest;
+mod mount;
+mod offsite;
+pub mod operation;
+pub mod plan;
+mod prune;
+mod qcow2;
+mod restic;
+pub mod restore;
+mod restore_spec;
+mod retention;
+pub mod save;
+mod stand_in;
+mod store;
+mod upload;
+mod verify;
+mod vm_json;
+
+use blixard_client::failure::{Failure, at, explained};
+use blixard_client::json::settle;
+use blixard_client::output::print_error as note;
+use blixard_ninep::client::Client;
+use blixard_text::Code;
+use blixard_util::signals::ShutdownSignals;
+
+const INTERRUPTED: &str = "interrupted";
+
+/// Like [`explained`], but a signal ends the work.
+async fn interruptible<T>(
+    client: &Client,
+    signals: &mut ShutdownSignals,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        done = explained(client, work) => done,
+        () = signals.recv() => Err(Failure::Vm(INTERRUPTED.to_owned())),
+    }
+}
+
+async fn read(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
+    client.read_all(path).await.map_err(at(path))
+}
+
+/// A text file, or `None` if it does not exist.
+async fn read_if_exists(client: &Client, path: &str) -> Result<Option<String>, Failure> {
+    match client.read_all(path).await {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.is_refused_with(Code::NotFound) => Ok(None),
+        Err(error) => Err(at(path)(error)),
+    }
+}

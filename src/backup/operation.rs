@@ -1,0 +1,73 @@
+//! The client's end of a backup or restore operation. Dropping it cancels the operation.
+
+use super::manifest::SavedVolume;
+use super::{explained, read};
+use blixard_client::failure::{Failure, at};
+use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::linux::open;
+use blixard_text::{attrs, kv};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+/// The rules that introduced operations.
+const RULES_MIN: u8 = 24;
+
+pub(super) struct Operation {
+    file: ClientFile,
+    path: String,
+    /// The volumes to read or write.
+    pub(super) volumes: Vec<SavedVolume>,
+    /// A restore writes only the volumes.
+    pub(super) keeps_disk: bool,
+}
+
+/// Where the data of an operation is.
+#[derive(Default, Deserialize)]
+pub(super) struct Subject {
+    pub(super) vm: u64,
+    pub(super) snapshot: Option<String>,
+    pub(super) version: Option<String>,
+    /// The snapshot that the plan has kept from its last backup.
+    pub(super) base: Option<String>,
+    pub(super) base_version: Option<String>,
+    #[serde(default)]
+    pub(super) volumes: Vec<SavedVolume>,
+    #[serde(default)]
+    pub(super) keeps_disk: bool,
+}
+
+/// False until every node has been upgraded to a release with operations.
+pub async fn is_supported(client: &Client) -> Result<bool, Failure> {
+    let version = read(client, "version").await?;
+    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(RULES_MIN))
+}
+
+pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(bytes).map_err(|error| at(path)(ClientError::Protocol(error.to_string())))
+}
+
+impl Operation {
+    /// Writes the verb with those attributes that have a value.
+    pub(super) async fn start(
+        client: &Client,
+        path: &str,
+        verb: &str,
+        attributes: &[(&str, Option<&str>)],
+    ) -> Result<(Operation, Subject), Failure> {
+        let words = attributes.iter().filter_map(|(key, value)| Some(format!(" {key}={}", attrs::quote((*value)?))));
+        let line = format!("{verb}{}\n", words.collect::<String>());
+        explained(client, async {
+            let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
+            file.write(0, line.as_bytes()).await.map_err(at(path))?;
+            let mut subject: Subject = parse_json(path, &file.read(0).await.map_err(at(path))?)?;
+            let volumes = std::mem::take(&mut subject.volumes);
+            Ok((Operation { file, path: path.to_owned(), volumes, keeps_disk: subject.keeps_disk }, subject))
+        })
+        .await
+    }
+
+    /// Fails with the operation's error, if it has one.
+    pub(super) async fn finish(self) -> Result<(), Failure> {
+        self.file.write(0, b"finish\n").await.map_err(at(&self.path))
+    }
+}

@@ -1,0 +1,128 @@
+//! Adapts the spec of a backup to the cluster that it is restored on.
+
+use super::manifest::Manifest;
+use super::note;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_ninep::client::Client;
+use blixard_text::{attrs, name};
+
+/// The attributes that name an object which a VM can do without, and that object's directory.
+const OPTIONAL_OBJECTS: [(&str, &str); 4] =
+    [("storage", "storage"), ("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];
+
+/// The attributes of the VM to create.
+#[derive(Debug)]
+pub(super) struct RestoreSpec {
+    /// The attributes from the backup that the user has left alone.
+    saved: Vec<(String, String)>,
+    given: Vec<(String, String)>,
+    pub(super) name: Option<String>,
+}
+
+impl RestoreSpec {
+    /// Each of `words` replaces the saved values of its attribute. An empty value only removes them.
+    pub(super) fn new(manifest: &Manifest, new_name: Option<&str>, words: &[String]) -> Result<RestoreSpec, Failure> {
+        let mut given = Vec::new();
+        for word in words {
+            given.push(match word.split_once('=') {
+                // The key could return an existing VM, whose disk would then be replaced.
+                Some(("id", _)) => return Err(Failure::InvalidArguments("a restore takes no id=")),
+                Some(("name", _)) => return Err(Failure::InvalidArguments("give the name with --name")),
+                Some((key, value)) => (key.to_owned(), value.to_owned()),
+                None => {
+                    let word = attrs::shown(word);
+                    return Err(Failure::Vm(format!("invalid attribute '{word}': expected ATTR=VALUE")));
+                }
+            });
+        }
+        // An address belongs to its pool.
+        let is_replaced = |key: &str| given.iter().any(|(given, _)| given == key || given == "pool" && key == "ip");
+        let saved = attrs::parse_words(&manifest.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
+        let saved = saved.into_iter().filter(|attr| {
+            !matches!(&*attr.key, "id" | "name" | "expires" | "expire-volumes") && !is_replaced(&attr.key)
+        });
+        let saved = saved.map(|attr| (attr.key, attr.value.unwrap_or_default())).collect();
+        given.retain(|(_, value)| !value.is_empty());
+        let vm_name = new_name.or(manifest.name.as_deref());
+        vm_name.map_or(Ok(()), name::check).map_err(|refusal| Failure::Vm(refusal.message))?;
+        Ok(RestoreSpec { saved, given, name: vm_name.map(str::to_owned) })
+    }
+
+    pub(super) fn has_given_attributes(&self) -> bool {
+        !self.given.is_empty()
+    }
+
+    fn saved(&self, key: &str) -> Option<String> {
+        self.saved.iter().find(|(saved, _)| saved == key).map(|(_, value)| value.clone())
+    }
+
+    /// Leaves out the saved attributes that name something which this cluster lacks.
+    pub(super) async fn drop_missing_objects(&mut self, client: &Client) -> Result<(), Failure> {
+        // The share may have been revoked since, and the names may be other people's here.
+        if let Some(users) = self.saved("users") {
+            note(format!("users={users} is left out; give it to share the VM again"));
+            self.saved.retain(|(key, _)| key != "users");
+        }
+        for (key, directory) in OPTIONAL_OBJECTS {
+            let Some(value) = self.saved(key) else { continue };
+            if Object::read_if_exists(client, &format!("{directory}/{value}")).await?.is_none() {
+                note(format!("{key}={value} is left out: it was not found in this cluster"));
+                self.saved.retain(|(saved, _)| saved != key && (key, saved.as_str()) != ("pool", "ip"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the VM needs a stand-in for its disk image. Fails if only the user can supply the image.
+    pub(super) async fn lacks_disk_image(&self, client: &Client, manifest: &Manifest) -> Result<bool, Failure> {
+        let Some(image) = self.saved("image").filter(|_| self.saved("ejected").as_deref() != Some("yes")) else {
+            return Ok(false);
+        };
+        let status = Object::read_if_exists(client, &format!("images/{image}")).await?;
+        let is_same = |status: &Object| match &manifest.image_sha256 {
+            Some(hash) => status.text("sha256") == Some(hash.as_str()) && status.text("state") == Some("ready"),
+            None => status.value("virtual_size").is_null(),
+        };
+        let remedy = match (&manifest.image_sha256, &manifest.disk) {
+            _ if status.as_ref().is_some_and(is_same) => return Ok(false),
+            (Some(_), Some(_)) => return Ok(true),
+            (Some(_), None) => "the VM had no disk yet, so it needs that disk image: import it",
+            (None, _) => "a backup does not contain a kernel image: install it in the nodes' image directories",
+        };
+        Err(Failure::Vm(format!(
+            "the VM's image '{image}' was not found in this cluster; {remedy}, or choose another with image=NAME"
+        )))
+    }
+
+    pub(super) fn set_image(&mut self, image: &str) {
+        self.saved.retain(|(key, _)| key != "image");
+        self.given.push(("image".to_owned(), image.to_owned()));
+    }
+
+    /// The line for `vms/new`, which has no name.
+    pub(super) fn line(&self) -> String {
+        let word = |(key, value): &(String, String)| format!("{}={}", attrs::quote(key), attrs::quote(value));
+        self.saved.iter().chain(&self.given).map(word).collect::<Vec<_>>().join(" ") + "\n"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn given_attributes_replace_or_remove_saved_ones() {
+        let manifest = Manifest {
+            name: Some("web".to_owned()),
+            spec: "image=tiny cpus=1 pool=lan ip=10.0.0.2 publish=80:80 publish=81:81 check='exec:a b'".to_owned(),
+            ..Manifest::default()
+        };
+        let spec =
+            |words: &str| RestoreSpec::new(&manifest, None, &words.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert_eq!(spec("cpus=2 publish= pool=dmz").unwrap().line(), "image=tiny check='exec:a b' cpus=2 pool=dmz\n");
+        for invalid in ["id=once", "name=db", "cpus"] {
+            assert!(spec(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! `blixard backup`: copies a temporary snapshot of a VM. Only the chunks that the directory lacks are transferred.
+
+use super::download::{Download, Transfer};
+use super::manifest::{Manifest, Volume, backup_name, now};
+use super::operation::{self, Operation, Subject};
+use super::store::{IfLocked, Store};
+use super::vm_json::VmJson;
+use super::{interruptible, note, read};
+use blixard_client::failure::Failure;
+use blixard_client::output::print;
+use blixard_client::progress::with_spinner;
+use blixard_client::vm::{parse_vm, write};
+use blixard_ninep::client::Client;
+use blixard_text::kv::KeyValues;
+use blixard_util::signals::ShutdownSignals;
+use clap::Args;
+use std::path::PathBuf;
+
+/// How long a backup waits for other work on the disks, and for its own snapshot.
+const IDLE_MINUTES_MAX: u64 = 60;
+pub(super) const SNAPSHOT_MINUTES_MAX: u64 = 10;
+
+#[derive(Debug, Clone, Args)]
+pub struct Backup {
+    /// The VM's name or number
+    #[arg(value_parser = parse_vm)]
+    vm: String,
+    /// The directory, which is created if needed. It can hold many backups, of any VMs
+    dir: PathBuf,
+}
+
+/// The plan that makes a backup.
+#[derive(Clone, Copy)]
+pub(super) struct ByPlan<'a> {
+    pub(super) name: &'a str,
+    pub(super) key: &'a str,
+    /// Whether it may build on its last backup without reading that.
+    pub(super) is_incremental: bool,
+}
+
+pub(super) struct Saved {
+    pub(super) backup: String,
+    pub(super) transfer: Transfer,
+    /// The temporary snapshot.
+    snapshot: Option<String>,
+}
+
+pub async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
+    let vm = VmJson::read(client, &arguments.vm).await?;
+    let id = &vm.id.to_string();
+    // This fails for a user who may not back up the VM, before the directory is created.
+    read(client, &format!("vms/{id}/userdata")).await?;
+    let store = Store::create(&arguments.dir, IfLocked::Fail)?;
+    let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+    let saving = interruptible(client, &mut signals, save(client, &store, vm, None));
+    let saved = with_spinner(&format!("backing up {}", arguments.vm), saving).await;
+    let Saved { backup, transfer, snapshot } =
+        saved.map_err(|failure| Failure::Vm(format!("{failure}; no backup was added")))?;
+    if let Some(snapshot) = snapshot {
+        let removal = interruptible(client, &mut signals, await_removal(client, id, &snapshot));
+        if let Err(failure) = with_spinner("removing the temporary snapshot", removal).await {
+            note(format!("warning: the snapshot '{snapshot}' may remain until the VM's next backup: {failure}"));
+        }
+    }
+    let summary = KeyValues::new()
+        .line("backup", &backup)
+        .line("chunks", transfer.chunks)
+        .line("fetched", transfer.fetched)
+        .line("fetched-bytes", transfer.fetched_bytes)
+        .optional_line("repaired", Some(transfer.repaired).filter(|count| *count > 0));
+    print(summary.print().as_bytes())
+}
+
+pub(super) async fn save(
+    client: &Client,
+    store: &Store,
+    vm: VmJson,
+    plan: Option<ByPlan<'_>>,
+) -> Result<Saved, Failure> {
+    let id = &vm.id.to_string();
+    let label = vm.name.as_deref().unwrap_or(id);
+    let mut manifest = Manifest {
+        name: vm.name.clone(),
+        created: now(),
+        spec: String::from_utf8_lossy(&read(client, &format!("vms/{id}/spec")).await?).trim().to_owned(),
+        image_sha256: vm.image_sha256,
+        container: vm.container,
+        userdata: store.add_unless_empty(&read(client, &format!("vms/{id}/userdata")).await?)?,
+        identity: vm.identity,
+        instance_id: vm.instance_id,
+        owner: Some(vm.owner),
+        plan: plan.map(|plan| plan.key.to_owned()),
+        ..Manifest::default()
+    };
+    let mut saved =
+        Saved { backup: backup_name(label, &manifest.created), transfer: Transfer::default(), snapshot: None };
+    // The cluster refuses the backup of volumes without a first disk, and says why.
+    if vm.spec.disk.is_some() && vm.state != "defined" || vm.volumes.is_some() {
+        let (snapshot, transfer) = save_disks(client, id, store, &mut manifest, plan).await?;
+        saved.snapshot = Some(snapshot);
+        saved.transfer = transfer;
+    } else if vm.spec.disk.is_some() {
+        note(format!("VM {label} has never started, so it has no disk to save"));
+    }
+    store.add_manifest(&saved.backup, &manifest).map(|()| saved)
+}
+
+/// Copies the disks and the firmware state. Returns the name of the temporary snapshot.
+async fn save_disks(
+    client: &Client,
+    id: &str,
+    store: &Store,
+    manifest: &mut Manifest,
+    plan: Option<ByPlan<'_>>,
+) -> Result<(String, Transfer), Failure> {
+    let (operation, subject) = start(client, id, plan).await?;
+    let snapshot = subject.snapshot.unwrap_or_default();
+    let vm =
+        VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
+    if vm.snapshot_state(&snapshot) != Some("ready") {
+        return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
+    }
+    manifest.version = subject.version.filter(|_| plan.is_some());
+    manifest.efivars = store.add_unless_empty(&read(client, &format!("vms/{id}/efivars")).await?)?;
+    if operation.is_some() {
+        manifest.tpm = store.add_unless_empty(&read(client, &format!("vms/{id}/tpm")).await?)?;
+    }
+
+    let mut download = Download::open(client, store, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
+    let mut previous = Manifest::default();
+    if let Some((base, version)) = subject.base.zip(subject.base_version)
+        && plan.is_some_and(|plan| plan.is_incremental)
+    {
+        download.send(format_args!("base {base}")).await?;
+        previous = store.find_version(manifest.name.as_deref().unwrap_or(id), &version).unwrap_or_default();
+    }
+    manifest.disk = Some(download.disk(previous.disk.as_ref()).await?);
+    for settings in operation.iter().flat_map(|operation| operation.volumes.clone()) {
+        download.send(format_args!("volume {}", settings.name)).await?;
+        let previous = previous.volumes.iter().find(|volume| volume.settings.name == settings.name);
+        manifest.volumes.push(Volume { settings, disk: download.disk(previous.map(|volume| &volume.disk)).await? });
+    }
+    let transfer = download.close();
+    match operation {
+        Some(operation) => operation.finish().await?,
+        None => write(client, id, "ctl", &format!("remove-snapshot name={snapshot}\n")).await?,
+    }
+    Ok((snapshot, transfer))
+}
+
+async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
+    // A plan retries instead, and so learns at once of a storage that is down.
+    let vm = VmJson::within(client, id, IDLE_MINUTES_MAX, |vm| vm.is_idle() || plan.is_some()).await?;
+    if operation::is_supported(client).await? {
+        let plan = [("plan", plan.map(|plan| plan.name))];
+        let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &plan).await?;
+        return Ok((Some(operation), subject));
+    }
+    // Without operations, a backup that fails leaves its snapshot to the next one.
+    remove_snapshots_of_backups(client, &vm).await?;
+    let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
+    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await?;
+    Ok((None, Subject { snapshot: Some(name), ..Subject::default() }))
+}
+
+pub(super) async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+    let id = &vm.id.to_string();
+    for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
+        write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;
+        await_removal(client, id, &left.name).await?;
+    }
+    Ok(())
+}
+
+async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), Failure> {
+    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing") && vm.is_idle()).await?;
+    match vm.snapshot_state(snapshot) {
+        None => Ok(()),
+        Some(_) => Err(Failure::Vm(vm.disk_job_error.unwrap_or_default())),
+    }
+}

@@ -1,0 +1,56 @@
+//! Empty images for VMs whose own is missing. A restored disk is complete, and never reads from its image.
+
+use std::collections::BTreeMap;
+
+use blixard_ninep::client::Client;
+use blixard_text::chunk_request::CHUNK_BYTES;
+
+use super::qcow2::Layout;
+use super::upload::Upload;
+use super::{note, settle};
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+
+/// Returns its name, and sets `created` if it was not there.
+pub(super) async fn import(
+    client: &Client,
+    is_container: bool,
+    created: &mut Option<&'static str>,
+) -> Result<&'static str, Failure> {
+    let name = if is_container { "restored-container" } else { "restored-disk" };
+    note(format!("the VM's disk image was not found in this cluster; using the empty image '{name}'"));
+    let directory = format!("images/{name}");
+    let status = Object::read_if_exists(client, &directory).await?;
+    if status.is_none_or(|status| status.get("state") == "failed") {
+        let image: Vec<u8> = if is_container {
+            empty_container().map_err(Failure::Input)?
+        } else {
+            Layout::new(CHUNK_BYTES, &BTreeMap::new()).metadata().flatten().collect()
+        };
+        let request = format!("name={name} size={}\n", image.len());
+        Upload::open(client, "images/new").await?.send(request.as_bytes()).await?;
+        *created = Some(name);
+        Upload::open(client, &format!("{directory}/data")).await?.send(&image).await?;
+    }
+    match settle(client, &directory).await?.as_str() {
+        "ready" => Ok(name),
+        _ => {
+            let status = Object::read(client, &directory).await?;
+            Err(Failure::Image { name: name.to_owned(), reason: status.get("error").to_owned() })
+        }
+    }
+}
+
+/// A docker-save archive without layers.
+fn empty_container() -> std::io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (name, text) in [
+        ("manifest.json", r#"[{"Config": "config", "Layers": []}]"#),
+        ("config", r#"{"os": "linux", "architecture": "amd64", "rootfs": {}}"#),
+    ] {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(text.len() as u64);
+        archive.append_data(&mut header, name, text.as_bytes())?;
+    }
+    archive.into_inner()
+}

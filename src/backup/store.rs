@@ -1,0 +1,257 @@
+//! A backup directory: `chunks/XX/SHA256`, each a zstd frame, and `manifests/VM@TIME`.
+
+use super::manifest::{ChunkId, Index, Manifest, parse_index, subject_of};
+use blixard_client::failure::Failure;
+use blixard_text::chunk_request::CHUNK_BYTES;
+use blixard_util::atomic_file;
+use std::collections::BTreeSet;
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+pub(super) const CHUNKS: &str = "chunks";
+pub(super) const MANIFESTS: &str = "manifests";
+/// The cluster's own backups, which plans add.
+pub(super) const CLUSTERS: &str = "clusters";
+/// The paths of the backups that pruning has removed. Any other that is gone was lost.
+pub(super) const EXPIRED: &str = "expired";
+/// The ending of a file that is being written.
+pub(super) const TEMPORARY: &str = ".new";
+/// Above the size of any chunk's file, and of the manifest of the largest disk.
+pub(super) const FILE_BYTES_MAX: usize = 4 << 20;
+
+pub(super) struct Store {
+    pub(super) dir: PathBuf,
+    /// A writer locks `lock`, because two writers of a chunk would share its temporary file. A reader shares a lock on
+    /// `chunks`, which holds back pruning.
+    _lock: Option<File>,
+    /// A plan's key and a user. All other backups are hidden.
+    pub(super) viewer: Option<(String, String)>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum IfLocked {
+    Fail,
+    Wait,
+}
+
+impl Store {
+    /// Opens the directory for reading, also on a medium that has no locks.
+    pub(super) fn open(dir: &Path) -> Store {
+        let lock = File::open(dir.join(CHUNKS)).ok().filter(|chunks| chunks.lock_shared().is_ok());
+        Store { dir: dir.to_owned(), _lock: lock, viewer: None }
+    }
+
+    /// Opens the directory for writing, and creates it if needed.
+    pub(super) fn create(dir: &Path, if_locked: IfLocked) -> Result<Store, Failure> {
+        create_dir(&dir.join(CHUNKS)).and_then(|()| create_dir(&dir.join(MANIFESTS)))?;
+        let lock_path = dir.join("lock");
+        let lock = File::options().write(true).create(true).truncate(false).mode(0o600).open(&lock_path);
+        let lock = lock.map_err(file_error(&lock_path))?;
+        let locked = match if_locked {
+            IfLocked::Fail => lock.try_lock(),
+            IfLocked::Wait => lock.lock().map_err(TryLockError::Error),
+        };
+        match locked {
+            Ok(()) => Ok(Store { dir: dir.to_owned(), _lock: Some(lock), viewer: None }),
+            Err(TryLockError::WouldBlock) => {
+                Err(Failure::Vm(format!("{} is busy: another backup is writing to it", dir.display())))
+            }
+            Err(TryLockError::Error(error)) => Err(file_error(&lock_path)(error)),
+        }
+    }
+
+    /// Waits for the readers, and keeps new ones out until the file is closed.
+    pub(super) fn exclude_readers(&self) -> Result<File, Failure> {
+        File::open(self.dir.join(CHUNKS))
+            .and_then(|chunks| chunks.lock().map(|()| chunks))
+            .map_err(file_error(&self.dir))
+    }
+
+    fn chunk_path(&self, id: &ChunkId) -> PathBuf {
+        self.dir.join(chunk_name(id))
+    }
+
+    /// Whether the chunk has a file, which may be damaged.
+    pub(super) fn has_file(&self, id: &ChunkId) -> bool {
+        self.chunk_path(id).exists()
+    }
+
+    /// Reads a chunk and verifies it.
+    pub(super) fn chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
+        let problem = match read_file(&self.chunk_path(id)).map(|frame| decompress(id, &frame)) {
+            Ok(Some(bytes)) => return Ok(bytes),
+            Ok(None) => "is damaged".to_owned(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
+            Err(error) => format!("cannot be read: {error}"),
+        };
+        Err(self.bad_chunk(id, &problem))
+    }
+
+    /// Reads a chunk of a disk, which has the full size.
+    pub(super) fn disk_chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
+        let chunk = self.chunk(id)?;
+        if chunk.len() as u64 == CHUNK_BYTES { Ok(chunk) } else { Err(self.bad_chunk(id, "is not a part of a disk")) }
+    }
+
+    /// Reads the index of the segment at this offset.
+    pub(super) fn index(&self, segment: u64, id: &ChunkId) -> Result<Index, Failure> {
+        parse_index(&self.chunk(id)?, segment).ok_or_else(|| self.bad_chunk(id, "is not an index"))
+    }
+
+    fn bad_chunk(&self, id: &ChunkId, problem: &str) -> Failure {
+        Failure::Vm(format!("the chunk {} {problem}", self.chunk_path(id).display()))
+    }
+
+    /// Stores these bytes, unless an intact copy is there.
+    pub(super) fn add(&self, bytes: &[u8]) -> Result<ChunkId, Failure> {
+        let id = ChunkId::of(bytes);
+        if self.chunk(&id).is_err() {
+            let frame = zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL).map_err(file_error(&self.dir))?;
+            self.add_frame(&id, &frame)?;
+        }
+        Ok(id)
+    }
+
+    pub(super) fn add_unless_empty(&self, bytes: &[u8]) -> Result<Option<ChunkId>, Failure> {
+        if bytes.is_empty() { Ok(None) } else { self.add(bytes).map(Some) }
+    }
+
+    /// Verifies a compressed chunk and stores it. It replaces a damaged file.
+    pub(super) fn add_frame(&self, id: &ChunkId, frame: &[u8]) -> Result<(), Failure> {
+        decompress(id, frame).ok_or_else(|| self.bad_chunk(id, "was not stored: its data does not match its hash"))?;
+        let path = self.chunk_path(id);
+        create_dir(path.parent().unwrap_or(&self.dir))?;
+        atomic_file::replace(&path, 0o600, frame).map_err(file_error(&path))
+    }
+
+    /// The sorted names in a subdirectory, which need not exist.
+    pub(super) fn names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
+        let dir = self.dir.join(subdirectory);
+        let listed = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
+        let entries = match listed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(file_error(&dir))?,
+        };
+        let mut names = Vec::from_iter(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()));
+        names.sort();
+        Ok(names)
+    }
+
+    /// The names of the backups, by VM and then by time.
+    pub(super) fn backups(&self) -> Result<Vec<String>, Failure> {
+        let is_visible = |name: &str| {
+            self.viewer.is_none()
+                || self.manifest(name).is_ok_and(|manifest| manifest.plan.zip(manifest.owner) == self.viewer)
+        };
+        // A temporary file has another ending.
+        Ok(self
+            .names(MANIFESTS)?
+            .into_iter()
+            .filter(|name| name.contains('@') && name.ends_with('Z') && is_visible(name))
+            .collect())
+    }
+
+    pub(super) fn check_has_backups(&self) -> Result<(), Failure> {
+        let dir = self.dir.display();
+        match self.backups()?.is_empty() {
+            true => Err(Failure::Vm(format!("{dir} has no backup of a VM: no file was found in {dir}/{MANIFESTS}"))),
+            false => Ok(()),
+        }
+    }
+
+    /// The backup of this version of a VM or volume.
+    pub(super) fn find_version(&self, subject: &str, version: &str) -> Option<Manifest> {
+        let own = self.backups().ok()?.into_iter().rev().filter(|backup| subject_of(backup) == subject);
+        own.filter_map(|backup| self.manifest(&backup).ok())
+            .find(|manifest| manifest.version.as_deref() == Some(version))
+    }
+
+    /// Adds the keys of all chunks that a backup needs.
+    pub(super) fn collect_chunks(&self, manifest: &Manifest, set: &mut ChunkSet) -> Result<(), Failure> {
+        set.chunks.extend(manifest.files().map(ChunkId::key));
+        for (segment, index) in manifest.indexes() {
+            if !set.indexes.contains(&index.key()) {
+                set.chunks.extend(self.index(*segment, index)?.values().map(ChunkId::key));
+                set.indexes.insert(index.key());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the chunks of a backup that are not known to be intact, and adds them to those.
+    pub(super) fn verify_chunks(&self, manifest: &Manifest, intact: &mut ChunkSet) -> Result<(), Failure> {
+        manifest.files().try_for_each(|id| self.chunk(id).map(drop))?;
+        for (segment, index) in manifest.indexes() {
+            if intact.indexes.contains(&index.key()) {
+                continue;
+            }
+            for id in self.index(*segment, index)?.values() {
+                if !intact.chunks.contains(&id.key()) {
+                    self.disk_chunk(id)?;
+                    intact.chunks.insert(id.key());
+                }
+            }
+            intact.indexes.insert(index.key());
+        }
+        Ok(())
+    }
+
+    pub(super) fn sync(&self, subdirectory: &str) -> Result<(), Failure> {
+        let dir = self.dir.join(subdirectory);
+        File::open(&dir).and_then(|dir| dir.sync_all()).map_err(file_error(&dir))
+    }
+
+    pub(super) fn manifest(&self, backup: &str) -> Result<Manifest, Failure> {
+        let path = self.dir.join(MANIFESTS).join(backup);
+        let decoded = Manifest::decode(&read_file(&path).map_err(file_error(&path))?);
+        decoded.map_err(|problem| Failure::Vm(format!("the manifest {} {problem}", path.display())))
+    }
+
+    /// Completes a backup. Its chunks are durable before it becomes visible.
+    pub(super) fn add_manifest(&self, backup: &str, manifest: &Manifest) -> Result<(), Failure> {
+        self.sync(CHUNKS).and_then(|()| self.sync(""))?;
+        let path = self.dir.join(MANIFESTS).join(backup);
+        let text = manifest.encode().map_err(io::Error::other);
+        text.and_then(|text| atomic_file::replace(&path, 0o600, text.as_bytes())).map_err(file_error(&path))
+    }
+}
+
+/// A set of chunks. Backups share most of their indexes, so each is read only once.
+#[derive(Default)]
+pub(super) struct ChunkSet {
+    chunks: BTreeSet<u128>,
+    /// All chunks that these list are in the set.
+    indexes: BTreeSet<u128>,
+}
+
+impl ChunkSet {
+    pub(super) fn contains(&self, id: &ChunkId) -> bool {
+        self.chunks.contains(&id.key()) || self.indexes.contains(&id.key())
+    }
+}
+
+/// A chunk's path in the directory.
+pub(super) fn chunk_name(id: &ChunkId) -> String {
+    format!("{CHUNKS}/{}/{}", id.as_str().get(..2).unwrap_or_default(), id.as_str())
+}
+
+/// `None` unless the frame holds this chunk.
+fn decompress(id: &ChunkId, frame: &[u8]) -> Option<Vec<u8>> {
+    zstd::bulk::decompress(frame, CHUNK_BYTES as usize).ok().filter(|bytes| ChunkId::of(bytes) == *id)
+}
+
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn create_dir(path: &Path) -> Result<(), Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error(path))
+}
+
+pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::LocalFile { path: path.to_owned(), error }
+}

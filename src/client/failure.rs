@@ -1,0 +1,90 @@
+//! Failures of client commands.
+
+use blixard_ninep::client::error_log::{explain, read_error_log};
+use blixard_ninep::client::{Client, ClientError, ConnectError};
+use std::io;
+use std::path::PathBuf;
+
+/// The failure of a CLI command.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("{path}: {error}")]
+    At { path: String, error: ClientError },
+    #[error("{error}")]
+    Connect { error: ConnectError },
+    #[error("{0}")]
+    Context(String),
+    #[error("{0}")]
+    User(String),
+    #[error("cannot read the input: {0}")]
+    Input(io::Error),
+    #[error("{}: {error}", .path.display())]
+    LocalFile { path: PathBuf, error: io::Error },
+    #[error(
+        "invalid attribute '{word}': it has no '='; if it is part of the command, quote the command: blixard run \
+         {suggestion}"
+    )]
+    Unquoted { word: String, suggestion: String },
+    #[error("image '{name}': {reason}")]
+    Image { name: String, reason: String },
+    #[error("invalid arguments: {0}")]
+    InvalidArguments(&'static str),
+    #[error("{error}; the outcome of job {job} is unknown; resume with 'blixard logs -f {job}'")]
+    ConnectionLost { job: String, error: ClientError },
+    #[error("invalid text: it exceeds the limit of {0} bytes for one write")]
+    TooLong(usize),
+    #[error("the input is too long: one transaction holds at most {0} bytes; nothing was created; split the file")]
+    TransactionTooLong(usize),
+    #[error("cannot write to standard output: {0}")]
+    Output(io::Error),
+    #[error("job {job} already received different or incomplete input; use another id= to submit a new job")]
+    InputMismatch { job: String },
+    #[error(
+        "job {job} has ended, but its output is on node '{node}', which is unreachable; run 'blixard logs {job}' \
+         when the node is back"
+    )]
+    OutputUnreachable { job: String, node: String },
+    #[error("{0}")]
+    GuestAccess(String),
+    /// The reader of standard output has exited. This is not reported as an error.
+    #[error("the output pipe was closed")]
+    PipeClosed,
+    #[error("timed out after {limit} waiting for {path}")]
+    WaitTimedOut { path: String, limit: String },
+    #[error("{path}: settled in state '{state}'; see its status for the reason")]
+    SettledAsFailed { path: String, state: String },
+    #[error("{0}")]
+    Vm(String),
+    #[error("{0}")]
+    Object(String),
+    #[error("{0}")]
+    Secret(String),
+    #[error("{0}")]
+    Tofu(String),
+    #[error(
+        "top needs a terminal that can move the cursor; over SSH, use 'ssh -t'; in a script, use 'blixard status' or \
+         'blixard cat events'"
+    )]
+    NoTerminal,
+    #[error("cannot start the runtime: {0}")]
+    Runtime(io::Error),
+}
+
+impl Failure {
+    pub fn no_vm(vm: &str) -> Failure {
+        Failure::Vm(format!("VM '{}' was not found; 'blixard list' lists the VMs", blixard_text::attrs::shown(vm)))
+    }
+}
+
+/// Adds the server's message to a refusal of `work`.
+pub async fn explained<T>(client: &Client, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let before = read_error_log(client).await;
+    match work.await {
+        Err(Failure::At { path, error }) => Err(Failure::At { path, error: explain(client, error, before).await }),
+        other => other,
+    }
+}
+
+pub fn at(path: &str) -> impl Fn(ClientError) -> Failure {
+    move |error| Failure::At { path: path.to_owned(), error }
+}

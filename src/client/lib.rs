@@ -1,0 +1,11 @@
+//! What the clients of the tree share: failures, objects as JSON, and output for a terminal.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod failure;
+pub mod json;
+pub mod output;
+pub mod progress;
+pub mod text;
+pub mod vm;
+pub mod warnings;

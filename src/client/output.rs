@@ -1,0 +1,69 @@
+//! The output of client commands, whose reader may exit at any time.
+
+use super::failure::Failure;
+use super::progress;
+use futures::future::pending;
+use std::fmt::Display;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
+use tracing_subscriber::EnvFilter;
+
+/// The filter for the log on stderr: warnings and changes of the connection's state. fuser warns of every
+/// unsupported request, such as the ioctl of isatty(3).
+const LOG_FILTER: &str = "warn,fuser=error,blixard=info";
+
+pub fn print(bytes: &[u8]) -> Result<(), Failure> {
+    progress::record_output(bytes);
+    let mut output = io::stdout().lock();
+    output.write_all(bytes).and_then(|()| output.flush()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::PipeClosed,
+        _ => Failure::Output(error),
+    })
+}
+
+pub fn print_error(text: impl Display) {
+    // If stderr cannot be written, there is nowhere else to report the error.
+    let _ = io::stderr().write_all(format!("blixard: {text}\n").as_bytes());
+}
+
+/// Asks on the terminal, and fails unless the answer is yes.
+pub fn confirm(question: &str) -> Result<(), Failure> {
+    write!(io::stderr(), "{question} [y/N] ").map_err(Failure::Output)?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).map_err(Failure::Input)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::Object("not confirmed; nothing was changed".to_owned())),
+    }
+}
+
+pub fn warn(message: impl AsRef<str>) {
+    print_error(format_args!("warning: {}", blixard_text::one_line(message.as_ref())));
+}
+
+/// Returns when the reader of standard output has exited, so that `cat events | grep -m 1 x` ends with grep and not at
+/// the next event.
+pub async fn stdout_closed() {
+    // An output that cannot be polled, such as a regular file, never closes.
+    let watched = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
+    let Ok(output) = watched else { return pending().await };
+    let Ok(_gone) = output.ready(Interest::ERROR).await else { return pending().await };
+}
+
+/// Starts the log of a command that keeps running.
+pub fn log_to_stderr() {
+    let subscriber = tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
+    // The command must survive the loss of the terminal that it was started from.
+    let subscriber = subscriber.log_internal_errors(false);
+    // Keep a subscriber that is already installed, as in tests.
+    let _ = subscriber.with_env_filter(EnvFilter::new(LOG_FILTER)).try_init();
+}
+
+/// Prints the readiness line that a parent process can wait for.
+pub fn print_ready(place: &dyn Display) {
+    let mut stdout = io::stdout();
+    // A closed stdout is not an error: the tree is served regardless.
+    let _ = writeln!(stdout, "ready {place}").and_then(|()| stdout.flush());
+}

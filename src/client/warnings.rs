@@ -1,0 +1,85 @@
+//! Warnings about a write that the tree has accepted, such as a constraint that only a future node could meet.
+
+use crate::json::{self, Object};
+use crate::output::{print_error, warn};
+use blixard_ninep::client::Client;
+use blixard_text::attrs;
+use std::collections::BTreeSet;
+
+/// The attributes that can cause a `warning` in a VM's status.
+const VM_ATTRIBUTES: [&str; 6] = ["anti-affinity", "node", "arch", "labels", "publish", "users"];
+
+/// `numbers` is the reply of `KIND/new` to `text`.
+pub async fn after_new(client: &Client, kind: &str, text: &str, numbers: &[u8]) {
+    match kind.trim_matches('/') {
+        "vms" => of_vms(client, text.as_bytes(), String::from_utf8_lossy(numbers).split_whitespace()).await,
+        "images" => of_images(text.as_bytes()),
+        "jobs" => of_constraints(client, text.as_bytes(), "need").await,
+        _ => {}
+    }
+}
+
+pub async fn after_write(client: &Client, path: &str, text: &[u8]) {
+    match *path.trim_start_matches('/').split('/').collect::<Vec<_>>() {
+        ["vms", "new"] => of_constraints(client, text, "labels").await,
+        ["images", "new"] => of_images(text),
+        ["jobs", "new"] => of_constraints(client, text, "need").await,
+        ["vms", vm, "ctl"] => {
+            let new_name = values(text, "name").pop_first();
+            of_vms(client, text, [new_name.as_deref().unwrap_or(vm)]).await;
+        }
+        _ => {}
+    }
+}
+
+async fn of_vms(client: &Client, text: &[u8], vms: impl IntoIterator<Item = &str>) {
+    if VM_ATTRIBUTES.iter().all(|key| values(text, key).is_empty()) {
+        return;
+    }
+    let mut warnings = BTreeSet::new();
+    for vm in vms {
+        warnings.extend(Object::of_vm(client, vm).await.unwrap_or_default().text("warning").map(str::to_owned));
+    }
+    warnings.iter().for_each(warn);
+}
+
+/// `key` is the attribute that lists the labels which the node must have.
+async fn of_constraints(client: &Client, text: &[u8], key: &str) {
+    let mut names = values(text, "node");
+    let mut labels = values(text, key);
+    if names.is_empty() && labels.is_empty() {
+        return;
+    }
+    // A confined user may not list the nodes.
+    let Ok(nodes) = json::filter_map(client, "nodes", Some).await else { return };
+    for node in nodes {
+        names.remove(node.get("name"));
+        labels.retain(|wanted| !node.words("spec/labels").contains(&wanted.as_str()));
+    }
+    let names = names.iter().map(|name| format!("'{name}'"));
+    for wanted in names.chain(labels.iter().map(|label| format!("with the label '{label}'"))) {
+        warn(format!("there is no node {wanted}, so this cannot run yet; 'blixard cat nodes/list' lists the nodes"));
+    }
+}
+
+/// The comma-separated values of an attribute, on any line.
+fn values(text: &[u8], key: &str) -> BTreeSet<String> {
+    let lines = attrs::parse_lines(text).unwrap_or_default();
+    let words = lines.iter().flat_map(|line| &line.attrs).filter(|word| word.key == key);
+    let values = words.flat_map(|word| &word.value).flat_map(|list| list.split(','));
+    values.filter(|value| !value.is_empty()).map(str::to_owned).collect()
+}
+
+/// An image of a snapshot makes a private disk readable by others.
+pub fn of_images(text: &[u8]) {
+    for line in text.split(|byte| *byte == b'\n').filter(|line| !values(line, "from").is_empty()) {
+        let name = values(line, "name").pop_first().unwrap_or_default();
+        match Vec::from_iter(values(line, "users")).join(", ").as_str() {
+            "" => warn(format!(
+                "every operator can boot '{name}' and read its files; 'blixard image set {name} users=none' leaves it to you and admins"
+            )),
+            "none" => print_error(format_args!("only you and admins can read '{name}'")),
+            users => print_error(format_args!("only you, admins and {users} can read '{name}'")),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The rules that each command needs.
+
+use super::Command;
+use crate::ENTRY_FORMAT_MIN;
+use crate::VolumeVerb;
+use crate::rules::{
+    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
+    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUMES,
+};
+use blixard_util::added;
+
+impl Command {
+    /// The rules that this command needs, which is also the oldest entry format that can hold it. There is no wildcard
+    /// arm, so that a new command cannot be sent to an older node by mistake.
+    pub fn since(&self) -> u8 {
+        match self {
+            Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
+            Command::VmNew { spec, .. } => spec.since(),
+            Command::JobNew { request, .. } => request.since(),
+            Command::Vm { verb, .. } => verb.since(),
+            Command::VmReport { report, .. } => report.since(),
+            Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
+                changes.since()
+            }
+            Command::Declare(crate::Declaration::Vm { spec, .. })
+            | Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) => spec.since().max(RULES_VOLUMES),
+            Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
+            Command::Storage { .. } | Command::Plan { .. } => RULES_VOLUMES,
+            Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
+            Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
+                if settings.users.is_some() || settings.vlan.is_some() =>
+            {
+                RULES_VOLUMES
+            }
+            Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
+            Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
+                if settings.sets_attachment() =>
+            {
+                RULES_SNAPSHOTS
+            }
+            Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
+                if settings.sets_isolation() =>
+            {
+                RULES_SHARING
+            }
+            Command::PoolNew { .. } | Command::PoolSet { .. } => RULES_DISK_IMAGES,
+            Command::SettingsSet { changes } => changes.since(),
+            Command::HistoryPrune { .. } => RULES_HISTORY,
+            Command::UserNewWithin { quota, .. } | Command::UserChange { quota, .. } if !quota.is_empty() => {
+                RULES_SHARING
+            }
+            Command::UserChange { .. } => RULES_POSITIONAL,
+            Command::Tofu { verb, .. } => verb.since(),
+            Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
+            Command::Token { .. } => RULES_MONITORING,
+            Command::OperationNew(_) | Command::Operation { .. } | Command::Catalogue { .. } => RULES_VOLUMES,
+            Command::NodePlatform(platform)
+                if platform.shared_bytes.is_some()
+                    || platform.cpu_features.is_known()
+                    || !platform.lacks.is_empty() =>
+            {
+                RULES_VOLUMES
+            }
+            Command::NodePlatform(_) => RULES_MIGRATION,
+            Command::NodeHealth { problems } => {
+                problems.iter().map(crate::NodeProblem::since).fold(RULES_MONITORING, u8::max)
+            }
+            Command::RecallJob(_) | Command::RecallMembers { .. } => RULES_HISTORY,
+            Command::JobInputStore { .. } => RULES_STORED_INPUT,
+            Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
+            Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,
+            Command::ImageImport { request, .. } => request.since(),
+            Command::ImageSetSize { .. } | Command::ImageReport { .. } | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
+            Command::NodeUp { .. }
+            | Command::NodeDown
+            | Command::ImageRegister { .. }
+            | Command::ImageForget { .. }
+            | Command::PoolDelete { .. }
+            | Command::UserSet { .. }
+            | Command::UserNew { .. }
+            | Command::UserNewWithin { .. }
+            | Command::UserSetWithin { .. }
+            | Command::UserDelete { .. }
+            | Command::CertificateRevoke { .. }
+            | Command::InviteNew { .. }
+            | Command::NodeJoin { .. }
+            | Command::NodeRaftNew { .. }
+            | Command::NodeReach { .. }
+            | Command::Node { .. }
+            | Command::LeaseRenew { .. }
+            | Command::LeaseExpire { .. }
+            | Command::NodeSet { .. }
+            | Command::Job { .. }
+            | Command::JobInput { .. }
+            | Command::JobReport { .. }
+            | Command::JobsDue
+            | Command::Routes { .. }
+            | Command::JobRuns { .. }
+            | Command::Queue { .. }
+            | Command::NodeAdapters { .. }
+            | Command::Adapter { .. }
+            | Command::Votes { .. } => ENTRY_FORMAT_MIN,
+        }
+    }
+}
