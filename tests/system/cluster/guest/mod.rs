@@ -17,8 +17,10 @@ mod no_quorum;
 mod recovery;
 mod root_disks;
 mod shared_storage;
+mod shell;
 mod transcripts;
 mod vm_backup;
+mod walk;
 
 #[test]
 fn owner_only_files_are_forwarded() {

@@ -1,89 +1,17 @@
 //! Runs the transcripts in `tests/transcripts/cluster/` on real nodes.
 
 use super::shared_storage;
-use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_hypervisor, wait_for};
-use crate::cluster::processes::{Leftovers, qemu_processes};
-use crate::support::failpoint::Failpoint;
-use crate::support::leftovers::cgroups;
-use crate::support::python::python;
+use super::shell::Shell;
+use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::transcript::{check_output, load_steps, to_script};
-use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
-use std::process::Stdio;
 
 /// `name` may list several transcripts, which share one shell.
 fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
-    let lab = Lab::new(hosts);
-    let _leftovers;
-    let mut nodes = cluster(&lab, hosts);
-    _leftovers = Leftovers::of(&nodes);
     let steps = Vec::from_iter(name.split(' ').flat_map(|name| load_steps(&format!("cluster/{name}.sh"))));
-    let programs = Path::new(env!("CARGO_BIN_EXE_blixard")).parent().unwrap();
-    let script = format!("exec 2>&1 9<&0 </dev/null\n{}", to_script(&steps));
-    let mut shell = nodes[0]
-        .command_of(Path::new("bash"), &["-c", &script])
-        .current_dir(nodes[0].path(""))
-        .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
-        .env("BASH_ENV", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts/cluster/functions.bash"))
-        .env("REPOSITORY", env!("CARGO_MANIFEST_DIR"))
-        .env("SCRATCH", lab.dir())
-        // Only the tests that use the VNC client need it to be installed.
-        .envs(script.contains(" vnc ").then(|| ("PYTHON", python())))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut output = String::new();
-    let mut failpoint = None;
-    for line in BufReader::new(shell.stdout.take().unwrap()).lines().map(Result::unwrap) {
-        println!("{line}");
-        match line.strip_prefix("@lab ") {
-            Some(request) => {
-                let reply = inject(&lab, &mut nodes, &mut failpoint, request);
-                writeln!(shell.stdin.as_mut().unwrap(), "{reply}").unwrap();
-            }
-            None => output += &format!("{line}\n"),
-        }
-    }
-    shell.wait().unwrap();
-    check_output(&steps, &output, &|| name.to_owned());
-    for node in nodes {
-        let data = node.data().to_owned();
-        drop(node);
-        remove_parent_cgroups(&data);
-    }
-}
-
-/// A killed daemon cannot remove the parents of its jobs' cgroups. A leaked job or process keeps them busy.
-fn remove_parent_cgroups(data: &Path) {
-    wait_for("the removal of the jobs' cgroups", || {
-        let mut parents = cgroups(data);
-        parents.retain(|group| group.extension().is_some_and(|extension| extension == "jobs"));
-        parents.iter().all(|parent| {
-            let _ = std::fs::remove_dir(parent.join("shims"));
-            std::fs::remove_dir(parent).is_ok()
-        })
-    });
-}
-
-/// Serves a call of the shell function `lab`, which gets the result in `$REPLY`.
-fn inject(lab: &Lab, nodes: &mut [Node], failpoint: &mut Option<Failpoint>, request: &str) -> String {
-    let index = |name| NAMES.iter().position(|known| *known == name).unwrap();
-    match Vec::from_iter(request.split(' '))[..] {
-        ["kill", node] => nodes[index(node)].kill(),
-        ["start", node, ref arguments @ ..] => nodes[index(node)].start(arguments),
-        ["hold", node, name] => *failpoint = Some(Failpoint::set(nodes[index(node)].data(), name)),
-        ["await"] => wait_for("the failpoint", || failpoint.as_mut().unwrap().is_reached()),
-        ["release"] => *failpoint = None,
-        ["partition", node] => lab.partition(&[index(node)]),
-        ["qemu", node] => {
-            let running = qemu_processes(nodes[index(node)].data().to_str().unwrap());
-            return String::from_iter(running.iter().map(|qemu| format!("{} ", qemu.pid)));
-        }
-        ["heal"] => lab.heal(),
-        _ => panic!("unknown request: {request}"),
-    }
-    String::new()
+    let lab = Lab::new(hosts);
+    let mut shell = Shell::start(&lab, cluster(&lab, hosts), &to_script(&steps));
+    check_output(&steps, &shell.read_until(None), &|| name.to_owned());
+    shell.finish();
 }
 
 fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
@@ -97,6 +25,11 @@ fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
 #[test]
 fn a_guest_is_plugged_forked_suspended_migrated_and_rebooted() {
     run(local, 2, "lifecycle");
+}
+
+#[test]
+fn verbs_work_after_a_pause_a_fork_or_damage() {
+    run(local, 2, "sequences");
 }
 
 #[test]

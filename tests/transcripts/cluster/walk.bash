@@ -1,0 +1,135 @@
+# The steps of a random walk (tests/system/cluster/guest/walk). Its VM is g, and its volume is $volume.
+# shellcheck shell=bash disable=SC2016,SC2034 # the guest expands its own variables, and the steps use ours
+
+DATA=/dev/disk/by-id/virtio-data
+
+# A command that hangs fails its step.
+blixard() { timeout 150 blixard "$@"; }
+
+inside() { guest g "PATH=\$PATH:/.blixard; $1"; }
+
+# begin_walk tiny|container
+begin_walk() {
+    image=$1 root=/dev/vda size=2M
+    if [ "$image" = container ]; then import_container || return; fi
+    echo name=back network=10.71.0.0/24 >ipam/new && blixard image import disc /usr/lib/ipxe/ipxe.iso &&
+        eventually grep -q 'alpha.*beta' images/disc/status && create_volume && launch_g || return
+    pid=$(value vms/g pid)
+    first_card=$(awk '$2 == "nic" { print $1; exit }' vms/g/devices)
+}
+
+# A container's first disk has its file system, so a file stands for that disk.
+import_container() {
+    local build=$SCRATCH/build
+    root=/blocks size=2G
+    mkdir -p "$build/root/bin" && cp /bin/busybox "$build/root/bin" && truncate -s 256K "$build/root$root" &&
+        umoci init --layout "$build/oci" && umoci new --image "$build/oci:app" &&
+        umoci insert --image "$build/oci:app" "$build/root" / &&
+        umoci config --image "$build/oci:app" --config.cmd=/bin/busybox --config.cmd=sleep --config.cmd=1d &&
+        tar -C "$build/oci" -cf "$build/app.tar" . && blixard image import container "$build/app.tar"
+}
+
+create_volume() { volume=data && blixard volume create data size=1M storage=local; }
+
+# With restart=never, nothing hides the death of a QEMU.
+launch_g() {
+    blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
+        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g
+}
+
+delete_g() {
+    local id
+    id=$(value vms/g id)
+    blixard write vms/g/ctl delete && eventually test ! -e "vms/$id/status" && cat "volumes/$volume/wait"
+}
+
+delete_and_launch() { delete_g && launch_g; }
+
+# Replaces g with its fork or clone.
+continue_with_next() {
+    local copy
+    copy=$(value vms/next volumes)
+    # The copy must not have harmed its source.
+    has vms/g pid "$pid" && blixard kill g && delete_g && blixard rename next g || return
+    if [ -n "$copy" ]; then blixard volume delete "$volume" && volume=$copy; fi
+}
+
+cancel_migration() {
+    if has vms/g state running; then
+        blixard migrate g --bandwidth 1M --no-wait && eventually grep -E '^migration (disk|memory)' vms/g/status || return
+    fi
+    blixard migrate g --cancel
+}
+
+# fill BLOCK LETTER
+fill() {
+    inside "fill() { head -c 65536 /dev/zero | tr '\\0' \$2 >/dev/fill; dd if=/dev/fill of=\$1 bs=64k seek=$1 conv=fsync,notrunc; }
+        exec 2>/dev/null; fill $root $2; [ ! -e $DATA ] || fill $DATA ${2^}"
+}
+
+# discard BLOCK
+discard() {
+    inside "for disk in $root $DATA; do
+        if [ -b \$disk ]; then blkdiscard -o $(($1 << 16)) -l 65536 \$disk; fi
+        if [ -f \$disk ]; then dd if=/dev/zero of=\$disk bs=64k seek=$1 count=1 conv=fsync,notrunc; fstrim /; fi
+    done"
+}
+
+later() { inside "setsid sh -c 'sleep 0.3; $1' >/dev/null 2>&1 &"; }
+
+reboot_from_inside() {
+    inside 'touch /dev/old-boot' && later 'reboot -f' && eventually inside 'test ! -e /dev/old-boot'
+}
+
+power_off_from_inside() { later 'poweroff -f' && eventually has vms/g state stopped; }
+
+# This resets each card, and gives it its address again.
+reload_driver() {
+    inside 'cd /sys/bus/virtio/drivers/virtio_net; for card in virtio*; do
+        address=$(ip -o -4 addr show dev $(ls $card/net) | awk "{ print \$4 }")
+        echo $card >unbind; echo $card >bind
+        ip addr add $address dev $(ls $card/net); ip link set $(ls $card/net) up
+    done'
+}
+
+crash_and_start() { kill -KILL "$pid" && eventually has vms/g state failed && blixard start g; }
+
+restart_daemon() {
+    local node
+    node=$(value vms/g node)
+    lab kill "$node"
+    lab start "$node"
+    eventually cat sync
+    eventually has_no_leaks
+    if has vms/g state running; then eventually inside true; fi
+}
+
+# look TOKEN: prints what the model predicts, and anything that is wrong. Leaves the token in the guest's memory.
+look() {
+    local -A status
+    local key rest words
+    while read -r key rest; do status[$key]=$rest; done <vms/g/status
+    echo "state ${status[state]}"
+    echo "devices${status[volumes]:+ volume}${status[nics]:+ card}${status[cdrom]:+ medium}"
+    words=$(grep -q '^storage shared' "volumes/$volume/status" && echo ' volume')
+    echo "shared${status[storage]:+ root}$words"
+    awk 'NR > 1 && $1 !~ /^suspend/ { names = names " " $1 } END { print "snapshots" names }' vms/g/snapshots/list
+    [ "${status[pid]:-$pid}" = "$pid" ] || echo new process
+    pid=${status[pid]}
+    # A command returns when all of its work is done.
+    for key in operations next-start warning; do [ -z "${status[$key]}" ] || echo "$key ${status[$key]}"; done
+    if [ "${status[state]}" = running ]; then look_inside "$1"; fi
+    grep '^error ' vms/g/status "volumes/$volume/status"
+    (PATIENCE=30 eventually has_no_leaks)
+}
+
+look_inside() {
+    inside "token=none; [ ! -e /dev/token ] || read token </dev/token; echo token \$token; echo $1 >/dev/token
+        sum() { set -- \$(dd if=\$1 bs=256k count=1 iflag=direct 2>/dev/null | md5sum); echo \$1; }
+        echo root \$(sum $root)
+        [ ! -L $DATA ] || echo volume \$(sum $DATA) \$((\$(blockdev --getsize64 $DATA) >> 20))M
+        for address in $(awk '$2 == "nic" { printf "%s ", $5 }' vms/g/devices); do
+            ping -c 1 -W 10 -I \$address \${address%.*.*}.0.1 >/dev/null || echo \$address does not work
+        done
+        set -- /sys/class/net/eth*; echo cards \$#"
+}
