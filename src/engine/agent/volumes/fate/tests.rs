@@ -83,7 +83,7 @@ fn found(word: &str) -> Found {
 }
 
 fn logged(key: DiskKey, words: &str) -> Logged {
-    let has = |word| words.split(',').any(|given| given == word);
+    let has = |word: &str| words.split(',').any(|given| given == word);
     let expected_on = match words.split(',').next().unwrap() {
         "here" => vec![HERE],
         "there" => vec![THERE],

@@ -109,7 +109,7 @@ impl Walk<'_> {
     }
 
     fn fail(&mut self, problem: &str) -> ! {
-        let status = self.run("cat vms/g/status vms/g/devices volumes/list; tail vms/g/log");
+        let status = self.run("cat vms/g/status vms/g/devices volumes/list; tail vms/g/log; echo");
         let commands = self.commands.join("\n");
         let names = self.names.join(",");
         panic!(
