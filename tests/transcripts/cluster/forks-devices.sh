@@ -10,7 +10,7 @@ blixard: ...it is suspended; resume it...
 $ ctl dev resume; count dev; tpm_read dev; put new
 2
 c0ffee00
-$ blixard fork dev/warm name=copy >/dev/null; count copy; tpm_read copy; guest copy "head -1 $data"; head -c 4 vms/copy/screen | tail -c 3; echo
+$ blixard fork dev/warm name=copy expire-volumes=no >/dev/null; count copy; tpm_read copy; guest copy "head -1 $data"; head -c 4 vms/copy/screen | tail -c 3; echo
 2
 c0ffee00
 old

@@ -5,7 +5,7 @@ $ stamp dev one; start_counter dev; count dev; ctl dev 'snapshot name=warm memor
 1
 
 # A fork maps the template, instead of loading all memory.
-$ blixard fork dev/warm name=copy >/dev/null; shares_memory copy; ctl copy 'remove-nic name=back'; count copy; ctl copy kill
+$ blixard fork dev/warm name=copy expire-volumes=yes >/dev/null; shares_memory copy; ctl copy 'remove-nic name=back'; count copy; ctl copy kill
 2
 $ blixard suspend dev; blixard resume dev; count dev; reset_cards dev; count dev
 dev suspended

@@ -5,14 +5,14 @@ $ launch running disk=8M node=alpha; launch asleep disk=8M node=alpha; launch re
 $ blixard launch live desk memory=256M disk=8M firmware=uefi tpm=yes display=vnc node=alpha --no-wait >/dev/null
 $ for vm in running asleep remote desk; do start_counter $vm; ctl $vm 'set node='; done; stamp running old
 $ tpm_define desk >/dev/null; tpm_write desk c0ffee00 >/dev/null; ctl desk suspend; ctl asleep suspend
-$ ctl running 'snapshot name=warm memory=yes'; blixard fork running/warm name=early >/dev/null
+$ ctl running 'snapshot name=warm memory=yes'; blixard fork running/warm name=early expire-volumes=no >/dev/null
 $ (cd /; DEBIAN_FRONTEND=noninteractive apt-get dist-upgrade -y --no-install-recommends --no-download >$SCRATCH/apt 2>&1) || tail $SCRATCH/apt
 $ eventually grep pc-q35-10.0 nodes/alpha/json; for vm in running early; do echo $(qemu_of $vm) $(count $vm); done
 7.2 1
 7.2 1
 
 # The new QEMU loads what the old one saved.
-$ ctl asleep resume; ctl desk resume; blixard fork running/warm name=late >/dev/null; shares_memory late
+$ ctl asleep resume; ctl desk resume; blixard fork running/warm name=late expire-volumes=no >/dev/null; shares_memory late
 $ for vm in asleep desk late; do echo $(qemu_of $vm) $(count $vm); done; tpm_read desk
 10.0 1
 10.0 1

@@ -31,7 +31,7 @@ $ blixard snapshot revert dev warm; count dev; stamps dev
 3
 : one
 data: data one
-$ stamp dev three; copy=$(blixard fork dev/warm); count $copy; stamps $copy
+$ stamp dev three; copy=$(blixard fork dev/warm expire-volumes=no); count $copy; stamps $copy
 3
 : one
 data: data one

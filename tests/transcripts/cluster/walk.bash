@@ -34,7 +34,7 @@ create_volume() { volume=data && blixard volume create data size=1M storage=loca
 # With restart=never, nothing hides the death of a QEMU.
 launch_g() {
     blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
-        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g
+        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g --ready
 }
 
 delete_g() {

@@ -98,11 +98,6 @@ impl Model {
         self.power == Power::Running
     }
 
-    /// A paused guest releases no device and cannot be mirrored, and saved memory needs the same machine.
-    pub fn is_running_or_stopped(&self) -> bool {
-        matches!(self.power, Power::Running | Power::Stopped)
-    }
-
     pub fn snapshot(&self, name: &str) -> Option<Snapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.name == name).copied()
     }
@@ -161,6 +156,7 @@ impl Model {
             snapshot.was_detached |= loses_volume;
             snapshot.is_readdressed |= loses_card && snapshot.devices.has_card;
         }
+        // A paused guest releases no device, and saved memory needs the same machine.
         match self.power {
             Power::Running | Power::Stopped => true,
             Power::Paused => !loses_volume && !loses_card,

@@ -94,12 +94,12 @@ pub const STEPS: &[Step] = &[
     step("vms migrate-cancel", "cancel_migration", |_| true),
     step("vms move", "blixard vm move g storage=ROOT-STORAGE", |vm| {
         vm.is_root_shared ^= true;
-        vm.snapshots.is_empty() && vm.is_running_or_stopped()
+        vm.snapshots.is_empty() && vm.power != Power::Suspended
     })
     .when(|vm| vm.snapshots.is_empty()),
     step("vms move volume", "blixard vm move g storage=VOLUME-STORAGE volume=$volume", |vm| {
         vm.volume.is_shared ^= true;
-        vm.devices.has_volume && !vm.is_volume_in_snapshot() && vm.is_running_or_stopped()
+        vm.devices.has_volume && !vm.is_volume_in_snapshot() && vm.power != Power::Suspended
     })
     .when(|vm| vm.devices.has_volume && !vm.is_volume_in_snapshot()),
     step("vms blank-disk", "blixard write vms/g/ctl blank-disk", |_| false),
