@@ -38,7 +38,7 @@ $ blixard set web peer anti-affinity=db; value vms/web warning; ctl peer kill; v
 another VM with anti-affinity=db runs on node 'alpha'...
 
 # A revert of a fork includes its volume, which can expire with it.
-$ blixard set web tpm=no; start_counter web; blixard snapshot create web warm --memory; blixard fork web/warm name=copy >/dev/null
+$ blixard set web tpm=no boot-order=disk,cdrom expires=0 snapshot-every=0; start_counter web; blixard snapshot create web warm --memory; blixard fork web/warm name=copy >/dev/null
 warm
 ...will stay after it is deleted; expire-volumes=yes deletes them with it
 $ stamp copy two; blixard snapshot revert copy forked; stamps copy

@@ -173,7 +173,8 @@ async fn upload(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
     if !is_restore
         && disk.key.is_root()
-        && matches!(volumes.inspect(volume).await?.holding(&disk, volume), Holding::Own(old) if !old.snapshots.is_empty())
+        && let Holding::Own(old) = volumes.inspect(volume).await?.holding(&disk, volume)
+        && !old.snapshots.is_empty()
     {
         return Err(Refusal::busy("the disk is busy: it has snapshots; start the vm once to list them").into());
     }

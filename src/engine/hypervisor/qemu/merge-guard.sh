@@ -1,6 +1,7 @@
 #!/bin/sh
 # Ends the commit of a disk's active layer if the daemon dies, which closes the input. The output is the daemon's QMP
-# connection, so the next daemon cannot connect until this has ended. If QEMU misses a command, that daemon ends the job.
+# connection, so the next daemon cannot connect until this has ended. If QEMU misses a command, that daemon ends the
+# job.
 job=$1 active_file=$2 lower_node=$3 upper_node=$4
 
 # The first byte discards a partial command. QEMU drops the commands of a closed connection, and a shell cannot wait for

@@ -1,8 +1,10 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
 use super::VmTransition;
+use super::device::BootOrder;
 use super::spec::UNIT_BYTES;
-use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, Vm, VmSpec};
+use crate::rules::RULES_VOLUME_LIFECYCLE;
+use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmSpec};
 use blixard_text::{Refusal, size};
 use std::sync::Arc;
 
@@ -38,7 +40,8 @@ fn ejected_iso() -> DiskImage {
 }
 
 /// Checks the attributes of a spec that depend on its images. `boot` is the disk image that the VM is pinned to.
-pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage>) -> Result<(), Refusal> {
+pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>) -> Result<(), Refusal> {
+    let images = &state.images;
     if let Some(cdrom) = &spec.cdrom
         && images.disk_image(cdrom).is_none_or(|image| image.format != DiskFormat::Iso)
     {
@@ -47,13 +50,15 @@ pub(super) fn check_boot(images: &Images, spec: &VmSpec, boot: Option<&DiskImage
     let name = &spec.image;
     if boot.is_none_or(|image| image.format == DiskFormat::Oci) {
         let kind = if boot.is_some() { "container" } else { "kernel" };
+        let has_default_order =
+            spec.boot_order == Some(BootOrder::DiskFirst) && state.rules() >= RULES_VOLUME_LIFECYCLE;
         let attributes = [
             ("firmware", spec.firmware.is_some()),
             ("ssh-key", !spec.ssh_keys.is_empty()),
             ("tpm", spec.has_tpm()),
             ("secure-boot", spec.has_secure_boot()),
             ("ejected", spec.is_ejected()),
-            ("boot-order", spec.boot_order.is_some()),
+            ("boot-order", spec.boot_order.is_some() && !has_default_order),
             ("disk-bus", boot.is_some() && spec.disk_bus == Some(super::device::DiskBus::Sata)),
         ];
         if let Some((key, _)) = attributes.iter().find(|(_, is_given)| *is_given) {

@@ -115,7 +115,7 @@ fn prepare_spec(
     spec: &VmSpec,
     new_ports: &[PortForward],
 ) -> Result<(), Refusal> {
-    check_boot(&tx.state.images, spec, vm.boot.as_deref())?;
+    check_boot(tx.state, spec, vm.boot.as_deref())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {

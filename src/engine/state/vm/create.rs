@@ -49,7 +49,7 @@ pub(crate) fn admit_vm(
         tx.state.images.check_ready(&spec.image)?;
     }
     let (spec, boot) = resolve_boot(&tx.state.images, spec)?;
-    check_boot(&tx.state.images, &spec, boot.as_ref())?;
+    check_boot(tx.state, &spec, boot.as_ref())?;
     // The defaults taken from the image must be within bounds too.
     spec.check()?;
     check_storage(&spec, shared_storage.as_ref())?;

@@ -25,10 +25,6 @@ impl Vms {
             if vm.expires_at_ms.take().is_some() {
                 Arc::make_mut(&mut vm.spec).expires_ms = None;
             }
-            // So may this, and a copy may have been detached or protected.
-            if vm.spec.expires_volumes() {
-                Arc::make_mut(&mut vm.spec).expire_volumes = None;
-            }
             vm.resume.take_if(|resume| resume.cause != crate::ResumeCause::Suspend);
             if vm.actual == ActualState::Deleting {
                 // It has no resources in this cluster, so the deletion is complete.

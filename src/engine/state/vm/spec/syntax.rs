@@ -1,6 +1,6 @@
 //! The kinds of value that only VM attributes have.
 
-use crate::attr_table::syntax::{Form, Number, Printer, Syntax, Word};
+use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word};
 use crate::network::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
 use crate::vm::device::{ATTACHED_VOLUMES_MAX, LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
@@ -230,6 +230,31 @@ impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
 
     fn json(&self, items: &Vec<T>) -> Value {
         items.iter().map(ToString::to_string).collect()
+    }
+}
+
+/// A duration that a plain `0` turns off.
+pub(super) struct ZeroIsOff(pub(super) Duration);
+
+impl Syntax<u64> for ZeroIsOff {
+    fn form(&self) -> Form {
+        self.0.form()
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<u64, Refusal> {
+        if word.text == "0" { Ok(0) } else { self.0.parse(word) }
+    }
+
+    fn check(&self, name: &str, ms: &u64) -> Result<(), Refusal> {
+        self.0.check(name, ms)
+    }
+
+    fn print(&self, ms: &u64, line: &mut Printer<'_>) -> fmt::Result {
+        self.0.print(ms, line)
+    }
+
+    fn json(&self, ms: &u64) -> Value {
+        self.0.json(ms)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The table of VM attributes.
 
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys, VolumeNames,
+    CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys, VolumeNames, ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
@@ -165,7 +165,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .json_key("on_unhealthy"),
     row(
         "snapshot-every",
-        settable!(snapshot_every_ms, Optional(Duration(SNAPSHOT_EVERY_MS))),
+        settable!(snapshot_every_ms, Optional(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS)))),
         "the interval between scheduled snapshots while it runs: at least 1m, or 0 for none",
     )
     .since(RULES_SNAPSHOTS)
@@ -271,7 +271,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .default_text("shared if a node has it, else local"),
     row(
         "expires",
-        settable!(expires_ms, Optional(Duration(super::EXPIRES_MS))),
+        settable!(expires_ms, Optional(ZeroIsOff(Duration(super::EXPIRES_MS)))),
         "delete it and its disk this long from now, or with 0 never",
     )
     .since(RULES_VOLUMES)

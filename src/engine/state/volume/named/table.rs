@@ -180,6 +180,8 @@ impl NamedVolumes {
             if let Some(id) = volume.operation() {
                 operations.record_end(id, Some(reason.into()), at);
             }
+            // It may have been detached or protected after the backup, and so must not expire with its VM.
+            volume.is_copy_for_vm = false;
             volume.mark_missing(reason, at);
             self.insert(volume, at);
         }
