@@ -91,11 +91,18 @@ pub fn disk_work(vm: &Object) -> Option<&str> {
 /// Waits until a running VM's devices have the attributes of a `set`. Until then it refuses a snapshot or a migration.
 pub async fn until_devices_are_set(client: &Client, id: &str, attrs: &[String]) {
     let mut keys = attrs.iter().filter_map(|word| word.split('=').next());
-    if !keys.any(|key| matches!(key, "iops" | "bandwidth" | "nic" | "size" | "backup" | "protect")) {
+    if !keys.any(|key| matches!(key, "disk" | "iops" | "bandwidth" | "nic" | "size" | "backup" | "protect")) {
         return;
     }
-    let applied = follow(client, id, |vm| vm.number("pid").is_none() || vm.text("devices").is_none());
+    let applied =
+        follow(client, id, |vm| vm.number("pid").is_none() || vm.text("devices").is_none() && !is_growing(vm));
     if tokio::time::timeout(SETTINGS_TIMEOUT, applied).await.is_err() {
         warn(format!("the change continues in the background; see 'blixard cat vms/{id}/status'"));
     }
+}
+
+/// Only the first disk of a VM with firmware grows while it runs.
+fn is_growing(vm: &Object) -> bool {
+    let is_pending = vm.get("next_start").split(' ').any(|word| word.starts_with("disk="));
+    is_pending && vm.text("spec/firmware").is_some() && vm.text("error").is_none()
 }

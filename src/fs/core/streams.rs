@@ -260,6 +260,8 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         // The user may have to free space first, and must learn whether removing a snapshot has done so.
         Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.state_name()),
         Some(vm) if vm.is_finishing_resume() => None,
+        // A resize that fails is retried, and shows as the VM's error meanwhile.
+        Some(vm) if vm.disk_to_grow().is_some() && vm.error.is_none() && !has_exited(vm) => None,
         Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.state_name()),
     })
 }

@@ -34,7 +34,9 @@ create_volume() { volume=data && blixard volume create data size=1M storage=loca
 # With restart=never, nothing hides the death of a QEMU.
 launch_g() {
     blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
-        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g --ready
+        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g --ready || return
+    # This copies the file out of the image, whose file system has no direct I/O.
+    if [ "$image" = container ]; then inside "touch $root; sync"; fi
 }
 
 delete_g() {
@@ -71,7 +73,9 @@ fill() {
 discard() {
     inside "for disk in $root $DATA; do
         if [ -b \$disk ]; then blkdiscard -o $(($1 << 16)) -l 65536 \$disk; fi
-        if [ -f \$disk ]; then dd if=/dev/zero of=\$disk bs=64k seek=$1 count=1 conv=fsync,notrunc; fstrim /; fi
+        if [ -f \$disk ]; then
+            dd if=/dev/zero of=\$disk bs=64k seek=$1 count=1 conv=fsync,notrunc; fstrim /.blixard/private/changes
+        fi
     done"
 }
 
