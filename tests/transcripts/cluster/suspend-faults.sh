@@ -40,7 +40,7 @@ $ ctl dev 'snapshot name=warm memory=yes'; echo damage >>$(echo $dir/*.memory); 
 blixard: ...it is damaged...the forks are deleted...
 [exit 1]
 $ eventually awk 'END { exit NR != 2 }' vms/list; ctl dev 'revert name=warm'; blixard start dev
-error ...it is damaged...'start' boots the disk
+disk-job-error ...it is damaged...stop the VM to revert only its disks
 dev running
 [exit 1 0]
 
