@@ -15,7 +15,7 @@ use crate::tree_client::ANN;
 use crate::world::World;
 use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
-    SettingsChanges, VmSpec,
+    SettingsChanges, Vm, VmSpec,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -432,7 +432,13 @@ impl Simulation {
                 return Some(format!("node {} is not considered live", index + 1));
             }
         }
-        if let Some(vm) = state.vms.iter().find(|vm| !vm.is_settled() && vm.actual != ActualState::Waiting) {
+        // With restart=always, a VM whose volume was lost with its node keeps trying until an operator acts.
+        let can_start = |vm: &Vm| {
+            vm.actual != ActualState::Failed || state.volumes.attached_to(vm).all(|volume| volume.node.is_some())
+        };
+        if let Some(vm) =
+            state.vms.iter().find(|vm| can_start(vm) && !vm.is_settled() && vm.actual != ActualState::Waiting)
+        {
             return Some(format!("vm {} is {} but should be {}: {:?}", vm.id, vm.actual, vm.desired, vm.error));
         }
         for vm in state.vms.iter().filter(|vm| vm.actual == ActualState::Waiting) {

@@ -60,7 +60,10 @@ impl SnapshotOracle {
         match old.task() {
             _ if new.contents != Contents::Present => {}
             Some(VolumeTask::Create(VolumeOrigin::Snapshot { vm, snapshot, volume })) => {
-                disks.expect(&disk, self.taken[&(DiskKey::of(*vm, *volume), *snapshot)]);
+                let copied = self.taken[&(DiskKey::of(*vm, *volume), *snapshot)];
+                disks.expect(&disk, copied);
+                // A fork's copy also starts with a layer, which must hold exactly that.
+                self.requested.insert((disk.key, *snapshot), (Some(copied), u64::MAX));
             }
             Some(VolumeTask::Create(_)) => disks.expect(&disk, 0),
             Some(VolumeTask::Move { .. }) if !disks.is_current(&disk) => {

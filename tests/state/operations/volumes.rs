@@ -244,3 +244,17 @@ fn only_the_owner_cancels_a_write_and_only_until_it_is_installed() {
     report_volume(&mut cluster, &ready, VolumeReport::Prepared { work: work.id }).unwrap();
     assert_eq!(cluster.submit_err(user("root"), cancel).0, Code::Busy);
 }
+
+#[test]
+fn the_snapshot_of_a_deleted_plan_outlasts_a_migration() {
+    let mut cluster = forkable();
+    let backup =
+        request(&mut cluster, "root", OperationRequest::Backup { vm: VmId(1), plan: Some(PlanId(1)) }).unwrap();
+    settle(&mut cluster);
+    tell(&mut cluster, backup, OperationVerb::Finish).unwrap();
+    cluster.verb(1, migrate("gamma")).unwrap();
+    cluster.submit_ok(user("root"), Command::Plan { name: "all".to_owned(), verb: PlanVerb::Delete });
+    assert_eq!(cluster.expect_vm(1).operations.disk_job(), None);
+    target_reports(&mut cluster, 1, RECEIVED);
+    assert!(matches!(cluster.expect_vm(1).operations.disk_job(), Some(DiskJob::Remove(_))));
+}
