@@ -276,7 +276,7 @@ impl ObjectCommand {
             }
             let vm = object.number(if self.kind.is_vm() { "id" } else { "vm" });
             if let (Ok(()), "set", Some(vm)) = (&done, verb, vm) {
-                until_devices_are_set(client, &vm.to_string(), attrs).await;
+                done = until_devices_are_set(client, &vm.to_string(), attrs, object.get("device_error")).await;
             }
             let awaited =
                 AWAITED_VERBS.iter().find(|(kind, verbs, _)| *kind == self.kind.singular() && verbs.contains(&verb));

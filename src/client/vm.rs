@@ -75,6 +75,11 @@ pub async fn until_deleted(client: &Client, ids: impl IntoIterator<Item = String
     }
 }
 
+/// The volumes that are attached to it.
+pub fn volume_names(vm: &Object) -> impl Iterator<Item = &str> {
+    vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str())
+}
+
 /// Why the work on one of the VM's volumes makes no progress.
 pub fn stalled_volume(vm: &Object) -> Option<&str> {
     vm.text("devices").filter(|progress| progress.ends_with("; retrying"))
@@ -89,16 +94,37 @@ pub fn disk_work(vm: &Object) -> Option<&str> {
 }
 
 /// Waits until a running VM's devices have the attributes of a `set`. Until then it refuses a snapshot or a migration.
-pub async fn until_devices_are_set(client: &Client, id: &str, attrs: &[String]) {
+pub async fn until_devices_are_set(
+    client: &Client,
+    id: &str,
+    attrs: &[String],
+    earlier_error: &str,
+) -> Result<(), Failure> {
     let mut keys = attrs.iter().filter_map(|word| word.split('=').next());
     if !keys.any(|key| matches!(key, "disk" | "iops" | "bandwidth" | "nic" | "size" | "backup" | "protect")) {
-        return;
+        return Ok(());
     }
-    let applied =
-        follow(client, id, |vm| vm.number("pid").is_none() || vm.text("devices").is_none() && !is_growing(vm));
-    if tokio::time::timeout(SETTINGS_TIMEOUT, applied).await.is_err() {
-        warn(format!("the change continues in the background; see 'blixard cat vms/{id}/status'"));
+    let Ok(vm) = tokio::time::timeout(SETTINGS_TIMEOUT, follow(client, id, has_device_settings)).await else {
+        return Err(Failure::Vm(format!(
+            "timed out: the change is recorded, but VM {id} does not have it yet; see its status"
+        )));
+    };
+    let vm = vm?;
+    if vm.number("pid").is_some() && vm.text("device_error").is_some_and(|error| error != earlier_error) {
+        return Err(Failure::Vm(format!(
+            "the change is recorded, but VM {id} reports: {}",
+            vm.message("device_error")
+        )));
     }
+    Ok(())
+}
+
+fn has_device_settings(vm: &Object) -> bool {
+    if vm.number("pid").is_none() {
+        // Its next process gets them.
+        return true;
+    }
+    vm.text("devices").is_none() && !is_growing(vm)
 }
 
 /// Only the first disk of a VM with firmware grows while it runs.

@@ -4,7 +4,7 @@ use super::wait::{self, Goal};
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::print;
-use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, write};
+use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, volume_names, write};
 use blixard_ninep::client::Client;
 use blixard_text::Refusal;
 use clap::Args;
@@ -43,6 +43,21 @@ pub(super) async fn run(client: &Client, arguments: &CloneArgs) -> Result<(), Fa
         if !error.is_empty() {
             return Err(Failure::Vm(format!("VM {name} has no disk: {error}; delete it and clone again")));
         }
+        check_volumes(client, &status).await?;
     }
     print(format!("{id}\n").as_bytes())
+}
+
+async fn check_volumes(client: &Client, clone: &Object) -> Result<(), Failure> {
+    for name in volume_names(clone) {
+        // A confined user cannot read volumes.
+        let Ok(volume) = Object::read(client, &format!("volumes/{name}")).await else { continue };
+        if volume.get("state") == "failed" {
+            let error = volume.message("error");
+            return Err(Failure::Vm(format!(
+                "volume '{name}' was not copied: {error}; delete it and the clone, and clone again"
+            )));
+        }
+    }
+    Ok(())
 }

@@ -7,7 +7,7 @@ use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
 use blixard_client::output::{print, warn};
 use blixard_client::text::quote_attribute;
-use blixard_client::vm::write;
+use blixard_client::vm::{volume_names, write};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use clap::Args;
@@ -91,7 +91,7 @@ async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
     if vm.value("spec/expire_volumes") == true {
         return Ok(());
     }
-    for name in vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str()) {
+    for name in volume_names(vm) {
         write_line(client, &format!("volumes/{name}/ctl"), "delete").await?;
     }
     Ok(())

@@ -84,6 +84,7 @@ async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bo
 }
 
 async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
+    let had_failed = Object::of_vm(client, &target.vm).await?.get("state") == "failed";
     let Some(status) = request(client, target, &format!("revert name={name}\n")).await? else { return Ok(()) };
     if status.get("disk_job_error").starts_with("reverting") {
         return Err(job_failure(&target.vm, &status));
@@ -93,7 +94,7 @@ async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Fail
         warn(format!("these volumes keep their data, because they were attached after the snapshot: {volumes}"));
     }
     let goal = match status.get("desired") {
-        _ if status.get("state") == "failed" => return Ok(()),
+        _ if had_failed => return Ok(()),
         "running" => Goal::Running,
         "paused" => Goal::Paused,
         _ => return Ok(()),
