@@ -3,7 +3,9 @@
 use crate::boot::add_images;
 use crate::cluster::{Cluster, spec};
 use blixard::engine::state::rules::RULES_MIGRATION;
-use blixard::engine::state::{Command, Feature, Platform, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb};
+use blixard::engine::state::{
+    Command, Feature, Firmware, Platform, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb,
+};
 use std::collections::BTreeSet;
 
 fn addresses(vm: &Vm) -> String {
@@ -23,6 +25,23 @@ fn layout_0_has_the_addresses_that_qemu_gave_to_older_releases() {
         let cdrom = cdrom.map(Into::into);
         let vm = cluster.create_vm(VmSpec { image: image.into(), disk_bytes, cdrom, hardware: Some(0), ..spec() });
         assert_eq!(addresses(cluster.expect_vm(vm)), expected);
+    }
+}
+
+#[test]
+fn an_installer_under_uefi_has_a_usb_drive_from_layout_2() {
+    let mut cluster = add_images(Cluster::new());
+    for (hardware, firmware, expected) in
+        [(Some(1), Firmware::Uefi, "Sata(0)"), (None, Firmware::Bios, "Sata(0)"), (None, Firmware::Uefi, "Usb(0)")]
+    {
+        let vm = cluster.create_vm(VmSpec {
+            image: "installer".into(),
+            firmware: Some(firmware),
+            hardware,
+            memory_bytes: 128 << 20,
+            ..spec()
+        });
+        assert!(addresses(cluster.expect_vm(vm)).ends_with(expected), "{hardware:?} {firmware}");
     }
 }
 

@@ -407,7 +407,7 @@ impl Model {
         let ip = self.lease(id, spec)?;
         let vm = ModelVm {
             name: name.map(str::to_owned),
-            spec: VmSpec { hardware: spec.hardware.or(Some(1)), ..spec.clone() },
+            spec: VmSpec { hardware: spec.hardware.or(Some(2)), ..spec.clone() },
             owner: Self::name_of(by),
             row: "S/defined".to_owned(),
             generation: 0,

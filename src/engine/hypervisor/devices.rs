@@ -36,6 +36,8 @@ pub enum Address {
     Bridge(u8),
     /// A fixed place on the board.
     Board,
+    /// A port of the CD-ROMs' USB controller.
+    Usb(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -59,6 +59,7 @@ pub(super) fn plan(
             device::Address::Pci(slot) => Address::Pci(slot),
             device::Address::Sata(port) => Address::Sata(port),
             device::Address::Scsi(target) => Address::Scsi(target),
+            device::Address::Usb(port) => Address::Usb(port),
             device::Address::Board => Address::Board,
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));

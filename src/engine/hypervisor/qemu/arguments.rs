@@ -252,6 +252,17 @@ mod tests {
     }
 
     #[test]
+    fn layout_2_is_frozen() {
+        let drive =
+            |port| Device { name: format!("cdrom{port}"), address: Address::Usb(port), kind: DeviceKind::Cdrom(None) };
+        let mut spec = LaunchSpec { cpus: 1, ..LaunchSpec::default() };
+        spec.devices.layout = 2;
+        spec.devices.list = vec![drive(0), drive(1)];
+        let text = visible_hardware("USB drives", &spec);
+        assert!(text == include_str!("devices/layout-2.txt"), "{text}");
+    }
+
+    #[test]
     fn commas_in_paths_are_escaped() {
         let spec = LaunchSpec {
             vm: 1,

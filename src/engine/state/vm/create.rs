@@ -2,7 +2,7 @@
 
 use super::boot::{check_boot, resolve_boot};
 use super::device::nic::set_nics;
-use super::device::{LAYOUT_LATEST, Mac};
+use super::device::{LAYOUT_LATEST, Mac, layout_since};
 use super::lifecycle::store_vm;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -21,7 +21,8 @@ pub(crate) fn create_vm(
     owner: &str,
 ) -> Result<Reply, Refusal> {
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
-    let hardware = spec.hardware.or(tx.moment().has_volumes.then_some(LAYOUT_LATEST));
+    let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.state.rules());
+    let hardware = spec.hardware.or(latest);
     let mut vm = admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner)?;
     attach_missing(tx, &mut vm, &spec.volumes)?;
     let reply = Reply::Created(vm.id.0);

@@ -136,6 +136,11 @@ mod soak {
     }
 
     #[test]
+    fn a_guest_is_paused_and_moved_while_uefi_reads_its_cdrom() {
+        run(local, 2, "uefi-cdrom");
+    }
+
+    #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
     }

@@ -1,4 +1,4 @@
-//! The devices that every VM has, and the controller of its SCSI devices.
+//! The devices that every VM has, and the controllers of its CD-ROMs.
 
 use super::{Argument, CHANNEL_FD, plug};
 use crate::qemu::{EXEC_SLOTS, files};
@@ -35,6 +35,9 @@ pub(super) fn arguments(devices: &Devices, is_uefi: bool) -> Vec<(Address, Vec<A
     }
     if devices.list.iter().any(|device| matches!(device.address, Address::Scsi(_))) {
         list.push(device(8, "virtio-scsi-pci,id=scsi"));
+    }
+    if devices.list.iter().any(|device| matches!(device.address, Address::Usb(_))) {
+        list.push(device(11, "qemu-xhci,id=usb-drives"));
     }
     list
 }

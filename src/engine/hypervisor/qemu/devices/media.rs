@@ -7,11 +7,17 @@ use serde_json::json;
 
 /// By default CD-ROMs boot after the disk, so an installer runs only until it has made the disk bootable.
 pub(super) fn cdrom(device: &Device, fd: Option<u32>) -> Vec<Argument> {
-    let port = if let Address::Sata(port) | Address::Scsi(port) = device.address { port } else { 0 };
+    let port =
+        if let Address::Sata(port) | Address::Scsi(port) | Address::Usb(port) = device.address { port } else { 0 };
     let model = if matches!(device.address, Address::Sata(_)) { "ide-cd" } else { "scsi-cd" };
     let medium = fd.map(|_| format!(",drive={}", device.name)).unwrap_or_default();
     let drive = format!("{model}{medium},bootindex={}", u32::from(port) + 2);
-    fd.map(|fd| raw_node(&device.name, fd)).into_iter().chain([plug(&drive, device.address)]).collect()
+    let mut arguments = Vec::from_iter(fd.map(|fd| raw_node(&device.name, fd)));
+    if matches!(device.address, Address::Usb(_)) {
+        arguments.push(("-device", format!("usb-bot,id=usb-drive{port},bus=usb-drives.0,port={}", port + 1)));
+    }
+    arguments.push(plug(&drive, device.address));
+    arguments
 }
 
 pub(super) fn seed(device: &Device, fd: u32) -> Vec<Argument> {

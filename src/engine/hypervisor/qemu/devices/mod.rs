@@ -11,7 +11,7 @@ use super::Accelerator;
 use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, LaunchSpec};
 use std::path::Path;
 
-const LAYOUT_MAX: u8 = 1;
+const LAYOUT_MAX: u8 = 2;
 const USB_ADDRESS: Address = Address::Pci(10);
 
 pub(super) const KERNEL_FD: u32 = 3;
@@ -125,5 +125,6 @@ fn plug(device: &str, address: Address) -> Argument {
         Address::Board => ("-device", device.to_owned()),
         Address::Sata(port) => ("-device", format!("{device},bus=ide.{port}")),
         Address::Scsi(target) => ("-device", format!("{device},bus=scsi.0,scsi-id={target}")),
+        Address::Usb(port) => ("-device", format!("{device},bus=usb-drive{port}.0")),
     }
 }

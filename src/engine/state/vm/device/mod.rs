@@ -10,14 +10,15 @@ pub use nic::{FIRST_NIC, FURTHER_NICS_MAX, NicSpec, VmNic};
 pub use plug::{DeviceChange, Plug, PlugPhase, Plugged};
 pub use verb::DeviceVerb;
 
-use crate::Vm;
+use crate::rules::{RULES_POSITIONAL, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
+use crate::{Firmware, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The layout of new VMs. `apply` uses it, so a higher one needs new rules.
-pub const LAYOUT_LATEST: u8 = 1;
-/// With all their snapshots, they stay within QEMU's limit of open files.
+pub const LAYOUT_LATEST: u8 = 2;
+/// This many volumes with all their snapshots stay within QEMU's limit of open files.
 pub const ATTACHED_VOLUMES_MAX: usize = 16;
 
 words!(
@@ -72,6 +73,8 @@ pub enum Address {
     Scsi(u8),
     /// A fixed place on the board.
     Board,
+    /// A port of the CD-ROMs' USB controller.
+    Usb(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +98,10 @@ pub enum DeviceKind {
 impl Device {
     /// Unique within the VM.
     pub fn name(&self) -> String {
-        let number = if let Address::Sata(number) | Address::Scsi(number) = self.address { number } else { 0 };
+        let number = match self.address {
+            Address::Sata(number) | Address::Scsi(number) | Address::Usb(number) => number,
+            Address::Pci(_) | Address::Board => 0,
+        };
         match self.kind {
             DeviceKind::Disk => "disk".to_owned(),
             DeviceKind::Nic { .. } => FIRST_NIC.to_owned(),
@@ -118,11 +124,9 @@ impl Devices {
         let iso = vm.own_iso(spec);
         let media = u8::from(iso.is_some()) + u8::from(spec.cdrom.is_some());
         let drives = media.max(vm.has_iso_image().into()).max(if vm.is_active() { vm.run.cdrom_drives } else { 0 });
-        // Cloud kernels have no SATA driver, and an installer may have none for virtio.
-        let cdrom_address = if layout == 0 || vm.has_iso_image() || is_sata { Address::Sata } else { Address::Scsi };
         let cdrom = |port: u8| {
             let image = iso.filter(|_| port == 0).or(spec.cdrom.as_deref().filter(|_| port + 1 == drives));
-            Device { address: cdrom_address(port), kind: DeviceKind::Cdrom { image: image.map(Arc::from) } }
+            Device { address: cdrom_address(vm, port), kind: DeviceKind::Cdrom { image: image.map(Arc::from) } }
         };
         let disk_address = if is_sata { Address::Sata(2) } else { Address::Pci(2) };
         let mut list = Vec::new();
@@ -134,6 +138,30 @@ impl Devices {
         list.extend((spec.has_display() || spec.has_secure_boot()).then(|| pci(9, DeviceKind::Display)));
         list.extend(spec.has_tpm().then_some(Device { address: Address::Board, kind: DeviceKind::Tpm }));
         Devices { layout, list: list.into() }
+    }
+}
+
+fn cdrom_address(vm: &Vm, port: u8) -> Address {
+    let spec = vm.effective_spec();
+    let layout = spec.hardware.unwrap_or_default();
+    let may_lack_virtio = vm.has_iso_image() || spec.disk_bus == Some(DiskBus::Sata);
+    if layout > 0 && !may_lack_virtio {
+        // Cloud kernels have no other driver.
+        return Address::Scsi(port);
+    }
+    if layout > 1 && spec.firmware == Some(Firmware::Uefi) {
+        // OVMF reads a SATA drive without DMA. QEMU deadlocks if it pauses the guest during such a read.
+        return Address::Usb(port);
+    }
+    Address::Sata(port)
+}
+
+/// The rules that a value of `hardware=` needs.
+pub(super) fn layout_since(layout: Option<u8>) -> u8 {
+    match layout {
+        None => RULES_POSITIONAL,
+        Some(0 | 1) => RULES_VOLUMES,
+        Some(2..) => RULES_VOLUME_LIFECYCLE,
     }
 }
 

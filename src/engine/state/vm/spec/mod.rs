@@ -6,7 +6,7 @@ mod table;
 mod tests;
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
-use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec};
+use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_since};
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::network::EgressRule;
@@ -203,7 +203,8 @@ impl VmSpec {
 
     /// The rules that this spec needs.
     pub(crate) fn since(&self) -> u8 {
-        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values_since(&self.publish, &self.allow, &self.ssh_keys))
+        let values = values_since(&self.publish, &self.allow, &self.ssh_keys).max(layout_since(self.hardware));
+        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values)
     }
 
     /// The memory and CPUs that a start needs.
@@ -300,12 +301,13 @@ impl SpecChanges {
 
     /// The rules that these changes need.
     pub(crate) fn since(&self) -> u8 {
+        let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
         if self.ssh_keys.is_some() || self.added_disk_bytes.is_some() || self.owner.is_some() {
-            return VmSpec::ATTRIBUTES.given_since(self, RULES_VOLUMES).max(RULES_VOLUMES);
+            return attributes.max(RULES_VOLUMES);
         }
         let values =
             values_since(self.publish.as_deref().unwrap_or_default(), self.allow.as_deref().unwrap_or_default(), &[]);
-        VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(values)
+        attributes.max(values)
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) fn cancel(tx: &mut Transaction<'_>, mut volume: NamedVolume) -> Resul
     }
     let mut reason = "it was cancelled";
     if volume.target().is_some() {
-        // It has been attached meanwhile, and would follow its VM again at once.
+        // If it has been attached meanwhile, it would follow its VM again at once.
         volume.check_detached()?;
         volume.stays_in_drain = true;
         reason = "it was cancelled; to move it, undrain its node and drain that again";
