@@ -25,7 +25,19 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["fs::reference"]),
     ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
-    ("backup", &["client", "ninep", "userdata"]),
+    (
+        "backup",
+        &[
+            "client",
+            "cluster::restore",
+            "engine::local::backup_job",
+            "engine::state::backup",
+            "engine::state::job::cron",
+            "engine::state::rules",
+            "ninep",
+            "userdata",
+        ],
+    ),
     ("backup::plan", &["backup", "client", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"]),
 ];
 

@@ -1,64 +1,34 @@
-//! Backups of volumes that no VM has.
+//! Saves a volume that no VM has, and restores any volume apart from its VM.
 
+use super::inventory::check_not_lost;
+use super::vm_json::VmJson;
+use super::volume_json::VolumeJson;
+use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_ninep::client::Client;
 use blixard_text::{attrs::quote, size};
-use serde::Deserialize;
 
 use super::download::{Download, reusable_index};
-use super::manifest::{Disk, Manifest, SavedVolume, Volume, backup_name, now};
-use super::operation::parse_json;
-use super::save::ByPlan;
+use super::manifest::{Disk, Manifest, SavedVolume, Volume, backup_name, now, volume_subject};
+use super::operation::has_rules;
+use super::save::{ByPlan, cluster_ms, remove_bases};
 use super::store::Store;
 use super::upload::{Upload, write_volume};
-use super::{read, read_if_exists, settle};
+use super::{read, settle};
 use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
-
-#[derive(Deserialize)]
-pub(super) struct VolumeJson {
-    pub(super) name: String,
-    pub(super) state: String,
-    pub(super) vm: Option<u64>,
-    pub(super) backup: bool,
-    /// It identifies the volume, also in a restored cluster.
-    pub(super) directory: String,
-    size: u64,
-    iops: u32,
-    bandwidth: u64,
-    owner: String,
-    storage_name: String,
-    version: u64,
-    changed: String,
-    error: Option<String>,
-}
-
-impl VolumeJson {
-    async fn read(client: &Client, name: &str) -> Result<Option<VolumeJson>, Failure> {
-        let path = format!("volumes/{name}/json");
-        read_if_exists(client, &path).await?.map(|json| parse_json(&path, json.as_bytes())).transpose()
-    }
-
-    /// A detached volume's data changes only together with its record.
-    fn data_version(&self) -> String {
-        format!("{}-{}-{}", self.directory, self.version, self.changed)
-    }
-}
-
-/// The start of the names of its backups. No VM has an underscore in its name.
-pub(super) fn subject(name: &str) -> String {
-    format!("volume_{name}")
-}
 
 /// A volume that has been deleted, or has no data yet, needs no backup.
 pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
     read(client, "sync").await?;
-    let Some(volume) = VolumeJson::read(client, name).await?.filter(|volume| volume.state != "failed") else {
+    let Some(volume) = VolumeJson::read(client, name).await?.filter(|volume| !volume.is_blank()) else {
         return Ok(());
     };
-    if volume.vm.is_some() || volume.state == "missing" {
-        return Err(Failure::Vm("it is missing, or was attached during the run".to_owned()));
+    if volume.vm.is_some() {
+        return Err(Failure::Vm("it was attached during the run".to_owned()));
     }
-    let subject = subject(name);
+    // An unchanged volume is not read.
+    check_not_lost(client, &format!("volumes/{name}")).await?;
+    let subject = volume_subject(name);
     let version = volume.data_version();
     let is_whole = |disk: &Disk| disk.indexes.keys().all(|segment| reusable_index(store, disk, *segment).is_some());
     let previous = store.find_version(&subject, &version).filter(|_| plan.is_incremental);
@@ -73,18 +43,18 @@ pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPla
         size,
         iops,
         bandwidth,
-        storage: Some(volume.storage_name),
+        storage: Some(volume.storage_name.clone()),
     };
     let manifest = Manifest {
         created: now(),
-        identity: Some(volume.directory),
+        identity: Some(volume.identity().to_owned()),
         owner: Some(volume.owner),
-        volumes: vec![Volume { settings, disk }],
+        volumes: vec![Volume { settings, disk, identity: None }],
         plan: Some(plan.key.to_owned()),
         version: Some(version),
         ..Manifest::default()
     };
-    store.add_manifest(&backup_name(&subject, &manifest.created), &manifest)
+    store.add_manifest(&backup_name(&subject, &manifest.created), manifest, cluster_ms(client).await)
 }
 
 /// Writes a verified backup to the volume `name`. One that is created stays unusable until it is complete.
@@ -96,14 +66,19 @@ pub(super) async fn restore(
     replace: bool,
 ) -> Result<(), Failure> {
     let saved = manifest.detached_volume().ok_or(Failure::InvalidArguments("the backup is not of a volume"))?;
-    let directory = format!("volumes/{name}");
+    let is_saved = |old: &VolumeJson| manifest.identity.as_deref() == Some(old.identity());
     match VolumeJson::read(client, name).await? {
         None => create(client, &saved.settings, name, manifest.owner.as_deref()).await?,
-        Some(old) if old.state == "missing" && (replace || manifest.identity.as_ref() == Some(&old.directory)) => {
-            client.remove(&directory).await.map_err(at(&directory))?;
-            create(client, &saved.settings, name, Some(&old.owner)).await?;
+        Some(old) if (old.is_missing() || old.is_blank()) && (replace || is_saved(&old)) => {
+            recreate(client, &old, &saved.settings).await?
         }
-        Some(old) if replace || old.state == "failed" && manifest.owner.as_ref() == Some(&old.owner) => {}
+        // The restore that created it was interrupted.
+        Some(old) if old.is_blank() && manifest.owner.as_ref() == Some(&old.owner) => {}
+        Some(old) if replace => {
+            if let Some(vm) = old.vm {
+                remove_bases(client, &VmJson::read(client, &vm.to_string()).await?).await;
+            }
+        }
         Some(_) => {
             return Err(Failure::Vm(format!(
                 "volume '{name}' already exists; restore a copy (--name), or replace its data (--replace)"
@@ -118,6 +93,18 @@ pub(super) async fn restore(
             other.and_then(|volume| volume.error).unwrap_or_default()
         ))),
     }
+}
+
+/// Puts a blank volume in the place of one that has no data.
+async fn recreate(client: &Client, old: &VolumeJson, saved: &SavedVolume) -> Result<(), Failure> {
+    let name = &old.name;
+    if has_rules(client, RULES_VOLUME_LIFECYCLE).await? {
+        let line = format!("name={name} data=restore size={}\n", size::print(old.size.max(saved.size)));
+        return Upload::open(client, "volumes/new").await?.send(line.as_bytes()).await;
+    }
+    let directory = format!("volumes/{name}");
+    client.remove(&directory).await.map_err(at(&directory))?;
+    create(client, saved, name, Some(&old.owner)).await
 }
 
 async fn create(client: &Client, settings: &SavedVolume, name: &str, owner: Option<&str>) -> Result<(), Failure> {

@@ -4,9 +4,11 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod catalog;
 mod detached;
 pub mod directory;
 mod download;
+mod inventory;
 mod manifest;
 mod mount;
 mod offsite;
@@ -14,16 +16,15 @@ pub mod operation;
 pub mod plan;
 mod prune;
 mod qcow2;
-mod restic;
 pub mod restore;
-mod restore_spec;
 mod retention;
 pub mod save;
-mod stand_in;
+mod source;
 mod store;
 mod upload;
 mod verify;
 mod vm_json;
+mod volume_json;
 
 use blixard_client::failure::{Failure, at, explained};
 use blixard_client::json::settle;

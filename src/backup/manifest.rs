@@ -80,12 +80,18 @@ pub(super) struct Manifest {
     /// Its image is a container image, so firmware cannot boot its disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) container: bool,
+    /// Above the [rank](Manifest::rank) of every backup that was in its directory before it, whatever the clocks said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) order: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Volume {
     pub(super) settings: SavedVolume,
     pub(super) disk: Disk,
+    /// A detached volume has it in its manifest. The backups of older releases lack it for an attached one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) identity: Option<String>,
 }
 
 /// The guest's view of a disk.
@@ -100,6 +106,15 @@ pub(super) struct Disk {
 pub(super) type Index = BTreeMap<u64, ChunkId>;
 
 impl Manifest {
+    pub(super) fn created_ms(&self) -> u64 {
+        parse_ms(&self.created).unwrap_or_default()
+    }
+
+    /// A newer backup has a higher one. The backups of older releases have only their time.
+    pub(super) fn rank(&self) -> u64 {
+        self.order.unwrap_or_else(|| self.created_ms())
+    }
+
     pub(super) fn detached_volume(&self) -> Option<&Volume> {
         self.volumes.first().filter(|_| self.spec.is_empty())
     }
@@ -161,7 +176,15 @@ impl Disk {
 
 /// The value of `created` for a backup that starts now.
 pub(super) fn now() -> String {
-    rfc3339(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
+    rfc3339(now_ms())
+}
+
+pub(super) fn now_ms() -> u64 {
+    blixard_util::clock::system_millis().unwrap_or_default()
+}
+
+pub(super) fn parse_ms(time: &str) -> Option<u64> {
+    time.parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 /// Some file systems have no colons in names.
@@ -171,6 +194,15 @@ pub(super) fn backup_name(subject: &str, created: &str) -> String {
 
 pub(super) fn subject_of(backup: &str) -> &str {
     backup.split('@').next().unwrap_or_default()
+}
+
+pub(super) fn time_of(backup: &str) -> &str {
+    backup.rsplit('@').next().unwrap_or_default()
+}
+
+/// No VM has an underscore in its name.
+pub(super) fn volume_subject(name: &str) -> String {
+    format!("volume_{name}")
 }
 
 pub(super) fn print_index(index: &Index) -> String {

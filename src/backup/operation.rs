@@ -3,14 +3,13 @@
 use super::manifest::SavedVolume;
 use super::{explained, read};
 use blixard_client::failure::{Failure, at};
+use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::{attrs, kv};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-/// The rules that introduced operations.
-const RULES_MIN: u8 = 24;
+use std::collections::BTreeMap;
 
 pub(super) struct Operation {
     file: ClientFile,
@@ -34,12 +33,19 @@ pub(super) struct Subject {
     pub(super) volumes: Vec<SavedVolume>,
     #[serde(default)]
     pub(super) keeps_disk: bool,
+    /// Those of its volumes, by name.
+    #[serde(default)]
+    pub(super) identities: BTreeMap<String, String>,
 }
 
 /// False until every node has been upgraded to a release with operations.
 pub async fn is_supported(client: &Client) -> Result<bool, Failure> {
+    has_rules(client, RULES_VOLUMES).await
+}
+
+pub(super) async fn has_rules(client: &Client, wanted: u8) -> Result<bool, Failure> {
     let version = read(client, "version").await?;
-    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(RULES_MIN))
+    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(wanted))
 }
 
 pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {

@@ -5,12 +5,11 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use blixard_cluster::restore::check_backup;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, Selection};
 use blixard_engine_state::VmId;
-use blixard_engine_state::backup::PlanReport;
+use blixard_engine_state::backup::{PlanReport, WARNINGS_MAX};
 use blixard_ninep::MSIZE_MAX;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
@@ -19,15 +18,17 @@ use futures::{StreamExt, stream};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
-use super::manifest::{backup_name, now, subject_of};
-use super::restic::{Restic, parse_credentials};
-use super::restore::{RestoreVm, restore};
+use super::catalog::Catalog;
+use super::inventory::{Inventory, check_not_lost};
+use super::manifest::{backup_name, now};
+use super::offsite::{Repository, parse_credentials};
+use super::restore::{RestoreVm, restore_selected};
 use super::retention::Retention;
 use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
 use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
-use super::verify::{list, select, verify};
+use super::verify::{list, verify, verify_cluster};
 use super::vm_json::VmJson;
-use super::{detached, mount, note, offsite, prune, read_if_exists};
+use super::{detached, mount, note, prune, read_if_exists};
 use blixard_client::failure::{Failure, at, explained};
 use blixard_client::output::print;
 
@@ -35,6 +36,7 @@ use blixard_client::output::print;
 const VMS_AT_ONCE: usize = 3;
 /// The seconds between the attempts to save something that is busy.
 const RETRY_DELAYS: [u64; 7] = [1, 3, 10, 30, 120, 300, 900];
+const OFFSITE: &str = "the off-site copy";
 
 pub async fn main() -> Result<(), Failure> {
     let (job, client) = connect().await.map_err(Failure::Input)?;
@@ -59,32 +61,52 @@ fn report(report: &PlanReport) -> Result<(), Failure> {
 async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
     let dir = Path::new(&job.spec.dir);
     let mount = mount::check(dir, job.mount.as_deref())?;
-    let readable = || {
-        let mut store = Store::open(dir);
-        store.viewer = job.owner.clone().map(|owner| (job.key.clone(), owner));
-        store
-    };
     match &job.action {
         Action::Backup(selection) => {
+            if let Some(access) = &selection.offsite
+                && access.may_create
+            {
+                // Plans that share the repository wait for this start.
+                create_dir(dir)?;
+                let _reported_by_the_copy = Repository::open(job, access);
+            }
             report(&PlanReport::Started { mount })?;
             Run { client, job, selection, store: Store::create(dir, IfLocked::Wait)? }.all().await
         }
-        Action::Verify => report(&PlanReport::Started { mount }).and_then(|()| verify_all(&readable())),
-        Action::List => list(&readable()),
+        Action::Verify(offsite) => {
+            report(&PlanReport::Started { mount })?;
+            let mut errors = verify_directory(&Store::open(dir))?;
+            match offsite {
+                Ok(Some(access)) => {
+                    errors.extend(failed(OFFSITE, Repository::open(job, access).and_then(|copy| copy.verify())))
+                }
+                Ok(None) => {}
+                Err(reason) => errors.push(format!("{OFFSITE}: {reason}")),
+            }
+            summarize(&errors)
+        }
+        Action::List => {
+            let store = Store::open(dir);
+            list(&store, &visible_backups(client, job, &store).await?)
+        }
         Action::Restore { backup, name, replace, attributes } => {
-            let store = readable();
-            restore(
-                client,
-                &store,
-                &RestoreVm::with_target(name.clone(), *replace, attributes.clone()),
-                select(&store, Some(backup))?,
-            )
-            .await
+            let store = Store::open(dir);
+            let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, attributes.clone());
+            restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
     }
 }
 
-fn verify_all(store: &Store) -> Result<(), Failure> {
+async fn visible_backups(client: &Client, job: &BackupJob, store: &Store) -> Result<Catalog, Failure> {
+    let mut catalog = Catalog::read(store, Inventory::read(client).await?)?;
+    if let Some(user) = &job.owner {
+        catalog.restrict(&job.key, user);
+    }
+    Ok(catalog)
+}
+
+/// Returns what is damaged.
+fn verify_directory(store: &Store) -> Result<Vec<String>, Failure> {
     let mut intact = ChunkSet::default();
     let mut errors = Vec::new();
     for backup in store.backups()? {
@@ -92,14 +114,10 @@ fn verify_all(store: &Store) -> Result<(), Failure> {
     }
     let clusters = store.names(CLUSTERS)?;
     for name in clusters.iter().filter(|name| !name.ends_with(TEMPORARY)) {
-        errors.extend(failed(name, check_cluster(&store.dir.join(CLUSTERS).join(name))));
+        errors.extend(failed(name, verify_cluster(&store.dir.join(CLUSTERS).join(name))));
     }
     errors.extend(clusters.is_empty().then(|| format!("{} has no backup from a plan", store.dir.display())));
-    summarize(&errors)
-}
-
-fn check_cluster(path: &Path) -> Result<(), Failure> {
-    check_backup(path).map_err(|error| Failure::Vm(error.to_string()))
+    Ok(errors)
 }
 
 fn failed<T>(subject: &str, outcome: Result<T, Failure>) -> Option<String> {
@@ -135,21 +153,54 @@ impl Run<'_> {
         }
         // It comes last, so that it knows every VM that was saved.
         errors.extend(failed("the cluster's backup", self.retrying(|| self.save_cluster()).await));
-        let expired = prune::expired(store, Some(&self.job.key), self.retention());
-        errors.extend(failed("pruning", expired.and_then(|expired| prune::prune(store, &expired))));
-        errors.extend(
-            selection.offsite.as_ref().and_then(|access| failed("the off-site copy", self.copy_offsite(access))),
-        );
+        // Without the cluster, pruning keeps more.
+        let catalog = Catalog::read(store, Inventory::read(client).await.unwrap_or_default())?;
+        let mut warnings = self.warnings(&catalog);
+        warnings.iter().for_each(note);
+        warnings.truncate(WARNINGS_MAX);
+        report(&PlanReport::Warnings(warnings))?;
+        errors.extend(failed("pruning", self.prune(&catalog)));
+        if let Some(access) = &selection.offsite {
+            errors.extend(failed(OFFSITE, self.copy_offsite(access)));
+        }
         summarize(&errors)
+    }
+
+    fn warnings(&self, catalog: &Catalog) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !self.selection.may_prune {
+            warnings.push("nothing was pruned, because the clock of its node has jumped".to_owned());
+        }
+        if let Some(access) = &self.selection.offsite
+            && let Ok(credentials) = parse_credentials(&access.credentials)
+        {
+            warnings.extend(credentials.warnings().map(|warning| format!("credentials: {warning}")));
+        }
+        for (identity, volume) in &catalog.cluster.volumes {
+            if let Some(last) =
+                catalog.history(identity).iter().rfind(|saved| saved.plan.as_ref() == Some(&self.job.key))
+                && self.selection.other_volumes.contains(&volume.name)
+            {
+                warnings.push(format!(
+                    "it no longer covers volume '{}', whose last backup is {}; add it to volumes=, or give it backup=no",
+                    volume.name, last.backup));
+            }
+        }
+        warnings
+    }
+
+    fn prune(&self, catalog: &Catalog) -> Result<(), Failure> {
+        let Run { job, store, .. } = self;
+        if !self.selection.may_prune {
+            return prune::prune(store, &[]).map(drop);
+        }
+        let retention = Retention::of(&job.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
+        prune::prune_clusters(store, &job.key, &retention)?;
+        prune::prune(store, &prune::expired(store, catalog, Some(&job.key), &retention)?).map(drop)
     }
 
     fn plan(&self) -> ByPlan<'_> {
         ByPlan { name: &self.job.plan, key: &self.job.key, is_incremental: self.selection.trusts_directory }
-    }
-
-    fn retention(&self) -> Retention {
-        let spec = &self.job.spec;
-        Retention { last: spec.keep_last, daily: spec.keep_daily, weekly: spec.keep_weekly, monthly: spec.keep_monthly }
     }
 
     async fn retrying<T, F: Future<Output = Result<T, Failure>>>(&self, attempt: impl Fn() -> F) -> Result<T, Failure> {
@@ -171,10 +222,16 @@ impl Run<'_> {
         let Run { client, store, .. } = self;
         let id = &vm.to_string();
         let attempt = || async {
-            match VmJson::read(client, id).await? {
-                VmJson { disk_missing: true, .. } => Err(Failure::Vm("its disk is missing".to_owned())),
-                vm => save(client, store, vm, Some(self.plan())).await,
+            let vm = VmJson::read(client, id).await?;
+            if vm.disk_missing {
+                return Err(Failure::Vm("its disk is missing".to_owned()));
             }
+            if vm.is_off() {
+                for directory in vm.disk_directories() {
+                    check_not_lost(client, &directory).await?;
+                }
+            }
+            save(client, store, vm, Some(self.plan())).await
         };
         let saved = self.retrying(attempt).await;
         if read_if_exists(client, &format!("vms/{id}/state")).await?.is_none_or(|state| state.trim() == "deleting") {
@@ -193,17 +250,15 @@ impl Run<'_> {
         create_dir(&dir)?;
         let temporary = dir.join(TEMPORARY);
         let path = dir.join(backup_name(&self.job.key, &now()));
-        if let Err(failure) = self.download_cluster(&temporary).await.and_then(|()| check_cluster(&temporary)) {
+        if let Err(failure) = self.download_cluster(&temporary).await.and_then(|()| verify_cluster(&temporary)) {
             let _absent = fs::remove_file(&temporary);
             return Err(failure);
         }
+        if let Err(error) = make_newest(&temporary, &dir) {
+            note(format!("warning: cannot date the cluster's backup: {error}"));
+        }
         fs::rename(&temporary, &path).map_err(file_error(&path))?;
-        self.store.sync(CLUSTERS).and_then(|()| self.store.sync(""))?;
-        let mut own = self.store.names(CLUSTERS)?;
-        own.retain(|name| subject_of(name) == self.job.key);
-        let expired = Vec::from_iter(self.retention().expired(&own, jiff::Timestamp::now()).into_iter().cloned());
-        let _readers = self.store.exclude_readers()?;
-        prune::remove(&self.store, CLUSTERS, &expired)
+        self.store.sync(CLUSTERS).and_then(|()| self.store.sync(""))
     }
 
     async fn download_cluster(&self, path: &Path) -> Result<(), Failure> {
@@ -222,21 +277,21 @@ impl Run<'_> {
     }
 
     fn copy_offsite(&self, access: &OffsiteAccess) -> Result<(), Failure> {
-        let Run { job, store, .. } = self;
-        let mut variables = parse_credentials(&access.credentials)?;
-        let own =
-            [("REPOSITORY", &*job.spec.offsite), ("PASSWORD", access.password.trim()), ("CACHE_DIR", "restic-cache")];
-        variables.extend(own.map(|(name, value)| (format!("RESTIC_{name}"), value.to_owned())));
-        if job.spec.offsite.starts_with('/') {
-            mount::check(Path::new(&job.spec.offsite), None)?;
-        }
-        let restic = Restic { dir: store.dir.clone(), variables };
-        let newest = offsite::copy(&restic, &job.key, access.may_create)?;
-        let (superseded, held) = offsite::superseded(&restic, store, &job.key, &newest)?;
-        report(&PlanReport::CopiedOffsite { held })?;
-        if !superseded.is_empty() {
-            restic.run("forget", superseded.iter().map(String::as_str).chain(["--prune"]))?;
-        }
-        Ok(())
+        let repository = Repository::open(self.job, access)?;
+        let older = repository.copy(&self.store)?;
+        report(&PlanReport::CopiedOffsite { held: older.held })?;
+        repository.prune(&older)
     }
+}
+
+/// A recovery takes the cluster's backup with the latest modification time, and a clock may have been ahead.
+fn make_newest(path: &Path, dir: &Path) -> io::Result<()> {
+    let mut latest = SystemTime::UNIX_EPOCH;
+    for entry in fs::read_dir(dir)? {
+        latest = latest.max(entry?.metadata()?.modified()?);
+    }
+    if path.metadata()?.modified()? < latest {
+        File::open(path)?.set_modified(latest + Duration::from_secs(2))?;
+    }
+    Ok(())
 }

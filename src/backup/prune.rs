@@ -2,51 +2,61 @@
 //!
 //! The removal of a manifest is durable before any chunk goes, so a crash leaves at most unused chunks.
 
-use std::collections::BTreeMap;
+use super::catalog::{Catalog, SavedDisk};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 
-use jiff::Timestamp;
-
-use super::manifest::{ChunkId, subject_of};
+use super::manifest::{ChunkId, now_ms, parse_ms, subject_of, time_of};
 use super::note;
 use super::retention::Retention;
-use super::store::{CHUNKS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
+use super::store::{CHUNKS, CLUSTERS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
 use blixard_client::failure::Failure;
 
-/// The backups of one plan, or those of no plan, that can be removed.
-pub(super) fn expired(store: &Store, plan: Option<&str>, retention: Retention) -> Result<Vec<String>, Failure> {
-    let mut histories = BTreeMap::<_, Vec<String>>::new();
-    for backup in store.backups()? {
-        if let Some(manifest) = store.manifest(&backup).ok().filter(|manifest| manifest.plan.as_deref() == plan) {
-            // A name can pass to another VM, and a backup without a disk replaces none that has one.
-            let subject = manifest.identity.unwrap_or_else(|| subject_of(&backup).to_owned());
-            histories.entry((subject, manifest.disk.is_some())).or_default().push(backup);
+/// The backups of one plan, or those of no plan, that none of their disks needs.
+pub(super) fn expired(
+    store: &Store,
+    catalog: &Catalog,
+    plan: Option<&str>,
+    retention: &Retention,
+) -> Result<Vec<String>, Failure> {
+    let is_own = |disk: &&SavedDisk| disk.plan.as_deref() == plan;
+    let mut needed = BTreeSet::new();
+    let mut candidates = Vec::new();
+    for history in catalog.histories.values() {
+        // A backup without a disk replaces none that has one.
+        for has_data in [false, true] {
+            // One that is dated in the future would displace all later ones, so it stays and does not count.
+            let counted =
+                history.iter().filter(is_own).filter(|disk| disk.has_data == has_data && !disk.has_doubtful_rank());
+            let dated = Vec::from_iter(counted.map(|disk| (&disk.backup, disk.created_ms)));
+            let expired = retention.expired(&dated);
+            let kept =
+                Vec::from_iter(dated.iter().map(|(backup, _)| *backup).filter(|backup| !expired.contains(backup)));
+            needed.extend(kept.iter().copied());
+            candidates.extend(expired.into_iter().map(|backup| (backup, kept.clone())));
         }
     }
-    let mut removable = Vec::new();
-    for history in histories.values() {
-        let expired = retention.expired(history, Timestamp::now());
-        let kept = Vec::from_iter(history.iter().filter(|backup| !expired.contains(backup)));
-        for backup in expired {
-            if has_substitute(store, backup, &kept)? {
-                removable.push(backup.clone());
-            } else {
-                note(format!("warning: {backup} has expired but stays, because those to keep are damaged"));
-            }
+    // A VM and its volumes mostly have the same backups.
+    let candidates = BTreeSet::from_iter(candidates);
+    for (backup, kept) in &candidates {
+        if !needed.contains(backup) && !has_substitute(store, backup, kept)? {
+            note(format!("warning: {backup} has expired but stays, because those to keep are damaged"));
+            needed.insert(backup);
         }
     }
-    Ok(removable)
+    let expired = BTreeSet::from_iter(candidates.into_iter().map(|(backup, _)| backup));
+    Ok(expired.difference(&needed).copied().cloned().collect())
 }
 
 /// Whether one of `kept` is intact if `backup` is. Only the chunks in which they differ need to be read.
-fn has_substitute(store: &Store, backup: &String, kept: &[&String]) -> Result<bool, Failure> {
+fn has_substitute(store: &Store, backup: &str, kept: &[&String]) -> Result<bool, Failure> {
     let mut assumed = ChunkSet::default();
     if store.collect_chunks(&store.manifest(backup)?, &mut assumed).is_err() {
         assumed = ChunkSet::default();
     }
-    let (older, newer) = kept.split_at(kept.partition_point(|other| *other < backup));
+    let (older, newer) = kept.split_at(kept.partition_point(|other| time_of(other) < time_of(backup)));
     Ok(newer
         .iter()
         .chain(older)
@@ -73,8 +83,17 @@ pub(super) fn prune(store: &Store, expired: &[String]) -> Result<u64, Failure> {
     Ok(freed_bytes)
 }
 
+/// Removes a plan's expired backups of the cluster. One that is dated in the future stays, and does not count.
+pub(super) fn prune_clusters(store: &Store, plan: &str, retention: &Retention) -> Result<(), Failure> {
+    let names = store.names(CLUSTERS)?;
+    let mut dated = Vec::from_iter(names.iter().filter_map(|name| Some((name, parse_ms(time_of(name))?))));
+    dated.retain(|(name, ms)| subject_of(name) == plan && *ms <= now_ms());
+    let _readers = store.exclude_readers()?;
+    remove(store, CLUSTERS, &Vec::from_iter(retention.expired(&dated).into_iter().cloned()))
+}
+
 /// Removes expired files, and those that a killed writer has left.
-pub(super) fn remove(store: &Store, subdirectory: &str, expired: &[String]) -> Result<(), Failure> {
+fn remove(store: &Store, subdirectory: &str, expired: &[String]) -> Result<(), Failure> {
     let lines = String::from_iter(expired.iter().map(|name| format!("{subdirectory}/{name}\n")));
     let record = File::options().append(true).create(true).mode(0o600).open(store.dir.join(EXPIRED));
     // Pruning must work on a full disk.

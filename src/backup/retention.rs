@@ -1,62 +1,119 @@
-//! Decides which backups of one VM have expired.
+//! Decides which backups of one disk have expired.
 
 use std::collections::BTreeSet;
 
+use blixard_engine_state::backup::PlanSpec;
+use blixard_engine_state::job::cron::canonical_zone;
+use blixard_text::Refusal;
 use clap::Args;
 use jiff::Timestamp;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 /// A backup stays if any rule keeps it. Without a rule, all stay.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct Retention {
-    /// Keep the newest backups of each VM
+    /// Keep the newest backups of each VM and volume
     #[arg(long = "keep-last", value_name = "COUNT", default_value_t)]
-    pub(super) last: u32,
-    /// Keep the last backup of this many days, in UTC; days without a backup do not count
+    last: u32,
+    /// Keep the last backup of this many hours; hours without a backup do not count
+    #[arg(long = "keep-hourly", value_name = "COUNT", default_value_t)]
+    hourly: u32,
+    /// The same for days
     #[arg(long = "keep-daily", value_name = "COUNT", default_value_t)]
-    pub(super) daily: u32,
+    daily: u32,
     /// The same for weeks, which start on Monday
     #[arg(long = "keep-weekly", value_name = "COUNT", default_value_t)]
-    pub(super) weekly: u32,
+    weekly: u32,
     /// The same for months
     #[arg(long = "keep-monthly", value_name = "COUNT", default_value_t)]
-    pub(super) monthly: u32,
+    monthly: u32,
+    /// The same for years
+    #[arg(long = "keep-yearly", value_name = "COUNT", default_value_t)]
+    yearly: u32,
+    /// The time zone of those periods
+    #[arg(long = "keep-zone", value_name = "ZONE", default_value = "UTC", value_parser = parse_zone)]
+    zone: TimeZone,
+}
+
+fn parse_zone(name: &str) -> Result<TimeZone, Refusal> {
+    TimeZoneDatabase::bundled().get(&canonical_zone(name)?).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
 impl Retention {
-    /// A backup whose name has no time is kept, and so is one from the future, which would displace all later ones.
-    pub(super) fn expired(self, backups: &[String], now: Timestamp) -> Vec<&String> {
-        if self == Retention::default() {
+    /// The spec has its zone written out.
+    pub(super) fn of(spec: &PlanSpec) -> Result<Retention, Refusal> {
+        Ok(Retention {
+            last: spec.keep_last,
+            hourly: spec.keep_hourly,
+            daily: spec.keep_daily,
+            weekly: spec.keep_weekly,
+            monthly: spec.keep_monthly,
+            yearly: spec.keep_yearly,
+            zone: parse_zone(&spec.keep_zone)?,
+        })
+    }
+
+    /// `backups` has their names and times, oldest first.
+    pub(super) fn expired<'a>(&self, backups: &[(&'a String, u64)]) -> Vec<&'a String> {
+        // The offset tells apart the hour that is repeated in autumn.
+        let rules = [
+            (self.hourly, "%F %H %z"),
+            (self.daily, "%F"),
+            (self.weekly, "%G-%V"),
+            (self.monthly, "%Y-%m"),
+            (self.yearly, "%Y"),
+        ];
+        if self.last == 0 && rules.iter().all(|(count, _)| *count == 0) {
             return Vec::new();
         }
-        let dated = backups.iter().filter_map(|name| Some((name.rsplit_once('@')?.1.parse::<Timestamp>().ok()?, name)));
-        let dated = BTreeSet::from_iter(dated.filter(|(time, _)| *time <= now));
-        let mut kept = BTreeSet::from_iter(dated.iter().rev().take(self.last as usize));
-        for (count, period) in [(self.daily, "%F"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")] {
-            let mut newest = Vec::from_iter(dated.iter().rev());
-            newest.dedup_by_key(|(time, _)| time.strftime(period).to_string());
-            kept.extend(newest.into_iter().take(count as usize));
+        let mut kept = BTreeSet::from_iter(backups.iter().rev().take(self.last as usize).map(|(name, _)| *name));
+        for (count, format) in rules {
+            let mut periods = BTreeSet::new();
+            for (name, ms) in backups.iter().rev() {
+                if periods.len() < count as usize && periods.insert(self.period(*ms, format)) {
+                    kept.insert(name);
+                }
+            }
         }
-        dated.iter().filter(|backup| !kept.contains(backup)).map(|(_, name)| *name).collect()
+        backups.iter().map(|(name, _)| *name).filter(|name| !kept.contains(name)).collect()
+    }
+
+    fn period(&self, ms: u64, format: &str) -> String {
+        let time = Timestamp::from_millisecond(ms.cast_signed()).unwrap_or_default();
+        time.to_zoned_datetime(self.zone.clone()).strftime(format).to_string()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::manifest::parse_ms;
+
+    fn kept(times: &[&str], [last, hourly, daily, weekly, monthly, yearly]: [u32; 6], zone: &str) -> Vec<usize> {
+        let names = Vec::from_iter(times.iter().map(|time| format!("{time}0000Z")));
+        let backups = Vec::from_iter(names.iter().map(|name| (name, parse_ms(name).unwrap())));
+        let expired = Retention { last, hourly, daily, weekly, monthly, yearly, zone: parse_zone(zone).unwrap() }
+            .expired(&backups);
+        (0..names.len()).filter(|at| !expired.contains(&&names[*at])).collect()
+    }
 
     #[test]
     fn each_rule_keeps_the_last_backup_of_its_periods() {
-        let times = ["20261130T02", "20261227T02", "20261231T02", "20270101T02", "20270101T14", "20990101T00"];
-        let backups = times.map(|time| format!("web@{time}0000.000Z"));
-        let kept = |last, daily, weekly, monthly| {
-            let expired =
-                Retention { last, daily, weekly, monthly }.expired(&backups, "2027-06-01T00:00Z".parse().unwrap());
-            Vec::from_iter((0..backups.len()).filter(|at| !expired.contains(&&backups[*at])))
-        };
-        assert_eq!(kept(0, 0, 0, 0), [0, 1, 2, 3, 4, 5]);
-        assert_eq!(kept(1, 0, 0, 0), [4, 5]);
-        assert_eq!(kept(0, 3, 0, 0), [1, 2, 4, 5]);
-        assert_eq!(kept(0, 0, 2, 0), [1, 4, 5]);
-        assert_eq!(kept(2, 0, 0, 9), [0, 2, 3, 4, 5]);
+        let times = ["20261130T02", "20261227T02", "20261231T02", "20270101T02", "20270101T14"];
+        assert_eq!(kept(&times, [0; 6], "UTC"), [0, 1, 2, 3, 4]);
+        assert_eq!(kept(&times, [1, 0, 0, 0, 0, 0], "UTC"), [4]);
+        assert_eq!(kept(&times, [0, 3, 0, 0, 0, 0], "UTC"), [2, 3, 4]);
+        assert_eq!(kept(&times, [0, 0, 3, 0, 0, 0], "UTC"), [1, 2, 4]);
+        assert_eq!(kept(&times, [0, 0, 0, 2, 0, 0], "UTC"), [1, 4]);
+        assert_eq!(kept(&times, [2, 0, 0, 0, 9, 0], "UTC"), [0, 2, 3, 4]);
+        assert_eq!(kept(&times, [0, 0, 0, 0, 0, 9], "UTC"), [2, 4]);
+    }
+
+    #[test]
+    fn no_period_is_lost_to_summer_time() {
+        let nights = ["20270327T00", "20270328T00", "20270328T23"];
+        assert_eq!(kept(&nights, [0, 0, 7, 0, 0, 0], "Europe/Berlin"), [0, 1, 2]);
+        assert_eq!(kept(&nights, [0, 0, 7, 0, 0, 0], "UTC"), [0, 2]);
+        assert_eq!(kept(&["20271031T00", "20271031T01"], [0, 7, 0, 0, 0, 0], "Europe/Berlin"), [0, 1]);
     }
 }

@@ -1,12 +1,13 @@
 //! `blixard backup`: copies a temporary snapshot of a VM. Only the chunks that the directory lacks are transferred.
 
 use super::download::{Download, Transfer};
-use super::manifest::{Manifest, Volume, backup_name, now};
+use super::manifest::{Manifest, Volume, backup_name, now, now_ms, parse_ms};
 use super::operation::{self, Operation, Subject};
 use super::store::{IfLocked, Store};
 use super::vm_json::VmJson;
 use super::{interruptible, note, read};
 use blixard_client::failure::Failure;
+use blixard_client::json::Object;
 use blixard_client::output::print;
 use blixard_client::progress::with_spinner;
 use blixard_client::vm::{parse_vm, write};
@@ -95,14 +96,20 @@ pub(super) async fn save(
     let mut saved =
         Saved { backup: backup_name(label, &manifest.created), transfer: Transfer::default(), snapshot: None };
     // The cluster refuses the backup of volumes without a first disk, and says why.
-    if vm.spec.disk.is_some() && vm.state != "defined" || vm.volumes.is_some() {
+    if vm.spec.disk.is_some() && vm.state != "defined" || !vm.volumes.is_empty() {
         let (snapshot, transfer) = save_disks(client, id, store, &mut manifest, plan).await?;
         saved.snapshot = Some(snapshot);
         saved.transfer = transfer;
     } else if vm.spec.disk.is_some() {
         note(format!("VM {label} has never started, so it has no disk to save"));
     }
-    store.add_manifest(&saved.backup, &manifest).map(|()| saved)
+    store.add_manifest(&saved.backup, manifest, cluster_ms(client).await).map(|()| saved)
+}
+
+/// A confined user cannot read it, and has only the local clock.
+pub(super) async fn cluster_ms(client: &Client) -> u64 {
+    let clock = Object::read_lines(client, "clock").await.unwrap_or_default();
+    parse_ms(clock.get("newest_entry")).unwrap_or_else(now_ms)
 }
 
 /// Copies the disks and the firmware state. Returns the name of the temporary snapshot.
@@ -138,7 +145,8 @@ async fn save_disks(
     for settings in operation.iter().flat_map(|operation| operation.volumes.clone()) {
         download.send(format_args!("volume {}", settings.name)).await?;
         let previous = previous.volumes.iter().find(|volume| volume.settings.name == settings.name);
-        manifest.volumes.push(Volume { settings, disk: download.disk(previous.map(|volume| &volume.disk)).await? });
+        let disk = download.disk(previous.map(|volume| &volume.disk)).await?;
+        manifest.volumes.push(Volume { identity: subject.identities.get(&settings.name).cloned(), settings, disk });
     }
     let transfer = download.close();
     match operation {
@@ -163,7 +171,17 @@ async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(O
     Ok((None, Subject { snapshot: Some(name), ..Subject::default() }))
 }
 
-pub(super) async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+/// The snapshots that plans keep must not stand in the way of a replacement.
+pub(super) async fn remove_bases(client: &Client, vm: &VmJson) {
+    if vm.is_off()
+        && !vm.disk_missing
+        && let Err(failure) = remove_snapshots_of_backups(client, vm).await
+    {
+        note(format!("warning: {failure}"));
+    }
+}
+
+async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(), Failure> {
     let id = &vm.id.to_string();
     for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
         write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;

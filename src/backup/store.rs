@@ -4,6 +4,7 @@ use super::manifest::{ChunkId, Index, Manifest, parse_index, subject_of};
 use blixard_client::failure::Failure;
 use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_util::atomic_file;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read};
@@ -26,8 +27,8 @@ pub(super) struct Store {
     /// A writer locks `lock`, because two writers of a chunk would share its temporary file. A reader shares a lock on
     /// `chunks`, which holds back pruning.
     _lock: Option<File>,
-    /// A plan's key and a user. All other backups are hidden.
-    pub(super) viewer: Option<(String, String)>,
+    /// The highest rank in the directory, once a writer has looked for it.
+    last_rank: Cell<Option<u64>>,
 }
 
 #[derive(Clone, Copy)]
@@ -40,7 +41,7 @@ impl Store {
     /// Opens the directory for reading, also on a medium that has no locks.
     pub(super) fn open(dir: &Path) -> Store {
         let lock = File::open(dir.join(CHUNKS)).ok().filter(|chunks| chunks.lock_shared().is_ok());
-        Store { dir: dir.to_owned(), _lock: lock, viewer: None }
+        Store { dir: dir.to_owned(), _lock: lock, last_rank: Cell::default() }
     }
 
     /// Opens the directory for writing, and creates it if needed.
@@ -54,7 +55,7 @@ impl Store {
             IfLocked::Wait => lock.lock().map_err(TryLockError::Error),
         };
         match locked {
-            Ok(()) => Ok(Store { dir: dir.to_owned(), _lock: Some(lock), viewer: None }),
+            Ok(()) => Ok(Store { dir: dir.to_owned(), _lock: Some(lock), last_rank: Cell::default() }),
             Err(TryLockError::WouldBlock) => {
                 Err(Failure::Vm(format!("{} is busy: another backup is writing to it", dir.display())))
             }
@@ -141,16 +142,8 @@ impl Store {
 
     /// The names of the backups, by VM and then by time.
     pub(super) fn backups(&self) -> Result<Vec<String>, Failure> {
-        let is_visible = |name: &str| {
-            self.viewer.is_none()
-                || self.manifest(name).is_ok_and(|manifest| manifest.plan.zip(manifest.owner) == self.viewer)
-        };
         // A temporary file has another ending.
-        Ok(self
-            .names(MANIFESTS)?
-            .into_iter()
-            .filter(|name| name.contains('@') && name.ends_with('Z') && is_visible(name))
-            .collect())
+        Ok(self.names(MANIFESTS)?.into_iter().filter(|name| name.contains('@') && name.ends_with('Z')).collect())
     }
 
     pub(super) fn check_has_backups(&self) -> Result<(), Failure> {
@@ -210,7 +203,21 @@ impl Store {
     }
 
     /// Completes a backup. Its chunks are durable before it becomes visible.
-    pub(super) fn add_manifest(&self, backup: &str, manifest: &Manifest) -> Result<(), Failure> {
+    ///
+    /// Its order is at least the cluster's time, which never goes back. So it also holds if directories are merged.
+    pub(super) fn add_manifest(&self, backup: &str, mut manifest: Manifest, cluster_ms: u64) -> Result<(), Failure> {
+        let last_rank = match self.last_rank.get() {
+            Some(rank) => rank,
+            None => self
+                .backups()?
+                .iter()
+                .flat_map(|other| self.manifest(other))
+                .map(|other| other.rank())
+                .max()
+                .unwrap_or(0),
+        };
+        manifest.order = Some(last_rank.saturating_add(1).max(cluster_ms));
+        self.last_rank.set(manifest.order);
         self.sync(CHUNKS).and_then(|()| self.sync(""))?;
         let path = self.dir.join(MANIFESTS).join(backup);
         let text = manifest.encode().map_err(io::Error::other);

@@ -59,7 +59,7 @@ pub(super) async fn write_volumes(
     manifest: &Manifest,
     targets: &[SavedVolume],
 ) -> Result<(), Failure> {
-    for Volume { settings: SavedVolume { name, serial, .. }, disk } in &manifest.volumes {
+    for Volume { settings: SavedVolume { name, serial, .. }, disk, .. } in &manifest.volumes {
         let Some(target) = targets.iter().find(|target| target.serial == *serial) else {
             note(format!("volume '{name}' is not missing from the VM, so it is restored only with --replace"));
             continue;

@@ -1,34 +1,61 @@
-//! Lists, selects and verifies the backups in a directory. None of this needs a node.
+//! Lists and verifies the backups in a directory. None of this needs a node.
 
+use super::catalog::{Catalog, SavedDisk};
 use super::manifest::{Manifest, subject_of};
+use super::source::backups_for;
 use super::store::{ChunkSet, Store};
 use blixard_client::failure::Failure;
 use blixard_client::output::print;
 use blixard_client::progress::Spinner;
+use blixard_cluster::restore::check_backup;
 use blixard_text::columns::Table;
-use blixard_text::{attrs::shown, size};
+use blixard_text::size;
+use std::collections::BTreeMap;
+use std::path::Path;
 
-pub(super) fn list(store: &Store) -> Result<(), Failure> {
+/// By name, and then oldest first.
+pub(super) fn list(store: &Store, catalog: &Catalog) -> Result<(), Failure> {
+    let mut contents = BTreeMap::<&str, Vec<&SavedDisk>>::new();
+    for disk in catalog.disks() {
+        contents.entry(&disk.backup).or_default().push(disk);
+    }
+    let mut rows = Vec::new();
+    for (backup, disks) in contents {
+        let manifest = store.manifest(backup)?;
+        let volumes = disks.iter().filter_map(|disk| Some((disk, manifest.volumes.get(disk.volume?)?)));
+        if let Some(vm) = disks.iter().find(|disk| disk.volume.is_none()) {
+            let size = manifest.disk.as_ref().map(|disk| size::print(disk.bytes)).unwrap_or_default();
+            rows.push((&*vm.subject, vm.rank, [vm.name(), size, manifest.spec.clone()]));
+            continue;
+        }
+        // They were detached, or their VM is another user's.
+        for (disk, volume) in volumes {
+            let row = [disk.name(), size::print(volume.disk.bytes), String::new()];
+            rows.push((&disk.subject, disk.rank, row));
+        }
+    }
+    for (backup, problem) in &catalog.unreadable {
+        rows.push((subject_of(backup), 0, [backup.clone(), String::new(), problem.clone()]));
+    }
+    rows.sort();
     let mut table = Table::new(&["backup", "disk", "spec"]);
-    for backup in store.backups()? {
-        table.row(match store.manifest(&backup) {
-            Ok(manifest) => {
-                let disk = manifest.disks().next().map(|disk| size::print(disk.bytes));
-                [backup, disk.unwrap_or_default(), manifest.spec]
-            }
-            Err(failure) => [backup, String::new(), failure.to_string()],
-        });
+    for (_, _, row) in rows {
+        table.row(row);
     }
     print(table.print().as_bytes())
 }
 
-pub(super) fn check(store: &Store, which: Option<&str>) -> Result<(), Failure> {
-    let backups = if which.is_some() { vec![select(store, which)?] } else { store.backups()? };
+pub(super) fn check(store: &Store, catalog: &Catalog, which: Option<&str>) -> Result<(), Failure> {
+    let backups = match which {
+        None => store.backups()?,
+        Some(backup) if catalog.unreadable.contains_key(backup) => vec![backup.to_owned()],
+        Some(which) => backups_for(store, catalog, which)?,
+    };
     let mut damaged = 0;
     let mut intact = ChunkSet::default();
     for backup in &backups {
         match verify(store, backup, &mut intact) {
-            Ok(_) => print(format!("{backup} ok\n").as_bytes())?,
+            Ok(()) => print(format!("{backup} ok\n").as_bytes())?,
             Err(failure) => {
                 print(format!("{backup} damaged: {failure}\n").as_bytes())?;
                 damaged += 1;
@@ -41,22 +68,22 @@ pub(super) fn check(store: &Store, which: Option<&str>) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn select(store: &Store, which: Option<&str>) -> Result<String, Failure> {
-    let mut backups = store.backups()?;
-    backups.retain(|backup| which.is_none_or(|which| backup == which || subject_of(backup) == which));
-    let problem = match (backups.first(), backups.last()) {
-        (Some(first), Some(newest)) if subject_of(first) == subject_of(newest) => return Ok(newest.clone()),
-        (Some(_), _) => "the directory has backups of several VMs: choose one with --backup".to_owned(),
-        (None, _) => format!("the backup '{}' was not found", shown(which.unwrap_or_default())),
-    };
-    Err(Failure::Vm(format!("{problem}; --list shows them")))
+/// Reads a backup's manifest, and every chunk of it that is not known to be intact.
+pub(super) fn verify(store: &Store, backup: &str, intact: &mut ChunkSet) -> Result<(), Failure> {
+    verify_chunks(store, backup, &store.manifest(backup)?, intact)
 }
 
-/// Reads a backup's manifest, and every chunk of it that is not known to be intact.
-pub(super) fn verify(store: &Store, backup: &str, intact: &mut ChunkSet) -> Result<Manifest, Failure> {
-    let manifest = store.manifest(backup)?;
+pub(super) fn verify_chunks(
+    store: &Store,
+    backup: &str,
+    manifest: &Manifest,
+    intact: &mut ChunkSet,
+) -> Result<(), Failure> {
     let _spinner = Spinner::new(&format!("verifying {backup}"));
     let remedy = "a new backup into this directory repairs it if the VM still has that data";
-    store.verify_chunks(&manifest, intact).map_err(|failure| Failure::Vm(format!("{failure}; {remedy}")))?;
-    Ok(manifest)
+    store.verify_chunks(manifest, intact).map_err(|failure| Failure::Vm(format!("{failure}; {remedy}")))
+}
+
+pub(super) fn verify_cluster(path: &Path) -> Result<(), Failure> {
+    check_backup(path).map_err(|error| Failure::Vm(error.to_string()))
 }

@@ -28,12 +28,20 @@ pub(super) struct VmJson {
     pub(super) disk_missing: bool,
     #[serde(default)]
     pub(super) container: bool,
+    pub(super) last_backup: Option<String>,
     pub(super) disk_job: Option<String>,
     pub(super) disk_job_error: Option<String>,
-    pub(super) volumes: Option<IgnoredAny>,
+    #[serde(default)]
+    pub(super) volumes: Vec<AttachmentJson>,
     devices: Option<IgnoredAny>,
     #[serde(default)]
     pub(super) snapshots: Vec<SnapshotJson>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct AttachmentJson {
+    pub(super) name: String,
+    pub(super) serial: String,
 }
 
 #[derive(Deserialize)]
@@ -98,6 +106,26 @@ impl VmJson {
         let Some(node) = &self.node else { return false };
         let status = Object::read_if_exists(client, &format!("nodes/{node}")).await;
         status.ok().flatten().is_some_and(|status| matches!(status.get("state"), "down" | "lost"))
+    }
+
+    /// The start of the names of its backups.
+    pub(super) fn subject(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.id.to_string())
+    }
+
+    /// The directories in the tree of the VM, if it has a first disk, and of its volumes.
+    pub(super) fn disk_directories(&self) -> impl Iterator<Item = String> {
+        let own = self.spec.disk.map(|_| format!("vms/{}", self.id));
+        own.into_iter().chain(self.volumes.iter().map(|volume| format!("volumes/{}", volume.name)))
+    }
+
+    /// A VM that seems never to have started may have done so after the cluster's backup.
+    pub(super) fn lacks_disk(&self) -> bool {
+        self.disk_missing || self.state == "defined"
+    }
+
+    pub(super) fn is_off(&self) -> bool {
+        matches!(&*self.state, "stopped" | "suspended" | "failed")
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -7,7 +7,7 @@ use crate::vms::describe;
 use crate::vms::group::Group;
 use blixard_client::failure::{Failure, explained};
 use blixard_client::json::{self, Object, settle};
-use blixard_client::output::{confirm, print, print_error};
+use blixard_client::output::{confirm, print, print_error, warn};
 use blixard_client::progress::with_spinner;
 use blixard_client::text::{cat, quote_attribute};
 use blixard_client::vm::{parse_vm, until_deleted, until_devices_are_set};
@@ -39,7 +39,7 @@ enum Action {
     List(List),
     Show(Show),
     Create(Create),
-    Delete(Delete, Group),
+    Delete(Delete, DeleteVm, Group),
     Verb(String, Operands, Group),
 }
 
@@ -85,6 +85,13 @@ struct Delete {
     yes: bool,
 }
 
+#[derive(Debug, Clone, Default, Args)]
+struct DeleteVm {
+    /// Delete its attached volumes too; refused if one is protected
+    #[arg(long)]
+    volumes: bool,
+}
+
 #[derive(Debug, Clone, Args)]
 struct Operands {
     /// Names or numbers, and then attributes; the object's ctl file lists those
@@ -108,6 +115,7 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
             true => Delete::augment_args(Command::new("delete").visible_alias("rm").alias("remove")),
             false => Operands::augment_args(Command::new(name)),
         };
+        let command = if kind.is_vm() && name == "delete" { DeleteVm::augment_args(command) } else { command };
         let (first, rest) = help.split_at_checked(1).unwrap_or_default();
         grouped(command).about(first.to_uppercase() + rest)
     };
@@ -132,7 +140,10 @@ impl ObjectCommand {
             "list" => Action::List(List::from_arg_matches(matches)?),
             "show" => Action::Show(Show::from_arg_matches(matches)?),
             "create" => Action::Create(Create::from_arg_matches(matches)?),
-            "delete" => Action::Delete(Delete::from_arg_matches(matches)?, group()?),
+            "delete" => {
+                let of_vm = if kind.is_vm() { DeleteVm::from_arg_matches(matches)? } else { DeleteVm::default() };
+                Action::Delete(Delete::from_arg_matches(matches)?, of_vm, group()?)
+            }
             verb => Action::Verb(verb.to_owned(), Operands::from_arg_matches(matches)?, group()?),
         };
         Ok(ObjectCommand { kind, action })
@@ -152,7 +163,7 @@ impl ObjectCommand {
                 cat(client, &[format!("{directory}/{file}")]).await.map(|()| ExitCode::SUCCESS)
             }
             Action::Create(create) => self.create(client, create).await.map(|()| ExitCode::SUCCESS),
-            Action::Delete(delete, group) => self.delete(client, delete, group).await,
+            Action::Delete(delete, of_vm, group) => self.delete(client, delete, of_vm, group).await,
             Action::Verb(verb, Operands { objects: words }, group) => {
                 // A word without '=' among the attributes is an unquoted value, and must not name another object.
                 let (names, attrs) = words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
@@ -204,10 +215,16 @@ impl ObjectCommand {
         await_outcome(client, &format!("{parent}/{name}"), "error").await
     }
 
-    async fn delete(&self, client: &Client, delete: &Delete, group: &Group) -> Result<ExitCode, Failure> {
+    async fn delete(
+        &self,
+        client: &Client,
+        delete: &Delete,
+        of_vm: &DeleteVm,
+        group: &Group,
+    ) -> Result<ExitCode, Failure> {
         let objects = self.select(client, &delete.objects, group).await?;
         let loss = |(_, object): &(String, Object)| match self.kind.singular() {
-            "vm" => Some(format!("  {}\n", describe::loss(object))),
+            "vm" => Some(format!("  {}\n", describe::loss(object, of_vm.volumes))),
             "volume" => Some(format!("  {}, with all its data\n", object.label())),
             "workspace" => Some(format!("  {}, with every version of its state\n", object.label())),
             _ => None,
@@ -221,7 +238,9 @@ impl ObjectCommand {
             }
             false => {}
         }
-        let exit_code = self.write_each(client, &objects, self.kind.delete_verb().unwrap_or_default().0, &[]).await?;
+        let attrs = Vec::from_iter(of_vm.volumes.then(|| "volumes=yes".to_owned()));
+        let exit_code =
+            self.write_each(client, &objects, self.kind.delete_verb().unwrap_or_default().0, &attrs).await?;
         if self.kind.is_vm() {
             until_deleted(client, objects.iter().map(|(_, vm)| vm.id())).await;
         }
@@ -274,6 +293,9 @@ impl ObjectCommand {
                 done = describe::after_set(client, &object.id(), attrs.iter().any(|word| word.starts_with("ssh-key=")))
                     .await;
             }
+            if done.is_ok() && self.kind.is_vm() && verb == "delete" {
+                describe::remaining_volumes(client, object).await;
+            }
             let vm = object.number(if self.kind.is_vm() { "id" } else { "vm" });
             if let (Ok(()), "set", Some(vm)) = (&done, verb, vm) {
                 done = until_devices_are_set(client, &vm.to_string(), attrs, object.get("device_error")).await;
@@ -295,5 +317,9 @@ impl ObjectCommand {
 /// Waits until the object has settled, and fails if its `json` has this key.
 async fn await_outcome(client: &Client, directory: &str, key: &str) -> Result<(), Failure> {
     with_spinner(&format!("waiting for {directory}"), settle(client, directory)).await?;
-    Object::read(client, directory).await?.text(key).map_or(Ok(()), |error| Err(Failure::Object(error.to_owned())))
+    let object = Object::read(client, directory).await?;
+    if directory.starts_with("backups/") && key == "error" {
+        object.words("warnings").into_iter().for_each(warn);
+    }
+    object.text(key).map_or(Ok(()), |error| Err(Failure::Object(error.to_owned())))
 }

@@ -2,6 +2,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod env_file;
 pub mod failure;
 pub mod json;
 pub mod output;

@@ -170,6 +170,12 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Local(snapshot),
     },
     Verb {
+        name: "accept-clock",
+        attributes: &[],
+        help: "accept a forward jump of this host's clock now, instead of after ten minutes",
+        action: VerbAction::Local(accept_clock),
+    },
+    Verb {
         name: "set",
         attributes: &[
             "network-services",
@@ -315,6 +321,11 @@ fn simulated_nodes(state: &blixard_engine_state::State) -> Option<String> {
 
 fn err(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(request.server.errors_of(request.caller))
+}
+
+fn accept_clock(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Result<LocalAction, Refusal> {
+    let engine = request.server.engine().clone();
+    Ok(Box::new(move || engine.clock().accept_step().map_err(|error| Refusal::fault(error.to_string()))))
 }
 
 fn clock(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -97,6 +97,16 @@ pub fn print(mut ms: u64) -> String {
     text
 }
 
+/// Like [`print`], but only as exact as a person needs: `40s`, `3h12m` or `90d`.
+pub fn print_rounded(ms: u64) -> String {
+    let unit_ms = match ms {
+        ..3_600_000 => 1_000,
+        3_600_000..86_400_000 => 60_000,
+        86_400_000.. => 3_600_000,
+    };
+    print(ms.saturating_add(unit_ms / 2) / unit_ms * unit_ms)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

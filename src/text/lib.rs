@@ -8,6 +8,7 @@ pub mod columns;
 mod decimal;
 pub mod dial;
 pub mod duration;
+pub mod env_file;
 mod escape;
 mod hex;
 pub mod kv;

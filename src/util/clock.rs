@@ -8,7 +8,8 @@
 //! catches up. Otherwise every deadline would be delayed by the size of the step.
 //!
 //! A forward step of more than an hour is accepted only after it has persisted for ten minutes. Otherwise a briefly
-//! wrong time server would expire everything that is retained for a day.
+//! wrong time server would expire everything that is retained for a day. The same holds for a start whose clock is
+//! implausibly far beyond the log.
 //!
 //! Bounds: `l`, including the carry, is never more than the drift limit ahead of the latest physical time that this
 //! clock has read (or resumed from; see [`HybridClock::resume`]). With the default limit, that allows 32 million
@@ -24,7 +25,7 @@ pub const DRIFT_MAX_MS: u64 = 500;
 pub const MILLIS_MAX: u64 = (1 << 48) - 1;
 
 /// A larger forward step of the wall clock is not accepted at once.
-const FORWARD_STEP_MAX_MS: u64 = 3_600_000;
+pub const FORWARD_STEP_MAX_MS: u64 = 3_600_000;
 /// How long such a step must persist to be accepted.
 const STEP_ACCEPT_DELAY_MS: u64 = 600_000;
 
@@ -77,6 +78,16 @@ pub fn system_millis() -> Result<u64, ClockError> {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let since = since.map_err(|_| ClockError::Unreadable("it is set before 1970".to_owned()))?;
     u64::try_from(since.as_millis()).map_err(|_| ClockError::OutOfRange(u64::MAX))
+}
+
+/// How the wall clock differs from a node's time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClockSkew {
+    pub wall_ms: u64,
+    /// The physical part of the node's time.
+    pub own_ms: u64,
+    /// The node's time when it first saw the forward step that it has not accepted yet.
+    pub held_since_ms: Option<u64>,
 }
 
 type WallClock = Box<dyn Fn() -> Result<u64, ClockError> + Send + Sync>;
@@ -215,12 +226,33 @@ impl HybridClock {
     }
 
     /// Resumes from the latest timestamp in the node's own log, however far the wall clock has stepped back since.
-    pub fn resume(&self, stamp: HybridTime) {
-        // Always accept the first reading: the node may have been off for months. A read error is reported by the next
-        // `now`.
-        let _first = self.read();
+    ///
+    /// Up to `downtime_max_ms` beyond it count as downtime. A wall clock that is further ahead has stepped forward.
+    pub fn resume(&self, stamp: HybridTime, downtime_max_ms: u64) {
+        // The next `now` reports a read error.
+        if (self.physical)().is_ok_and(|wall_ms| wall_ms.saturating_sub(stamp.millis()) <= downtime_max_ms) {
+            let _accepted = self.read();
+        }
         self.record_physical(stamp.millis());
         self.last.fetch_max(stamp.0, Ordering::AcqRel);
+    }
+
+    /// Accepts a forward step without waiting.
+    pub fn accept_step(&self) -> Result<(), ClockError> {
+        let skew = self.skew()?;
+        if skew.held_since_ms.is_some() {
+            self.record_physical(skew.wall_ms);
+        }
+        Ok(())
+    }
+
+    pub fn skew(&self) -> Result<ClockSkew, ClockError> {
+        let own_ms = self.read_advancing()?;
+        let held_since_ms = match self.step_seen_at.load(Ordering::Relaxed) {
+            0 => None,
+            seen_at => Some(own_ms.saturating_sub((self.monotonic)().saturating_sub(seen_at))),
+        };
+        Ok(ClockSkew { wall_ms: (self.physical)()?, own_ms, held_since_ms })
     }
 
     /// The current time for display, without issuing a timestamp: the later of the last timestamp and the physical
@@ -298,7 +330,7 @@ mod tests {
             last = next;
         }
         assert_eq!((last.millis(), last.counter()), (8, 0));
-        clock.resume(HybridTime((8 + 500) << 16 | 0xffff));
+        clock.resume(HybridTime((8 + 500) << 16 | 0xffff), 0);
         clock.physical_max_ms.store(8, Ordering::Relaxed);
         assert_eq!(clock.now(), Err(ClockError::RunAhead { limit_ms: 500 }));
         assert_eq!(clock.last(), HybridTime((8 + 500) << 16 | 0xffff), "a rejected timestamp changes nothing");
@@ -310,7 +342,7 @@ mod tests {
     fn timestamp_overflow_is_an_error() {
         let (clock, _) = clock(MILLIS_MAX);
         assert_eq!(clock.now(), Ok(HybridTime::from_millis(MILLIS_MAX)));
-        clock.resume(HybridTime(u64::MAX));
+        clock.resume(HybridTime(u64::MAX), 0);
         assert_eq!(clock.now(), Err(ClockError::RunAhead { limit_ms: 500 }));
         assert!(clock.observe(HybridTime(u64::MAX)).is_ok());
         assert_eq!(clock.last(), HybridTime(u64::MAX));
@@ -367,14 +399,25 @@ mod tests {
         assert_eq!(after(1, YEAR_MS + 600_000), YEAR_MS + 600_000);
         // Downtime is not treated as a forward step.
         let clock = HybridClock::new(|| Ok(YEAR_MS), DRIFT_MAX_MS).with_monotonic(|| 77);
-        clock.resume(HybridTime::from_millis(10_000_000));
+        clock.resume(HybridTime::from_millis(10_000_000), YEAR_MS);
         assert_eq!(clock.now().unwrap().millis(), YEAR_MS);
+    }
+
+    #[test]
+    fn a_start_far_beyond_the_log_is_a_forward_step() {
+        let (clock, _, monotonic) = clock_with_monotonic(900_000_000);
+        clock.resume(HybridTime::from_millis(1_000), FORWARD_STEP_MAX_MS);
+        assert_eq!(clock.now().unwrap().millis(), 1_000);
+        monotonic.fetch_add(5_000, Ordering::Relaxed);
+        assert_eq!(clock.skew(), Ok(ClockSkew { wall_ms: 900_000_000, own_ms: 6_000, held_since_ms: Some(1_000) }));
+        clock.accept_step().unwrap();
+        assert_eq!(clock.skew(), Ok(ClockSkew { wall_ms: 900_000_000, own_ms: 900_000_000, held_since_ms: None }));
     }
 
     #[test]
     fn resume_accepts_a_timestamp_from_the_future() {
         let (clock, _) = clock(1_000);
-        clock.resume(HybridTime::from_millis(3_600_000));
+        clock.resume(HybridTime::from_millis(3_600_000), 0);
         assert_eq!(clock.now().unwrap(), HybridTime(HybridTime::from_millis(3_600_000).0 + 1));
     }
 

@@ -1,7 +1,8 @@
 //! The stored devices of VMs, and their MAC addresses.
 
 use crate::boot::add_images;
-use crate::cluster::{Cluster, spec};
+use crate::cluster::{Cluster, image, new_vm, spec, user};
+use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_MIGRATION;
 use blixard::engine::state::{
     Command, Feature, Firmware, Platform, Principal, SpecChanges, Vm, VmReport, VmSpec, VmVerb,
@@ -74,6 +75,20 @@ fn macs_differ_within_a_cluster_and_between_clusters_of_one_name() {
             }
         }
     }
+}
+
+#[test]
+fn a_restored_cluster_and_its_original_give_out_different_macs() {
+    let mut original = Cluster::new();
+    original.create_vm(spec());
+    let first = FirstNode { name: "alpha", address: "", release: "1", now_ms: 0 };
+    let macs = [original.state.restored(&first).unwrap(), original.state].map(|mut state| {
+        let node = state.nodes.iter().next().unwrap().id;
+        state.rehearse(node, Principal::Agent, image("tiny")).unwrap();
+        state.rehearse(node, user("root"), new_vm(Some("next"), spec())).unwrap();
+        state.vms.named("next").unwrap().mac()
+    });
+    assert_ne!(macs[0], macs[1]);
 }
 
 #[test]

@@ -205,7 +205,7 @@ impl Model {
             | Command::Adapter { .. } => panic!("the model has no jobs; job commands have their own tests"),
             Command::HookNew { .. } | Command::Hook { .. } => panic!("hooks have their own tests"),
             Command::Tofu { .. } => panic!("workspaces have their own tests"),
-            Command::NodeHealth { .. } => panic!("health has its own tests"),
+            Command::NodeHealth { .. } | Command::NodeClock(_) => panic!("health has its own tests"),
             Command::NodePlatform(_) | Command::OperationNew(_) | Command::Operation { .. } => {
                 panic!("migration has its own model")
             }
@@ -510,6 +510,7 @@ impl Model {
             | VmVerb::CloneCurrent { .. }
             | VmVerb::Suspend
             | VmVerb::SnapshotMemory { .. }
+            | VmVerb::DeleteWithVolumes
             | VmVerb::Fork { .. } => {
                 panic!("snapshots have their own tests")
             }

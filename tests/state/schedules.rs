@@ -55,6 +55,10 @@ fn common_expressions_give_the_next_due_time() {
         ("0 0 29 2 *", "2026-06-01T00:00:00Z", "2028-02-29T00:00:00Z"),
         ("0 0 * * 7", "2026-06-01T00:00:00Z", "2026-06-07T00:00:00Z"),
         ("59 23 31 12 *", "2026-12-31T23:59:00Z", "2027-12-31T23:59:00Z"),
+        ("daily", "2026-06-01T10:00:00Z", "2026-06-02T00:00:00Z"),
+        ("02:05", "2026-06-01T10:00:00Z", "2026-06-02T02:05:00Z"),
+        ("2:00 Europe/Berlin", "2026-06-01T10:00:00Z", "2026-06-02T00:00:00Z"),
+        ("CRON_TZ=Europe/Berlin 30 2 * * *", "2026-06-01T00:00:00Z", "2026-06-01T00:30:00Z"),
         ("@hourly", "2026-06-01T10:00:00Z", "2026-06-01T11:00:00Z"),
         ("@daily Asia/Tokyo", "2026-06-01T10:00:00Z", "2026-06-01T15:00:00Z"),
         ("@midnight", "2026-06-01T10:00:00Z", "2026-06-02T00:00:00Z"),
@@ -381,7 +385,8 @@ fn bad_schedules_are_rejected_with_a_reason() {
     assert!(error_of(Some("213503982334d"), None).starts_with("invalid at="), "overflow");
     assert_eq!(
         error_of(None, Some("10")),
-        "invalid every=10: expected an interval such as 10m, or a cron expression such as '30 2 * * 1-5 Europe/Berlin'"
+        "invalid every=10: expected an interval such as 10m, daily, a time such as 02:00, or a cron expression such as \
+         '30 2 * * 1-5 Europe/Berlin'"
     );
     assert_eq!(error_of(None, Some("999ms")), "invalid every=999ms: the minimum is 1s");
     assert_eq!(error_of(None, Some("18251d")), "invalid every=18251d: the maximum is 18250d");

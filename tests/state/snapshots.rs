@@ -238,7 +238,7 @@ fn a_restored_cluster_does_not_repeat_a_revert() {
 
 /// Reports the VM's deadline after this long.
 fn fire_timer(cluster: &mut Cluster, after_ms: u64) -> Reply {
-    let due_ms = cluster.expect_vm(1).next_snapshot_ms().unwrap();
+    let due_ms = cluster.expect_vm(1).next_snapshot_ms(Default::default()).unwrap();
     cluster.now_ms += after_ms;
     cluster.report(1, VmReport::SnapshotDue { due_ms }).unwrap()
 }
@@ -255,15 +255,18 @@ fn a_schedule_rotates_only_its_own_snapshots_and_does_not_catch_up() {
     }
     assert_eq!(chain(&cluster, 1), "mine:ready auto-2:removing auto-3:ready auto-4:ready");
     finish(&mut cluster, 1);
-    assert_eq!(cluster.expect_vm(1).next_snapshot_ms(), Some(cluster.now_ms + HOUR_MS));
+    assert_eq!(cluster.expect_vm(1).next_snapshot_ms(Default::default()), Some(cluster.now_ms + HOUR_MS));
 
     limit_disk(&mut cluster, MIB);
     fire_timer(&mut cluster, HOUR_MS);
     let vm = cluster.expect_vm(1);
     assert!(vm.operations.last.disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
-    assert_eq!((vm.volume.snapshots.len(), vm.next_snapshot_ms()), (3, Some(cluster.now_ms + HOUR_MS)));
+    assert_eq!(
+        (vm.volume.snapshots.len(), vm.next_snapshot_ms(Default::default())),
+        (3, Some(cluster.now_ms + HOUR_MS))
+    );
     cluster.verb(1, set(SpecChanges { snapshot_every_ms: Some(0), ..SpecChanges::default() })).unwrap();
-    assert_eq!(cluster.expect_vm(1).next_snapshot_ms(), None);
+    assert_eq!(cluster.expect_vm(1).next_snapshot_ms(Default::default()), None);
 }
 
 #[test]

@@ -217,6 +217,7 @@ fn table_is_complete_and_closed() {
         | VmVerb::CloneCurrent { .. }
         | VmVerb::Suspend
         | VmVerb::SnapshotMemory { .. }
+        | VmVerb::DeleteWithVolumes
         | VmVerb::Fork { .. } => {}
     };
     verbs(&VmVerb::Start);

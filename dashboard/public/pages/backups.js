@@ -51,9 +51,10 @@ export function PlanPage({ name }) {
       h(Verbs, { kind: "backups", object, name, status, featured: ["run", "verify", "cancel", "set"], hasMenu: true })),
     notice(status.error),
     notice(status["verify-error"]),
+    notice(status.warning, "warn"),
     el(".with-aside",
       card("Backups", whenLoaded(backups, (rows) => backupTable(name, rows))),
-      card("Status", fieldList(status, ["name", "state", "paused", "error", "verify-error"])),
+      card("Status", fieldList(status, ["name", "state", "paused", "error", "verify-error", "warning"])),
     ),
   ]);
 }

@@ -1,6 +1,5 @@
 //! The job commands: `blixard run`, `jobs`, `logs` and `cancel`.
 
-mod env_file;
 mod follow;
 mod input;
 mod received;
@@ -12,7 +11,7 @@ use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
 use blixard_client::output::print;
 use blixard_client::text::{cat, quote_attribute};
-use blixard_client::warnings;
+use blixard_client::{env_file, warnings};
 use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
@@ -91,7 +90,8 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     }
     let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
     for path in &run.env_file {
-        words.extend(env_file::read(path)?.iter().map(|word| quote_attribute(word)));
+        words
+            .extend(env_file::read(path)?.iter().map(|(name, value)| quote_attribute(&format!("env={name}:={value}"))));
     }
     words.extend(attrs.iter().map(|word| quote_attribute(word)));
     if !has("in=") {

@@ -4,7 +4,7 @@ use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
 use blixard_client::output::{print, print_error, stdout_closed};
 use blixard_client::text::{cat, print_file};
-use blixard_client::vm::follow;
+use blixard_client::vm::{follow, volume_names};
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::size;
@@ -34,12 +34,14 @@ pub(crate) fn row(vm: &Object) -> Vec<String> {
 }
 
 /// The VM, and what is deleted with it.
-pub(crate) fn loss(vm: &Object) -> String {
+pub(crate) fn loss(vm: &Object, with_volumes: bool) -> String {
+    let volumes = Vec::from_iter(volume_names(vm)).join(" ");
     let parts = [
         vm.number("spec/disk").map(|bytes| format!("its disk of {}", size::print(bytes))),
         Some(vm.snapshots().join(" "))
             .filter(|names| !names.is_empty())
             .map(|names| format!("its snapshots ({names})")),
+        (with_volumes && !volumes.is_empty()).then(|| format!("its volumes ({volumes})")),
         vm.text("ip").map(|address| format!("its address {address}")),
     ];
     format!(
@@ -48,6 +50,23 @@ pub(crate) fn loss(vm: &Object) -> String {
         vm.get("owner"),
         Vec::from_iter(parts.into_iter().flatten()).join(", ")
     )
+}
+
+/// Names the volumes that a deleted VM has left.
+pub(crate) async fn remaining_volumes(client: &Client, deleted: &Object) {
+    let mut names = Vec::new();
+    for name in volume_names(deleted) {
+        if let Ok(Some(_)) = Object::read_if_exists(client, &format!("volumes/{name}")).await {
+            names.push(name);
+        }
+    }
+    if !names.is_empty() {
+        print_error(format_args!(
+            "the volumes of {} stay; to remove them: blixard volume delete {}",
+            deleted.label(),
+            names.join(" ")
+        ));
+    }
 }
 
 /// Waits until a guest that is ready has its new keys, and says what takes effect only later.

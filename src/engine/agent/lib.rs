@@ -60,7 +60,7 @@ pub use condition::is_write_blocked;
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;
-pub use follow::for_each_key;
+pub use follow::{for_each_key, until};
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};

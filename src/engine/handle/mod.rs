@@ -214,6 +214,10 @@ impl Engine {
         self.shared.clock.peek()
     }
 
+    pub fn clock(&self) -> &HybridClock {
+        &self.shared.clock
+    }
+
     /// A message if this node rejects users' writes because its disk is nearly full.
     pub fn disk_full_reason(&self) -> Option<String> {
         self.shared.log.disk_full_message()

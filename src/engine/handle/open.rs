@@ -181,10 +181,8 @@ impl Engine {
         if let Some(archive) = &shared.archive {
             archive.settle().await.map_err(|cause| self.to_log_error(cause))?;
         }
-        shared.clock.resume(state.now());
-        if let Some(newest) = state.nodes.newest_timestamp(node) {
-            shared.clock.resume(newest);
-        }
+        let newest = state.now().max(state.nodes.newest_timestamp(node).unwrap_or_default());
+        shared.clock.resume(newest, state.plausible_downtime_ms());
         Ok(())
     }
 

@@ -12,10 +12,11 @@ pub struct BackupJob {
     pub plan: String,
     /// Marks the plan's backups.
     pub key: String,
+    /// With `keep_zone` written out.
     pub spec: PlanSpec,
     /// The mount point that the directory must be on, once that is known.
     pub mount: Option<String>,
-    /// Hides the backups of all other users.
+    /// Hides the backups of all other users' disks.
     pub owner: Option<String>,
     pub action: Action,
 }
@@ -23,15 +24,25 @@ pub struct BackupJob {
 #[derive(Serialize, Deserialize)]
 pub enum Action {
     Backup(Selection),
-    Verify,
+    /// With the repository, once it has a copy.
+    Verify(Result<Option<OffsiteAccess>, String>),
     List,
-    Restore { backup: String, name: Option<String>, replace: bool, attributes: Vec<String> },
+    Restore {
+        backup: String,
+        name: Option<String>,
+        replace: bool,
+        attributes: Vec<String>,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
 pub struct Selection {
     pub vms: Vec<VmId>,
     pub detached_volumes: Vec<String>,
+    /// The volumes that want backups, and that the plan does not save.
+    pub other_volumes: Vec<String>,
+    /// False while the host's clock is in doubt.
+    pub may_prune: bool,
     /// What has gone wrong before the run. It saves what it can, and then fails.
     pub errors: Vec<String>,
     /// False after a failed verification: everything is read, and damaged chunks are replaced.

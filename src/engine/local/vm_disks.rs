@@ -49,6 +49,9 @@ pub trait VmDisks: Send + Sync + 'static {
     async fn chunks(&self, source: ChunkSource) -> Result<Box<dyn SnapshotChunks>, Refusal>;
     /// Empty if there is none.
     async fn firmware_state(&self, vm: VmId, kind: FirmwareState) -> Result<Vec<u8>, Refusal>;
+
+    /// Says which of the disk's files is gone, if any. Such a disk becomes `missing`, unless a guest has it open.
+    async fn find_loss(&self, disk: DiskKey) -> Result<Option<String>, Refusal>;
     /// The VM must be stopped.
     async fn replace_firmware_state(&self, vm: VmId, kind: FirmwareState, store: &[u8]) -> Result<(), Refusal>;
     /// Starts to replace the disk. The outcome is reported to the log.

@@ -51,6 +51,7 @@
 pub mod archive;
 pub mod attr_table;
 pub mod backup;
+pub mod clocks;
 pub mod command;
 mod declaration;
 pub mod event;
@@ -228,6 +229,8 @@ pub struct State {
     pub operations: Operations,
     pub storages: Storages,
     pub plans: Plans,
+    pub clocks: clocks::Clocks,
+    owner_changes: backup::owners::OwnerChanges,
     pub deleted_volumes: DeletedVolumes,
     pub jobs: Jobs,
     pub queues: Queues,

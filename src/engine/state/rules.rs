@@ -25,7 +25,8 @@ pub const RULES_SNAPSHOTS: u8 = 22;
 pub const RULES_MIGRATION: u8 = 23;
 /// Volumes that can be missing, numbered operations, stored devices, `protect=`, shared VMs and spec files.
 pub const RULES_VOLUMES: u8 = 24;
-/// `volume=`, `expire-volumes=`, and protection, operations and shared layers for named volumes.
+/// `volume=`, `expire-volumes=`, `hardware=2`, reports of clocks, more schedules and retention rules for plans, and
+/// protection, operations, shared layers and lasting identities for named volumes.
 pub const RULES_VOLUME_LIFECYCLE: u8 = 25;
 
 /// True if one of the events is a raise of the rules.

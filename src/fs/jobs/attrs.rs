@@ -6,7 +6,7 @@ use crate::core::verbs::Attributes;
 use blixard_engine_state::job::schedule::JobSchedule;
 use blixard_engine_state::{Command, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, duration, time, yes_no};
+use blixard_text::{Attr, Refusal, attrs::shown, time, yes_no};
 
 /// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();
@@ -35,7 +35,8 @@ pub(crate) fn parse_job_request(
     context: &str,
 ) -> Result<JobRequest, Refusal> {
     let attributes = Attributes::new(attrs, ATTRIBUTES, context)?;
-    let now_ms = request.server.now()?.millis();
+    let wall = request.state.clocks.wall();
+    let now_ms = wall.wall_ms(request.server.now()?.millis());
     if context != EXPLAIN {
         check_one_command(request.state, &attributes)?;
     }
@@ -45,6 +46,9 @@ pub(crate) fn parse_job_request(
         ..JobRequest::default()
     };
     resolve_times(&mut job.spec, &attributes, now_ms)?;
+    // Unlike a schedule, these are compared with the cluster's time.
+    job.spec.at_ms = job.spec.at_ms.map(|ms| wall.cluster_ms(ms));
+    job.spec.deadline_ms = job.spec.deadline_ms.map(|ms| wall.cluster_ms(ms));
     JobSpec::ATTRIBUTES.parse(&mut job.spec, attrs)?;
     check_unique_variables(&job.spec)?;
     job.spec.vm = attributes.parsed("vm", |text| resolve_vm(request.state, text))?;
@@ -110,10 +114,8 @@ fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSc
         };
     };
     let (missed, overlap) = (missed.unwrap_or_default(), overlap.unwrap_or_default());
-    // In canonical form, because a schedule takes any text with a space for a cron expression.
-    let every = duration::parse(every).map_or_else(|_| every.to_owned(), duration::print);
     let at = attributes.parsed("at", |text| time::parse(text, now_ms).map(time::rfc3339))?;
-    JobSchedule::parse(at.as_deref(), Some(&every), missed, overlap, now_ms).map(|schedule| schedule.map(Box::new))
+    JobSchedule::parse(at.as_deref(), Some(every), missed, overlap, now_ms).map(|schedule| schedule.map(Box::new))
 }
 
 /// Rejects a deadline in the past.

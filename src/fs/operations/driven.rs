@@ -106,6 +106,7 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
         })
     };
     let volumes = Vec::from_iter(state.volumes.attached_to(vm).filter(is_included).filter_map(saved));
+    let identities = Value::from_iter(state.volumes.attached_to(vm).map(|volume| (&*volume.name, volume.identity())));
     let keeps_disk = vm.operations.restore().is_some_and(|restore| restore.keeps_disk);
     // Names and ids can be used again, after a restore of the cluster too.
     let version = |snapshot: &Snapshot| format!("{}-{}-{}", vm.identity(), snapshot.id, snapshot.created.0);
@@ -113,7 +114,7 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
     Some(json!({
         "operation": id.0, "vm": vm.id.0, "volumes": volumes, "keeps_disk": keeps_disk,
         "snapshot": snapshot.map(|snapshot| &snapshot.name), "version": snapshot.map(version),
-        "base": base.map(|base| &base.name), "base_version": base.map(version),
+        "base": base.map(|base| &base.name), "base_version": base.map(version), "identities": identities,
     }))
 }
 

@@ -33,6 +33,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "holds the restore of a VM's backup while it is open",
     },
+    FileDef {
+        number: 4,
+        name: "owners",
+        content: FileContent::Live(backup::owners),
+        readers: Readers::USERS,
+        help: "for restores: the last owner of each disk that was given away",
+    },
 ];
 
 static OBJECT_FILES: &[FileDef] = &[

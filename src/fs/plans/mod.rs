@@ -13,7 +13,8 @@ use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
 use blixard_engine_state::attr_table::Names;
 use blixard_engine_state::backup::{PlanChanges, PlanSpec, Task};
-use blixard_engine_state::job::cron::Cron;
+use blixard_engine_state::job::cron::canonical_zone;
+use blixard_engine_state::job::schedule::parse_every;
 use blixard_engine_state::{Command, ObjectKind, Permission, PlanId, PlanVerb, State};
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal};
@@ -127,7 +128,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "verify",
         attributes: &[],
-        help: "check every chunk in its directory now",
+        help: "check every chunk in its directory and its off-site copy now",
         action: VerbAction::Command(|request, _| verb(request, PlanVerb::Start(Task::Verify))),
     },
     Verb {
@@ -177,7 +178,10 @@ fn changes(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<
     let mut changes = PlanChanges::default();
     PlanSpec::ATTRIBUTES.parse_given(&mut changes, attributes.all())?;
     for schedule in changes.every.iter().chain(&changes.verify_every).filter(|schedule| !schedule.is_empty()) {
-        Cron::parse(schedule, request.state.now().millis())?;
+        parse_every(schedule, request.state.wall_ms())?;
+    }
+    if let Some(zone) = changes.keep_zone.as_mut().filter(|zone| !zone.is_empty()) {
+        *zone = canonical_zone(zone)?;
     }
     Ok(changes.into())
 }

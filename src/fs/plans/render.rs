@@ -3,7 +3,7 @@
 use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
-use blixard_engine_state::backup::Task;
+use blixard_engine_state::backup::{PlanSpec, Task};
 use blixard_engine_state::{Plan, PlanId, State};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, attrs, kv::KeyValues, time::rfc3339, yes_no};
@@ -25,7 +25,7 @@ fn state_of(plan: &Plan) -> &'static str {
 
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let plan = plan(request)?;
-    let text = KeyValues::new()
+    let mut text = KeyValues::new()
         .line("name", &plan.name)
         .line("state", state_of(plan))
         .line("paused", yes_no::print(plan.is_paused))
@@ -40,7 +40,12 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("owner", &plan.owner)
         .line("key", plan.key())
         .optional_line("mount", plan.mount.as_deref());
-    let attributes = attrs::parse_words(&plan.spec.to_string())?;
+    for warning in &plan.warnings {
+        text = text.line("warning", warning);
+    }
+    text = text.optional_line("warning", plan.check_has_node(request.state).err().map(|refusal| refusal.message));
+    let spec = PlanSpec { keep_zone: plan.keep_zone(), ..plan.spec.clone() };
+    let attributes = attrs::parse_words(&spec.to_string())?;
     Ok(attributes
         .iter()
         .fold(text, |text, attribute| text.optional_line(&attribute.key, attribute.value.as_ref()))
@@ -51,7 +56,8 @@ pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         strings: "last-backup next-backup last-verify next-verify last-offsite error verify-error mount tag vms \
                   volumes every verify-every offsite password credentials",
-        numbers: "keep-last keep-daily keep-weekly keep-monthly offsite-held",
+        numbers: "keep-last keep-daily keep-weekly keep-monthly offsite-held keep-hourly keep-yearly",
+        repeated: "warning",
         flags: "paused",
         ..json::Types::default()
     };

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, oneshot};
 pub(crate) const RESTORE_USAGE: &str = "\
 # Open this for reading and writing, and write one line. A read then waits for the restore, and a close cancels it.
 # The reply ends with the VM's number or the volume's name, or is 'error' and the reason.
-# backup=NAME   a line of 'list', or a VM's name for its newest backup; required
+# backup=NAME   a line of 'list', or a VM's name or volume_NAME for its newest data; required
 # name=NAME     restores a copy under this name
 # replace=yes   replaces the disks of the existing, stopped VM
 # spec='...'    attributes that replace the saved ones; ATTR= leaves one out
@@ -63,7 +63,8 @@ fn open(
     exchange: Exchange,
 ) -> Result<Arc<dyn Handle>, Refusal> {
     let plan = render::plan(request)?;
-    let unreachable = || format!("the backups are on node '{}', which is down or gone", plan.spec.node);
+    let unreachable =
+        || format!("the backups are on node '{}', which is down or gone; see the plan's status", plan.spec.node);
     let node = request.state.nodes.named(&plan.spec.node).ok_or_else(|| Refusal::new(Code::HostDown, unreachable()))?;
     if node.id != request.server.node() && mode.read {
         return forward::open_at(request, node, format!("backups/{}/{file}", plan.name), mode, None, unreachable);

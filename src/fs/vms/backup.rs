@@ -44,6 +44,10 @@ pub(crate) fn open_restore(request: &RequestContext<'_>, _mode: OpenMode) -> Res
     Ok(driven::open(request, RESTORE_VERBS))
 }
 
+pub(crate) fn owners(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(request.state.changed_owners().iter().map(|(key, owner)| format!("{key} {owner}\n")).collect())
+}
+
 fn saved_vm(attributes: &Attributes<'_>) -> Result<SavedVm, Refusal> {
     let text = |key| attributes.text(key).map(str::to_owned);
     let identity = attributes.parsed("identity", str::parse)?;

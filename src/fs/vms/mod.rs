@@ -12,6 +12,7 @@ mod firmware_state;
 mod following;
 mod health;
 mod ip;
+pub(crate) mod lost;
 mod migration;
 pub(super) mod publish;
 mod render;
@@ -242,6 +243,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "the state of its TPM; it can be replaced while the VM is off",
     },
+    FileDef {
+        number: 37,
+        name: "lost",
+        content: FileContent::Export(lost::open_vm),
+        readers: Readers::OWNER,
+        help: "looks for the files of its first disk; empty unless they are gone",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -319,9 +327,14 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "delete",
-        attributes: CONDITIONS,
-        help: "remove the VM and its disk, but not its volumes; fails while it is running",
-        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Delete)),
+        attributes: &["version", "id", "volumes"],
+        help: "remove the VM and its disk, and with volumes=yes its volumes; fails while it is running",
+        action: VerbAction::Command(|request, attributes| {
+            match attributes.parsed("volumes", blixard_text::yes_no::parse)? {
+                Some(true) => verb(request, attributes, VmVerb::DeleteWithVolumes),
+                Some(false) | None => verb(request, attributes, VmVerb::Delete),
+            }
+        }),
     },
     Verb {
         name: "set",

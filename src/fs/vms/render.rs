@@ -69,6 +69,11 @@ fn saved_memory(vm: &Vm) -> Option<u64> {
     vm.resume.as_ref().map(|resume| resume.memory.bytes())
 }
 
+fn next_snapshot(state: &State, vm: &Vm) -> Option<String> {
+    let wall = state.clocks.wall();
+    Some(rfc3339(wall.wall_ms(vm.next_snapshot_ms(wall)?)))
+}
+
 fn last_backup(vm: &Vm) -> Option<String> {
     vm.backups.first().map(|_| vm.last_backup_ms().map_or("never".to_owned(), rfc3339))
 }
@@ -153,7 +158,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("last-backup", last_backup(vm))
         .optional_line("backup-error", vm.backup_error())
         .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
-        .optional_line("next-snapshot", vm.next_snapshot_ms().map(rfc3339))
+        .optional_line("next-snapshot", next_snapshot(request.state, vm))
         .line("pool", vm.spec.pool())
         .optional_line("publish", word_list(&vm.spec.publish))
         .optional_line("allow", word_list(&vm.spec.allow))
@@ -245,7 +250,7 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
     let snapshots =
         (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
-        ("identity", (!vm.is_diskless()).then(|| vm.identity().to_string().into())),
+        ("identity", Some(vm.identity().to_string().into())),
         ("container", vm.is_container().then_some(true.into())),
         ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
         ("disk_missing", vm.volume.is_lost().then_some(true.into())),
@@ -253,7 +258,7 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         ("expires", vm.expires_at_ms.map(rfc3339).map(Value::from)),
         ("saved_memory", saved_memory(vm).map(Value::from)),
         ("snapshots", snapshots),
-        ("next_snapshot", vm.next_snapshot_ms().map(rfc3339).map(Value::from)),
+        ("next_snapshot", next_snapshot(state, vm).map(Value::from)),
         ("disk_job", vm.disk_job_text().map(Value::from)),
         ("disk_job_error", vm.operations.last.disk_job_error.as_deref().map(Value::from)),
         ("machine_type", machine_type(vm).map(Value::from)),

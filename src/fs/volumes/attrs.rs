@@ -26,7 +26,11 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 11] {
         },
         AttributeDoc::new("owner", "USER", "admins only"),
         AttributeDoc::new("storage", "NAME", "see storage/list"),
-        AttributeDoc::new("data", "later", "keeps it unusable until its file 'data' has been written"),
+        AttributeDoc::new(
+            "data",
+            "later|restore",
+            "keeps it unusable until its file 'data' has been written; restore replaces a missing volume",
+        ),
     ]
 }
 
@@ -57,7 +61,8 @@ pub(super) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     let source = match (attributes.text("data"), source) {
         (None, source) => source,
         (Some("later"), VolumeSource::Empty) => VolumeSource::Upload,
-        _ => return Err(Refusal::invalid("invalid data=: it takes only 'later', without image= or from=")),
+        (Some("restore"), VolumeSource::Empty) => VolumeSource::Restore,
+        _ => return Err(Refusal::invalid("invalid data=: it takes 'later' or 'restore', without image= or from=")),
     };
     Ok(Command::VolumeNew { name, source, changes: changes(&attributes)? })
 }

@@ -90,6 +90,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "the chunks of a detached volume, for backups; read it for its requests",
     },
+    FileDef {
+        number: 7,
+        name: "lost",
+        content: FileContent::Export(super::vms::lost::open_volume),
+        readers: Readers::OWNER,
+        help: "looks for its files; empty unless they are gone",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {

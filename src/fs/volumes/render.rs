@@ -24,6 +24,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("storage", if volume.is_local() { "local" } else { "shared" })
         .line("storage-name", blixard_engine_state::storage::name_of(volume.shared_storage.as_deref()))
         .line("directory", volume.directory_name())
+        .line("identity", volume.identity())
         .line("snapshots", volume.layers.len())
         .line("iops", volume.settings.iops)
         .line("bandwidth", size::print(volume.settings.bandwidth))

@@ -8,9 +8,10 @@ mod timer;
 use crate::drivers::own_executable;
 use blixard_engine::Engine;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Selection};
-use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report};
+use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report, until};
 use blixard_engine_host::sandbox::spawn_unconfined;
-use blixard_engine_state::backup::{PlanReport, Task};
+use blixard_engine_state::backup::{PlanReport, PlanSpec, Task};
+use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
 use blixard_fs::Server;
 use blixard_fs_tree::Credential;
@@ -59,6 +60,18 @@ pub(super) fn start(
     })
 }
 
+/// restic takes no lock to create a repository, so the first runs of plans that share one start in turn.
+fn awaits_repository(state: &State, plan: &Plan, run: u64) -> bool {
+    if plan.spec.offsite.is_empty() || plan.offsite.is_some() {
+        return false;
+    }
+    let mut sharers =
+        state.plans.iter().filter(|other| other.spec.offsite == plan.spec.offsite && other.offsite.is_none());
+    sharers.any(|other| {
+        other.backup.run.is_some_and(|earlier| earlier.id < run && !earlier.has_started && !earlier.is_overdue)
+    })
+}
+
 impl Runner {
     fn plan(&self, id: PlanId) -> Option<Plan> {
         self.engine.state().plans.get(id).cloned()
@@ -82,8 +95,14 @@ impl Runner {
 
     async fn run(&self, id: PlanId, task: Task, run: u64) {
         let Some(plan) = self.plan(id) else { return };
-        let action =
-            if task == Task::Backup { Action::Backup(self.selection(&plan, run).await) } else { Action::Verify };
+        let action = match task {
+            Task::Backup => {
+                until(&self.engine, || !awaits_repository(&self.engine.state(), &plan, run)).await;
+                Action::Backup(self.selection(&plan, run).await)
+            }
+            Task::Verify if plan.offsite.is_none() => Action::Verify(Ok(None)),
+            Task::Verify => Action::Verify(self.offsite_access(&plan).await.map_err(|refusal| refusal.message)),
+        };
         let outcome = match self.is_admin(&plan.owner) {
             true => self.work(&plan, &plan.owner, action, Some((task, run))).await,
             false => {
@@ -119,6 +138,13 @@ impl Runner {
                 .filter(|volume| plan.selects_detached(volume))
                 .map(|volume| volume.name.to_string())
                 .collect(),
+            other_volumes: state
+                .volumes
+                .iter()
+                .filter(|volume| plan.leaves_out(&state, volume))
+                .map(|volume| volume.name.to_string())
+                .collect(),
+            may_prune: self.engine.clock().skew().is_ok_and(|skew| skew.held_since_ms.is_none()),
             errors: unmatched.chain(offsite.as_ref().err().map(|refusal| refusal.message.clone())).collect(),
             trusts_directory: plan.verify.error.is_none(),
             offsite: offsite.unwrap_or_default(),
@@ -164,7 +190,7 @@ impl Runner {
         let job = BackupJob {
             plan: plan.name.to_string(),
             key: plan.key(),
-            spec: plan.spec.clone(),
+            spec: PlanSpec { keep_zone: plan.keep_zone(), ..plan.spec.clone() },
             mount: plan.mount.as_deref().map(str::to_owned),
             owner: (!self.is_admin(user)).then(|| user.to_owned()),
             action,
@@ -204,6 +230,7 @@ impl Runner {
                     (Ok(PlanReport::Ended { error }), _) => {
                         return error.map_or(Ok(text), |error| Err(io::Error::other(error)));
                     }
+                    (Ok(PlanReport::Warnings(_)), _) if self.engine.state().rules() < RULES_VOLUME_LIFECYCLE => {}
                     (Ok(progress), Some(run)) => self.report(plan, run, progress).await,
                     (Err(_), Some(_)) => blixard_util::info!(plan = %plan.name, line, "a backup reports"),
                     (_, None) => text.extend([&line, "\n"]),

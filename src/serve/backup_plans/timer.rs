@@ -37,7 +37,11 @@ async fn wait_and_report(engine: &Engine, name: String, due_ms: u64, deadline: D
     };
     let command = [Command::Plan { name, verb }];
     loop {
-        let left_ms = engine.time().map_or(RECHECK_MS, |now| due_ms.saturating_sub(now.millis()));
+        let cluster_ms = match deadline {
+            Deadline::Due(_) => engine.state().clocks.wall().cluster_ms(due_ms),
+            Deadline::Overdue { .. } => due_ms,
+        };
+        let left_ms = engine.time().map_or(RECHECK_MS, |now| cluster_ms.saturating_sub(now.millis()));
         if left_ms == 0 && engine.health().is_leading() {
             let _deleted = report(engine, &command).await;
         }

@@ -119,11 +119,12 @@ async fn mode_bits_match_the_actual_access() {
             // Files with the whole state are for admins only, and a disk is for users who may control its VM. All other
             // files are world-readable.
             let is_private = path == "/backup"
-                || ["/work", "/disk", "/efivars", "/tpm", "/leaks"].iter().any(|name| path.ends_with(name));
+                || ["/work", "/disk", "/efivars", "/tpm", "/lost", "/leaks"].iter().any(|name| path.ends_with(name));
             let is_private = is_private || path == "/jobs/evicted";
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata");
             let is_own = uid == 1001
-                && ["/vms/3/disk", "/vms/3/efivars", "/vms/3/tpm", "/vms/3/userdata"].contains(&path.as_str());
+                && ["/vms/3/disk", "/vms/3/efivars", "/vms/3/tpm", "/vms/3/lost", "/vms/3/userdata"]
+                    .contains(&path.as_str());
             let readable = if uid == 0 || !is_private || is_own { 0o444 } else { 0 };
             assert_eq!(mode & 0o444, readable, "{path} for {uid}");
             assert_eq!(cluster.server.open(&caller, stat.qid_path, READ).is_ok(), readable != 0, "{path} for {uid}");

@@ -48,6 +48,7 @@ const TABLE: &str = "
 /vms/1/disk         rw  0   0   0   0
 /vms/1/efivars      rw  0   0   0   0
 /vms/1/tpm          rw  0   0   0   0
+/vms/1/lost         r   0   0   0   0
 /vms/1/events       rw  rw  rw  rw  rw
 /vms/1/userdata     rw  0   0   0   0
 /vms/1/*            r   r   r   r   r
@@ -63,6 +64,7 @@ const TABLE: &str = "
 /vms/2/disk         rw  0   0   0   -
 /vms/2/efivars      rw  0   0   0   -
 /vms/2/tpm          rw  0   0   0   -
+/vms/2/lost         r   0   0   0   -
 /vms/2/events       rw  rw  rw  rw  -
 /vms/2/userdata     rw  0   0   0   -
 /vms/2/*            r   r   r   r   -
@@ -77,6 +79,7 @@ const TABLE: &str = "
 /vms/3/disk         rw  rw  0   0   -
 /vms/3/efivars      rw  rw  0   0   -
 /vms/3/tpm          rw  rw  0   0   -
+/vms/3/lost         r   r   0   0   -
 /vms/3/events       rw  rw  rw  rw  -
 /vms/3/userdata     rw  rw  0   0   -
 /vms/3/*            r   r   r   r   -
@@ -92,6 +95,7 @@ const TABLE: &str = "
 /vms/4/disk         rw  0   0   0   rw
 /vms/4/efivars      rw  0   0   0   rw
 /vms/4/tpm          rw  0   0   0   rw
+/vms/4/lost         r   0   0   0   r
 /vms/4/events       rw  rw  rw  rw  rw
 /vms/4/userdata     rw  0   0   0   rw
 /vms/4/*            r   r   r   r   r

@@ -25,6 +25,7 @@ pub async fn act(client: &SimClient) {
         72..75 => back_up(client).await,
         75..76 => drop(client.tree.write("backups/nightly/ctl", "delete").await),
         76..78 => cancel(client).await,
+        78..79 => send(client, "delete volumes=yes", |vm| !vm.is_active() && !vm.plugs.is_empty()).await,
         _ => {}
     }
 }

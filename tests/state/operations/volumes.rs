@@ -176,15 +176,43 @@ fn play(cluster: &mut Cluster, model: &mut Model, (action, vm, index): (u8, usiz
             settle(cluster);
             tell(cluster, backup, OperationVerb::Finish).unwrap();
         }
+        (12, _) if vms.len() > 1 => {
+            let is_accepted = !model.values().any(|volume| volume.vm == Some(id) && volume.is_protected);
+            assert!(run(cluster, id, VmVerb::Kill));
+            assert_eq!(run(cluster, id, VmVerb::DeleteWithVolumes), is_accepted);
+            assert!(is_accepted || run(cluster, id, VmVerb::Start));
+            model.retain(|_, volume| !is_accepted || volume.vm != Some(id));
+        }
+        (13, Some(volume)) => {
+            assert!(volume.vm.is_none_or(|vm| run(cluster, vm, VmVerb::Kill)));
+            lose_and_restore(cluster, &name);
+            assert!(volume.vm.is_none_or(|vm| run(cluster, vm, VmVerb::Start)));
+            volume.expires = false;
+        }
         _ => {}
     }
+}
+
+fn lose_and_restore(cluster: &mut Cluster, name: &str) {
+    let old = volume(cluster, name);
+    let restore =
+        Command::VolumeNew { name: name.to_owned(), source: VolumeSource::Restore, changes: VolumeChanges::default() };
+    assert_eq!(cluster.submit_err(user("root"), restore.clone()).0, Code::Exists);
+    report_volume(cluster, &old, VolumeReport::Missing { reason: "it is gone".to_owned() }).unwrap();
+    assert_eq!(cluster.submit_err(user("ann"), restore.clone()).0, Code::Denied);
+    cluster.submit_ok(user("root"), restore);
+    settle(cluster);
+    let new = volume(cluster, name);
+    assert!(new.identity() == old.identity() && new.directory_name() != old.directory_name());
+    report_volume(cluster, &new, VolumeReport::Writing).unwrap();
+    settle(cluster);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn volumes_live_as_their_model_does(steps in prop::collection::vec((0..12_u8, 0..6_usize, 0..4_usize), 40)) {
+    fn volumes_live_as_their_model_does(steps in prop::collection::vec((0..14_u8, 0..6_usize, 0..4_usize), 40)) {
         let mut cluster = forkable();
         let mut model = Model::from([("a".to_owned(), ModelVolume { vm: Some(1), ..ModelVolume::default() })]);
         for step in steps {
@@ -211,6 +239,19 @@ fn plans_skip_a_disposable_fork_unless_it_has_a_lasting_volume() {
     assert_eq!(saved(&cluster), [true, false, true]);
     tell_volume(&mut cluster, "a-2", protect(true)).unwrap();
     assert_eq!(saved(&cluster), [true; 3]);
+}
+
+#[test]
+fn a_volume_is_not_restored_under_saved_memory() {
+    let mut cluster = forkable();
+    assert!(run(&mut cluster, 1, VmVerb::Suspend));
+    let lost = volume(&cluster, "a");
+    report_volume(&mut cluster, &lost, VolumeReport::Missing { reason: "it is gone".to_owned() }).unwrap();
+    let restore =
+        Command::VolumeNew { name: "a".to_owned(), source: VolumeSource::Restore, changes: VolumeChanges::default() };
+    assert!(cluster.submit_err(user("root"), restore.clone()).1.contains("kill it first"));
+    cluster.verb(1, VmVerb::Kill).unwrap();
+    cluster.submit_ok(user("root"), restore);
 }
 
 #[test]

@@ -114,3 +114,38 @@ fn leases_and_writes_do_not_depend_on_the_wall_clock() {
     await_voters(&nodes, 4);
     await_convergence(&nodes);
 }
+
+#[test]
+fn a_start_with_the_clock_far_ahead_deletes_nothing() {
+    let lab = Lab::new(1);
+    let mut node = skewed_node(&lab, 0, 0);
+    node.bootstrap();
+    node.new_object("vms/new", "name=web image=tiny expires=30d").unwrap();
+    let restart = |node: &mut Node, days: i64, health: &str, cause: &str| {
+        node.stop();
+        set_clock(node, days * 24 * HOUR);
+        node.start(&[]);
+        wait_for(cause, || {
+            node.read("nodes/alpha/health")
+                .lines()
+                .any(|line| line.starts_with("clock") && line.contains(health) && line.contains(cause))
+        });
+    };
+    let days_ahead = |node: &Node, path, key| {
+        let time: jiff::Timestamp = node.value(path, key).unwrap().parse().unwrap();
+        (time.as_second() - jiff::Timestamp::now().as_second() + HOUR) / (24 * HOUR)
+    };
+    restart(&mut node, 90, "degraded", "has jumped 90d ahead");
+    assert_eq!(node.value("status", "health").unwrap(), "degraded");
+    restart(&mut node, 0, "healthy", "");
+    assert!(node.path("vms/web").exists() && days_ahead(&node, "clock", "now") == 0);
+
+    restart(&mut node, 90, "degraded", "has jumped");
+    node.write("ctl", "accept-clock\n").unwrap();
+    wait_for("the expiry", || !node.read("vms/list").contains("web"));
+    node.write("backups/new", &format!("name=often every=5s dir={}/backups\n", lab.dir().display())).unwrap();
+    restart(&mut node, 0, "degraded", "90d behind");
+    assert_eq!((days_ahead(&node, "clock", "now"), days_ahead(&node, "backups/often/status", "next-backup")), (90, 0));
+    let last = node.value("backups/often/status", "last-backup");
+    wait_for("a scheduled run", || node.value("backups/often/status", "last-backup") != last);
+}

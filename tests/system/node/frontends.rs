@@ -210,7 +210,7 @@ fn modes_match_each_users_access() {
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private
                 || path.ends_with("/data")
-                || ["/userdata", "/efivars", "/tpm"].iter().any(|name| path.ends_with(name)) && !is_own_vm;
+                || ["/userdata", "/efivars", "/tpm", "/lost"].iter().any(|name| path.ends_with(name)) && !is_own_vm;
             let is_correct = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
@@ -315,7 +315,7 @@ fn every_file_follows_its_format() {
             "schema" if path == Path::new("schema") => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "screen" | "vnc" => assert_eq!(text, "", "it has no display"),
-            "leaks" => assert_eq!(text, ""),
+            "leaks" | "lost" | "owners" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "no routes are configured"),
             "disk" => assert_eq!(text, "", "a simulated vm has no disk"),

@@ -42,10 +42,15 @@ $ blixard backup db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_cep
 $ (rbd snap purge $disk; eventually rbd rm $disk) 2>/dev/null; ctl db start >/dev/null; value vms/db disk-missing
 yes
 [exit 1 0]
-$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db
-blixard: volume 'data' is not missing...
+$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db
 : three
 data: data three
+
+# Debian's libraries do not know the newer type of key.
+$ (printf '\2\0\0\0\0\0\0\0\0\0\40\0'; head -c 32 /dev/zero) | base64 | blixard secret set newer-key
+$ blixard storage create newer pool=vms monitors=10.98.0.1 secret=newer-key; blixard storage delete newer
+blixard: ...aes256k...auth_preferred_cipher aes...
+[exit 1 0]
 
 # The pool is lost. A plan saves the rest, and the VM is restored on another storage.
 $ kill -KILL $(cat $SCRATCH/ceph/*.pid); eventually has storage/fast health unhealthy
@@ -54,6 +59,6 @@ blixard: vm 1: ...storage 'fast' cannot be used...
 nightly-...
 [exit 1 0]
 $ ctl db kill >/dev/null; blixard storage forget fast; for disk in '' volume=data; do blixard vm move db storage=local $disk; done
-$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null; ctl db start; stamps db; blixard storage delete fast; clean_up
+$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db; blixard storage delete fast; clean_up
 : three
 data: data three

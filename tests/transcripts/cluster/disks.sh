@@ -50,7 +50,7 @@ $ ctl db 'remove-snapshot name=one'; blixard clone db twin >/dev/null; ctl twin 
 cold: cold four
 hot: hot one
 
-$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null; ctl db start; stamps db
+$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; ctl db start; stamps db
 : three
 cold: cold three
 hot: hot three

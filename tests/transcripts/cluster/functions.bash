@@ -138,3 +138,37 @@ reboot_guest() {
     eventually guest "$1" 'test ! -e /old-boot'
     has "vms/$1" pid "$pid"
 }
+
+# files_of vms/NAME|volumes/NAME: prints the directory of a local disk.
+files_of() {
+    local name
+    if [[ $1 == vms/* ]]; then name=$(value "$1" id); else name=$(value "$1" directory); fi
+    echo "$SCRATCH/$(value "$1" node)/data/${1%/*}/$name"
+}
+
+# image_of vms/NAME|volumes/NAME: prints the file of the tree that has its disk.
+image_of() { if [[ $1 == vms/* ]]; then echo "$1/disk"; else echo "$1/data"; fi; }
+
+# set_byte vms/NAME|volumes/NAME NUMBER: fills the start of a disk of 2M. A VM's files change in place, as under a guest.
+set_byte() {
+    cat sync "$1/wait" >/dev/null
+    if has "$1" state stopped || [ -n "$(value "$1" vm)" ]; then
+        qemu-io -c "write -q -P $2 0 64k" "$(files_of "$1")/disk.qcow2"
+    else
+        qemu-img create -q -f qcow2 "$SCRATCH/new" 2M && qemu-io -c "write -q -P $2 0 64k" "$SCRATCH/new" &&
+            cat "$SCRATCH/new" >"$(image_of "$1")" && cat sync "$1/wait" >/dev/null
+    fi
+}
+
+# bytes_of vms/NAME|volumes/NAME...: prints the first byte of each disk.
+bytes_of() {
+    local disk
+    for disk; do
+        cat "$disk/wait" >/dev/null && blixard cat "$(image_of "$disk")" >"$SCRATCH/read" &&
+            qemu-img convert "$SCRATCH/read" "$SCRATCH/raw" && od -An -tu1 -N1 "$SCRATCH/raw"
+    done | xargs
+}
+
+# new_vm NAME NUMBER ATTRIBUTE... and new_volume NAME NUMBER: create a disk with this first byte.
+new_vm() { blixard new vms "name=$1" image=tiny memory=64M disk=2M "${@:3}" >/dev/null && set_byte "vms/$1" "$2"; }
+new_volume() { blixard volume create "$1" size=2M && set_byte "volumes/$1" "$2"; }

@@ -40,11 +40,13 @@ $ as bob restore-vm --plan nightly --backup db --name stolen
 blixard: the backup 'db' was not found...
 [exit 1]
 $ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
+blixard: restored db from db@...
 1
 $ as ann restore-vm --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory
 2
 64M
 $ as ann restore-vm --plan nightly --backup volume_spare --name copy; ctl db 'attach volume=copy'; stamps db | grep copy
+blixard: restored volume_spare from volume_spare@...
 copy
 copy: spare one
 
@@ -55,6 +57,7 @@ $ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITOR
 .../one/manifests/db@...Z
 $ blixard backup-dir prune $SCRATCH/one; blixard restore-vm $SCRATCH/one >/dev/null; ctl db start; diff <(sums db) - <<<$before
 freed-bytes 0
+blixard: restored db from db@...
 
 # A directory that was made by hand is pruned by a command.
 $ blixard backup-dir prune $SCRATCH/full --keep-last 1 | grep -v 'bytes 0'; blixard restore-vm $SCRATCH/full --check; clean_up

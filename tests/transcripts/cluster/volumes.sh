@@ -63,6 +63,7 @@ running
 
 # Backups in formats 3 and 2, which are never regenerated.
 $ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
+blixard: restored volume_alone from volume_alone@20261228T132055.094Z...
 alone
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 9 1M 4k' $SCRATCH/out; value volumes/alone iops
 200
@@ -83,6 +84,7 @@ ready
 1
 $ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups --missing >/dev/null; holds first
 ...'saved' is not missing...
+blixard: restored volume_first from old@...
 $ value vms/old snapshots
 1
 

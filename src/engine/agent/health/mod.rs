@@ -6,6 +6,7 @@
 //! - `vms`: runs a monitor for each VM that has checks
 //! - `node`: disk, memory, clock, hypervisor and certificate
 
+mod clock;
 mod machine;
 mod monitor;
 mod node;

@@ -1,6 +1,6 @@
 //! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
-use super::HealthOptions;
+use super::{HealthOptions, clock};
 use crate::lease::clock_offset::ClockOffset;
 use crate::report::report;
 use crate::volumes::Volumes;
@@ -39,9 +39,10 @@ pub(super) struct NodeParts {
 }
 
 pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result<(), String> {
-    // The problems of the daemon's previous run are cleared by the first scan.
-    let mut better_scans = RECOVERY_SCANS;
+    let mut better_scans: u32 = 0;
+    let mut is_first_scan = true;
     loop {
+        clock::report_changes(&parts.engine, parts.node).await;
         let (scanned, options) = (parts.clone(), options.clone());
         let storage = scan_shared_storage(&parts).await;
         let problems = blocking::run(move || scan(&scanned, &options, &storage)).await?;
@@ -49,7 +50,10 @@ pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result
             let state = parts.engine.state();
             let reported = state.nodes.get(parts.node).map_or(&[][..], |node| node.problems.as_slice());
             better_scans = if has_worse(reported, &problems) { better_scans.saturating_add(1) } else { 0 };
-            state.rules() >= RULES_MONITORING && (has_worse(&problems, reported) || better_scans >= RECOVERY_SCANS)
+            // The problems of the daemon's previous run are replaced at once.
+            let is_outdated = std::mem::take(&mut is_first_scan) && problems != reported;
+            state.rules() >= RULES_MONITORING
+                && (is_outdated || has_worse(&problems, reported) || better_scans >= RECOVERY_SCANS)
         };
         if is_due {
             better_scans = 0;
@@ -74,7 +78,9 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
             NodePart::Memory => stats::of_host().ok().and_then(|host| memory(host.available_bytes, host.memory_bytes)),
             NodePart::Clock => {
                 let offset = *parts.clock_offset.borrow();
-                offset.and_then(|offset| offset.warning()).map(|warning| (HealthState::Degraded, warning))
+                clock::problem(&parts.engine)
+                    .or_else(|| offset?.warning())
+                    .map(|warning| (HealthState::Degraded, warning))
             }
             // Such a node still votes and runs process jobs.
             NodePart::Hypervisor => (!parts.can_run_guests)

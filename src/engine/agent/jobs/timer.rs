@@ -31,7 +31,7 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
         let state = engine.state();
         // Only voters' clocks count towards cluster time.
         let is_voter = state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Voter);
-        let scheduled = state.jobs.scheduled().next().map(|(ms, _)| ms);
+        let scheduled = state.jobs.scheduled().next().map(|(ms, _)| state.clocks.wall().cluster_ms(ms));
         let next = state.next_due_ms().into_iter().chain(scheduled).min().filter(|_| is_voter);
         // A schedule's runs are submitted once cluster time reaches it, often as a result of the entry just submitted.
         let next = next.map(|due| (due, due <= state.now().millis(), state.jobs.next_due()));
@@ -65,9 +65,9 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
     }
 }
 
-/// The commands to submit now. Schedules use cluster time: a wrong local clock must not run them early.
+/// The commands to submit now. Schedules use the state's time: a wrong local clock must not run them early.
 fn due_commands(state: &State) -> Vec<Command> {
-    let now = state.now().millis();
+    let now = state.wall_ms();
     let scheduled = state.jobs.scheduled().take_while(|(ms, _)| *ms <= now).take(SCHEDULES_MAX);
     let runs = scheduled.filter_map(|(_, job)| {
         let (version, due) = state.runs_due(job, now)?;

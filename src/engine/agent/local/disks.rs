@@ -54,6 +54,10 @@ impl VmDisks for Agent {
         replace_companion(&self.0.volumes, vm, companion(kind), store).await.map_err(write_refusal)
     }
 
+    async fn find_loss(&self, disk: DiskKey) -> Result<Option<String>, Refusal> {
+        self.0.volumes.find_loss(disk).await.map_err(self.unreadable(disk))
+    }
+
     async fn start_write(&self, disk: DiskKey) -> Result<DiskUpload, Refusal> {
         self.0.disk_writes.start(disk).await.map_err(write_refusal)
     }

@@ -56,8 +56,18 @@ pub async fn open_setting(store: &KeyStore, name: &str) -> Result<String, Refusa
     let secret = store.engine.state().secrets.named(name).cloned();
     let value =
         decrypt(store, &*secret.ok_or_else(|| Refusal::not_found(format!("secret '{name}' was not found")))?).await?;
-    let text = str::from_utf8(&value).ok().filter(|text| !text.contains('\0'));
-    text.map(str::to_owned).ok_or_else(|| Refusal::invalid(format!("invalid secret '{name}': it must be text")))
+    let text = decode_text(&value).filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| Refusal::invalid(format!("invalid secret '{name}': it must be text")))
+}
+
+/// Windows PowerShell writes UTF-16.
+fn decode_text(bytes: &[u8]) -> Option<String> {
+    let units = match bytes.as_chunks() {
+        ([[0xff, 0xfe], pairs @ ..], []) => Vec::from_iter(pairs.iter().copied().map(u16::from_le_bytes)),
+        ([[0xfe, 0xff], pairs @ ..], []) => Vec::from_iter(pairs.iter().copied().map(u16::from_be_bytes)),
+        _ => return String::from_utf8(bytes.to_vec()).ok(),
+    };
+    String::from_utf16(&units).ok()
 }
 
 async fn decrypt(store: &KeyStore, secret: &Secret) -> Result<Plaintext, Refusal> {

@@ -7,6 +7,7 @@ mod change;
 mod dispose;
 mod fate;
 pub(crate) mod launch;
+mod loss;
 pub(crate) mod named;
 mod ownership;
 pub(crate) mod pool_monitor;

@@ -121,7 +121,7 @@ impl Volumes {
     async fn own_unused(&self, disk: &Disk) -> Result<Option<VolumeRef>> {
         let volume = self.reach(disk).await?;
         let owned = self.own(disk, &volume).await;
-        // The log accepts this report about a first disk only from a start.
+        // The log accepts this report about a first disk only while it has no operation.
         if let (DiskKey::Named(id), Err(VolumeError::Missing(reason))) = (disk.key, &owned) {
             self.report_volume(id, VolumeReport::Missing { reason: reason.clone() }).await?;
         }

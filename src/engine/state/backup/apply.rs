@@ -2,7 +2,9 @@
 
 use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, Run, Task, TaskState};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::job::cron;
 use crate::machine::transaction::Transaction;
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::vm::ERROR_BYTES_MAX;
 use crate::vm::lifecycle::store_vm;
 use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
@@ -12,6 +14,8 @@ use std::fmt;
 
 /// Each may run two processes on its node.
 const PLANS_MAX: usize = 32;
+/// They are part of the state. The node's log has all.
+pub const WARNINGS_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlanVerb {
@@ -52,6 +56,24 @@ pub enum PlanReport {
     },
     /// It comes from the leader, because the plan's node may be down.
     Overdue,
+    /// They replace those of the previous run.
+    Warnings(Vec<String>),
+}
+
+impl PlanVerb {
+    pub(crate) fn since(&self) -> u8 {
+        match self {
+            PlanVerb::New(changes) | PlanVerb::Set(changes) => {
+                let mut schedules = changes.every.iter().chain(&changes.verify_every);
+                if schedules.any(|schedule| !schedule.is_empty() && !cron::is_plain(schedule)) {
+                    return RULES_VOLUME_LIFECYCLE;
+                }
+                PlanSpec::ATTRIBUTES.given_since(changes, RULES_VOLUMES)
+            }
+            PlanVerb::Report { report: PlanReport::Warnings(_), .. } => RULES_VOLUME_LIFECYCLE,
+            _ => RULES_VOLUMES,
+        }
+    }
 }
 
 pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -> Result<Reply, Refusal> {
@@ -60,6 +82,9 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
         _ => tx.state.plans.named(name)?.clone(),
     };
     let id = plan.id;
+    if matches!(verb, PlanVerb::Start(_) | PlanVerb::Resume) && tx.has_volume_lifecycle() {
+        plan.check_has_node(tx.state)?;
+    }
     match verb {
         PlanVerb::New(changes) => set(tx, &mut plan, changes, EventKind::Created)?,
         PlanVerb::Set(changes) => set(tx, &mut plan, changes, EventKind::Set)?,
@@ -67,7 +92,7 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
         PlanVerb::Start(task) => request(tx, plan.task_mut(*task)),
         PlanVerb::Due { task, due_ms } if !plan.is_paused && *due_ms > plan.task(*task).scheduled_ms => {
             // One run makes up for all that were missed.
-            plan.task_mut(*task).scheduled_ms = tx.cx.now.millis().max(*due_ms);
+            plan.task_mut(*task).scheduled_ms = tx.state.wall_ms().max(*due_ms);
             request(tx, plan.task_mut(*task));
         }
         PlanVerb::Cancel => {
@@ -91,9 +116,26 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
         }
         PlanVerb::Due { .. } | PlanVerb::Report { .. } => return Ok(Reply::Unchanged),
     }
-    tx.state.plans.all.insert(id, Plan { changed: tx.cx.now, changed_seq: tx.cx.seq, ..plan }.into());
-    tx.cx.touch(ObjectKind::Plan);
+    store_plan(tx, plan);
     Ok(if matches!(verb, PlanVerb::New(_)) { Reply::Created(id.0) } else { Reply::Done })
+}
+
+/// A run that no node could ever start fails at once.
+fn store_plan(tx: &mut Transaction<'_>, mut plan: Plan) {
+    if tx.has_volume_lifecycle()
+        && let Err(refusal) = plan.check_has_node(tx.state)
+    {
+        end(tx, &mut plan, Task::Backup, Some(&refusal.message));
+        end(tx, &mut plan, Task::Verify, Some(&refusal.message));
+    }
+    tx.state.plans.all.insert(plan.id, Plan { changed: tx.cx.now, changed_seq: tx.cx.seq, ..plan }.into());
+    tx.cx.touch(ObjectKind::Plan);
+}
+
+pub(crate) fn fail_runs_on_removed_node(tx: &mut Transaction<'_>, node: &str) {
+    for plan in tx.state.plans.clone().iter().filter(|plan| plan.spec.node == node) {
+        store_plan(tx, plan.clone());
+    }
 }
 
 fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<Plan, Refusal> {
@@ -119,6 +161,8 @@ fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<Plan, Refusal> {
         created: tx.cx.now,
         changed: tx.cx.now,
         changed_seq: 0,
+        keeps_in_schedule_zone: tx.has_volume_lifecycle(),
+        warnings: Vec::new(),
     })
 }
 
@@ -136,7 +180,7 @@ fn set(tx: &mut Transaction<'_>, plan: &mut Plan, changes: &PlanChanges, event: 
     }
     for (task, schedule) in [(&mut plan.backup, &changes.every), (&mut plan.verify, &changes.verify_every)] {
         if schedule.is_some() {
-            task.scheduled_ms = tx.cx.now.millis();
+            task.scheduled_ms = tx.state.wall_ms();
         }
     }
     plan.mount.take_if(|_| changes.dir.is_some() || changes.node.is_some());
@@ -179,6 +223,9 @@ fn reported(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, run: u64, rep
                 emit(tx, plan, PlanEvent::OffsiteHeld.with("its directory has lost something that an older copy has"));
             }
             plan.offsite = Some(OffsiteCopy { at_ms: tx.cx.now.millis(), held: *held })
+        }
+        PlanReport::Warnings(all) => {
+            plan.warnings = all.iter().take(WARNINGS_MAX).map(|one| truncate_message(one, ERROR_BYTES_MAX)).collect();
         }
         PlanReport::Ended { error } => end(tx, plan, task, error.as_deref()),
         PlanReport::Overdue if plan.is_overdue() => {}

@@ -7,14 +7,17 @@
 //! ```
 
 pub(crate) mod apply;
+pub(crate) mod owners;
 mod spec;
 
-pub use apply::{PlanReport, PlanVerb};
+pub use apply::{PlanReport, PlanVerb, WARNINGS_MAX};
 pub use spec::{PlanChanges, PlanSpec};
 
+use crate::job::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
 use crate::{ActualState, NamedVolume, PlanId, State, Vm};
 use blixard_text::{Refusal, attrs::shown};
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -59,6 +62,12 @@ pub struct Plan {
     pub created: HybridTime,
     pub changed: HybridTime,
     pub changed_seq: u64,
+    /// The default of `keep-zone=`. It is UTC in a plan that is older than that attribute.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub keeps_in_schedule_zone: bool,
+    /// From its last run.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub warnings: Vec<Arc<str>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +124,33 @@ impl Plan {
     pub fn next_ms(&self, task: Task) -> Option<u64> {
         let expression = if task == Task::Backup { &self.spec.every } else { &self.spec.verify_every };
         let after = self.task(task).scheduled_ms;
-        crate::job::cron::Cron::parse(expression, after).ok().filter(|_| !self.is_paused)?.next_after(after)
+        match parse_every(expression, after).ok()? {
+            _ if self.is_paused => None,
+            Recurrence::Cron(cron) => cron.next_after(after),
+            Recurrence::Interval(interval_ms) => next_in_interval(self.created.millis(), interval_ms, after),
+        }
+    }
+
+    /// The time zone in which retention counts. `apply` must not call this either.
+    pub fn keep_zone(&self) -> String {
+        if !self.spec.keep_zone.is_empty() {
+            return self.spec.keep_zone.clone();
+        }
+        match parse_every(&self.spec.every, self.created.millis()) {
+            Ok(Recurrence::Cron(cron)) if self.keeps_in_schedule_zone => cron.zone().to_owned(),
+            _ => "UTC".to_owned(),
+        }
+    }
+
+    /// Its node may have been removed, or have another name in a restored cluster.
+    pub fn check_has_node(&self, state: &State) -> Result<(), Refusal> {
+        if state.nodes.named(&self.spec.node).is_some() {
+            return Ok(());
+        }
+        Err(Refusal::not_found(format!(
+            "its node '{}' was not found; put {} on another, and run 'blixard plan set {} node=NAME'",
+            self.spec.node, self.spec.dir, self.name
+        )))
     }
 
     /// When its current backup becomes overdue.
@@ -160,6 +195,17 @@ impl Plan {
         volume.vm.is_none()
             && !volume.settings.skips_backups
             && (self.selects_all() || lists(&self.spec.volumes, &volume.name))
+    }
+
+    /// True for a volume that wants backups, and that no run saves.
+    pub fn leaves_out(&self, state: &State, volume: &NamedVolume) -> bool {
+        if volume.settings.skips_backups {
+            return false;
+        }
+        match volume.vm.and_then(|id| state.vms.get(id)) {
+            Some(vm) => !self.selects(state, vm),
+            None => !self.selects_detached(volume),
+        }
     }
 
     /// The attributes that save nothing, as after a typo or a rename.
@@ -216,6 +262,15 @@ impl Plans {
     /// Those that have failed or are overdue.
     pub fn failed_count(&self) -> usize {
         self.iter().filter(|plan| plan.has_failed() || plan.is_overdue()).count()
+    }
+
+    /// Continues the schedules from an earlier wall time.
+    pub(crate) fn rewind(&mut self, wall_ms: u64) {
+        for mut plan in Vec::from_iter(self.iter().cloned()) {
+            plan.backup.scheduled_ms = plan.backup.scheduled_ms.min(wall_ms);
+            plan.verify.scheduled_ms = plan.verify.scheduled_ms.min(wall_ms);
+            self.all.insert(plan.id, plan.into());
+        }
     }
 
     /// Pauses every plan. The restored cluster may be a rehearsal, whose backups would make the real ones expire.

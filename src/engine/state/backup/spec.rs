@@ -2,7 +2,9 @@
 
 use crate::attr_table::syntax::{Duration, Number, Text, check_required};
 use crate::attr_table::{Attribute, Storage, Table, row, settable, spec_and_changes};
+use crate::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_text::Refusal;
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -25,6 +27,12 @@ spec_and_changes! {
         pub password: String = String::new() => Option<String>,
         pub credentials: String = String::new() => Option<String>,
         pub timeout_ms: u64 = 24 * HOUR_MS => Option<u64>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub keep_hourly: u32 = 0 => Option<u32>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub keep_yearly: u32 = 0 => Option<u32>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub keep_zone: String = String::new() => Option<String>,
     }
 
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +41,9 @@ spec_and_changes! {
 
 const PATH: Text = Text { form: "/PATH", is_valid: |text| text.starts_with('/') };
 const TAGS: Text = Text { form: "TAG,...", is_valid: |text| !text.contains(' ') };
-/// The tree checks the expression, because that depends on a release's time zones.
+/// The tree checks these two, because that depends on a release's time zones.
 const CRON: Text = Text { form: "CRON", is_valid: |_| true };
+const ZONE: Text = Text { form: "ZONE", is_valid: |_| true };
 const COUNT: Number<u32> = Number(0..=10_000);
 const REPOSITORY: Text = Text { form: "REPOSITORY", is_valid: is_repository };
 
@@ -51,7 +60,7 @@ const ROWS: &[Attribute<PlanSpec, PlanChanges>] = &[
     row("tag", field!(tag, TAGS), "saves the VMs with any of these tags; without tag=, vms= and volumes=, everything"),
     row("vms", field!(vms, Text::NAMES), "saves these VMs"),
     row("volumes", field!(volumes, Text::NAMES), "saves these volumes; an attached one with its VM"),
-    row("every", field!(every, CRON), "when it runs, such as '0 2 * * * Europe/Berlin' or @daily"),
+    row("every", field!(every, CRON), "when it runs, such as 6h, daily, 02:00 or '0 2 * * 1-5 Europe/Berlin'"),
     row("verify-every", field!(verify_every, CRON), "when every chunk is checked"),
     row("keep-last", field!(keep_last, COUNT), "the newest backups to keep; if all keep- are 0, none expires"),
     row("keep-daily", field!(keep_daily, COUNT), "the days whose last backup is kept"),
@@ -65,6 +74,11 @@ const ROWS: &[Attribute<PlanSpec, PlanChanges>] = &[
     row("password", field!(password, Text::NAME), "the secret with the repository's password"),
     row("credentials", field!(credentials, Text::NAME), "a secret with lines such as AWS_ACCESS_KEY_ID=..."),
     row("timeout", field!(timeout_ms, Duration(1_000..=30 * 24 * HOUR_MS)), "how long a run may take"),
+    row("keep-hourly", field!(keep_hourly, COUNT), "the hours whose last backup is kept").since(RULES_VOLUME_LIFECYCLE),
+    row("keep-yearly", field!(keep_yearly, COUNT), "the years whose last backup is kept").since(RULES_VOLUME_LIFECYCLE),
+    row("keep-zone", field!(keep_zone, ZONE), "the time zone of those periods")
+        .default_text("that of every=")
+        .since(RULES_VOLUME_LIFECYCLE),
 ];
 
 impl PlanSpec {
@@ -101,7 +115,8 @@ mod tests {
     #[test]
     fn every_attribute_is_printed_as_it_was_given() {
         let line = "dir=/b node=n tag=t vms=a,b volumes=v every='0 2 * * *' verify-every='0 3 * * 0' keep-last=1 \
-                    keep-daily=2 keep-weekly=3 keep-monthly=4 offsite=/r password=p credentials=c timeout=1h";
+                    keep-daily=2 keep-weekly=3 keep-monthly=4 offsite=/r password=p credentials=c timeout=1h \
+                    keep-hourly=5 keep-yearly=6 keep-zone=UTC";
         let mut changes = PlanChanges::default();
         PlanSpec::ATTRIBUTES.parse_given(&mut changes, &blixard_text::attrs::parse_line(line).unwrap()).unwrap();
         let mut spec = PlanSpec::default();

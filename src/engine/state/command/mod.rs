@@ -437,6 +437,8 @@ pub enum Command {
         name: String,
         verb: super::PlanVerb,
     },
+    /// How the submitting node's wall clock differs from its time.
+    NodeClock(crate::clocks::ClockReport),
 }
 
 impl Command {
@@ -446,8 +448,10 @@ impl Command {
         use NodeVerb::{Cordon, Drain, Forget, Leave, Remove};
         matches!(
             self,
-            Command::Vm { verb: VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Pause | VmVerb::Delete, .. }
-                | Command::Vm { verb: VmVerb::RemoveSnapshot { .. } | VmVerb::MigrateCancel, .. }
+            Command::Vm {
+                verb: VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Pause | VmVerb::Delete | VmVerb::DeleteWithVolumes,
+                ..
+            } | Command::Vm { verb: VmVerb::RemoveSnapshot { .. } | VmVerb::MigrateCancel, .. }
                 | Command::Job { verb: JobVerb::Cancel | JobVerb::Delete, .. }
                 | Command::Queue { verb: QueueVerb::Pause | QueueVerb::Purge | QueueVerb::Delete, .. }
                 | Command::Node { verb: Cordon | Drain | Leave | Remove | Forget, .. }

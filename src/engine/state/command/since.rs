@@ -5,7 +5,7 @@ use crate::ENTRY_FORMAT_MIN;
 use crate::VolumeVerb;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
-    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUMES,
+    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use blixard_util::added;
 
@@ -19,13 +19,17 @@ impl Command {
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
+            Command::NodeClock(_) | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => {
+                RULES_VOLUME_LIFECYCLE
+            }
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()
             }
             Command::Declare(crate::Declaration::Vm { spec, .. })
             | Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) => spec.since().max(RULES_VOLUMES),
             Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
-            Command::Storage { .. } | Command::Plan { .. } => RULES_VOLUMES,
+            Command::Storage { .. } => RULES_VOLUMES,
+            Command::Plan { verb, .. } => verb.since(),
             Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
                 if settings.users.is_some() || settings.vlan.is_some() =>

@@ -23,6 +23,9 @@ impl fmt::Display for Command {
                 write!(f, "node platform accelerator={}", quote(&platform.accelerator))?;
                 quoted_attr(f, "shared-storage", platform.shared_storage.as_deref())
             }
+            Command::NodeClock(report) if report.held_since_ms.is_some() => f.write_str("node clock ahead"),
+            Command::NodeClock(report) if report.wall.catch_up_ms > 0 => f.write_str("node clock behind"),
+            Command::NodeClock(_) => f.write_str("node clock"),
             Command::NodeHealth { problems } => {
                 f.write_str("node health")?;
                 problems.iter().try_for_each(|problem| write!(f, " {}={}", problem.part, problem.state))
@@ -211,6 +214,7 @@ impl fmt::Display for VmVerb {
             VmVerb::Pause => f.write_str("pause"),
             VmVerb::Resume => f.write_str("resume"),
             VmVerb::Delete => f.write_str("delete"),
+            VmVerb::DeleteWithVolumes => f.write_str("delete volumes=yes"),
             VmVerb::Address { pool, ip } => {
                 f.write_str("address")?;
                 quoted_attr(f, "pool", pool.as_deref())?;

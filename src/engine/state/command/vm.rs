@@ -1,7 +1,8 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
 use crate::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_VOLUMES,
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_VOLUME_LIFECYCLE,
+    RULES_VOLUMES,
 };
 use crate::vm::device::{DeviceChange, DeviceVerb};
 use crate::{
@@ -106,6 +107,8 @@ pub enum VmVerb {
         name: Option<String>,
         changes: Box<SpecChanges>,
     },
+    /// Deletes its attached volumes too.
+    DeleteWithVolumes,
 }
 
 impl VmVerb {
@@ -130,6 +133,7 @@ impl VmVerb {
             | VmVerb::Pause
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
+            VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
             VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,

@@ -89,6 +89,10 @@ pub(crate) struct StoredState {
     storages: crate::Storages,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     plans: crate::Plans,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    clocks: crate::clocks::Clocks,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    owner_changes: crate::backup::owners::OwnerChanges,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -175,6 +179,8 @@ impl From<StoredState> for State {
             volumes: stored.volumes,
             storages: stored.storages,
             plans: stored.plans,
+            clocks: stored.clocks,
+            owner_changes: stored.owner_changes,
             workspaces: stored.workspaces,
             operations: stored.operations,
             deleted_volumes: stored.deleted_volumes,
@@ -200,6 +206,8 @@ impl From<State> for StoredState {
             volumes: state.volumes,
             storages: state.storages,
             plans: state.plans,
+            clocks: state.clocks,
+            owner_changes: state.owner_changes,
             workspaces: state.workspaces,
             operations: state.operations,
             deleted_volumes: state.deleted_volumes,

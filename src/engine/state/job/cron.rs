@@ -3,7 +3,8 @@
 //! An expression has the five fields of crontab(5) (minute, hour, day of month, month, day of week; with names, lists,
 //! ranges, steps, `L`, `W` and `#`), or is one of `@hourly @daily @midnight @weekly @monthly @yearly @annually`. As in
 //! crontab(5), either day field may match, unless one of them starts with `*`: then both must. An IANA time zone may
-//! follow; the default is UTC.
+//! follow; the default is UTC. `daily` stands for `@daily`, `02:30` for `30 2 * * *`, and a leading `CRON_TZ=ZONE` for
+//! the zone.
 //!
 //! The `croner` crate finds matching wall-clock times. Daylight saving transitions are handled here, because cron
 //! implementations disagree about them:
@@ -73,7 +74,8 @@ impl Cron {
         if text.len() > CRON_BYTES_MAX {
             return invalid(format!("its length of {} bytes exceeds the limit of {CRON_BYTES_MAX}", text.len()));
         }
-        let words: Vec<&str> = text.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
+        let plain = plain_form(text);
+        let words = words_of(&plain);
         let count = if words.first().is_some_and(|word| word.starts_with('@')) { 1 } else { FIELDS.len() };
         let (fields, zone) = match words.split_at_checked(count) {
             Some((fields, [])) => (fields, UTC),
@@ -94,6 +96,10 @@ impl Cron {
             Some(_) => Ok(cron),
             None => invalid(format!("it does not match any time in the next {HORIZON_YEARS} years")),
         }
+    }
+
+    pub fn zone(&self) -> &str {
+        &self.zone
     }
 
     /// The first occurrence strictly after `ms`, in milliseconds since the Unix epoch, or None if there is none within
@@ -118,6 +124,33 @@ impl fmt::Display for Cron {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.fields, self.zone)
     }
+}
+
+fn words_of(text: &str) -> Vec<&str> {
+    text.split([' ', '\t']).filter(|word| !word.is_empty()).collect()
+}
+
+/// True for five fields or a nickname with its `@`, and an optional zone after them.
+pub(crate) fn is_plain(text: &str) -> bool {
+    let words = words_of(text);
+    (text.contains('@') || words.len() >= FIELDS.len()) && plain_form(text) == words.join(" ")
+}
+
+/// Rewrites the other forms to those.
+fn plain_form(text: &str) -> String {
+    let mut words = words_of(text);
+    if let Some(("CRON_TZ" | "TZ", zone)) = words.first().and_then(|first| first.split_once('=')) {
+        words.remove(0);
+        words.push(zone);
+    }
+    let Some((first, rest)) = words.split_first() else { return String::new() };
+    let nickname = format!("@{first}");
+    let fields = match first.split_once(':') {
+        Some((hour, minute)) => format!("{minute} {hour} * * *"),
+        None if expand_nickname(&nickname) != nickname => nickname,
+        None => (*first).to_owned(),
+    };
+    [&[fields.as_str()], rest].concat().join(" ")
 }
 
 /// `match_both_days`: require both the day of month and the day of week to match.
@@ -147,7 +180,7 @@ fn field_error(fields: &[&str]) -> Option<String> {
 }
 
 /// Returns the zone's name as the database spells it.
-fn canonical_zone(name: &str) -> Result<String, Refusal> {
+pub fn canonical_zone(name: &str) -> Result<String, Refusal> {
     let zones = TimeZoneDatabase::bundled();
     // Accept only listed names: no paths, and no aliases that depend on the host.
     if let Some(known) = zones.available().find(|known| known.as_str().eq_ignore_ascii_case(name)) {

@@ -47,7 +47,7 @@ fn remove_job(tx: &mut Transaction<'_>, job: &Job) {
 
 /// Handles the end of a run, which may release runs that it was delaying.
 fn on_run_finished(tx: &mut Transaction<'_>, ended: &Job) {
-    let now_ms = tx.cx.now.millis();
+    let now_ms = tx.state.wall_ms();
     let Some(parent) = ended.run_of.and_then(|parent| tx.state.jobs.get(parent)).cloned() else { return };
     let Some(runs) = parent.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
     // Make the schedule due now; the next check determines whether a run was delayed.

@@ -33,6 +33,7 @@ mod admission;
 pub(super) mod apply;
 pub mod arrays;
 mod attempt;
+pub(crate) mod clock_step;
 pub mod cron;
 mod dependencies;
 pub(super) mod eviction;
@@ -421,7 +422,7 @@ impl Job {
                 (self.state, self.failures, self.losses, self.stop_reason) = (JobState::Pending, 0, 0, None);
                 (self.error, self.exit, self.unmet_deps) = (None, None, unmet);
                 self.not_before_ms = self.spec.at_ms.filter(|at| *at > now.millis());
-                self.schedule_from(now);
+                self.schedule_from(now.millis());
                 Ok(self.ready_if_unblocked())
             }
         }
@@ -460,9 +461,8 @@ impl Job {
         }
     }
 
-    /// Restarts the schedule at `now`, without catching up on missed runs.
-    fn schedule_from(&mut self, now: HybridTime) {
-        let now_ms = now.millis();
+    /// Restarts the schedule at this time, without catching up on missed runs.
+    fn schedule_from(&mut self, now_ms: u64) {
         let restart = |runs: &Arc<RunProgress>| {
             Arc::new(RunProgress { done_ms: now_ms, next_ms: Some(now_ms), ..RunProgress::clone(runs) })
         };
@@ -477,7 +477,7 @@ impl Job {
             return EventKind::Unassigned;
         }
         if self.runs.is_some() {
-            self.schedule_from(now);
+            self.schedule_from(now.millis());
             return EventKind::Set;
         }
         self.set_error("it was unfinished in the backup that this cluster was restored from; use retry to run it here");

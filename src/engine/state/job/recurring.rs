@@ -54,7 +54,7 @@ impl State {
     pub fn blocking_run(&self, job: &Job) -> Option<JobId> {
         let schedule = job.spec.schedule.as_ref().filter(|schedule| schedule.forbids_overlap())?;
         let runs = job.runs.as_ref().filter(|runs| self.jobs.is_last_run_unfinished(runs))?;
-        schedule.next_after(runs.done_ms).filter(|due| *due <= self.now.millis())?;
+        schedule.next_after(runs.done_ms).filter(|due| *due <= self.wall_ms())?;
         runs.last
     }
 }
@@ -69,7 +69,7 @@ impl Jobs {
 
 /// Stores a new recurring job. It is due for a check at once, which computes the time of the first run.
 pub(super) fn create_recurring_job(tx: &mut Transaction<'_>, mut job: Job, request: &JobRequest) {
-    let done_ms = tx.cx.now.millis();
+    let done_ms = tx.state.wall_ms();
     let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };
     let request = Arc::new(JobRequest { spec, ..request.clone() });
     job.runs = Some(Arc::new(RunProgress { done_ms, next_ms: Some(done_ms), request, ..RunProgress::default() }));
@@ -95,7 +95,7 @@ pub(crate) fn create_due_runs(
         )));
     }
     // Another node has already reported these runs, or the submitter's clock is ahead of cluster time.
-    if done_ms < from_ms || done_ms > tx.cx.now.millis() {
+    if done_ms < from_ms || done_ms > tx.state.wall_ms() {
         return Ok(Reply::Unchanged);
     }
     let mut runs = RunProgress { done_ms, next_ms, ..RunProgress::clone(runs) };
@@ -115,8 +115,8 @@ pub(crate) fn create_due_runs(
             Err(refusal)
                 if matches!(refusal.code, Code::NoSpace | Code::OverQuota) && runs.created == created_before =>
             {
-                let retry_ms = tx.cx.now.millis().saturating_add(FULL_RETRY_DELAY_MS);
-                let sooner = next_ms.filter(|next| *next > tx.cx.now.millis() && *next < retry_ms);
+                let retry_ms = tx.state.wall_ms().saturating_add(FULL_RETRY_DELAY_MS);
+                let sooner = next_ms.filter(|next| *next > tx.state.wall_ms() && *next < retry_ms);
                 (runs.done_ms, runs.next_ms) = (from_ms, Some(sooner.unwrap_or(retry_ms)));
                 let new_error = Some(truncate_message(&frozen_messages::run_delayed(&refusal), ERROR_BYTES_MAX));
                 // Report the problem once, not on every retry.

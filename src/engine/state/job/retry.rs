@@ -50,6 +50,9 @@ pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> R
         tx.state.check_may_queue(&job.owner, &job.spec, 1)?;
     }
     let change = job.retry(u32::try_from(unfinished.len()).unwrap_or(u32::MAX), tx.cx.now)?;
+    if job.runs.as_ref().is_some_and(|runs| runs.done_ms > tx.state.wall_ms()) {
+        job.schedule_from(tx.state.wall_ms());
+    }
     tx.state.jobs.dependents.extend(unfinished.into_iter().map(|id| (id, job.id)));
     for id in ended {
         tx.state.jobs.dependents.remove(&(id, job.id));

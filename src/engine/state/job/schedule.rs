@@ -1,6 +1,6 @@
 //! Job schedules: `at=` a time, `every=` an interval or a cron expression, and the policy for missed runs.
 //!
-//! Times are cluster time, in milliseconds since the Unix epoch. The submitter computes due times and puts them in the
+//! Times are wall time, in milliseconds since the Unix epoch. The submitter computes due times and puts them in the
 //! log; [`super::cron`] explains why. `at=` alone fires once. `every=10m` first fires after ten minutes, or at `at=`,
 //! and then every ten minutes from that point, however late a run was. With a cron expression, `at=` is the earliest
 //! time at which it may fire.
@@ -105,10 +105,16 @@ impl JobSchedule {
             Some(Recurrence::Cron(cron)) => cron.next_after(ms.max(first_ms.saturating_sub(1))),
             _ if ms < first_ms => Some(first_ms),
             None => None,
-            Some(Recurrence::Interval(interval_ms)) => {
-                let since_last = ms.saturating_sub(first_ms).checked_rem(*interval_ms)?;
-                ms.checked_add(interval_ms.saturating_sub(since_last))
-            }
+            Some(Recurrence::Interval(interval_ms)) => next_in_interval(first_ms, *interval_ms, ms),
+        }
+    }
+
+    /// Moves the start of an interval back with the wall time, unless a user has chosen a later one.
+    pub(super) fn rewind(&mut self, old_ms: u64, new_ms: u64) {
+        if let (Some(Recurrence::Interval(interval_ms)), Some(at_ms)) = (&self.every, self.at_ms)
+            && (new_ms..=old_ms.saturating_add(*interval_ms)).contains(&at_ms)
+        {
+            self.at_ms = next_in_interval(at_ms, *interval_ms, new_ms);
         }
     }
 
@@ -159,15 +165,26 @@ impl JobSchedule {
     }
 }
 
-fn parse_every(text: &str, now_ms: u64) -> Result<Recurrence, Refusal> {
-    // A duration is a single word; a single-word cron expression starts with '@'.
-    if text.trim().contains([' ', '\t']) || text.starts_with('@') {
-        return Cron::parse(text, now_ms).map(Recurrence::Cron);
-    }
+/// The first time after `ms` that is a whole number of intervals before or after `anchor_ms`.
+pub(crate) fn next_in_interval(anchor_ms: u64, interval_ms: u64, ms: u64) -> Option<u64> {
+    let phase_ms = anchor_ms.checked_rem(interval_ms)?;
+    let latest_ms = ms.checked_add(interval_ms)?;
+    Some(latest_ms - (latest_ms - phase_ms) % interval_ms)
+}
+
+/// Parses an interval, or anything that [`Cron::parse`] takes.
+pub fn parse_every(text: &str, now_ms: u64) -> Result<Recurrence, Refusal> {
     let invalid = |reason: &str| Refusal::invalid(format!("invalid every={}: {reason}", shown(text)));
-    let interval_ms = duration::parse(text).map_err(|_| {
-        invalid("expected an interval such as 10m, or a cron expression such as '30 2 * * 1-5 Europe/Berlin'")
-    })?;
+    let Ok(interval_ms) = duration::parse(text) else {
+        let is_meant_as_cron = text.trim().contains([' ', '\t', '@', ':']);
+        return match Cron::parse(text, now_ms) {
+            Err(_) if !is_meant_as_cron => Err(invalid(
+                "expected an interval such as 10m, daily, a time such as 02:00, or a cron expression such as \
+                 '30 2 * * 1-5 Europe/Berlin'",
+            )),
+            cron => cron.map(Recurrence::Cron),
+        };
+    };
     match interval_ms {
         ..INTERVAL_MS_MIN => Err(invalid(&format!("the minimum is {}", duration::print(INTERVAL_MS_MIN)))),
         INTERVAL_MS_MIN..=AHEAD_MS_MAX => Ok(Recurrence::Interval(interval_ms)),

@@ -111,6 +111,7 @@ impl State {
     }
 
     fn advance_cluster_time(&mut self, now: HybridTime) {
+        self.clocks.time_advanced(self.now, now);
         self.now = self.now.max(now);
         self.idempotency_keys.expire(self.now, |id| self.jobs.is_unfinished(id));
     }

@@ -4,6 +4,7 @@
 
 use crate::archive::emit::prune_history;
 use crate::backup::apply::plan_verb;
+use crate::clocks::apply::{follow_step, report_clock};
 use crate::declaration::{declare, leave_sets};
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
@@ -42,6 +43,7 @@ use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
 use crate::vm::expiry::expire_vms;
+use crate::volume::named::restore::replace_missing;
 use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
 use crate::{AccessTarget, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
@@ -62,7 +64,8 @@ pub(crate) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Ref
 fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
     let mut replies = Vec::with_capacity(commands.len());
     let stored_inputs = tx.state.jobs.stored_input_count();
-    // First, so that expired uploads do not count against the limits.
+    follow_step(tx);
+    // Before the commands, so that expired uploads do not count against the limits.
     expire_workspaces(tx);
     expire_operations(tx)?;
     for (index, command) in commands.iter().enumerate() {
@@ -172,6 +175,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeRaftNew { .. }
         | Command::NodeReach { .. }
         | Command::NodeHealth { .. }
+        | Command::NodeClock(_)
         | Command::NodePlatform(_)
         | Command::NodeAdapters { .. }
         | Command::LeaseRenew { .. }
@@ -202,6 +206,9 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, user),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
         Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),
+        Command::VolumeNew { name, source: crate::VolumeSource::Restore, changes } => {
+            replace_missing(tx, name, changes)
+        }
         Command::VolumeNew { name, source, changes } => create_volume(tx, name, source, changes),
         Command::Volume { volume, verb, conditions } => volume_verb(tx, *volume, verb, conditions),
         Command::VolumeReport { volume, report } => volume_report(tx, *volume, report),
@@ -234,6 +241,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::NodeDown => node_down(tx),
         Command::NodePlatform(platform) => report_platform(tx, platform),
         Command::NodeHealth { problems } => report_node_health(tx, problems),
+        Command::NodeClock(report) => Ok(report_clock(tx, tx.cx.node, *report)),
         Command::Node { node, verb, conditions } => node_verb(tx, *node, *verb, conditions),
         Command::NodeSet { node, changes, conditions } => set_node(tx, *node, changes, conditions),
         Command::InviteNew { secret_sha256, role, expires_ms } => {

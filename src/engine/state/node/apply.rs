@@ -1,6 +1,8 @@
 //! Applies the verbs and reports of nodes, and removes nodes.
 
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
+use crate::backup::apply::fail_runs_on_removed_node;
+use crate::clocks::{ClockReport, apply::report_clock};
 use crate::job::lifecycle::mark_jobs_lost;
 use crate::machine::transaction::Transaction;
 use crate::machine::upgrade::raise_rules;
@@ -223,6 +225,10 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     tx.state.jobs.lose_input_copies_on(node.id);
     tx.state.scheduler.forget_node(node.id);
     tx.state.nodes.remove(tx.cx, node);
+    if tx.has_volume_lifecycle() {
+        fail_runs_on_removed_node(tx, &node.name);
+        report_clock(tx, node.id, ClockReport::default());
+    }
     search::node_changed(tx, node.id);
     follow_nodes(tx)?;
     raise_rules(tx);

@@ -108,10 +108,15 @@ impl Nodes {
     /// Desired roles are ignored. A future voter may never come up, and leaving out a departing voter could let a
     /// minority decide alone.
     pub(crate) fn median_timestamp(&self) -> HybridTime {
+        self.median_of_voters(|voter| self.newest_timestamp(voter))
+    }
+
+    /// The highest value that a majority has reached.
+    pub(crate) fn median_of_voters<T: Copy + Default + Ord>(&self, value_of: impl Fn(NodeId) -> Option<T>) -> T {
         let voters = self.all.values().filter(|node| self.is_known_voter(node));
-        let mut timestamps: Vec<_> = voters.filter_map(|node| self.newest_timestamp(node.id)).collect();
-        timestamps.sort_unstable();
-        timestamps.get(timestamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+        let mut values = Vec::from_iter(voters.filter_map(|node| value_of(node.id)));
+        values.sort_unstable();
+        values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     pub(crate) fn existing(&self, id: NodeId) -> Result<Node, Refusal> {

@@ -68,7 +68,12 @@ pub struct Restore {
 pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec) -> Result<VmId, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     saved.check()?;
-    let owner = saved.owner.as_deref().filter(|_| tx.is_by_admin()).unwrap_or(tx.user());
+    let owner = match saved.owner.as_deref() {
+        // The next user of that name would inherit the VM.
+        Some(deleted) if tx.has_volume_lifecycle() && tx.state.users.named(deleted).is_none() => tx.user(),
+        Some(owner) if tx.is_by_admin() => owner,
+        _ => tx.user(),
+    };
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     let id = vm.id;
@@ -101,6 +106,10 @@ pub(super) fn begin_in_place(
         vm.spec = VmSpec { expires_ms: None, expire_volumes: None, ..VmSpec::clone(&vm.spec) }.into();
     }
     begin(tx, &mut vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
+    if keeps_disk && tx.has_volume_lifecycle() {
+        // A suspended guest would resume with a cache that is newer than its volumes.
+        vm.check_fits_memory(tx.state.rules())?;
+    }
     store_vm(tx, vm, EventKind::Restoring);
     Ok(id)
 }

@@ -100,6 +100,12 @@ impl Operations {
         self.deadlines.iter().filter(|(_, (_, due_ms))| *due_ms <= now.millis()).map(|(id, _)| *id).collect()
     }
 
+    pub(crate) fn postpone_deadlines(&mut self, by_ms: u64) {
+        for (id, (node, due_ms)) in self.deadlines.clone() {
+            self.deadlines.insert(id, (node, due_ms.saturating_add(by_ms)));
+        }
+    }
+
     pub(super) fn renew(&mut self, id: OperationId, cx: &Context) {
         self.deadlines.insert(id, (cx.node, cx.now.millis().saturating_add(CLIENT_TIMEOUT_MS)));
     }

@@ -10,7 +10,7 @@ use crate::operation::migration::apply as migration;
 use crate::operation::{disk_job, storage_move, write};
 use crate::scheduler::capacity::capacity_freed;
 use crate::scheduler::vm_placement::{VmPlacement, place};
-use crate::volume::named::attach::delete_with_volumes;
+use crate::volume::named::attach::{delete_with_all_volumes, delete_with_volumes};
 use crate::volume::{search, snapshot};
 use crate::{
     AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, OperationKind, Reply, Vm, VmId, VmReport,
@@ -52,11 +52,15 @@ pub(crate) fn vm_verb(
         VmVerb::Restart => vm.restart(),
         VmVerb::Pause => vm.check_not_in(OperationKind::Migrate).and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
-        VmVerb::Delete => {
+        VmVerb::Delete | VmVerb::DeleteWithVolumes => {
             vm.check_unprotected()?;
             vm.check_not_in(OperationKind::MoveStorage)?;
             check_not_read(tx.state, &vm, None)?;
-            delete_with_volumes(tx, &mut vm)
+            if *verb == VmVerb::Delete {
+                delete_with_volumes(tx, &mut vm)
+            } else {
+                delete_with_all_volumes(tx, &mut vm)
+            }
         }
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
@@ -167,7 +171,13 @@ fn is_last_try_to_resume(tx: &Transaction<'_>, vm: &Vm, may_retry: bool) -> bool
 }
 
 fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
-    if vm.actual != ActualState::Starting || vm.disk_node() != Some(tx.cx.node) {
+    if vm.disk_node() != Some(tx.cx.node) {
+        return VmTransition::Unchanged;
+    }
+    if vm.is_disk_unused() && tx.has_volume_lifecycle() {
+        return vm.disk_is_gone(reason, tx.moment());
+    }
+    if vm.actual != ActualState::Starting {
         return VmTransition::Unchanged;
     }
     vm.abandon_operations("its disk is missing");

@@ -4,6 +4,7 @@ use super::VmTransition;
 use super::boot::{check_boot, check_image_change};
 use super::device::nic::set_nics;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
@@ -101,10 +102,11 @@ pub(crate) fn redefine(
     apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
 }
 
-fn change_owner(tx: &Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
+fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
     tx.state.users.existing(owner)?;
     vm.owner = owner.into();
+    record_new_owner(tx, vm.owner_entry());
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! appends an entry when one is due.
 
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::clocks::Step;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
 use crate::volume::named::attach::delete_with_volumes;
@@ -42,4 +43,16 @@ pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+pub(crate) fn postpone_expiries(tx: &mut Transaction<'_>, step: Step) {
+    for vm in tx.state.vms.clone().iter() {
+        if let (Some(due_ms), Some(lifetime_ms)) = (vm.expires_at_ms, vm.spec.expires_ms)
+            && step.was_held_at(due_ms.saturating_sub(lifetime_ms))
+        {
+            tx.state
+                .vms
+                .annotate(tx.cx, Vm { expires_at_ms: Some(due_ms.saturating_add(step.by_ms)), ..Vm::clone(vm) });
+        }
+    }
 }

@@ -81,14 +81,24 @@ impl Vm {
     /// The node with the only valid copy of the disk was removed. The VM cannot be running, as it needs that
     /// disk.
     pub(crate) fn disk_lost(&mut self, node_name: &str, at: Moment) -> VmTransition {
-        let cause = format!("its disk was on node '{node_name}', which is permanently gone");
-        self.abandon_operations(&cause);
+        self.disk_is_gone(&format!("its disk was on node '{node_name}', which is permanently gone"), at)
+    }
+
+    /// True if no process or operation has its first disk, and no start is under way.
+    pub fn is_disk_unused(&self) -> bool {
+        !self.is_active()
+            && !matches!(self.actual, ActualState::Waiting | ActualState::Deleting)
+            && self.operations.is_empty()
+    }
+
+    pub(super) fn disk_is_gone(&mut self, cause: &str, at: Moment) -> VmTransition {
+        self.abandon_operations(cause);
         let advice = if at.has_volumes && self.actual != ActualState::Deleting {
             self.mark_missing(false, at);
             self.missing_disk_remedy()
         } else {
             self.volume.id = DiskId { since: at.seq, copy: 0 };
-            self.forget_snapshots(&cause);
+            self.forget_snapshots(cause);
             "starting the vm creates an empty disk".to_owned()
         };
         if self.actual == ActualState::Deleting {

@@ -107,13 +107,15 @@ impl Namespace {
             .pool
             .run(&["ceph", "auth", "get-or-create-key", &format!("client.{user}"), "mon", "allow r", "osd", &rights])
             .await?;
+        let key = String::from_utf8_lossy(&key).trim().to_owned();
+        self.pool.check_issued_key(&user, &key).await?;
         Ok(RbdImage {
             monitors: self.pool.monitors(),
             pool: pool.clone(),
             namespace: self.name.clone(),
             image: DISK.to_owned(),
             user,
-            key: Some(CephKey(String::from_utf8_lossy(&key).trim().to_owned())),
+            key: Some(CephKey(key)),
         })
     }
 

@@ -5,6 +5,7 @@ use blixard_engine_host::HostError;
 use blixard_engine_host::sandbox::{SandboxError, Sandboxed, read_prefix, spawn_unconfined};
 use blixard_engine_state::storage::{CephSpec, PoolUsage, parse_monitor};
 use blixard_text::Refusal;
+use blixard_text::attrs::without_bom;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -31,6 +32,11 @@ pub(super) const BRIEF_SECONDS: &str = "86400";
 /// Without the first, a wrong key is retried for 30 s. Clones across namespaces need format 2.
 const OPTIONS: &str = "--no-mon-config --keyring=/dev/null --client-mount-timeout=8 --err-to-stderr=false \
                        --log-to-stderr=false --rbd-default-clone-format=2";
+
+/// An `aes` key has 40 characters.
+const AES256K_KEY_CHARS: usize = 60;
+const AES256K_REMEDY: &str = "which needs the client libraries of Ceph 19.2.6, 20.2.4 or later; install them on this \
+                              node, or have Ceph issue aes keys: 'ceph mon set auth_preferred_cipher aes'";
 
 pub(super) fn copy_timeout(disk_bytes: u64) -> Duration {
     TIMEOUT * 3 + Duration::from_secs(disk_bytes >> 20)
@@ -93,7 +99,7 @@ impl Pool {
     /// The key is in the environment, which other users cannot read.
     pub(crate) async fn spawn(&self, command: &[&str], stdin: Stdio) -> Result<(Sandboxed, ChildStdout)> {
         let key = (self.key)().await.map_err(|refusal| self.unavailable(&refusal.message))?;
-        let key = key.trim();
+        let key = without_bom(&key).trim();
         // Ceph would print a key that it cannot decode.
         if key.len() < 40
             || !key.starts_with('A')
@@ -175,6 +181,11 @@ impl Pool {
         // This is a write, and leaves nothing behind.
         let written = self.run_within(PROBE_TIMEOUT, &self.rados(&["rm", "probe"]), &[]).await;
         Some(match written.err()? {
+            VolumeError::PoolUnavailable { reason, .. }
+                if reason.starts_with(NO_CONNECTION) && self.has_aes256k_key().await =>
+            {
+                format!("{NO_CONNECTION} with a key of the type aes256k, {AES256K_REMEDY}")
+            }
             // A wrong key looks like a timeout.
             VolumeError::PoolUnavailable { reason, .. } if reason.starts_with(NO_CONNECTION) => match self
                 .has_listening_monitor()
@@ -190,6 +201,33 @@ impl Pool {
             VolumeError::PoolUnavailable { reason, .. } => reason,
             other => other.to_string(),
         })
+    }
+
+    async fn has_aes256k_key(&self) -> bool {
+        (self.key)().await.is_ok_and(|key| without_bom(&key).trim().len() == AES256K_KEY_CHARS)
+    }
+
+    /// An upgraded Ceph still accepts the storage's old key, but issues keys that QEMU's library may not know.
+    pub(super) async fn check_issued_key(&self, user: &str, key: &str) -> Result<()> {
+        if key.len() != AES256K_KEY_CHARS || self.has_aes256k_key().await {
+            return Ok(());
+        }
+        let key = key.to_owned();
+        let as_guest = Pool {
+            name: self.name.clone(),
+            spec: CephSpec { user: user.to_owned(), ..self.spec.clone() },
+            key: Box::new(move || Box::pin(std::future::ready(Ok(key.clone())))),
+            suffix: String::new(),
+            host: String::new(),
+            problem: None,
+            limits: self.limits.clone(),
+        };
+        if as_guest.run(&["rados", "lspools"]).await.is_ok() {
+            return Ok(());
+        }
+        Err(self.unavailable(&format!(
+            "Ceph has issued a key of the type aes256k, {AES256K_REMEDY}; then 'ceph auth rm client.{user}'"
+        )))
     }
 
     async fn has_listening_monitor(&self) -> bool {
@@ -248,9 +286,10 @@ impl Pool {
         if entries.is_empty() {
             return Ok(());
         }
-        let listed: Vec<Value> = self.json(&["ceph", "osd", "blocklist", "ls"]).await?.unwrap_or_default();
+        // The shape of this list differs between Ceph's releases.
+        let listed = self.json::<Value>(&["ceph", "osd", "blocklist", "ls"]).await?.unwrap_or_default().to_string();
         let add = |(address, seconds)| {
-            let is_listed = listed.iter().any(|entry| entry["addr"] == address);
+            let is_listed = listed.contains(&format!("\"{address}\""));
             async move {
                 // Ceph keeps the expiry of an existing entry, which is an hour by default.
                 if is_listed {

@@ -5,6 +5,7 @@ use crate::support::wait::wait_for;
 use rustix::process::{Pid, Signal};
 use std::process::{Child, Command, Stdio};
 
+mod backup_histories;
 mod clones;
 mod cloud_image;
 mod cpus;

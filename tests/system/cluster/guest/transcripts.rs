@@ -68,6 +68,11 @@ fn a_plan_saves_prunes_copies_and_restores() {
 }
 
 #[test]
+fn a_restore_finds_the_newest_data_of_each_disk_and_its_owner() {
+    run(local, 1, "restores");
+}
+
+#[test]
 fn container_images_are_pulled_merged_and_checked() {
     run(local, 1, "registry container-imports");
 }
@@ -243,6 +248,11 @@ mod soak {
         #[test]
         fn faults_are_reported_and_lose_nothing() {
             run(local, 3, "plans-faults");
+        }
+
+        #[test]
+        fn a_repository_is_repaired_and_shared() {
+            run(local, 1, "offsite");
         }
 
         #[test]

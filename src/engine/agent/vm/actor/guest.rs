@@ -55,10 +55,10 @@ impl VmActor {
 
     /// Sets the guest's clock, which did not advance while the VM was paused.
     pub(super) async fn set_clock(&self, instance: &dyn Instance) {
-        let Ok(now) = self.shared.engine.time() else { return };
+        let Ok(now) = self.shared.engine.clock().skew() else { return };
         let request = async {
             let guest = instance.guest().await.map_err(|error| error.to_string())?;
-            guest.write_ctl(&format!("clock {}", now.millis())).await.map_err(|error| error.to_string())
+            guest.write_ctl(&format!("clock {}", now.wall_ms)).await.map_err(|error| error.to_string())
         };
         let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
         if let Err(error) = result.unwrap_or_else(|_| Err("the guest did not respond".to_owned())) {

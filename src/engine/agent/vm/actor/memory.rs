@@ -67,7 +67,7 @@ impl VmActor {
         }
         let guest = instance.guest().await?;
         let reseeded = guest.reseed().await;
-        guest.write_ctl(&format!("clock {}", self.shared.engine.time()?.millis())).await?;
+        guest.write_ctl(&format!("clock {}", self.shared.engine.clock().skew()?.wall_ms)).await?;
         reseeded.map_err(|error| format!("{error}; its guest agent may be too old"))?;
         if matches!(resumed.cause, ResumeCause::Fork(_)) {
             let host = vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned);

@@ -1,5 +1,6 @@
 //! The MAC addresses of guests.
 
+use crate::rules::RULES_VOLUME_LIFECYCLE;
 use crate::{State, Vm, VmId};
 use blixard_text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
@@ -20,9 +21,18 @@ impl Mac {
         Mac(0x5254_0000_0000 | vm.0 & 0xff_ffff)
     }
 
-    /// The cluster's base plus the VM's number. An address that a user has taken is skipped. The base
-    /// is a hash of the cluster's name, which may be the default, and of the time at which the first was created.
+    /// A hash of the VM's place in the log and its time, so that a restored cluster and its original differ. An address
+    /// that is taken is skipped.
     pub(crate) fn for_new(state: &State, vm: &Vm) -> Mac {
+        if state.rules() < RULES_VOLUME_LIFECYCLE {
+            return Mac::consecutive(state, vm);
+        }
+        let origin = format!("{} {} {}", state.cluster().unwrap_or_default(), state.seq, vm.identity());
+        Mac::first_free(state, vm, hash(&origin))
+    }
+
+    /// The VM's number plus a base, which is a hash of the cluster's name and of its first VM.
+    fn consecutive(state: &State, vm: &Vm) -> Mac {
         let base = match state
             .vms
             .newest()

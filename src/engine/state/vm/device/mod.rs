@@ -10,9 +10,9 @@ pub use nic::{FIRST_NIC, FURTHER_NICS_MAX, NicSpec, VmNic};
 pub use plug::{DeviceChange, Plug, PlugPhase, Plugged};
 pub use verb::DeviceVerb;
 
-use crate::rules::{RULES_POSITIONAL, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
-use crate::{Firmware, Vm};
+use crate::{ENTRY_FORMAT_MIN, Firmware, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -159,7 +159,7 @@ fn cdrom_address(vm: &Vm, port: u8) -> Address {
 /// The rules that a value of `hardware=` needs.
 pub(super) fn layout_since(layout: Option<u8>) -> u8 {
     match layout {
-        None => RULES_POSITIONAL,
+        None => ENTRY_FORMAT_MIN,
         Some(0 | 1) => RULES_VOLUMES,
         Some(2..) => RULES_VOLUME_LIFECYCLE,
     }

@@ -77,6 +77,19 @@ pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Resu
     Ok(change)
 }
 
+/// `delete volumes=yes`: deletes a stopped VM and all its volumes, or nothing.
+pub(crate) fn delete_with_all_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+    let change = vm.delete()?;
+    for volume in tx.state.volumes.clone().attached_to(vm) {
+        volume.check_unprotected()?;
+        if tx.state.volumes.is_read(volume.id) {
+            return Err(volume.busy("it is being copied; wait for that"));
+        }
+        remove_volume(tx, volume);
+    }
+    Ok(change)
+}
+
 pub(crate) fn detach(state: &State, vm: &mut Vm, name: &str, force: bool) -> Result<VmTransition, Refusal> {
     let volume = state.volumes.existing_named(name)?;
     let Some(slot) = vm.plug_of(volume.id).map(|plug| plug.slot) else {
@@ -170,6 +183,7 @@ impl State {
             // A restore has made the other checks.
             Some(vm) if vm.operations.restore().is_some_and(|restore| restore.volumes.contains(&volume.id)) => Ok(()),
             _ if !volume.layers.is_empty() => Err(volume.busy("it is in snapshots; remove them first")),
+            _ if volume.contents == Contents::Blank && volume.inherited_identity.is_some() => Ok(()),
             vm => vm.map_or(Ok(()), |vm| vm.check_unprotected()),
         }
     }

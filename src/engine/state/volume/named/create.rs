@@ -32,6 +32,8 @@ pub enum VolumeSource {
     },
     /// It is unusable until its `data` has been written.
     Upload,
+    /// The same, in the place of the missing volume that has its name.
+    Restore,
 }
 
 /// Its attribute, after a space.
@@ -40,6 +42,7 @@ impl fmt::Display for VolumeSource {
         match self {
             VolumeSource::Empty => Ok(()),
             VolumeSource::Upload => f.write_str(" data=later"),
+            VolumeSource::Restore => f.write_str(" data=restore"),
             VolumeSource::Image(image) => write!(f, " image={}", quote(image)),
             VolumeSource::Snapshot { vm, snapshot, volume } => {
                 let volume = volume.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
@@ -109,7 +112,9 @@ fn resolve(
 ) -> Result<(VolumeOrigin, Option<NodeId>, u64), Refusal> {
     let state = &*tx.state;
     match source {
-        VolumeSource::Empty | VolumeSource::Upload => Ok((VolumeOrigin::Empty, roomiest(state, new, |_| true), 0)),
+        VolumeSource::Empty | VolumeSource::Upload | VolumeSource::Restore => {
+            Ok((VolumeOrigin::Empty, roomiest(state, new, |_| true), 0))
+        }
         VolumeSource::Image(name) => {
             state.images.check_ready(name)?;
             tx.check_may_boot(name)?;
@@ -177,7 +182,7 @@ fn node_to_read(state: &State, volume: &NamedVolume) -> Result<NodeId, Refusal> 
     volume.node.ok_or_else(|| volume.busy("no node has its shared storage"))
 }
 
-fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<NamedVolume, Refusal> {
+pub(super) fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<NamedVolume, Refusal> {
     Ok(NamedVolume {
         id: tx.state.volumes.next_id()?,
         name: name.into(),
@@ -200,6 +205,7 @@ fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<NamedVolume, R
         is_protected: false,
         is_copy_for_vm: false,
         stays_in_drain: false,
+        inherited_identity: None,
     })
 }
 

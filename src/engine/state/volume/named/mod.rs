@@ -81,6 +81,9 @@ pub struct NamedVolume {
     /// Its move was cancelled, so the current drain of its node leaves it there.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub stays_in_drain: bool,
+    /// The identity of the missing volume whose place it has taken in a restore.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub inherited_identity: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -244,6 +247,11 @@ impl NamedVolume {
     /// The timestamp keeps it apart from the volumes that had its number before the cluster was restored.
     pub fn directory_name(&self) -> String {
         format!("{}-{}", self.id, self.created.0)
+    }
+
+    /// What its backups know it by. Unlike its number and its directory, this outlasts a restore.
+    pub fn identity(&self) -> String {
+        self.inherited_identity.as_deref().map_or_else(|| self.directory_name(), str::to_owned)
     }
 
     pub fn layer(&self, vm: VmId, snapshot: SnapshotId) -> Option<&Layer> {

@@ -1,11 +1,12 @@
 //! Chooses or creates the volumes that a restore writes. One that fails leaves the unwritten ones as they were.
 
 use super::attach::check_volume_failover;
+use super::placement::roomiest;
 use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, VolumeChanges, VolumeOrigin, VolumeState, apply, create};
 use crate::machine::transaction::Transaction;
 use crate::vm::device::Plugged;
-use crate::{Contents, EventKind, State, Vm, VolumeId};
+use crate::{AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VolumeId};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +58,7 @@ pub(crate) fn reserve_volume(
     volume.shared_storage =
         old.as_ref().map(|old| &old.shared_storage).or(storage.as_ref()).unwrap_or(&vm.volume.shared_storage).clone();
     volume.is_protected = old.as_ref().is_some_and(|old| old.is_protected);
+    volume.inherited_identity = old.as_ref().filter(|_| tx.has_volume_lifecycle()).map(|old| old.identity().into());
     displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
     let settings = VolumeChanges {
         bytes: Some(saved.size),
@@ -67,6 +69,47 @@ pub(crate) fn reserve_volume(
     settings.apply(tx, &mut volume)?;
     check_volume_failover(&vm.spec, &volume)?;
     create::start(tx, volume, VolumeOrigin::Empty, node.id).map(Some)
+}
+
+/// `data=restore`: gives the name, identity, settings and attachment of a volume without data to a new, blank one.
+pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &VolumeChanges) -> Result<Reply, Refusal> {
+    let old = tx.state.volumes.existing_named(name)?.clone();
+    tx.check_permission(AccessTarget::Volume(old.id), Permission::Control, format_args!("volume '{name}'"))?;
+    if !matches!(old.state(), VolumeState::Missing | VolumeState::Failed) {
+        return Err(Refusal::exists(format!("volume '{name}' already exists, and is not missing")));
+    }
+    tx.state.check_volume_unused(&old)?;
+    let mut volume = NamedVolume {
+        settings: old.settings,
+        vm: old.vm,
+        shared_storage: old.shared_storage.clone(),
+        contents: Contents::Blank,
+        is_protected: old.is_protected,
+        inherited_identity: Some(old.identity().into()),
+        ..create::draft(tx, name, &old.owner)?
+    };
+    changes.apply(tx, &mut volume)?;
+    if changes.storage.is_some() || roomiest(tx.state, &volume, |_| true).is_none() {
+        volume.shared_storage = tx.state.storage_id(changes.storage.as_deref())?;
+    }
+    let vm = old.vm.map(|id| tx.state.vms.existing(id)).transpose()?;
+    let node = vm.as_ref().and_then(|vm| vm.node).or_else(|| roomiest(tx.state, &volume, |_| true));
+    let node = node.ok_or_else(|| Refusal::no_space("no capacity: no node takes new work; see nodes/list"))?;
+    remove_volume(tx, &old);
+    if let Some(mut vm) = vm {
+        vm.check_not_in(OperationKind::Restore)?;
+        check_volume_failover(&vm.spec, &volume)?;
+        replug(&mut vm, old.id, volume.id);
+        vm.check_fits_memory(tx.state.rules())?;
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+    create::start(tx, volume, VolumeOrigin::Empty, node).map(|id| Reply::Created(id.0))
+}
+
+fn replug(vm: &mut Vm, old: VolumeId, new: VolumeId) {
+    for plug in vm.plugs.iter_mut().filter(|plug| plug.volume() == Some(old)) {
+        plug.device = Plugged::Volume { id: new, serial: plug.name().into() };
+    }
 }
 
 fn reserve_intact(tx: &mut Transaction<'_>, volume: &NamedVolume, saved: &SavedVolume) -> Result<VolumeId, Refusal> {
@@ -90,9 +133,7 @@ pub(crate) fn undo_reservation(tx: &mut Transaction<'_>, vm: &mut Vm, id: Volume
     let Some(mut old) = displaced.iter().find(|old| old.name == blank.name).cloned() else {
         return vm.plugs.retain(|plug| plug.volume() != Some(id));
     };
-    for plug in vm.plugs.iter_mut().filter(|plug| plug.volume() == Some(id)) {
-        plug.device = Plugged::Volume { id: old.id, serial: plug.name().into() };
-    }
+    replug(vm, id, old.id);
     old.contents.repeat_search(tx.cx.seq);
     store_volume(tx, old, Some(EventKind::Created));
 }

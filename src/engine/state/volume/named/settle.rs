@@ -3,6 +3,7 @@
 
 use super::placement::{free_local_bytes, roomiest};
 use super::{Layer, NamedVolume, VolumeState, VolumeTask};
+use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::device::PlugPhase;
@@ -18,6 +19,9 @@ const DRAIN_MOVES_MAX: usize = 2;
 
 pub(crate) fn store_volume(tx: &mut Transaction<'_>, mut volume: NamedVolume, event: Option<EventKind>) {
     track_operation(tx, &mut volume, event.as_ref());
+    if tx.state.volumes.get(volume.id).is_some_and(|old| old.owner != volume.owner) {
+        record_new_owner(tx, volume.owner_entry());
+    }
     announce(tx, &volume, event);
     let at = tx.moment();
     if let Some(old) = tx.state.volumes.insert(volume, at) {

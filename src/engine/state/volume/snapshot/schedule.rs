@@ -5,6 +5,7 @@
 
 use super::verbs::take;
 use super::{SnapshotOrigin, SnapshotPhase};
+use crate::clocks::WallClock;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
 use crate::vm::VmTransition;
@@ -25,13 +26,14 @@ impl VmSpec {
 
 impl Vm {
     /// When its next scheduled snapshot is due, in cluster time. None unless it is running and its disk is idle.
-    pub fn next_snapshot_ms(&self) -> Option<u64> {
+    pub fn next_snapshot_ms(&self, wall: WallClock) -> Option<u64> {
         let every_ms = self.spec.snapshot_interval_ms()?;
         let previous_ms = self.volume.last_scheduled_ms.max(self.created.millis());
         let is_idle = self.operations.disk_job().is_none()
             && self.operations.migration().is_none()
             && !self.operations.has(OperationKind::Devices);
-        (self.actual == ActualState::Running && is_idle).then(|| previous_ms.saturating_add(every_ms))
+        (self.actual == ActualState::Running && is_idle)
+            .then(|| wall.cluster_ms(wall.wall_ms(previous_ms).saturating_add(every_ms)))
     }
 }
 
@@ -51,7 +53,7 @@ pub(crate) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
 /// The timer for `due_ms` has expired. The cluster's time decides, so that one fast clock cannot rotate good snapshots
 /// away. A snapshot that cannot be taken is recorded as a failure and skipped.
 pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
-    if vm.next_snapshot_ms() != Some(due_ms) || tx.cx.now.millis() < due_ms {
+    if vm.next_snapshot_ms(tx.state.clocks.wall()) != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
     }
     vm.volume.last_scheduled_ms = tx.cx.now.millis();

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use blixard_ninep::client::Client;
 use blixard_text::chunk_request::CHUNK_BYTES;
 
-use super::qcow2::Layout;
-use super::upload::Upload;
-use super::{note, settle};
+use crate::qcow2::Layout;
+use crate::upload::Upload;
+use crate::{note, settle};
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 

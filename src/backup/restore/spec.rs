@@ -1,7 +1,7 @@
 //! Adapts the spec of a backup to the cluster that it is restored on.
 
-use super::manifest::Manifest;
-use super::note;
+use crate::manifest::Manifest;
+use crate::note;
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_ninep::client::Client;

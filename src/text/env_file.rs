@@ -1,32 +1,6 @@
-//! `blixard run --env-file`: turns a file of environment variables into `env=` attributes.
+//! Files of environment variables, as Docker and Compose read them.
 
-use blixard_client::failure::Failure;
-use blixard_client::output::warn;
-use blixard_text::attrs;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
-use std::path::Path;
-
-/// Well above the limit of a job's environment, to allow for comments.
-const FILE_BYTES_MAX: usize = 64 << 10;
-
-/// The file's variables as unquoted `env=` words.
-pub(super) fn read(path: &Path) -> Result<Vec<String>, Failure> {
-    let read = || {
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        if bytes.len() > FILE_BYTES_MAX {
-            return Err(io::Error::other(format!("the file is too long: the limit is {FILE_BYTES_MAX} bytes")));
-        }
-        parse(attrs::utf8(&bytes).map_err(io::Error::other)?).map_err(io::Error::other)
-    };
-    let file = read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })?;
-    for (warning, lines) in file.warnings {
-        let lines: Vec<String> = lines.iter().map(|line| format!("line {line}")).collect();
-        warn(format!("{}: {}: {warning}", path.display(), lines.join(", ")));
-    }
-    Ok(file.variables.iter().map(|(name, value)| format!("env={name}:={value}")).collect())
-}
 
 const COMMENT: &str = "the comment is part of the value, as for Docker but not for Compose";
 const SPACES: &str = "the spaces around the value are part of it, as for Docker but not for Compose";
@@ -36,14 +10,23 @@ const QUOTES: &str = "the quotes are removed, as for Compose but not for Docker"
 const UNSET: &str = "the variable has no value here or in the environment, and is left out";
 
 #[derive(Debug, Default)]
-struct EnvFile {
-    variables: BTreeMap<String, String>,
+pub struct EnvFile {
+    pub variables: BTreeMap<String, String>,
     /// The lines to which each warning applies.
     warnings: BTreeMap<&'static str, Vec<usize>>,
 }
 
-/// Messages give only line numbers, because the values may be secret.
-fn parse(text: &str) -> Result<EnvFile, String> {
+impl EnvFile {
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(|(warning, lines)| {
+            let lines = Vec::from_iter(lines.iter().map(|line| format!("line {line}")));
+            format!("{}: {warning}", lines.join(", "))
+        })
+    }
+}
+
+/// A name alone takes its value from `environment`. Messages give only line numbers, because the values may be secret.
+pub fn parse(text: &str, environment: fn(&str) -> Option<String>) -> Result<EnvFile, String> {
     let mut file = EnvFile::default();
     let mut lines = text.lines().zip(1_usize..);
     while let Some((line, number)) = lines.next() {
@@ -60,7 +43,11 @@ fn parse(text: &str) -> Result<EnvFile, String> {
             format!("line {number}: invalid line: expected NAME=VALUE; quote a value of several lines")
         })?;
         let value = match value.map(|text| (text, text.chars().next())) {
-            None => std::env::var(name).inspect_err(|_| warn_if(true, UNSET)).ok(),
+            None => {
+                let value = environment(name);
+                warn_if(value.is_none(), UNSET);
+                value
+            }
             Some((text, Some(quote @ ('"' | '\'')))) => {
                 let value = unquote(quote, text, lines.by_ref().map(|(line, _)| line))
                     .ok_or_else(|| format!("line {number}: invalid value: its closing quote must end a line"))?;
@@ -149,17 +136,17 @@ mod tests {
             (r"A='it\'s'", "it's", &[QUOTES]),
             ("NO_SUCH_VARIABLE", "earlier", &[UNSET]),
         ] {
-            let file = parse(&format!("A=earlier\r\n# note\r\n\r\n{line}\r\n")).unwrap();
+            let file = parse(&format!("A=earlier\r\n# note\r\n\r\n{line}\r\n"), |_| None).unwrap();
             assert_eq!(file.variables, [("A".to_owned(), value.to_owned())].into(), "{line}");
             assert_eq!(file.warnings, warnings.iter().map(|warning| (*warning, vec![4])).collect(), "{line}");
         }
-        assert_eq!(parse("PATH").unwrap().variables["PATH"], std::env::var("PATH").unwrap());
+        assert_eq!(parse("PATH", |_| Some("/bin".to_owned())).unwrap().variables["PATH"], "/bin");
     }
 
     #[test]
     fn errors_name_the_line() {
         for text in ["A=1\nB C", "A=1\n=2", "A=1\nB='2\nC=3", "A=1\nB='2' x\nC='3'"] {
-            assert!(parse(text).unwrap_err().starts_with("line 2: invalid"), "{text}");
+            assert!(parse(text, |_| None).unwrap_err().starts_with("line 2: invalid"), "{text}");
         }
     }
 }

@@ -1,0 +1,144 @@
+//! Choosing and pruning in directories of made-up manifests.
+
+use super::*;
+use crate::manifest::{Disk, SavedVolume, Volume, backup_name};
+use crate::prune;
+use crate::retention::Retention;
+use crate::store::{IfLocked, MANIFESTS};
+use blixard_engine_state::backup::PlanSpec;
+use blixard_text::time::rfc3339;
+
+const DAY_MS: u64 = 86_400_000;
+/// A volume that was created in 1970.
+const DATA: &str = "1-1";
+
+struct Directory(tempfile::TempDir);
+
+impl Directory {
+    fn new() -> Directory {
+        Directory(tempfile::tempdir().unwrap())
+    }
+
+    fn store(&self) -> Store {
+        Store::create(self.0.path(), IfLocked::Fail).unwrap()
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog::read(&self.store(), Inventory::default()).unwrap()
+    }
+
+    fn add(&self, manifest: Manifest) -> String {
+        let name = name_of(&manifest);
+        self.store().add_manifest(&name, manifest, 0).unwrap();
+        name
+    }
+
+    fn add_as_older_release(&self, mut manifest: Manifest) -> String {
+        manifest.volumes.iter_mut().for_each(|volume| volume.identity = None);
+        self.write(&name_of(&manifest), &manifest.encode().unwrap());
+        name_of(&manifest)
+    }
+
+    fn write(&self, backup: &str, text: &str) {
+        std::fs::write(self.store().dir.join(MANIFESTS).join(backup), text).unwrap();
+    }
+
+    fn select(&self, which: &str) -> Result<String, ChoiceError> {
+        Ok(self.catalog().select(Some(which))?.backup.clone())
+    }
+
+    fn expired(&self) -> Vec<String> {
+        let retention = Retention::of(&PlanSpec { keep_last: 1, keep_zone: "UTC".to_owned(), ..PlanSpec::default() });
+        let catalog = self.catalog();
+        prune::expired(&self.store(), &catalog, Some("plan"), &retention.unwrap()).unwrap()
+    }
+}
+
+fn name_of(manifest: &Manifest) -> String {
+    backup_name(manifest.name.as_deref().unwrap_or("volume_data"), &manifest.created)
+}
+
+fn disk() -> Disk {
+    Disk { bytes: 1, indexes: BTreeMap::new() }
+}
+
+/// Today is day 10.
+fn vm(name: &str, day: u64) -> Manifest {
+    Manifest {
+        name: Some(name.to_owned()),
+        created: rfc3339(now_ms() + day * DAY_MS - 10 * DAY_MS),
+        spec: "image=tiny".to_owned(),
+        disk: Some(disk()),
+        identity: Some("7-7".to_owned()),
+        plan: Some("plan".to_owned()),
+        ..Manifest::default()
+    }
+}
+
+fn with_volume(day: u64) -> Manifest {
+    let settings =
+        SavedVolume { name: "data".into(), serial: "data".into(), size: 1, iops: 0, bandwidth: 0, storage: None };
+    Manifest { volumes: vec![Volume { settings, disk: disk(), identity: Some(DATA.to_owned()) }], ..vm("web", day) }
+}
+
+fn detached(day: u64) -> Manifest {
+    Manifest { name: None, spec: String::new(), disk: None, identity: Some(DATA.to_owned()), ..with_volume(day) }
+}
+
+#[test]
+fn the_order_of_backups_does_not_depend_on_clocks() {
+    let directory = Directory::new();
+    let ahead = directory.add(vm("web", 11));
+    let later = directory.add(vm("web", 10));
+    assert_eq!(directory.select("web"), Ok(later));
+    assert_eq!(directory.expired(), [ahead]);
+}
+
+#[test]
+fn an_older_releases_backup_from_the_future_needs_a_choice() {
+    let directory = Directory::new();
+    let [future, other] = [11, 10].map(|day| directory.add_as_older_release(vm("web", day)));
+    assert_eq!(directory.select(&future).as_ref(), Ok(&future));
+    assert_eq!(directory.select("web"), Err(ChoiceError::FutureDate { future, other }));
+    assert!(directory.expired().is_empty());
+}
+
+#[test]
+fn a_former_name_selects_the_newest_backup_of_that_vm() {
+    let directory = Directory::new();
+    directory.add(vm("web", 1));
+    let renamed = directory.add(vm("site", 2));
+    assert_eq!(directory.select("web"), Ok(renamed));
+}
+
+#[test]
+fn a_volumes_last_backup_is_found_and_kept_wherever_it_is() {
+    let directory = Directory::new();
+    let [monday, friday, without, _] =
+        [detached(1), with_volume(5), vm("web", 6), vm("web", 7)].map(|one| directory.add(one));
+    assert_eq!(directory.select("volume_data"), Ok(friday));
+    assert_eq!(directory.expired(), [monday, without]);
+}
+
+#[test]
+fn a_volume_without_an_identity_is_never_passed_over() {
+    let directory = Directory::new();
+    let [monday, friday] = [detached(1), with_volume(5)].map(|one| directory.add_as_older_release(one));
+    assert_eq!(directory.select("volume_data").as_ref(), Ok(&friday));
+    let data = Identity::Volume(DATA.to_owned());
+    assert!(matches!(directory.catalog().newest(&data), Err(ChoiceError::Unidentified { .. })));
+    // This shows that the volume still existed after Friday.
+    directory.add(with_volume(6));
+    assert_eq!(directory.expired(), [monday, friday]);
+}
+
+#[test]
+fn a_damaged_manifest_is_never_passed_over() {
+    let directory = Directory::new();
+    let [older, newer] = [1, 2].map(|day| directory.add(with_volume(day)));
+    directory.write(&newer, "");
+    for which in ["web", "volume_data"] {
+        assert!(matches!(directory.select(which), Err(ChoiceError::NewestUnreadable { .. })));
+    }
+    assert_eq!(directory.select(&older), Ok(older));
+}

@@ -1,0 +1,57 @@
+//! The password and the credentials of a repository.
+
+use super::restic::Restic;
+use blixard_client::failure::Failure;
+use blixard_text::attrs::without_bom;
+use blixard_text::env_file::{self, EnvFile};
+
+/// The beginnings of the variables that `credentials=` may set. Others could run programs.
+const CREDENTIAL_PREFIXES: [&str; 10] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_DEFAULT_REGION",
+    "AZURE_ACCOUNT_",
+    "B2_ACCOUNT_",
+    "GOOGLE_PROJECT_ID",
+    "GOOGLE_APPLICATION_CREDENTIALS",
+    "OS_",
+    "RESTIC_REST_",
+];
+
+/// The errors do not quote the text.
+pub(crate) fn parse_credentials(text: &str) -> Result<EnvFile, Failure> {
+    let invalid = |reason: &str| Failure::Vm(format!("invalid credentials: {reason}"));
+    // No credential ends with a space, and nobody would see it.
+    let lines = Vec::from_iter(without_bom(text).lines().map(str::trim_end));
+    let file = env_file::parse(&lines.join("\n"), |_| None).map_err(|reason| invalid(&reason))?;
+    if file.variables.keys().all(|name| CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))) {
+        return Ok(file);
+    }
+    Err(invalid(&format!("each name must start with one of {}", CREDENTIAL_PREFIXES.join(", "))))
+}
+
+/// An older restic would ignore the variables, and report only that the server refuses it.
+pub(super) fn check_version(restic: &Restic) -> Result<(), Failure> {
+    if restic.variables.keys().any(|name| name.starts_with("RESTIC_REST_")) && !restic.is_at_least([0, 16, 1])? {
+        return Err(Failure::Vm(
+            "RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD need restic 0.16.1; upgrade it".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// As restic reads a password file.
+pub(super) fn password_in(text: &str) -> &str {
+    without_bom(text).trim()
+}
+
+/// Older releases took a byte order mark for a part of the password. This opens a repository that has only such a key.
+pub(super) fn with_older_password(restic: &Restic, text: &str) -> Option<Restic> {
+    if text.trim() == password_in(text) {
+        return None;
+    }
+    let refused = restic.run("cat", &["--no-lock", "config"]).err()?;
+    let older = Restic { password: Some(text.trim().to_owned()), ..restic.clone() };
+    refused.stderr().contains("wrong password").then_some(older)
+}

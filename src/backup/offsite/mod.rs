@@ -1,0 +1,14 @@
+//! Copies a backup directory to a restic repository, and back.
+
+mod access;
+mod copy;
+mod fetch;
+mod repair;
+mod restic;
+
+pub(super) use access::parse_credentials;
+pub(super) use copy::Repository;
+pub(crate) use fetch::Fetch;
+
+/// restic also saves a snapshot if it could not read a file, so this tag is added afterwards.
+const COMPLETE: &str = "complete";

@@ -1,0 +1,119 @@
+//! `blixard restore-vm`: chooses what to restore.
+
+mod arguments;
+mod chosen;
+mod missing;
+mod spec;
+mod stand_in;
+mod write_vm;
+
+pub use arguments::RestoreVm;
+
+use crate::catalog::Catalog;
+use crate::inventory::{Identity, Inventory, find_loss};
+use crate::note;
+use crate::source::Wanted;
+use crate::store::Store;
+use crate::verify::{check, list};
+use crate::vm_json::VmJson;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::progress::with_spinner;
+use blixard_client::text::{cat, quote_attribute};
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+use blixard_text::attrs::quote;
+use blixard_text::yes_no;
+use chosen::restore;
+
+impl RestoreVm {
+    /// Runs `--list` or `--check`. Returns `None` for a restore, which needs a node.
+    pub fn run_offline(&self) -> Option<Result<(), Failure>> {
+        let store = (!self.plan && (self.list || self.check)).then(|| Store::open(&self.dir))?;
+        Some(self.inspect(&store))
+    }
+
+    fn inspect(&self, store: &Store) -> Result<(), Failure> {
+        store.check_has_backups()?;
+        let catalog = Catalog::read(store, Inventory::default())?;
+        if self.list { list(store, &catalog) } else { check(store, &catalog, self.backup.as_deref()) }
+    }
+
+    pub(super) fn of(backup: String, name: Option<String>, replace: bool, attrs: Vec<String>) -> RestoreVm {
+        RestoreVm { backup: Some(backup), name, replace, attrs, ..RestoreVm::default() }
+    }
+
+    /// Has the plan's node do the work.
+    async fn request(&self, client: &Client, plan: &str) -> Result<(), Failure> {
+        if self.list {
+            return cat(client, &[format!("backups/{plan}/list")]).await;
+        }
+        let backup = self.backup.as_deref().ok_or(Failure::InvalidArguments("--plan needs --backup or --list"))?;
+        let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
+        let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
+        let line =
+            format!("backup={} spec={} replace={}{name}\n", quote(backup), quote(&spec), yes_no::print(self.replace));
+        let path = format!("backups/{plan}/restore");
+        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+        file.write(0, line.as_bytes()).await.map_err(at(&path))?;
+        let reply = with_spinner(&format!("restoring {backup}"), file.read(0)).await.map_err(at(&path))?;
+        for line in String::from_utf8_lossy(&reply).lines() {
+            match line.split_once(' ') {
+                Some(("error", reason)) => return Err(Failure::Vm(reason.to_owned())),
+                Some(("blixard:", warning)) => note(warning),
+                _ => print(format!("{line}\n").as_bytes())?,
+            }
+        }
+        Ok(())
+    }
+}
+
+pub async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
+    if arguments.plan {
+        return arguments.request(client, &arguments.dir.to_string_lossy()).await;
+    }
+    let store = Store::open(&arguments.dir);
+    store.check_has_backups()?;
+    if arguments.missing {
+        return missing::run(client, &store, arguments).await;
+    }
+    restore_selected(client, &store, Catalog::read(&store, Inventory::read(client).await?)?, arguments).await
+}
+
+/// Restores what `--backup` selects.
+pub(super) async fn restore_selected(
+    client: &Client,
+    store: &Store,
+    mut catalog: Catalog,
+    arguments: &RestoreVm,
+) -> Result<(), Failure> {
+    let which = arguments.backup.as_deref();
+    let mut chosen = catalog.select(which)?.clone();
+    if arguments.name.is_none() && has_lost_files(client, &catalog.cluster, &chosen.identity).await {
+        catalog.cluster = Inventory::read(client).await?;
+    }
+    if which == Some(&chosen.name()) {
+        return restore(client, store, &catalog, arguments, &chosen, Wanted::ThatBackup).await;
+    }
+    let subject = which.unwrap_or(&chosen.subject);
+    if catalog.cluster.named(subject).is_some_and(|present| *present != chosen.identity) {
+        note(format!("warning: the present {subject} has no backup; {} is of an earlier one", chosen.backup));
+    }
+    for problem in catalog.unreadable.values() {
+        note(format!("warning: {problem}"));
+    }
+    // It may have been saved under another name.
+    chosen.subject = subject.to_owned();
+    restore(client, store, &catalog, arguments, &chosen, Wanted::Newest).await
+}
+
+async fn has_lost_files(client: &Client, cluster: &Inventory, disk: &Identity) -> bool {
+    let mut directories = Vec::from_iter(cluster.vms.get(disk).into_iter().flat_map(VmJson::disk_directories));
+    directories.extend(cluster.volumes.get(disk).map(|volume| format!("volumes/{}", volume.name)));
+    let mut has_lost = false;
+    for directory in directories {
+        // The restore itself reports a node that is down.
+        has_lost |= matches!(find_loss(client, &directory).await, Ok(Some(_)));
+    }
+    has_lost
+}

@@ -1,0 +1,227 @@
+//! Verifies a VM's backup, and writes it into the VM that the cluster chooses or creates.
+
+use super::arguments::RestoreVm;
+use super::spec::RestoreSpec;
+use super::stand_in;
+use crate::manifest::Manifest;
+use crate::operation::{self, Operation, parse_json};
+use crate::save::remove_bases;
+use crate::source::Source;
+use crate::store::{ChunkSet, Store};
+use crate::upload::{write_disk, write_userdata, write_volumes};
+use crate::verify::verify_chunks;
+use crate::vm_json::VmJson;
+use crate::{explained, interruptible, note, read, read_if_exists};
+use blixard_client::failure::Failure;
+use blixard_client::progress::with_spinner;
+use blixard_client::vm::{self, write};
+use blixard_ninep::client::Client;
+use blixard_text::{Code, size};
+use blixard_util::signals::ShutdownSignals;
+
+const RESTORE_FILE: &str = "operations/restore";
+
+/// Returns its number.
+pub(super) async fn restore_vm(
+    client: &Client,
+    store: &Store,
+    arguments: &RestoreVm,
+    source: &Source<'_>,
+) -> Result<String, Failure> {
+    let manifest = source.manifest.clone();
+    let backup = source.chosen.backup.clone();
+    let spec = RestoreSpec::new(&manifest, arguments.name.as_deref(), &arguments.attrs)?;
+    let has_operations = operation::is_supported(client).await?;
+    if arguments.replace && manifest.disk.is_none() {
+        return Err(Failure::InvalidArguments("--replace needs a backup that has a disk"));
+    }
+    if arguments.replace && !has_operations {
+        return Err(Failure::InvalidArguments("--replace needs every node to be upgraded first"));
+    }
+    if !manifest.volumes.is_empty() && !has_operations {
+        return Err(Failure::InvalidArguments("a backup with volumes needs every node to be upgraded first"));
+    }
+    let volumes = Vec::from_iter(manifest.volumes.iter().map(|volume| &volume.settings));
+    let volumes = serde_json::json!(volumes).to_string();
+    let restore = Restore { client, store, backup, manifest, spec, volumes, has_operations };
+    let reserved = restore.reserve_saved_vm(arguments).await?;
+    let keeps_disk = reserved.as_ref().is_some_and(|(operation, _)| operation.keeps_disk);
+    let id = match reserved {
+        Some((operation, id)) => restore.fill(operation, &id).await.map(|()| id)?,
+        None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
+        None => restore.create().await?,
+    };
+    source.report(keeps_disk);
+    Ok(id)
+}
+
+/// What a restore has created, and must remove if it fails.
+#[derive(Default)]
+struct Created {
+    image: Option<&'static str>,
+    vm: Option<String>,
+}
+
+struct Restore<'c> {
+    client: &'c Client,
+    store: &'c Store,
+    backup: String,
+    manifest: Manifest,
+    spec: RestoreSpec,
+    /// The settings of the saved volumes, as JSON.
+    volumes: String,
+    has_operations: bool,
+}
+
+impl Restore<'_> {
+    /// Starts a restore into an existing VM. Returns `None` if the backup is to become a new one.
+    async fn reserve_saved_vm(&self, arguments: &RestoreVm) -> Result<Option<(Operation, String)>, Failure> {
+        let Some(disk) = self.manifest.disk.as_ref().filter(|_| self.has_operations) else { return Ok(None) };
+        let disk = size::print(disk.bytes);
+        let is_chosen_by_name = self.spec.name != self.manifest.name || arguments.replace && arguments.name.is_some();
+        let identity = self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name);
+        if arguments.replace {
+            self.remove_bases(identity).await?;
+        }
+        let attributes = [
+            ("identity", identity),
+            ("name", self.spec.name.as_deref()),
+            ("volumes", Some(&*self.volumes)),
+            ("instance-id", self.manifest.instance_id.as_deref()),
+            ("disk", Some(disk.as_str())),
+            ("replace", arguments.replace.then_some("yes")),
+        ];
+        match Operation::start(self.client, RESTORE_FILE, "fill", &attributes).await {
+            Err(Failure::At { error, .. }) if error.is_refused_with(Code::NotFound) => Ok(None),
+            started => started.map(|(operation, subject)| Some((operation, subject.vm.to_string()))),
+        }
+    }
+
+    async fn remove_bases(&self, identity: Option<&str>) -> Result<(), Failure> {
+        let vms: Vec<VmJson> = parse_json("vms/json", &read(self.client, "vms/json").await?)?;
+        let same = vms.iter().find(|vm| identity.is_some() && vm.identity.as_deref() == identity);
+        let target = same.or_else(|| vms.iter().find(|vm| vm.name.is_some() && vm.name == self.spec.name));
+        if let Some(vm) = target {
+            remove_bases(self.client, vm).await;
+        }
+        Ok(())
+    }
+
+    /// The VM keeps its spec and its user data, which may be newer than the backup.
+    async fn fill(&self, operation: Operation, id: &str) -> Result<(), Failure> {
+        if self.spec.has_given_attributes() {
+            return Err(Failure::Vm(format!(
+                "VM {id} keeps its attributes: leave out ATTR=VALUE, and change them with 'set' in its ctl"
+            )));
+        }
+        self.verify()?;
+        let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+        let filling = interruptible(self.client, &mut signals, async {
+            if !operation.keeps_disk {
+                write_disk(self.client, self.store, &self.manifest, id).await?;
+            }
+            self.finish(operation).await
+        });
+        with_spinner(&format!("restoring {}", self.backup), filling).await
+    }
+
+    fn verify(&self) -> Result<(), Failure> {
+        verify_chunks(self.store, &self.backup, &self.manifest, &mut ChunkSet::default())?;
+        let Manifest { image_sha256, disk, instance_id, .. } = &self.manifest;
+        if image_sha256.is_some() && disk.is_some() && (instance_id.is_none() || !self.has_operations) {
+            note(
+                "warning: the backup or the cluster is of an older release, so the cloud-init instance id is not restored; \
+                 unless the disk returns to its own VM, cloud-init runs write_files and runcmd again, and replaces the \
+                 SSH host keys",
+            );
+        }
+        Ok(())
+    }
+
+    async fn create(mut self) -> Result<String, Failure> {
+        let client = self.client;
+        if let Some(name) = &self.spec.name
+            && read_if_exists(client, &format!("vms/{name}/state")).await?.is_some()
+        {
+            return Err(Failure::Vm(format!("a VM named '{name}' already exists; choose another name with --name")));
+        }
+        self.verify()?;
+        let needs_stand_in = self.spec.lacks_disk_image(client, &self.manifest).await?;
+        self.spec.drop_missing_objects(client).await?;
+        if let Some(owner) = &self.manifest.owner
+            && matches!(read_if_exists(client, &format!("users/{owner}/status")).await, Ok(None))
+        {
+            note(format!("its owner '{owner}' is not a user of this cluster, so the VM becomes yours"));
+        }
+
+        let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
+        let mut created = Created::default();
+        let restored = async {
+            if needs_stand_in {
+                let importing = stand_in::import(client, self.manifest.container, &mut created.image);
+                self.spec.set_image(interruptible(client, &mut signals, importing).await?);
+            }
+            let advice = "change a saved attribute with ATTR=VALUE, or leave it out with ATTR=";
+            // Not interruptible: the VM's number must be known in order to delete it.
+            let (operation, id) = self.new_vm().await.map_err(|failure| Failure::Vm(format!("{failure}; {advice}")))?;
+            created.vm = Some(id.clone());
+            let filling = interruptible(client, &mut signals, self.complete(operation, &id));
+            with_spinner(&format!("restoring {}", self.backup), filling).await.map(|()| id)
+        };
+        match restored.await {
+            Ok(id) => Ok(id),
+            Err(failure) => Err(roll_back(client, created, &failure).await),
+        }
+    }
+
+    async fn new_vm(&self) -> Result<(Option<Operation>, String), Failure> {
+        let spec = self.spec.line();
+        if !self.has_operations {
+            return Ok((None, explained(self.client, vm::create(self.client, &spec)).await?));
+        }
+        let attributes = [
+            ("spec", Some(spec.trim_end())),
+            ("name", self.spec.name.as_deref()),
+            ("volumes", Some(&*self.volumes)),
+            ("instance-id", self.manifest.instance_id.as_deref()),
+            ("owner", self.manifest.owner.as_deref()),
+        ];
+        let (operation, subject) = Operation::start(self.client, RESTORE_FILE, "create", &attributes).await?;
+        Ok((Some(operation), subject.vm.to_string()))
+    }
+
+    async fn finish(&self, operation: Operation) -> Result<(), Failure> {
+        write_volumes(self.client, self.store, &self.manifest, &operation.volumes).await?;
+        operation.finish().await
+    }
+
+    async fn complete(&self, operation: Option<Operation>, id: &str) -> Result<(), Failure> {
+        write_userdata(self.client, self.store, &self.manifest, id).await?;
+        write_disk(self.client, self.store, &self.manifest, id).await?;
+        match (operation, &self.spec.name) {
+            (Some(operation), _) => self.finish(operation).await,
+            // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
+            (None, Some(name)) => write(self.client, id, "ctl", &format!("set name={name}\n")).await,
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Failure {
+    if let Some(id) = created.vm {
+        // The end of its operation deletes it too, and may have done so already.
+        let is_deleted = write(client, &id, "ctl", "delete\n").await.is_ok()
+            || matches!(read_if_exists(client, &format!("vms/{id}/state")).await, Ok(None));
+        if !is_deleted {
+            return Failure::Vm(format!(
+                "{failure}; the incomplete VM {id} may remain: remove it with 'blixard rm vms/{id}'"
+            ));
+        }
+        vm::until_deleted(client, [id]).await;
+    }
+    if let Some(image) = created.image {
+        // An empty image that stays does no harm.
+        let _removed = client.remove(&format!("images/{image}")).await;
+    }
+    Failure::Vm(format!("{failure}; no VM was created"))
+}

@@ -1,0 +1,29 @@
+//! `--env-file`: reads a file of environment variables.
+
+use crate::failure::Failure;
+use crate::output::warn;
+use blixard_text::{attrs, env_file};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// Well above the limit of a job's environment, to allow for comments.
+const FILE_BYTES_MAX: usize = 64 << 10;
+
+/// Prints its warnings.
+pub fn read(path: &Path) -> Result<BTreeMap<String, String>, Failure> {
+    let read = || {
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        if bytes.len() > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("the file is too long: the limit is {FILE_BYTES_MAX} bytes")));
+        }
+        let text = attrs::utf8(&bytes).map_err(io::Error::other)?;
+        env_file::parse(text, |name| std::env::var(name).ok()).map_err(io::Error::other)
+    };
+    let file = read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })?;
+    for warning in file.warnings() {
+        warn(format!("{}: {warning}", path.display()));
+    }
+    Ok(file.variables)
+}
