@@ -80,6 +80,9 @@ pub(super) struct Manifest {
     /// Its image is a container image, so firmware cannot boot its disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) container: bool,
+    /// `set image=` has chosen that image, so the disk may have yet to switch to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) image_changed: bool,
     /// Above the [rank](Manifest::rank) of every backup that was in its directory before it, whatever the clocks said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) order: Option<u64>,

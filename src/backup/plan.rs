@@ -67,8 +67,7 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
                 && access.may_create
             {
                 // Plans that share the repository wait for this start.
-                create_dir(dir)?;
-                let _reported_by_the_copy = Repository::open(job, access);
+                let _reported_by_the_run = create_dir(dir).and_then(|()| Repository::open(job, access));
             }
             report(&PlanReport::Started { mount })?;
             Run { client, job, selection, store: Store::create(dir, IfLocked::Wait)? }.all().await

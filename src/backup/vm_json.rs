@@ -23,6 +23,7 @@ pub(super) struct VmJson {
     pub(super) identity: Option<String>,
     pub(super) instance_id: Option<String>,
     pub(super) image_sha256: Option<String>,
+    pub(super) next_image_sha256: Option<String>,
     pub(super) spec: SpecJson,
     #[serde(default)]
     pub(super) disk_missing: bool,

@@ -92,7 +92,8 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
         })),
         Internal::ConvertContainer { bytes_max, tag } => exit_code(
             blixard_oci::convert(Path::new("/input"), "/output", tag.as_deref(), bytes_max)
-                .map_err(|error| error.to_string()),
+                .map_err(|error| error.to_string())
+                .and_then(|json| blixard_client::output::print(json.as_bytes()).map_err(|error| error.to_string())),
         ),
         Internal::RunQuery => archive::query_main(),
         Internal::Machine { command, save, .. } => runner::run(&command, save),

@@ -3,8 +3,9 @@
 use crate::files::{self};
 use crate::filter::Filter;
 use crate::kind::Kind;
-use crate::vms::describe;
 use crate::vms::group::Group;
+use crate::vms::{describe, power};
+use blixard_client::env_file;
 use blixard_client::failure::{Failure, explained};
 use blixard_client::json::{self, Object, settle};
 use blixard_client::output::{confirm, print, print_error, warn};
@@ -16,6 +17,7 @@ use blixard_text::columns::Table;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// The verbs that can fail after the write, so that their commands wait: the kind, the verbs, and the error's key.
@@ -40,7 +42,7 @@ enum Action {
     Show(Show),
     Create(Create),
     Delete(Delete, DeleteVm, Group),
-    Verb(String, Operands, Group),
+    Verb(String, Operands, SetVm, Group),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -90,6 +92,16 @@ struct DeleteVm {
     /// Delete its attached volumes too; refused if one is protected
     #[arg(long)]
     volumes: bool,
+    /// Kill it first if it runs, or with volumes give it 10 s to stop; a protected VM is left alone
+    #[arg(short, long)]
+    force: bool,
+}
+
+#[derive(Debug, Clone, Default, Args)]
+struct SetVm {
+    /// Replace env= with a file of NAME=VALUE lines; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -115,7 +127,11 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
             true => Delete::augment_args(Command::new("delete").visible_alias("rm").alias("remove")),
             false => Operands::augment_args(Command::new(name)),
         };
-        let command = if kind.is_vm() && name == "delete" { DeleteVm::augment_args(command) } else { command };
+        let command = match name {
+            "delete" if kind.is_vm() => DeleteVm::augment_args(command),
+            "set" if kind.is_vm() => SetVm::augment_args(command),
+            _ => command,
+        };
         let (first, rest) = help.split_at_checked(1).unwrap_or_default();
         grouped(command).about(first.to_uppercase() + rest)
     };
@@ -144,7 +160,11 @@ impl ObjectCommand {
                 let of_vm = if kind.is_vm() { DeleteVm::from_arg_matches(matches)? } else { DeleteVm::default() };
                 Action::Delete(Delete::from_arg_matches(matches)?, of_vm, group()?)
             }
-            verb => Action::Verb(verb.to_owned(), Operands::from_arg_matches(matches)?, group()?),
+            verb => {
+                let of_vm =
+                    if kind.is_vm() && verb == "set" { SetVm::from_arg_matches(matches)? } else { SetVm::default() };
+                Action::Verb(verb.to_owned(), Operands::from_arg_matches(matches)?, of_vm, group()?)
+            }
         };
         Ok(ObjectCommand { kind, action })
     }
@@ -164,15 +184,16 @@ impl ObjectCommand {
             }
             Action::Create(create) => self.create(client, create).await.map(|()| ExitCode::SUCCESS),
             Action::Delete(delete, of_vm, group) => self.delete(client, delete, of_vm, group).await,
-            Action::Verb(verb, Operands { objects: words }, group) => {
+            Action::Verb(verb, Operands { objects: words }, of_vm, group) => {
                 // A word without '=' among the attributes is an unquoted value, and must not name another object.
                 let (names, attrs) = words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
+                let attrs = [&env_file::attributes(&of_vm.env_file)?, attrs].concat();
                 if attrs.is_empty() && matches!(&**verb, "set" | "revert" | "remove-snapshot") {
                     return Err(Failure::InvalidArguments(
                         "give ATTR=VALUE after the name; the object's ctl file lists the attributes",
                     ));
                 }
-                self.write_each(client, &self.select(client, names, group).await?, verb, attrs).await
+                self.write_each(client, &self.select(client, names, group).await?, verb, &attrs).await
             }
         }
     }
@@ -237,6 +258,9 @@ impl ObjectCommand {
                 return Err(Failure::InvalidArguments("without a terminal, --all and --tag need --yes"));
             }
             false => {}
+        }
+        if of_vm.force {
+            power::kill_for_deletion(client, objects.iter().map(|(_, vm)| vm)).await;
         }
         let attrs = Vec::from_iter(of_vm.volumes.then(|| "volumes=yes".to_owned()));
         let exit_code =

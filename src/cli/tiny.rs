@@ -20,9 +20,10 @@ use tokio::time::timeout;
 
 pub(super) const NAME: &str = "tiny";
 
-const SCRIPTS: [(&str, &str); 4] = [
+const SCRIPTS: [(&str, &str); 5] = [
     ("make-tiny", include_str!("../../guest-image/make-tiny")),
     ("image.sh", include_str!("../../guest-image/image.sh")),
+    ("modprobe", include_str!("../../guest-image/modprobe")),
     ("container", include_str!("../../guest-image/container")),
     ("init", include_str!("../../guest-image/init")),
 ];

@@ -5,13 +5,22 @@ use crate::output::warn;
 use blixard_text::{attrs, env_file};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Well above the limit of a job's environment, to allow for comments.
 const FILE_BYTES_MAX: usize = 64 << 10;
 
+/// The files' variables, as `env=` words that have yet to be quoted.
+pub fn attributes(paths: &[PathBuf]) -> Result<Vec<String>, Failure> {
+    let mut words = Vec::new();
+    for path in paths {
+        words.extend(read(path)?.iter().map(|(name, value)| format!("env={name}:={value}")));
+    }
+    Ok(words)
+}
+
 /// Prints its warnings.
-pub fn read(path: &Path) -> Result<BTreeMap<String, String>, Failure> {
+fn read(path: &Path) -> Result<BTreeMap<String, String>, Failure> {
     let read = || {
         let mut bytes = Vec::new();
         std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;

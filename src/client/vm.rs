@@ -101,7 +101,7 @@ pub async fn until_devices_are_set(
     earlier_error: &str,
 ) -> Result<(), Failure> {
     let mut keys = attrs.iter().filter_map(|word| word.split('=').next());
-    if !keys.any(|key| matches!(key, "disk" | "iops" | "bandwidth" | "nic" | "size" | "backup" | "protect")) {
+    if !keys.any(|key| matches!(key, "disk" | "iops" | "bandwidth" | "nic" | "mount" | "size" | "backup" | "protect")) {
         return Ok(());
     }
     let Ok(vm) = tokio::time::timeout(SETTINGS_TIMEOUT, follow(client, id, has_device_settings)).await else {

@@ -2,9 +2,11 @@
 //! commands' output and exit status.
 
 use super::exec_protocol::{GuestCommandSpec, GuestExit};
+use super::service::Supervisor;
 use super::session::{SessionSpec, WindowSize};
 use super::{MSIZE, handshake};
-use blixard_ninep::client::{Client, ClientError, ClientFile, Follow};
+pub use blixard_ninep::client::ClientError;
+use blixard_ninep::client::{Client, ClientFile, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use bytes::Bytes;
@@ -128,6 +130,14 @@ impl GuestClient {
         let write =
             async { self.0.open("freeze", open::WRITE_ONLY).await?.write_with_timeout(None, 0, verb.as_bytes()).await };
         tokio::time::timeout(timeout, write).await.unwrap_or(Err(ClientError::TimedOut(timeout)))
+    }
+
+    /// Connects to the supervisor of a container's entry point.
+    ///
+    /// # Errors
+    /// ENOENT if the agent is too old to have one.
+    pub async fn supervisor(&self) -> Result<Supervisor, ClientError> {
+        Ok(Supervisor { file: self.0.open("service", open::READ_WRITE).await?, received: Vec::new() })
     }
 
     /// Starts a job. The guest kills it when this connection closes.

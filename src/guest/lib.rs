@@ -6,6 +6,7 @@
 //!                  reseed TEXT: rekey the kernel's random generator with this seed
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
+//!   /service       in a container's VM, a connection to the supervisor of its entry point
 //!   /exec/new      write a command, then read its number from the same open file
 //!   /exec/session  the same for an exec session, which lasts until this file is closed
 //!   /exec/N/ctl    signal NUMBER: signal all its processes; end: close stdin; resize COLUMNSxROWS
@@ -19,6 +20,7 @@
 //! - [`handshake`]: the exchange that starts a connection on a connectionless channel
 //! - [`exec_protocol`]: the line formats of a command and its exit status
 //! - [`session`]: the line format of an exec session's command
+//! - [`service`]: the messages of `/service`
 //! - [`ssh_keys`]: changes to the default user's SSH keys
 //! - [`client`]: the host's side
 //! - the crate in `agent/`: the guest's side, the program `blixard-guest`
@@ -31,6 +33,7 @@ pub mod container;
 pub mod exec_protocol;
 pub mod handshake;
 pub mod script;
+pub mod service;
 pub mod session;
 pub mod ssh_keys;
 

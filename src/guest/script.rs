@@ -15,11 +15,16 @@ pub enum ScriptError {
 }
 
 /// Fails with its standard error unless it exits with 0.
-pub async fn run(guest: &GuestClient, argv: &[&str], input: &str, timeout: Duration) -> Result<(), ScriptError> {
+pub async fn run(
+    guest: &GuestClient,
+    argv: &[&str],
+    input: impl AsRef<[u8]>,
+    timeout: Duration,
+) -> Result<(), ScriptError> {
     let spec = SessionSpec { argv: argv.iter().map(|word| (*word).to_owned()).collect(), ..SessionSpec::default() };
     let run = async {
         let (command, _lease) = guest.start_session(&spec).await?;
-        command.write_stdin(0, input.as_bytes()).await?;
+        command.write_stdin(0, input.as_ref()).await?;
         command.close_stdin().await?;
         match command.wait().await?.reason {
             GuestExitReason::Code(0) => Ok(()),

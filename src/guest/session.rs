@@ -48,6 +48,8 @@ pub struct SessionSpec {
     pub env: Vec<(String, String)>,
     /// The working directory, absolute or relative to root's home directory.
     pub cwd: Option<String>,
+    /// `USER[:GROUP]`, in place of root. An older agent refuses it with EINVAL.
+    pub user: Option<String>,
     /// Run on a pseudo-terminal of this size instead of pipes.
     pub terminal: Option<WindowSize>,
     /// `argv` names one of the agent's own services. An agent that has none refuses the session with EINVAL.
@@ -61,8 +63,9 @@ impl SessionSpec {
         let env = self.env.iter().map(|(name, value)| format!("env={}", quote(&format!("{name}={value}"))));
         let cwd = self.cwd.iter().map(|cwd| format!("cwd={}", quote(cwd)));
         let terminal = self.terminal.iter().map(|size| format!("tty={size}"));
+        let user = self.user.iter().map(|user| format!("user={}", quote(user)));
         let service = self.is_service.then(|| "service".to_owned());
-        args.chain(env).chain(cwd).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
+        args.chain(env).chain(cwd).chain(user).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
     }
 
     /// Parses a line that [`SessionSpec::print`] produced.
@@ -73,7 +76,7 @@ impl SessionSpec {
         SessionSpec::from_attrs(attrs::parse_words(line)?)
     }
 
-    /// Builds a specification from `arg=`, `env=`, `cwd=` and `tty=`.
+    /// Builds a specification from `arg=`, `env=`, `cwd=`, `user=` and `tty=`.
     ///
     /// # Errors
     /// EINVAL for another attribute, a bad value or a missing program; EMSGSIZE beyond [`SPEC_BYTES_MAX`].
@@ -85,6 +88,7 @@ impl SessionSpec {
                 ("env", Some(variable)) => spec.env.push(parse_variable(&variable)?),
                 ("service", None) => spec.is_service = true,
                 ("cwd", Some(cwd)) => spec.cwd = Some(cwd),
+                ("user", Some(user)) => spec.user = Some(user),
                 ("tty", Some(size)) => spec.terminal = Some(size.parse()?),
                 _ => return Err(Refusal::invalid(format!("invalid attribute '{}'", shown(&key)))),
             }
@@ -92,11 +96,16 @@ impl SessionSpec {
         if spec.argv.first().is_none_or(String::is_empty) {
             return Err(Refusal::invalid("invalid command: it names no program; use cmd=LINE or arg=PROGRAM"));
         }
-        if spec.print().len() > SPEC_BYTES_MAX {
+        spec.check_size().map(|()| spec)
+    }
+
+    /// Fails with EMSGSIZE beyond [`SPEC_BYTES_MAX`].
+    pub fn check_size(&self) -> Result<(), Refusal> {
+        if self.print().len() > SPEC_BYTES_MAX {
             let message = format!("the command and its environment exceed the limit of {} KiB", SPEC_BYTES_MAX >> 10);
             return Err(Refusal::new(Code::TooLong, message));
         }
-        Ok(spec)
+        Ok(())
     }
 }
 
@@ -123,7 +132,7 @@ mod tests {
         ) {
             let argv = [vec!["program".to_owned()], args].concat();
             let terminal = size.map(|(columns, rows)| WindowSize { columns, rows });
-            let spec = SessionSpec { argv, env, cwd, terminal, is_service };
+            let spec = SessionSpec { argv, env, user: cwd.clone(), cwd, terminal, is_service };
             prop_assert_eq!(SessionSpec::parse(&spec.print()), Ok(spec));
         }
     }

@@ -9,6 +9,7 @@ use blixard_guest::container::ContainerConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::description::Description;
 use crate::error::{OciError, Result};
 use crate::layer::{Layer, Member, normalized};
 use crate::manifest::{
@@ -28,6 +29,8 @@ struct ImageFiles {
     config: String,
     layers: Vec<String>,
     repo_tags: Option<Vec<String>>,
+    #[serde(skip)]
+    manifest: Option<String>,
 }
 
 impl Archive {
@@ -51,9 +54,9 @@ impl Archive {
         Ok(found)
     }
 
-    pub(crate) fn image(&self, tag: Option<&str>) -> Result<(ContainerConfig, Vec<Layer>)> {
+    pub(crate) fn image(&self, tag: Option<&str>) -> Result<(ContainerConfig, Description, Vec<Layer>)> {
         let files = if self.member("index.json").is_ok() { self.oci_files(tag)? } else { self.docker_files(tag)? };
-        let (config, contents) = self.json::<ImageConfig>(&files.config)?.into_parts()?;
+        let (config, process, contents) = self.json::<ImageConfig>(&files.config)?.into_parts()?;
         if contents.len() != files.layers.len() {
             return Err(OciError::Layers);
         }
@@ -65,7 +68,9 @@ impl Archive {
             .iter()
             .zip(contents)
             .map(|(name, contents)| Ok(Layer { member: self.member(name)?, contents }));
-        Ok((config, layers.collect::<Result<_>>()?))
+        let digest = Digest::of(&self.document(files.manifest.as_ref().unwrap_or(&files.config))?);
+        let description = Description::of(&digest, &config, &process);
+        Ok((config, description, layers.collect::<Result<_>>()?))
     }
 
     fn oci_files(&self, tag: Option<&str>) -> Result<ImageFiles> {
@@ -81,6 +86,7 @@ impl Archive {
                         config: config.digest.path(),
                         layers: layers.iter().map(|layer| layer.digest.path()).collect(),
                         repo_tags: None,
+                        manifest: Some(name),
                     });
                 }
             };
@@ -106,13 +112,17 @@ impl Archive {
     }
 
     fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T> {
+        Ok(serde_json::from_slice(&self.document(name)?)?)
+    }
+
+    fn document(&self, name: &str) -> Result<Vec<u8>> {
         let member = self.member(name)?;
         if member.bytes > DOCUMENT_BYTES_MAX as u64 {
             return Err(OciError::Limit(DOCUMENT_BYTES_MAX, "bytes for a manifest"));
         }
         let mut bytes = Vec::new();
         member.open()?.read_to_end(&mut bytes)?;
-        Ok(serde_json::from_slice(&bytes)?)
+        Ok(bytes)
     }
 }
 
@@ -122,6 +132,19 @@ fn tagged<T>(mut images: Vec<T>, tag: Option<&str>, tags: fn(&T) -> Vec<&str>) -
         BTreeSet::from_iter(images.iter().filter_map(|image| tags(image).first().map(|tag| tag.to_string())))
     };
     let all = Vec::from_iter(names(&images));
-    images.retain(|image| tag.is_none_or(|tag| tags(image).contains(&tag)));
+    if let Some(tag) = tag {
+        if images.iter().any(|image| tags(image).contains(&tag)) {
+            images.retain(|image| tags(image).contains(&tag));
+        } else {
+            images.retain(|image| tags(image).iter().any(|own| short_name(own) == short_name(tag)));
+        }
+    }
     if images.is_empty() || names(&images).len() > 1 { Err(OciError::Ambiguous(all.join(", "))) } else { Ok(images) }
+}
+
+/// A name without the parts that Docker and Podman add to it.
+fn short_name(name: &str) -> &str {
+    let prefixes = ["docker.io/library/", "docker.io/", "library/", "localhost/"];
+    let name = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
+    name.strip_suffix(":latest").unwrap_or(name)
 }

@@ -5,7 +5,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
-use blixard_guest::container::{CONFIG_BYTES_MAX, CONFIG_OFFSET, ContainerConfig, ROOT_OFFSET};
+use blixard_guest::container::{CONFIG_BYTES_MAX, CONFIG_OFFSET, ContainerConfig, EXT4_FEATURES, ROOT_OFFSET};
 
 use crate::error::{OciError, Result};
 
@@ -13,9 +13,7 @@ const SECTOR_BYTES: u64 = 512;
 const PARTITION_TABLE_OFFSET: u64 = 446;
 /// The size of the ext4 file system until a guest grows it. busybox cannot create one with a journal.
 const CHANGES_BYTES: u64 = 24 << 20;
-const EXT4_OPTIONS: &str = "-qFF -b 4096 -I 256 -N 8192 -m 0 -J size=8 -O \
-    none,has_journal,extent,huge_file,large_file,dir_nlink,dir_index,filetype,ext_attr,extra_isize,sparse_super,\
-    flex_bg,meta_bg,metadata_csum,64bit";
+const EXT4_OPTIONS: &str = "-qFF -b 4096 -I 256 -N 8192 -m 0 -J size=8";
 const EXT4_UUID: &str = "b11ca2d0-0c10-4000-8000-000000000001";
 const SQUASHFS_OPTIONS: &str = "-tar -noappend -quiet -no-progress -exit-on-error -comp zstd -Xcompression-level 3 \
     -mem 256M -processors 2 -root-mode 755";
@@ -36,8 +34,10 @@ pub(crate) fn build(
     let disk = File::options().write(true).open(output)?;
     let changes = disk.metadata()?.len().next_multiple_of(ROOT_OFFSET);
     disk.set_len(changes + CHANGES_BYTES)?;
-    let options =
-        format!("{EXT4_OPTIONS} -U {EXT4_UUID} -E offset={changes},hash_seed={EXT4_UUID},nodiscard,root_owner=0:0");
+    let options = format!(
+        "{EXT4_OPTIONS} -O {EXT4_FEATURES} -U {EXT4_UUID} \
+         -E offset={changes},hash_seed={EXT4_UUID},nodiscard,root_owner=0:0"
+    );
     run("/usr/sbin/mke2fs", options.split(' ').chain([output, &format!("{}k", CHANGES_BYTES >> 10)]), 1, |_| Ok(()))?;
     // Linux cuts a partition off at the end of the disk.
     let table = [partition(ROOT_OFFSET, changes), partition(changes, u64::MAX), vec![0; 32], vec![0x55, 0xaa]];

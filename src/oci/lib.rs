@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod archive;
+mod description;
 mod disk;
 mod error;
 mod layer;
@@ -21,16 +22,18 @@ use error::Result;
 use layer::Layer;
 use tree::Tree;
 
-/// `tag` chooses among several images. `bytes_max` limits the decompressed layers together.
-pub fn convert(input: &Path, output: &str, tag: Option<&str>, mut bytes_max: u64) -> Result<()> {
-    let (config, layers) = Archive::open(input)?.image(tag)?;
+/// `tag` chooses among several images. `bytes_max` limits the decompressed layers together. Returns the
+/// image's description, as JSON.
+pub fn convert(input: &Path, output: &str, tag: Option<&str>, mut bytes_max: u64) -> Result<String> {
+    let (config, description, layers) = Archive::open(input)?.image(tag)?;
     let mut tree = Tree::default();
     for (number, layer) in layers.iter().enumerate() {
         bytes_max -= layer.read(bytes_max, |index, path, inode, _| tree.apply((number, index), path, inode))?;
     }
     tree.create_dir_all(Path::new(&config.dir))?;
     let newest = tree.nodes.values().map(|node| node.inode.mtime).max().unwrap_or_default();
-    disk::build(output, &config, newest, |stream| write_merged(&tree, &layers, stream))
+    disk::build(output, &config, newest, |stream| write_merged(&tree, &layers, stream))?;
+    Ok(serde_json::to_string(&description)?)
 }
 
 /// Writes the tree as a tar archive.

@@ -1,5 +1,6 @@
 //! The JSON documents of an image, in OCI's form and in Docker's.
 
+use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -121,31 +122,41 @@ struct RootFs {
 /// Docker writes `null` for what is not set.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Process {
+pub(crate) struct Process {
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
     working_dir: Option<String>,
     user: Option<String>,
     stop_signal: Option<String>,
+    pub(crate) exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+    pub(crate) volumes: Option<BTreeMap<String, IgnoredAny>>,
+    pub(crate) healthcheck: Option<HealthCheck>,
+    pub(crate) shell: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct HealthCheck {
+    pub(crate) test: Option<Vec<String>>,
 }
 
 impl ImageConfig {
-    /// Also returns the digests of the decompressed layers.
-    pub(crate) fn into_parts(self) -> Result<(ContainerConfig, Vec<Digest>)> {
+    /// Also returns the settings that the disk does not store, and the digests of the decompressed layers.
+    pub(crate) fn into_parts(self) -> Result<(ContainerConfig, Process, Vec<Digest>)> {
         if !self.platform.is_ours() {
             return Err(OciError::Platform(self.platform.name()));
         }
-        let process = self.config.unwrap_or_default();
+        let mut process = self.config.unwrap_or_default();
         let dir = process.working_dir.as_deref().map(|dir| dir.trim_start_matches('/')).filter(|dir| !dir.is_empty());
         let config = ContainerConfig {
             dir: dir.map(|dir| format!("/{dir}")).unwrap_or_default(),
-            env: process.env.unwrap_or_default(),
-            entry_point: process.entrypoint.unwrap_or_default(),
-            command: process.cmd.unwrap_or_default(),
-            user: process.user.unwrap_or_default(),
-            stop_signal: process.stop_signal.unwrap_or_default(),
+            env: process.env.take().unwrap_or_default(),
+            entry_point: process.entrypoint.take().unwrap_or_default(),
+            command: process.cmd.take().unwrap_or_default(),
+            user: process.user.take().unwrap_or_default(),
+            stop_signal: process.stop_signal.take().unwrap_or_default(),
         };
-        Ok((config, self.rootfs.diff_ids.unwrap_or_default()))
+        Ok((config, process, self.rootfs.diff_ids.unwrap_or_default()))
     }
 }

@@ -1,6 +1,6 @@
 //! Applies the entries of layers to a tree of names, as if they were unpacked in a chroot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
@@ -36,6 +36,8 @@ pub(crate) struct Tree {
     pub(crate) nodes: BTreeMap<PathBuf, Node>,
     layer: usize,
     entries: usize,
+    /// The device files, which are dropped because a container gets its own /dev.
+    devices: BTreeSet<PathBuf>,
 }
 
 impl Tree {
@@ -68,11 +70,11 @@ impl Tree {
         if node.inode.kind.is_hard_link() {
             let target = normalized(&node.inode.link)?;
             let target = self.resolve(target.parent().unwrap_or(&target))?.join(target.file_name().unwrap_or_default());
-            let target = self.nodes.get(&target).filter(|target| !target.inode.kind.is_dir());
-            node = Node {
-                layer: node.layer,
-                ..target.ok_or_else(|| refused(&path, "is a hard link to no file"))?.clone()
-            };
+            match self.nodes.get(&target).filter(|target| !target.inode.kind.is_dir()) {
+                Some(target) => node = Node { layer: node.layer, ..target.clone() },
+                None if self.devices.contains(&target) => node.inode.kind = EntryType::Char,
+                None => return Err(refused(&path, "is a hard link to no file")),
+            }
         }
         if !node.inode.kind.is_dir() {
             self.remove(&path, usize::MAX);
@@ -80,8 +82,10 @@ impl Tree {
         match node.inode.kind {
             EntryType::Regular | EntryType::Directory | EntryType::Fifo => {}
             EntryType::Symlink if (1..=PATH_BYTES_MAX).contains(&node.inode.link.as_os_str().len()) => {}
-            // A container gets its own /dev.
-            EntryType::Char | EntryType::Block => return Ok(()),
+            EntryType::Char | EntryType::Block => {
+                self.devices.insert(path);
+                return Ok(());
+            }
             _ => return Err(refused(&path, "is of an unknown type, or an invalid link")),
         }
         self.nodes.insert(path, node);

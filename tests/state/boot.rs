@@ -23,7 +23,7 @@ pub fn add_images(mut cluster: Cluster) -> Cluster {
         cluster
             .submit_ok(user("root"), Command::ImageImport { name: name.to_owned(), request: ImportRequest::default() });
         let disk = DiskImage { sha256: digit.repeat(64), format, virtual_bytes: 99 * MIB + 512, firmware };
-        let (attempt, report) = (cluster.state.seq(), ImportReport::Ready { disk, size_bytes: MIB });
+        let (attempt, report) = (cluster.state.seq(), ImportReport::Ready { disk, size_bytes: MIB, container: None });
         cluster.submit_ok(Principal::Agent, Command::ImageReport { name: name.to_owned(), attempt, report });
     }
     cluster

@@ -27,7 +27,7 @@ fn report(cluster: &Cluster, report: ImportReport) -> Command {
 fn ready(digit: &str) -> ImportReport {
     let (format, firmware) = (DiskFormat::Raw, Firmware::Bios);
     let disk = DiskImage { sha256: digit.repeat(64), format, virtual_bytes: 1 << 20, firmware };
-    ImportReport::Ready { disk, size_bytes: 1 << 20 }
+    ImportReport::Ready { disk, size_bytes: 1 << 20, container: None }
 }
 
 /// Uploads a file as ann to a node other than the first. Its hash consists of `digit`.

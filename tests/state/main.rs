@@ -44,6 +44,7 @@ mod routing;
 mod rules;
 mod schedules;
 mod secrets;
+mod services;
 mod sharing;
 mod snapshots;
 mod steps;

@@ -602,7 +602,7 @@ impl Model {
             | VmReport::VolumeMissing { .. }
             | VmReport::SnapshotsFound { .. }
             | VmReport::Migration { .. } => panic!("migration has its own model"),
-            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue => {
+            VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {
                 panic!("snapshots have their own tests")
             }
             VmReport::Paused => "paused",

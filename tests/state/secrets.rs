@@ -47,7 +47,7 @@ fn open(key: &Key, secret: &Secret) -> Option<Vec<u8>> {
 }
 
 /// A cluster in which ann's secret `token` has the value `old`.
-fn with_token() -> (Cluster, Key) {
+pub fn with_token() -> (Cluster, Key) {
     let mut cluster = cluster();
     let key = add_key(&mut cluster);
     cluster.submit_ok(user("ann"), secret("token", SecretVerb::Create));

@@ -230,7 +230,7 @@ fn table_is_complete_and_closed() {
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
-        VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue => {}
+        VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}
         VmReport::Hardware(_)
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }

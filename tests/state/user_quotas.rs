@@ -167,7 +167,7 @@ fn finish_import(cluster: &mut Cluster, name: &str, size_bytes: u64) -> &'static
     let attempt = cluster.state.images.named(name).unwrap().import.as_ref().unwrap().attempt;
     let (format, firmware) = (DiskFormat::Raw, Firmware::Bios);
     let disk = DiskImage { sha256: "a".repeat(64), format, virtual_bytes: size_bytes, firmware };
-    let report = ImportReport::Ready { disk, size_bytes };
+    let report = ImportReport::Ready { disk, size_bytes, container: None };
     cluster.submit_ok(Principal::Agent, Command::ImageReport { name: name.to_owned(), attempt, report });
     cluster.state.images.named(name).unwrap().state_name()
 }

@@ -95,8 +95,30 @@ impl RestoreSpec {
         )))
     }
 
+    pub(super) fn values(&self, key: &str) -> Vec<String> {
+        self.saved.iter().chain(&self.given).filter(|(own, _)| own == key).map(|(_, value)| value.clone()).collect()
+    }
+
+    /// The cluster leaves out the secrets that this user cannot give to the new VM.
+    pub(super) async fn note_dropped_secrets(&self, client: &Client, id: &str) -> Result<(), Failure> {
+        let wanted = self.values("secret");
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let vm = Object::of_vm(client, id).await?;
+        if vm.value("spec/secrets").as_array().is_none_or(|kept| kept.len() < wanted.len()) {
+            note(format!(
+                "a secret that is missing or not yours is left out; user '{}' can run: blixard set {id} secret={}",
+                vm.get("owner"),
+                wanted.join(" secret=")
+            ));
+        }
+        Ok(())
+    }
+
     pub(super) fn set_image(&mut self, image: &str) {
         self.saved.retain(|(key, _)| key != "image");
+        self.given.retain(|(key, _)| key != "image");
         self.given.push(("image".to_owned(), image.to_owned()));
     }
 

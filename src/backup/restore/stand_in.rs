@@ -2,14 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_ninep::client::Client;
 use blixard_text::chunk_request::CHUNK_BYTES;
 
 use crate::qcow2::Layout;
+use crate::settle;
 use crate::upload::Upload;
-use crate::{note, settle};
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
+
+pub(super) fn name(is_container: bool) -> &'static str {
+    if is_container { RESTORED_CONTAINER } else { "restored-disk" }
+}
 
 /// Returns its name, and sets `created` if it was not there.
 pub(super) async fn import(
@@ -17,8 +22,7 @@ pub(super) async fn import(
     is_container: bool,
     created: &mut Option<&'static str>,
 ) -> Result<&'static str, Failure> {
-    let name = if is_container { "restored-container" } else { "restored-disk" };
-    note(format!("the VM's disk image was not found in this cluster; using the empty image '{name}'"));
+    let name = name(is_container);
     let directory = format!("images/{name}");
     let status = Object::read_if_exists(client, &directory).await?;
     if status.is_none_or(|status| status.get("state") == "failed") {

@@ -13,9 +13,11 @@ use crate::verify::verify_chunks;
 use crate::vm_json::VmJson;
 use crate::{explained, interruptible, note, read, read_if_exists};
 use blixard_client::failure::Failure;
+use blixard_client::json::Object;
 use blixard_client::progress::with_spinner;
 use blixard_client::vm::{self, write};
 use blixard_ninep::client::Client;
+use blixard_text::attrs::quote;
 use blixard_text::{Code, size};
 use blixard_util::signals::ShutdownSignals;
 
@@ -52,7 +54,22 @@ pub(super) async fn restore_vm(
         None => restore.create().await?,
     };
     source.report(keeps_disk);
+    if source.manifest.container && !keeps_disk {
+        note_other_image(&Object::of_vm(client, &id).await?, &source.manifest);
+    }
     Ok(id)
+}
+
+fn note_other_image(vm: &Object, manifest: &Manifest) {
+    let image = vm.get("spec/image");
+    if vm.text("image_sha256") == manifest.image_sha256.as_deref() || image == stand_in::name(true) {
+        return;
+    }
+    if vm.text("first_image").is_some() {
+        note(format!("the backup is of another image; the VM switches to '{image}' unless you set image= first"));
+    } else {
+        note(format!("the VM runs the image that is in the backup, although it has image={image}"));
+    }
 }
 
 /// What a restore has created, and must remove if it fails.
@@ -146,7 +163,14 @@ impl Restore<'_> {
             return Err(Failure::Vm(format!("a VM named '{name}' already exists; choose another name with --name")));
         }
         self.verify()?;
-        let needs_stand_in = self.spec.lacks_disk_image(client, &self.manifest).await?;
+        let lacks_image = self.spec.lacks_disk_image(client, &self.manifest).await?;
+        if lacks_image {
+            let name = stand_in::name(self.manifest.container);
+            note(format!("the VM's disk image was not found in this cluster; using the empty image '{name}'"));
+        }
+        // The disk was not made from this image, so the VM gets it as the saved one did.
+        let is_set_later = self.manifest.image_changed && self.manifest.disk.is_some() && !lacks_image;
+        let later_image = self.spec.values("image").pop().filter(|_| is_set_later);
         self.spec.drop_missing_objects(client).await?;
         if let Some(owner) = &self.manifest.owner
             && matches!(read_if_exists(client, &format!("users/{owner}/status")).await, Ok(None))
@@ -157,7 +181,7 @@ impl Restore<'_> {
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let mut created = Created::default();
         let restored = async {
-            if needs_stand_in {
+            if lacks_image || is_set_later {
                 let importing = stand_in::import(client, self.manifest.container, &mut created.image);
                 self.spec.set_image(interruptible(client, &mut signals, importing).await?);
             }
@@ -165,6 +189,10 @@ impl Restore<'_> {
             // Not interruptible: the VM's number must be known in order to delete it.
             let (operation, id) = self.new_vm().await.map_err(|failure| Failure::Vm(format!("{failure}; {advice}")))?;
             created.vm = Some(id.clone());
+            if let Some(image) = later_image {
+                write(client, &id, "ctl", &format!("set image={}\n", quote(&image))).await?;
+            }
+            self.spec.note_dropped_secrets(client, &id).await?;
             let filling = interruptible(client, &mut signals, self.complete(operation, &id));
             with_spinner(&format!("restoring {}", self.backup), filling).await.map(|()| id)
         };

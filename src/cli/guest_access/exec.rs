@@ -25,7 +25,10 @@ pub struct Exec {
     /// Set an environment variable; may be repeated
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// The working directory; default: root's home directory
+    /// Run as this user, by name or number; default: root
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// The working directory; default: a container's own, or the user's home directory
     #[arg(long, value_name = "DIR")]
     cwd: Option<String>,
     /// Use a pseudo-terminal; the default when standard input, output and error are all terminals
@@ -53,6 +56,7 @@ impl Exec {
             attributes.extend([attribute("tty", &terminal::size()), attribute("env", &format!("TERM={term}"))]);
         }
         attributes.extend(self.env.iter().map(|variable| attribute("env", variable)));
+        attributes.extend(self.user.iter().map(|user| attribute("user", user)));
         attributes.extend(self.cwd.iter().map(|cwd| attribute("cwd", cwd)));
         attributes.push(attribute("in", if has_input { "held" } else { "none" }));
         attributes

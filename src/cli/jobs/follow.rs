@@ -2,6 +2,7 @@
 
 use super::received::Received;
 use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_job, read_state};
+use crate::vms::logs::last_lines;
 use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
 use blixard_client::output::{print, stdout_closed};
@@ -26,7 +27,7 @@ pub(super) const EXIT_CANCELLED: u8 = 128 + 2;
 pub(super) async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
     let (mut code, members) = (0, array_members(client, job).await?);
     for member in &members {
-        let ended = match follow(client, member).await {
+        let ended = match follow(client, member, None).await {
             // The member's keep= expired before we reached it. Use the array's state in place of its own.
             Err(Failure::At { error: ClientError::Refused { errno }, .. })
                 if errno == Code::NotFound.errno() && members.len() > 1 =>
@@ -55,11 +56,33 @@ pub(super) struct Outcome {
 #[derive(Default)]
 struct Printed {
     attempt: u64,
+    /// `--tail`, until it has been applied.
+    tail: Option<usize>,
     out: Received,
     err: Received,
 }
 
 impl Printed {
+    /// Counts all but the last lines of the output so far as printed.
+    async fn skip_to_tail(&self, client: &Client, job: &str, lines: Option<usize>) -> Result<(), Failure> {
+        let Some(lines) = lines else { return Ok(()) };
+        for (name, shown) in [("out", &self.out), ("err", &self.err)] {
+            let path = format!("jobs/{job}/{name}");
+            let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
+            let mut kept = Vec::new();
+            loop {
+                let part = file.read(shown.bytes() + kept.len() as u64).await.map_err(at(&path))?;
+                if part.is_empty() {
+                    break;
+                }
+                kept.extend(part);
+                let skipped = kept.len() - last_lines(&kept, lines).len();
+                shown.record(kept.drain(..skipped).as_slice());
+            }
+        }
+        Ok(())
+    }
+
     /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
     fn check_complete(&self, job: &str, result: &Object) -> bool {
         let mut is_complete = true;
@@ -81,13 +104,13 @@ impl Printed {
 
 /// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
 /// the last one has output.
-pub(super) async fn follow(client: &Client, job: &str) -> Result<Outcome, Failure> {
+pub(super) async fn follow(client: &Client, job: &str, tail: Option<usize>) -> Result<Outcome, Failure> {
     let path = format!("jobs/{job}/events");
     let mut events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let (mut lines, mut offset) = (String::new(), 0);
     // The `running` event may be too old to be replayed.
     let is_running = read_state(client, job).await? == "running";
-    let mut printed = Printed::default();
+    let mut printed = Printed { tail, ..Printed::default() };
     if is_running {
         print_new_attempt(client, job, &mut printed).await?;
     }
@@ -166,7 +189,9 @@ async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) ->
     if attempt <= printed.attempt || (is_queued && !status.value("exit").is_object()) {
         return Ok(());
     }
+    let tail = printed.tail;
     *printed = Printed { attempt, ..Printed::default() };
+    printed.skip_to_tail(client, job, tail).await?;
     stream_output(client, job, printed).await
 }
 
@@ -281,10 +306,11 @@ async fn copy_to(
 }
 
 /// Returns false if the attempt has ended and part of its output is missing.
-pub(super) async fn print_once(client: &Client, job: &str) -> Result<bool, Failure> {
+pub(super) async fn print_once(client: &Client, job: &str, tail: Option<usize>) -> Result<bool, Failure> {
     // Read first: an attempt that ends later has more output. If this fails, so does the open below.
     let result = read_job(client, job).await.unwrap_or_default();
     let printed = Printed::default();
+    printed.skip_to_tail(client, job, tail).await?;
     for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
         let path = format!("jobs/{job}/{name}");
         let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;

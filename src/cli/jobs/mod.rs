@@ -33,7 +33,8 @@ pub(super) const EXIT_NEVER_RAN: u8 = 125;
 /// The arguments of `blixard run`.
 #[derive(Debug, Clone, Args)]
 pub struct Run {
-    /// The shell command line to run. Attributes may precede it, unless it contains '='
+    /// The shell command line to run. Attributes may precede it, unless it starts like one. Without it, a container
+    /// image's own command runs
     cmd: String,
     /// The job's attributes; `blixard cat jobs/new` lists them
     #[arg(value_name = "ATTR=VALUE")]
@@ -71,6 +72,9 @@ pub struct Logs {
     /// Follow the output until the job or the VM ends
     #[arg(short, long)]
     pub(super) follow: bool,
+    /// Start with the last N lines; for a job, of each of its two streams
+    #[arg(short = 'n', long, value_name = "N")]
+    pub(super) tail: Option<usize>,
     /// A job's number, or a VM's name; after 'vm', a number is a VM too
     #[arg(value_name = "JOB")]
     pub(super) job: String,
@@ -88,11 +92,10 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     if run.stdin && has("in=") && !has("in=open") {
         return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
     }
-    let mut words = vec![quote_attribute(&format!("cmd={cmd}"))];
-    for path in &run.env_file {
-        words
-            .extend(env_file::read(path)?.iter().map(|(name, value)| quote_attribute(&format!("env={name}:={value}"))));
-    }
+    // An empty command stands for that of the image.
+    let has_command = cmd.is_empty() && (has("cmd=") || has("argv="));
+    let mut words = if has_command { Vec::new() } else { vec![quote_attribute(&format!("cmd={cmd}"))] };
+    words.extend(env_file::attributes(&run.env_file)?.iter().map(|word| quote_attribute(word)));
     words.extend(attrs.iter().map(|word| quote_attribute(word)));
     if !has("in=") {
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
@@ -223,13 +226,13 @@ async fn read_job(client: &Client, job: &str) -> Result<Object, Failure> {
 
 /// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
 /// affect the others.
-pub(super) async fn logs(client: &Client, number: u64, follows: bool) -> Result<ExitCode, Failure> {
+pub(super) async fn logs(client: &Client, number: u64, logs: &Logs) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in array_members(client, &number.to_string()).await? {
         let before = read_error_log(client).await;
-        let printed = match follows {
-            true => follow(client, &job).await.map(|outcome| outcome.is_complete),
-            false => print_once(client, &job).await,
+        let printed = match logs.follow {
+            true => follow(client, &job, logs.tail).await.map(|outcome| outcome.is_complete),
+            false => print_once(client, &job, logs.tail).await,
         };
         let is_incomplete = matches!(printed, Ok(false));
         if !report_refusal(client, printed.map(drop), before).await? || is_incomplete {

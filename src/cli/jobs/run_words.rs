@@ -2,18 +2,29 @@
 
 use blixard_client::failure::Failure;
 
-/// Returns the command and the attributes. If every word contains `=`, the first is the command. Otherwise the command
-/// is the first word that does not look like an attribute.
+/// Returns the command and the attributes. If every word contains `=`, the first is the command, unless it would run
+/// nothing. Otherwise the command is the first word that does not look like an attribute, or is empty.
 pub(super) fn split<'w>(first: &'w str, rest: &'w [String]) -> Result<(&'w str, Vec<&'w str>), Failure> {
     let words: Vec<&str> = std::iter::once(first).chain(rest.iter().map(String::as_str)).collect();
-    let is_ambiguous = words.iter().all(|word| word.contains('='));
-    let at = words.iter().position(|word| is_ambiguous || !is_attribute(word)).unwrap_or(0);
+    let is_ambiguous = words.iter().all(|word| word.contains('=')) && !is_surely_attribute(first);
+    let Some(at) = words.iter().position(|word| is_ambiguous || !is_attribute(word)) else { return Ok(("", words)) };
     let mut attrs = words.clone();
     let cmd = attrs.remove(at);
     match attrs.iter().find(|word| !word.contains('=')) {
         Some(word) => Err(Failure::Unquoted { word: (*word).to_owned(), suggestion: suggestion(&words, at) }),
         None => Ok((cmd, attrs)),
     }
+}
+
+/// False for a line such as `count=3; echo $count`.
+fn is_surely_attribute(word: &str) -> bool {
+    let Some((key, value)) = word.split_once('=').filter(|_| is_attribute(word)) else { return false };
+    if matches!(key, "cmd" | "argv" | "entrypoint")
+        || key == "env" && value.split(' ').next().is_some_and(|first| first.contains('='))
+    {
+        return !value.contains(&format!("${key}")) && !value.contains(&format!("${{{key}"));
+    }
+    !value.contains(|c: char| c.is_whitespace() || ";&|`(<>".contains(c))
 }
 
 fn is_attribute(word: &str) -> bool {
@@ -55,7 +66,15 @@ mod tests {
         assert_eq!(outcome("uname -r", &["vm=web"]), "uname -r: vm=web");
         assert_eq!(outcome("vm=web", &["uname -r", "cpus=2"]), "uname -r: vm=web cpus=2");
         assert_eq!(outcome("a=1 make", &["vm=web"]), "a=1 make: vm=web");
-        assert_eq!(outcome("vm=web", &["a=1 make"]), "vm=web: a=1 make");
+        assert_eq!(outcome("vm=web", &["A=1 make"]), "A=1 make: vm=web");
+    }
+
+    #[test]
+    fn an_attribute_is_never_run_as_an_assignment() {
+        assert_eq!(outcome("image=nosuch", &[]), ": image=nosuch");
+        assert_eq!(outcome("argv=ls\n-l", &["image=x"]), ": argv=ls\n-l image=x");
+        assert_eq!(outcome("cmd=ls; $cmd", &[]), "cmd=ls; $cmd: ");
+        assert_eq!(outcome("n=$(date)", &[]), "n=$(date): ");
     }
 
     #[test]

@@ -1,12 +1,10 @@
-//! What `list`, `set`, `delete` and `logs` say about a VM.
+//! What `list`, `set` and `delete` say about a VM.
 
-use blixard_client::failure::{Failure, at};
+use blixard_client::failure::Failure;
 use blixard_client::json::Object;
-use blixard_client::output::{print, print_error, stdout_closed};
-use blixard_client::text::{cat, print_file};
+use blixard_client::output::print_error;
 use blixard_client::vm::{follow, volume_names};
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
 use blixard_text::size;
 
 pub(crate) const COLUMNS: &[&str] =
@@ -21,7 +19,7 @@ pub(crate) fn row(vm: &Object) -> Vec<String> {
     let tags = vm.words("spec/tags").join(",");
     vec![
         vm.label(),
-        text("state"),
+        if vm.get("service") == "restarting" { text("service") } else { text("state") },
         text("health"),
         text("ip"),
         cpus,
@@ -87,24 +85,4 @@ pub(crate) async fn after_set(client: &Client, id: &str, has_keys: bool) -> Resu
         _ => {}
     }
     Ok(())
-}
-
-pub(crate) async fn logs(client: &Client, vm: &str, follows: bool) -> Result<(), Failure> {
-    let vm = Object::of_vm(client, vm).await?;
-    let log = [format!("vms/{}/log", vm.id())];
-    if !follows || vm.number("pid").is_none() {
-        return cat(client, &log).await;
-    }
-    let path = format!("vms/{}/console", vm.id());
-    let console = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    let copy = async {
-        // The first read attaches the console, so it must not wait for the log.
-        let (first, ()) = tokio::try_join!(async { console.read(0).await.map_err(at(&path)) }, cat(client, &log))?;
-        print(&first)?;
-        print_file(&console, &path).await
-    };
-    tokio::select! {
-        copied = copy => copied,
-        () = stdout_closed() => Err(Failure::PipeClosed),
-    }
 }

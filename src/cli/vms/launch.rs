@@ -4,6 +4,7 @@ use super::parse_duration;
 use super::wait::{self, Goal};
 use crate::userdata;
 use blixard_backup::operation::is_supported;
+use blixard_client::env_file;
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::{print, warn};
@@ -26,6 +27,9 @@ pub struct Launch {
     /// Attributes such as memory=1G or ssh-key="$(cat KEY.pub)"; 'blixard cat vms/new' lists them
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
+    /// Set env= from a file of NAME=VALUE lines; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
     /// A file of cloud-init user data, #cloud-config or a script; '-' is the standard input
     #[arg(long, value_name = "FILE")]
     userdata: Option<PathBuf>,
@@ -81,7 +85,8 @@ fn spec_line(launch: &Launch) -> Result<String, Failure> {
     let positional = [format!("image={}", launch.image), format!("name={}", launch.name)];
     // A key file may have CRLF line ends.
     let words = positional.iter().chain(&launch.attrs).map(|word| quote_attribute(&word.replace('\r', "")));
-    Ok(words.collect::<Vec<_>>().join(" ") + "\n")
+    let variables = env_file::attributes(&launch.env_file)?;
+    Ok(variables.iter().map(|word| quote_attribute(word)).chain(words).collect::<Vec<_>>().join(" ") + "\n")
 }
 
 fn read_userdata(launch: &Launch, path: &Path) -> Result<String, Failure> {

@@ -5,8 +5,9 @@ pub(super) mod describe;
 mod fork;
 pub(super) mod group;
 mod launch;
+pub(super) mod logs;
 mod migrate;
-mod power;
+pub(super) mod power;
 mod snapshot;
 pub(super) mod wait;
 

@@ -4,15 +4,18 @@ use super::group::Group;
 use super::wait::{self, Goal};
 use super::{parse_duration, print_duration};
 use blixard_client::failure::Failure;
-use blixard_client::json::Object;
+use blixard_client::json::{Object, settle};
 use blixard_client::output::print;
-use blixard_client::vm::{parse_vm, write};
+use blixard_client::vm::{parse_vm, volume_names, write};
 use blixard_ninep::client::Client;
 use clap::Args;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The VMs of a node that is down do not stop.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Args)]
 pub struct Targets {
@@ -101,4 +104,24 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
         }
     }
     Ok(exit_code)
+}
+
+/// `delete --force`. The deletion then reports any VM that has not stopped.
+pub(crate) async fn kill_for_deletion(client: &Client, vms: impl Iterator<Item = &Object>) {
+    let mut killed = Vec::new();
+    for vm in vms.filter(|vm| vm.value("spec/protect") != true) {
+        // A user with whom the VM is shared may kill it, but neither change nor delete it.
+        let is_permitted =
+            write(client, &vm.id(), "ctl", &format!("set priority={}\n", vm.value("spec/priority"))).await.is_ok();
+        // Its volumes may stay, so the guest gets a moment to flush them.
+        let has_cache = vm.get("state") == "running" && volume_names(vm).next().is_some();
+        let line = if has_cache { "stop grace=10s\n" } else { "kill\n" };
+        if is_permitted && write(client, &vm.id(), "ctl", line).await.is_ok() {
+            killed.push(vm.id());
+        }
+    }
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    for vm in killed {
+        let _ = tokio::time::timeout_at(deadline, settle(client, &format!("vms/{vm}"))).await;
+    }
 }

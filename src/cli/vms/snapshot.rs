@@ -84,7 +84,11 @@ async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bo
 }
 
 async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
-    let had_failed = Object::of_vm(client, &target.vm).await?.get("state") == "failed";
+    let vm = Object::of_vm(client, &target.vm).await?;
+    let had_failed = vm.get("state") == "failed";
+    if vm.text("first_image").is_some() {
+        warn(format!("{} keeps image={}, whichever it had at the snapshot", vm.label(), vm.get("spec/image")));
+    }
     let Some(status) = request(client, target, &format!("revert name={name}\n")).await? else { return Ok(()) };
     if status.get("disk_job_error").starts_with("reverting") {
         return Err(job_failure(&target.vm, &status));

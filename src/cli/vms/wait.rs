@@ -1,15 +1,18 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
+use super::logs::last_output;
 use blixard_client::failure::{Failure, at};
 use blixard_client::json::Object;
 use blixard_client::output::warn;
 use blixard_client::progress;
+use blixard_client::vm::follow;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use std::time::Duration;
 
 /// The time for one request, so that a VM that has reached its goal is not reported as timed out.
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const STEADY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +47,7 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
     let limit = limit.unwrap_or(Duration::MAX).max(TIMEOUT_MIN);
     let answer = tokio::select! {
         answer = tokio::time::timeout(limit, file.read(0)) => answer,
-        Some(status) = follow_until_failed(client, vm) => return Err(Failure::Vm(explain(&status))),
+        Some(status) = follow_until_failed(client, vm) => return Err(failure(client, &status).await),
     };
     let Ok(line) = answer else {
         return Err(Failure::Vm(format!("timed out: {}", explain(&Object::of_vm(client, vm).await?))));
@@ -63,8 +66,33 @@ pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<D
     if goal == Goal::Suspended && state != "suspended" && status.text("disk_job_error").is_some() {
         return Err(Failure::Vm(format!("VM {vm} is {state}: {}", status.message("disk_job_error"))));
     }
+    if state == "ready" && status.value("container") == true {
+        until_steady(client, vm).await?;
+    }
     let cloud_init_failed = goal == Goal::Ready && status.get("cloud_init") == "error";
-    if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(Failure::Vm(explain(&status))) }
+    if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(failure(client, &status).await) }
+}
+
+/// Waits until a container's entry point has outlasted its first moments, or has ended.
+async fn until_steady(client: &Client, vm: &str) -> Result<(), Failure> {
+    let is_decided = |vm: &Object| {
+        vm.get("state") != "running" || !matches!(vm.get("service"), "starting" | "restarting" | "failed")
+    };
+    // The guest was ready, so only a failure that is known counts.
+    let Ok(status) = tokio::time::timeout(STEADY_TIMEOUT, follow(client, vm, is_decided)).await else { return Ok(()) };
+    let status = status?;
+    if status.get("state") != "running" && status.number("failures") > Some(0) {
+        return Err(failure(client, &status).await);
+    }
+    Ok(())
+}
+
+async fn failure(client: &Client, status: &Object) -> Failure {
+    let mut message = explain(status);
+    if status.get("error").contains("the entry point ") {
+        message.extend(last_output(client, status).await);
+    }
+    Failure::Vm(message)
 }
 
 /// Describes the VM's state and names the command to run next.
@@ -79,6 +107,9 @@ fn explain(status: &Object) -> String {
     ) {
         ("running", true, "error", _) => {
             format!("VM {vm} is running, but cloud-init failed: {}; {guest_log}", status.message("cloud_init_errors"))
+        }
+        ("running", true, ..) if status.text("service").is_some() => {
+            format!("VM {vm} is running, but its service is {}; see 'blixard logs {vm}'", status.get("service"))
         }
         ("running", true, ..) => format!("VM {vm} is running, but cloud-init has not finished; {guest_log}"),
         ("running", _, _, "") => format!(
@@ -117,6 +148,7 @@ async fn follow_until_failed(client: &Client, vm: &str) -> Option<Object> {
 fn phase(status: &Object) -> String {
     let phase = match (status.get("state"), status.value("guest_ready") == true) {
         ("running", true) if status.get("cloud_init") == "running" => "waiting for cloud-init",
+        ("running", true) if status.get("service") == "preparing" => "preparing its image and volumes",
         ("running", _) => "booting",
         (state, _) => state,
     };

@@ -5,8 +5,8 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use zeroize::Zeroizing;
 
-/// The directory of a job's secret files, in its sandbox or its guest.
-pub(super) const SECRETS_DIR: &str = "/run/secrets";
+pub(super) use blixard_guest::container::SECRETS_DIR;
+
 /// In the sandbox of a VM's runner: all the job's secrets, as [`write_secrets`] encodes them.
 pub(super) const GUEST_SECRETS_FILE: &str = "/run/guest-secrets";
 
@@ -22,7 +22,7 @@ pub struct AttemptSecret {
 
 impl AttemptSecret {
     /// Its environment variable, if the files are in `dir`.
-    pub(super) fn env_entry(&self, dir: &str) -> (String, String) {
+    pub fn env_entry(&self, dir: &str) -> (String, String) {
         let value = match self.as_file {
             true => format!("{dir}/{}", self.variable),
             false => String::from_utf8_lossy(&self.value).into_owned(),

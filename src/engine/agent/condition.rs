@@ -17,9 +17,10 @@ const KILL_FAILED: &str = "one of its processes cannot be killed: ";
 const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
 const AWAITING_IMAGE: &str = "waiting for image '";
 const AWAITING_LOCK: &str = "waiting for the disk's lock";
+const AWAITING_VM: &str = "waiting for vm '";
 const WRITE_FAILED: &str = "its disk cannot be written: ";
 
-const PREFIXES: [&str; 10] = [
+const PREFIXES: [&str; 11] = [
     RECORD_UNREADABLE,
     ADOPTION_FAILED,
     PAUSE_FAILED,
@@ -29,6 +30,7 @@ const PREFIXES: [&str; 10] = [
     ACTOR_GIVEN_UP,
     AWAITING_IMAGE,
     AWAITING_LOCK,
+    AWAITING_VM,
     WRITE_FAILED,
 ];
 
@@ -52,6 +54,7 @@ pub(super) enum Condition {
     ActorGivenUp { reason: String },
     FetchingImage { image: String },
     ImageFetchFailed { image: String, reason: String },
+    AwaitingVm { name: String },
     DiskLocked,
     WriteFailed(WriteFault),
 }
@@ -82,6 +85,7 @@ impl fmt::Display for Condition {
                     "{WRITE_FAILED}check the host's storage and quotas; the guest is paused until a retry succeeds"
                 )
             }
+            Condition::AwaitingVm { name } => write!(f, "{AWAITING_VM}{name}' of after=, for up to five minutes"),
             Condition::DiskLocked => {
                 write!(f, "{AWAITING_LOCK}: another process holds it, or the file server keeps it for a lost node")
             }

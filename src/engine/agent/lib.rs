@@ -25,6 +25,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod condition;
+mod container;
 mod copy_detection;
 mod decommission;
 mod error;

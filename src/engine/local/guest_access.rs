@@ -11,4 +11,7 @@ pub trait GuestAccess {
     /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
     /// result: that would keep the connection open after the guest has reset.
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>>;
+
+    /// Makes the guest ready for a user's command, and returns the variables to add. The caller sets the deadline.
+    fn prepare_exec(&self, vm: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>>;
 }

@@ -168,6 +168,7 @@ fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> Str
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let image = image(request)?;
     let (disk, import) = (image.disk.as_ref(), image.import.as_ref());
+    let container = image.container.as_deref();
     let importer = import.filter(|import| import.is_active()).map(|import| &import.node);
     let progress = request.server.image_store().and_then(|store| store.progress(image));
     let text = KeyValues::new()
@@ -188,6 +189,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("format", format(image))
         .optional_line("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
         .optional_line("firmware", disk.filter(|_| !image.is_container()).map(|disk| disk.firmware))
+        .optional_line("digest", container.map(|info| &info.digest))
+        .optional_line("command", container.map(|info| &info.command).filter(|text| !text.is_empty()))
+        .optional_line("ports", container.and_then(|info| joined(&info.ports, ",")))
+        .optional_line("volumes", container.and_then(|info| joined(&info.volumes, ",")))
+        .optional_line("health-check", container.and_then(|info| joined(&info.health_check, " ")))
         .optional_line("owner", import.map(|import| &import.owner))
         .optional_line("users", (!image.users.is_empty()).then(|| image.users.join(",")))
         .optional_line("source", import.map(|import| &import.request.source))
@@ -195,6 +201,10 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("received", progress.map(|progress| progress.received_bytes))
         .optional_line("total", progress.and_then(|progress| progress.total_bytes));
     Ok(text.print())
+}
+
+fn joined(items: &[String], separator: &str) -> Option<String> {
+    (!items.is_empty()).then(|| items.join(separator))
 }
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
@@ -218,7 +228,7 @@ fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         strings: "format owner error",
         numbers: "id size virtual-size received total",
-        lists: "nodes other-files damaged users",
+        lists: "nodes other-files damaged users ports volumes",
         ..json::Types::default()
     };
     Ok(types.print(&status(request)?))

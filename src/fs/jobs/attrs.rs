@@ -68,6 +68,9 @@ fn check_one_command(state: &State, attributes: &Attributes<'_>) -> Result<(), R
     match (attributes.text("cmd"), attributes.text("argv")) {
         // It stands for the image's own command.
         (Some(""), None) if image.is_some_and(|image| image.is_container()) => Ok(()),
+        (Some(""), None) if let Some(name) = attributes.text("image").filter(|_| image.is_none()) => {
+            Err(Refusal::invalid(format!("invalid image={}: it was not found; see images/list", shown(name))))
+        }
         (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(
             "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; read jobs/new for its usage",
         )),

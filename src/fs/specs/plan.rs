@@ -123,6 +123,11 @@ impl Planner<'_> {
             None => format!("create {} {name}", kind.word),
         };
         self.say(&text);
+        if let Some(image) =
+            replaced_image(&self.before, &self.after, name).filter(|_| kind.table.entity == ObjectKind::Vm)
+        {
+            self.say(&format!("# vm {name} leaves its changes outside volumes behind; image={image} returns to them"));
+        }
         if let Some(advice) = advice(&self.after, kind, name) {
             self.say(&format!("# {} {name} {advice}", kind.word));
         }
@@ -197,10 +202,16 @@ fn differences(old: &[Attr], new: &[Attr]) -> String {
     let keys = BTreeSet::from_iter(old.iter().chain(new).map(|attr| attr.key.as_str()));
     let changed = keys.into_iter().filter(|key| values(old, key) != values(new, key)).map(|key| match key {
         // It may hold a token, and reports end up in the logs of CI.
-        "url" => key.to_owned(),
+        "url" | "env" => key.to_owned(),
         _ => format!("{key} {} -> {}", values(old, key), values(new, key)),
     });
     Vec::from_iter(changed).join(", ")
+}
+
+/// The container image that this VM no longer has.
+fn replaced_image(before: &State, after: &State, name: &str) -> Option<String> {
+    let old = before.vms.named(name)?;
+    (old.is_container() && old.spec.image != after.vms.named(name)?.spec.image).then(|| old.spec.image.clone())
 }
 
 /// What the user has yet to do for a changed object.

@@ -7,13 +7,13 @@ use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
 use blixard_engine_state::{Command, SpecChanges, State, Vm, VmId, VmSpec, VmVerb};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, name};
+use blixard_text::{Attr, Refusal, attrs::shown, name, yes_no};
 
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
 /// The attributes accepted by `set`, with the conditions that every verb takes.
 pub(crate) const SETTABLE: &[&str] =
-    VmSpec::ATTRIBUTES.settable_names().with("owner").with("version").with("id").as_slice();
+    VmSpec::ATTRIBUTES.settable_names().with("owner").with("force").with("version").with("id").as_slice();
 
 /// The attributes of a line of `new` that creates a fork.
 const FORKING: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("fork").with("id").as_slice();
@@ -70,6 +70,7 @@ pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     if changes == SpecChanges::default() && name.is_none() {
         return Err(Refusal::invalid("invalid set: no attribute was given; read ctl for the list"));
     }
+    changes.force = attributes.parsed("force", yes_no::parse)?.unwrap_or_default();
     Ok(VmVerb::Set { name, changes })
 }
 

@@ -4,6 +4,7 @@ use super::{devices, migration, warning};
 use crate::core::listing::{Listing, ListingFormat};
 use crate::core::table::RequestContext;
 use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
+use blixard_engine_state::vm::spec::Mount;
 use blixard_engine_state::{HealthCheck, Snapshot, State, Subject, Vm, VmId, VmSpec};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
@@ -26,12 +27,40 @@ pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&
     snapshots.iter().find(|snapshot| u64::from(snapshot.number) == number)
 }
 
-/// The spec as a reader sees it. The commands of `exec:` checks are for those who may run commands in the guest.
+/// The spec as a reader sees it. `env=` and the commands of checks are for those who may run commands in the guest.
 pub(super) fn visible_spec(vm: &Vm, sees_commands: bool) -> Cow<'_, VmSpec> {
-    if sees_commands || !vm.spec.checks.iter().any(|check| matches!(check, HealthCheck::Exec { .. })) {
-        return Cow::Borrowed(&*vm.spec);
+    let mut spec = Cow::Borrowed(&*vm.spec);
+    if sees_commands {
+        return spec;
     }
-    Cow::Owned(VmSpec { checks: vm.spec.checks.iter().map(HealthCheck::redacted).collect(), ..VmSpec::clone(&vm.spec) })
+    if spec.checks.iter().any(|check| matches!(check, HealthCheck::Exec { .. })) {
+        spec.to_mut().checks = vm.spec.checks.iter().map(HealthCheck::redacted).collect();
+    }
+    if !spec.service.env.is_empty() {
+        spec.to_mut().service.env.clear();
+    }
+    spec
+}
+
+/// That of the image that `set image=` has chosen in this spec.
+fn system_sha256<'a>(state: &'a State, vm: &Vm, spec: &VmSpec) -> Option<&'a str> {
+    Some(&state.images.named(vm.system_image(spec)?)?.sha256)
+}
+
+fn image_sha256<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a str> {
+    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.as_ref()?.sha256))
+}
+
+/// With the names of their volumes, which in a copy of a VM are not the serials.
+fn mounts(state: &State, vm: &Vm) -> Vec<Mount> {
+    let mut mounts = vm.effective_spec().service.mounts.clone();
+    for mount in &mut mounts {
+        let mut plugs = vm.plugs.iter().filter(|plug| plug.name() == mount.volume);
+        if let Some(volume) = plugs.find_map(|plug| state.volumes.get(plug.volume()?)) {
+            mount.volume = volume.name.to_string();
+        }
+    }
+    mounts
 }
 
 fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
@@ -135,6 +164,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("mac", vm.mac())
         .optional_line("started", vm.run.started.map(|at| rfc3339(at.millis())))
         .optional_line("guest", vm.is_active().then_some(guest))
+        .optional_line("service", vm.service_state())
         .optional_line("health", vm.health())
         .optional_line("health-action", health_action(vm))
         .optional_line("cloud-init", vm.cloud_init_shown().map(|report| report.status))
@@ -143,7 +173,10 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("generation", vm.generation)
         .line("version", vm.version)
         .line("image", &current.image)
-        .optional_line("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
+        .optional_line("image-sha256", image_sha256(request.state, vm))
+        .optional_line("first-image", vm.first_image.as_deref())
+        .optional_line("mounts", word_list(&mounts(request.state, vm)))
+        .optional_line("after", comma_list(&vm.spec.service.after))
         .optional_line("firmware", current.firmware)
         .optional_line("cdrom", current.cdrom.as_deref())
         .line("hardware", current.hardware.unwrap_or_default())
@@ -224,7 +257,7 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
         "started": vm.run.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.run.guest_ready,
         "cloud_init": vm.cloud_init_shown().map(|report| report.status.to_string()),
-        "image_sha256": vm.boot.as_ref().map(|image| &image.sha256),
+        "image_sha256": image_sha256(state, vm),
         "machine": vm.is_active().then(|| running_spec_json(vm.effective_spec())),
         "generation": vm.generation,
         "version": vm.version,
@@ -252,6 +285,9 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
     let entries = [
         ("identity", Some(vm.identity().to_string().into())),
         ("container", vm.is_container().then_some(true.into())),
+        ("service", vm.service_state().map(Value::from)),
+        ("first_image", vm.first_image.as_deref().map(Value::from)),
+        ("next_image_sha256", system_sha256(state, vm, &vm.spec).map(Value::from)),
         ("instance_id", vm.boot.is_some().then(|| vm.instance_id(state).into())),
         ("disk_missing", vm.volume.is_lost().then_some(true.into())),
         ("operations", Some(operation_ids(vm)).filter(|ids| !ids.is_empty()).map(Value::from)),
@@ -331,7 +367,7 @@ pub(crate) static ALL_JSON: Listing = Listing {
 pub(crate) static LIST: Listing = Listing {
     count: |state| state.vms.iter().len(),
     format: ListingFormat::Columns(
-        &["id", "name", "state", "node", "ip", "created", "health", "owner", "tags", "users"],
+        &["id", "name", "state", "node", "ip", "created", "health", "owner", "tags", "users", "service"],
         |state, reader, after| {
             Box::new(
                 state
@@ -356,5 +392,6 @@ fn row(state: &State, vm: &Vm) -> Vec<String> {
         vm.owner.to_string(),
         vm.spec.tags.join(","),
         vm.spec.users.join(","),
+        vm.service_state().unwrap_or_default().to_owned(),
     ]
 }

@@ -1,9 +1,19 @@
 //! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
 
 use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm};
+use std::collections::BTreeSet;
 
 pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
-    let all = [unmet_constraint(state, vm), shared_node(state, vm), other_family(vm), confined_user(state, vm)];
+    let all = [
+        unmet_constraint(state, vm),
+        shared_node(state, vm),
+        other_family(vm),
+        confined_user(state, vm),
+        unmounted_volumes(state, vm),
+        detached_mount(vm),
+        small_disk(state, vm),
+        unknown_predecessor(state, vm),
+    ];
     let warnings = Vec::from_iter(all.into_iter().flatten());
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
@@ -12,7 +22,8 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
     let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
-    let vms_changed = vm.spec.constraints.anti_affinity.is_some().then(|| state.directory(ObjectKind::Vm).objects.seq);
+    let names_others = vm.spec.constraints.anti_affinity.is_some() || !vm.spec.service.after.is_empty();
+    let vms_changed = names_others.then(|| state.directory(ObjectKind::Vm).objects.seq);
     vm.changed_seq.max(nodes_changed.max(users_changed).max(vms_changed).unwrap_or(0))
 }
 
@@ -64,4 +75,32 @@ fn other_family(vm: &Vm) -> Option<String> {
 fn confined_user(state: &State, vm: &Vm) -> Option<String> {
     let user = vm.spec.users.iter().find(|user| !state.users.confinement_allows(user, AccessTarget::Vm(vm.id)))?;
     Some(format!("user '{user}' is confined to other VMs; an admin must add vms/{} to the user's within=", vm.id))
+}
+
+fn unmounted_volumes(state: &State, vm: &Vm) -> Option<String> {
+    let dirs = state.unmounted_volumes(&vm.spec);
+    let first = dirs.first()?;
+    Some(format!(
+        "the image's VOLUME {} has no mount, so its data goes with the VM or its image; add mount=VOLUME:{first}",
+        dirs.join(" and ")
+    ))
+}
+
+fn detached_mount(vm: &Vm) -> Option<String> {
+    let mount = vm.spec.service.mounts.iter().find(|mount| !vm.has_serial(&mount.volume))?;
+    Some(format!("the volume of mount={mount} is not attached, so the service cannot start; set mount= again"))
+}
+
+fn unknown_predecessor(state: &State, vm: &Vm) -> Option<String> {
+    let name = vm.spec.service.after.iter().find(|name| state.vms.named(name).is_none())?;
+    Some(format!("after={name} names no VM, so a start does not wait for it"))
+}
+
+/// The disk has the first image and the running one beside the next.
+fn small_disk(state: &State, vm: &Vm) -> Option<String> {
+    let next = vm.system_image(&vm.spec).filter(|next| *next != vm.effective_spec().image)?;
+    let names = BTreeSet::from([vm.first_image(), &vm.effective_spec().image, next]);
+    let needed: u64 = names.into_iter().filter_map(|name| state.images.named(name)).map(|image| image.size_bytes).sum();
+    (vm.spec.disk_bytes < Some(needed))
+        .then(|| format!("its disk may be too small for '{next}'; raise disk= before the restart"))
 }

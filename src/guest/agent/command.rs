@@ -1,5 +1,6 @@
 //! A command running in the guest: its processes, standard streams and exit status.
 
+use super::account::{self, Account};
 use super::container;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
@@ -259,9 +260,16 @@ impl SpawnedJob {
         static SPAWN_COUNT: AtomicU64 = AtomicU64::new(0);
         create_work_dir(spec)?;
         let (program, args) = spec.argv.split_first().ok_or_else(|| io::Error::other("no program was given"))?;
-        let mut process = container::command(program);
+        let mut process = account::command(image_user(), program);
         process.args(args).env_clear().envs(DEFAULT_ENV.iter().copied()).env("HOME", &spec.dir);
-        process.envs(container::CONFIG.iter().flat_map(ContainerConfig::variables));
+        if !image_user().is_empty() {
+            let Account { name, home, .. } = Account::of(image_user())?;
+            process.env("USER", &name).env("LOGNAME", &name);
+            if home != "/" {
+                process.env("HOME", home);
+            }
+        }
+        process.envs(container::image().into_iter().flat_map(ContainerConfig::variables));
         let number = format!("{}-{}", std::process::id(), SPAWN_COUNT.fetch_add(1, Ordering::Relaxed));
         process
             .envs(spec.env.iter().map(|(name, value)| (name, value)))
@@ -290,16 +298,32 @@ fn create_work_dir(spec: &GuestCommandSpec) -> io::Result<()> {
     let dir = Path::new(&spec.dir);
     std::fs::create_dir_all(dir)?;
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev());
-    // A later command of the same job finds it already mounted. The mount hides any files that the image has there.
+    // A later command of the same job finds it already mounted.
     let is_mounted = device(dir)? != device(dir.parent().unwrap_or(dir))?;
     if let Some(bytes) = spec.disk_bytes.filter(|_| !is_mounted) {
+        if container::is_job() && container::has_files(dir) {
+            // A mount would hide the image's files. Changes to them are in memory too.
+            return give_to_user(dir);
+        }
         // Unmounted when the connection closes, in `GuestTree::shut_down`.
         let options = std::ffi::CString::new(format!("mode=0755,size={}", bytes.max(1)))?;
         let flags = rustix::mount::MountFlags::NOSUID | rustix::mount::MountFlags::NODEV;
         rustix::mount::mount("tmpfs", dir, "tmpfs", flags, options.as_c_str())?;
-        container::give_to_user(dir)?;
+        give_to_user(dir)?;
     }
     Ok(())
+}
+
+fn image_user() -> &'static str {
+    container::image().map_or("", |image| &image.user)
+}
+
+fn give_to_user(dir: &Path) -> io::Result<()> {
+    if image_user().is_empty() {
+        return Ok(());
+    }
+    let account = Account::of(image_user())?;
+    std::os::unix::fs::chown(dir, Some(account.uid), Some(account.gid))
 }
 
 /// Waits for the main process to exit, kills the remaining processes and publishes the exit status.
@@ -356,7 +380,7 @@ async fn reap(mut child: Child) -> io::Result<ResUse> {
 }
 
 /// The number of processes killed by the OOM killer since boot, or 0 if the kernel does not report it.
-fn oom_kill_count() -> u64 {
+pub(super) fn oom_kill_count() -> u64 {
     let counters = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
     counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }

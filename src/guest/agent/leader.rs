@@ -4,25 +4,21 @@
 //! create a session, take the controlling terminal and change the directory. Failures are reported as a shell reports
 //! them, on the session's standard error and in the exit status.
 
+use super::account;
+use super::container::pid1;
+use super::subprocess::{EXIT_SETUP_FAILED, OWN_BINARY, exec_failed, fail};
 use blixard_guest::session::SessionSpec;
 use nix::sys::signal::{SigSet, Signal, raise};
 use rustix::process::{Pid, ioctl_tiocsctty, setsid};
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
 
 /// The first argument of a leader. It is followed by the mode, the directory and the command.
 const FLAG: &str = "--session-leader";
-/// This path works even if the agent's file has been deleted or unmounted.
-pub(super) const OWN_BINARY: &str = "/proc/self/exe";
 const MODE_TERMINAL: &str = "terminal";
 const MODE_PIPES: &str = "pipes";
-
-/// Exit statuses as env(1) defines them.
-pub(super) const EXIT_SETUP_FAILED: u8 = 125;
-const EXIT_NOT_EXECUTABLE: u8 = 126;
-const EXIT_NOT_FOUND: u8 = 127;
 
 /// The command that starts the leader of a session.
 pub(super) fn command(spec: &SessionSpec) -> Command {
@@ -30,6 +26,7 @@ pub(super) fn command(spec: &SessionSpec) -> Command {
     let mode = if spec.terminal.is_some() { MODE_TERMINAL } else { MODE_PIPES };
     command
         .args([mode, spec.cwd.as_deref().unwrap_or(".")])
+        .args(account::prefix(spec.user.as_deref().unwrap_or_default()))
         .args(spec.is_service.then_some(OWN_BINARY))
         .args(&spec.argv);
     command
@@ -57,21 +54,20 @@ fn lead(has_terminal: bool, cwd: &OsString, program: &OsString, args: &[OsString
     if let Err(error) = session {
         return fail(EXIT_SETUP_FAILED, &format!("cannot create a session: {error}"));
     }
+    // The agent's own services signal by closing their streams, which a parent would keep open.
+    let is_service = program == OWN_BINARY && args.first().is_some_and(|first| first != account::AS_USER);
+    let has_joined = match if is_service { Ok(false) } else { pid1::join() } {
+        Ok(has_joined) => has_joined,
+        Err(error) => return fail(EXIT_SETUP_FAILED, &format!("cannot join the entry point's namespace: {error}")),
+    };
     if let Err(error) = std::env::set_current_dir(cwd) {
         return fail(EXIT_SETUP_FAILED, &format!("cannot change to the directory {}: {error}", cwd.display()));
     }
     let mut command = Command::new(program);
     command.args(args);
-    match if has_terminal { supervise(&mut command) } else { Err(command.exec()) } {
+    match if has_terminal || has_joined { supervise(&mut command) } else { Err(command.exec()) } {
         Ok(status) => exit_like(status),
         Err(error) => exec_failed(program, &error),
-    }
-}
-
-pub(super) fn exec_failed(program: &OsString, error: &io::Error) -> ExitCode {
-    match error.kind() {
-        io::ErrorKind::NotFound => fail(EXIT_NOT_FOUND, &format!("{}: command not found", program.display())),
-        _ => fail(EXIT_NOT_EXECUTABLE, &format!("{}: {error}", program.display())),
     }
 }
 
@@ -105,10 +101,4 @@ fn exit_like(status: ExitStatus) -> ExitCode {
     }
     let code = status.code().or(status.signal().map(|number| 128 + number));
     ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_SETUP_FAILED))
-}
-
-pub(super) fn fail(code: u8, message: &str) -> ExitCode {
-    // The exit status still reports the failure if this write fails.
-    let _ = io::stderr().write_all(format!("blixard-guest: {message}\n").as_bytes());
-    ExitCode::from(code)
 }

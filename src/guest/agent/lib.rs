@@ -5,6 +5,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod account;
 mod cloud_init;
 mod command;
 mod container;
@@ -18,6 +19,7 @@ mod power;
 mod random;
 mod service;
 mod session;
+mod subprocess;
 mod tree;
 
 use blixard_fs_ninep::serve_channel;
@@ -41,13 +43,18 @@ const PORT_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves the host until the guest shuts down.
 pub fn run() -> ExitCode {
-    if let Some(code) =
-        leader::run_if_requested().or_else(service::run_if_requested).or_else(container::run_if_requested)
+    if let Some(code) = leader::run_if_requested()
+        .or_else(service::run_if_requested)
+        .or_else(container::run_if_requested)
+        .or_else(account::run_if_requested)
     {
         return code;
     }
     if std::env::args_os().nth(1).is_some_and(|argument| argument == blixard_guest::cloud_init::WAIT_ARGUMENT) {
         return cloud_init::run();
+    }
+    if container::image().is_some() {
+        let _done_before = container::add_kernel_interfaces();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let fatal_error = match runtime {

@@ -17,7 +17,7 @@ const POWER_OFF_DELAY: Duration = Duration::from_millis(50);
 /// The command that asks the init system for a shutdown. None if there is no init system.
 fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
     let exists = |path: &str| Path::new(path).exists();
-    if super::container::CONFIG.is_some() {
+    if super::container::image().is_some() {
         Some(("/.blixard/stop-container", &[]))
     } else if exists("/run/systemd/system") {
         // Unlike `systemctl poweroff`, this needs neither D-Bus nor logind, and no inhibitor lock refuses it.

@@ -3,6 +3,7 @@
 //! Unlike a job, a session kills nothing. If the host abandons a running command, the command gets SIGHUP. Processes
 //! that outlive the command keep running, and their further output is discarded.
 
+use super::account::Account;
 use super::leader;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use blixard_guest::session::{SessionSpec, WindowSize};
@@ -52,7 +53,7 @@ impl Session {
     ) -> io::Result<(Session, Child, pipe::Sender)> {
         restore_default_signals()?;
         let mut command = leader::command(spec);
-        set_login_environment(&mut command);
+        set_login_environment(&mut command, spec.user.as_deref());
         command.envs(spec.env.iter().map(|(name, value)| (name, value)));
         let streams = match spec.terminal {
             Some(size) => connect_terminal(&mut command, size)?,
@@ -128,13 +129,16 @@ fn restore_default_signals() -> io::Result<()> {
     inherited.into_iter().try_for_each(|kind| signal(kind).map(drop))
 }
 
-fn set_login_environment(command: &mut Command) {
+fn set_login_environment(command: &mut Command, user: Option<&str>) {
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let (home, shell) = root_account(&passwd);
+    let (root_home, shell) = root_account(&passwd);
+    // The session itself reports an unknown user.
+    let account = user.and_then(|user| Account::of(user).ok());
+    let (name, home) = account.as_ref().map_or(("root", root_home), |account| (&account.name, &account.home));
     command.env_clear().envs([("PATH", PATH), ("HOME", home), ("SHELL", shell)]);
-    command.envs([("USER", "root"), ("LOGNAME", "root"), ("LANG", "C.UTF-8")]);
+    command.envs([("USER", name), ("LOGNAME", name), ("LANG", "C.UTF-8")]);
     command.current_dir(if Path::new(home).is_dir() { home } else { "/" });
-    if let Some(config) = &*super::container::CONFIG {
+    if let Some(config) = super::container::config() {
         command.envs(config.variables());
         if Path::new(&config.dir).is_dir() {
             command.current_dir(&config.dir);

@@ -1,6 +1,7 @@
 //! The file tree that the guest agent serves, defined by one table. [`blixard_guest`] documents the files.
 
 use super::command::GuestCommand;
+use super::container::relay::Relay;
 use super::freeze::Freezer;
 use blixard_fs_tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
@@ -26,6 +27,7 @@ enum GuestFile {
     Dir,
     Ctl,
     Freeze,
+    Service,
     New,
     NewSession,
     CommandCtl,
@@ -58,6 +60,7 @@ const ROWS: &[GuestFileRow] = &[
     GuestFileRow(10, COMMAND, "wait", GuestFile::Wait),
     GuestFileRow(11, EXEC, "session", GuestFile::NewSession),
     GuestFileRow(12, ROOT, "freeze", GuestFile::Freeze),
+    GuestFileRow(13, ROOT, "service", GuestFile::Service),
 ];
 
 /// The commands of one host connection, by number.
@@ -279,7 +282,7 @@ impl Tree for GuestTree {
         let (row, _) = self.find(qid_path)?;
         let (kind, mode) = match row.3 {
             GuestFile::Dir => (FileKind::Directory, 0o500),
-            GuestFile::New | GuestFile::NewSession => (FileKind::Stream, 0o600),
+            GuestFile::New | GuestFile::NewSession | GuestFile::Service => (FileKind::Stream, 0o600),
             GuestFile::Ctl | GuestFile::Freeze | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
             GuestFile::In => (FileKind::File, 0o200),
             GuestFile::Out | GuestFile::Err => (FileKind::File, 0o400),
@@ -320,6 +323,9 @@ impl Tree for GuestTree {
 
     fn open(&self, _: &Caller, qid_path: QidPath, _: OpenMode) -> Result<OpenedFile, Refusal> {
         let (row, number) = self.find(qid_path)?;
+        if row.3 == GuestFile::Service {
+            return Ok(OpenedFile { handle: Arc::new(Relay::default()), stream: false, commands: false });
+        }
         let (reply, status_read) = (Arc::default(), AtomicBool::new(false));
         let handle = Arc::new(GuestFileHandle {
             tree: self.clone(),

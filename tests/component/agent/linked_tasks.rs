@@ -21,7 +21,7 @@ async fn start_cloud_vm(fixture: &Fixture) -> VmId {
     let attempt = state.images.named(&name).unwrap().import.as_ref().unwrap().attempt;
     let (format, firmware) = (DiskFormat::Qcow2, Firmware::Bios);
     let disk = DiskImage { sha256: "a".repeat(64), format, virtual_bytes: 1 << 20, firmware };
-    let report = ImportReport::Ready { disk, size_bytes: 1 << 20 };
+    let report = ImportReport::Ready { disk, size_bytes: 1 << 20, container: None };
     let ready = Command::ImageReport { name: name.clone(), attempt, report };
     fixture.engine.submit(Principal::Agent, vec![ready]).await.unwrap();
     let vm = fixture.new_vm(VmSpec { image: name, ..spec() }).await;

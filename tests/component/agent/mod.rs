@@ -13,6 +13,7 @@ mod panics;
 mod restarts;
 mod scale;
 mod snapshot_timer;
+mod start_order;
 mod step_failures;
 mod uncommitted;
 mod usage;

@@ -61,6 +61,10 @@ impl JobOutput for FinishedOutput {
 }
 
 impl GuestAccess for FakeHost {
+    fn prepare_exec(&self, _vm: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let guest = self.guest.lock().unwrap().clone();
         Box::pin(std::future::ready(guest.ok_or_else(|| Refusal::busy("busy: this host has no guests"))))

@@ -250,7 +250,7 @@ fn a_volume_is_not_restored_under_saved_memory() {
     let restore =
         Command::VolumeNew { name: "a".to_owned(), source: VolumeSource::Restore, changes: VolumeChanges::default() };
     assert!(cluster.submit_err(user("root"), restore.clone()).1.contains("kill it first"));
-    cluster.verb(1, VmVerb::Kill).unwrap();
+    assert!(run(&mut cluster, 1, VmVerb::Kill));
     cluster.submit_ok(user("root"), restore);
 }
 

@@ -77,6 +77,7 @@ $ backups=$SCRATCH/backups; ctl old 'attach volume=first'; blixard backup old $b
 $ files=$(find $SCRATCH -xdev -name $(value volumes/first directory))
 $ lose() { mv $files $SCRATCH/lost; cat volumes/first/data 2>/dev/null; eventually has volumes/first state missing; }
 $ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups memory=1G; eventually has volumes/first state missing
+blixard: volume 'saved' is not missing...
 ...keeps its attributes...
 [exit 1 0]
 $ mv $SCRATCH/lost $files; echo search >volumes/first/ctl; cat volumes/first/wait; value volumes/first snapshots

@@ -18,15 +18,21 @@ begin_walk() {
     first_card=$(awk '$2 == "nic" { print $1; exit }' vms/g/devices)
 }
 
-# A container's first disk has its file system, so a file stands for that disk.
+# A container's first disk has its file system, so a file stands for that disk. It runs a second image, and has a
+# second volume, $store, which stays mounted.
 import_container() {
-    local build=$SCRATCH/build
-    root=/blocks size=2G
-    mkdir -p "$build/root/bin" && cp /bin/busybox "$build/root/bin" && truncate -s 256K "$build/root$root" &&
-        umoci init --layout "$build/oci" && umoci new --image "$build/oci:app" &&
-        umoci insert --image "$build/oci:app" "$build/root" / &&
-        umoci config --image "$build/oci:app" --config.cmd=/bin/busybox --config.cmd=sleep --config.cmd=1d &&
-        tar -C "$build/oci" -cf "$build/app.tar" . && blixard image import container "$build/app.tar"
+    local name
+    root=/blocks size=2G store=store
+    for name in container second; do
+        "$REPOSITORY/tests/fixtures/make-container" "truncate -s 256K .$root; mkdir store; echo $name | tee name >store/name" '' |
+            blixard image import $name - || return
+    done
+    printf sesame | blixard secret set word && blixard volume create store size=8M storage=local
+}
+
+set_up_service() {
+    blixard vm attach g "volume=$store" serial=store && blixard set g image=second mount=store:/store env=A=1 \
+        secret=WORD:word entrypoint=sleep argv=1d user=app workdir=/store pid1=no
 }
 
 create_volume() { volume=data && blixard volume create data size=1M storage=local; }
@@ -34,7 +40,9 @@ create_volume() { volume=data && blixard volume create data size=1M storage=loca
 # With restart=never, nothing hides the death of a QEMU.
 launch_g() {
     blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
-        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data && blixard start g --ready || return
+        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data || return
+    if [ "$image" = container ]; then set_up_service || return; fi
+    blixard start g --ready || return
     # This copies the file out of the image, whose file system has no direct I/O.
     if [ "$image" = container ]; then inside "touch $root; sync"; fi
 }
@@ -42,17 +50,19 @@ launch_g() {
 delete_g() {
     local id
     id=$(value vms/g id)
-    blixard write vms/g/ctl delete && eventually test ! -e "vms/$id/status" && cat "volumes/$volume/wait"
+    blixard write vms/g/ctl delete && eventually test ! -e "vms/$id/status" && cat "volumes/$volume/wait" ${store:+"volumes/$store/wait"}
 }
 
 delete_and_launch() { delete_g && launch_g; }
 
 # Replaces g with its fork or clone.
 continue_with_next() {
-    local copy
-    copy=$(value vms/next volumes)
+    local copy store_copy
+    copy=$(value vms/next volumes | grep -o 'data[-0-9]*')
+    store_copy=$(value vms/next volumes | grep -o 'store[-0-9]*')
     # The copy must not have harmed its source.
     has vms/g pid "$pid" && blixard kill g && delete_g && blixard rename next g || return
+    if [ -n "$store" ]; then blixard volume delete "$store" && store=$store_copy || return; fi
     if [ -n "$copy" ]; then blixard volume delete "$volume" && volume=$copy; fi
 }
 
@@ -114,7 +124,8 @@ look() {
     local key rest words
     while read -r key rest; do status[$key]=$rest; done <vms/g/status
     echo "state ${status[state]}"
-    echo "devices${status[volumes]:+ volume}${status[nics]:+ card}${status[cdrom]:+ medium}"
+    words=$([[ ${status[volumes]} == *data* ]] && echo ' volume')
+    echo "devices$words${status[nics]:+ card}${status[cdrom]:+ medium}"
     words=$(grep -q '^storage shared' "volumes/$volume/status" && echo ' volume')
     echo "shared${status[storage]:+ root}$words"
     awk 'NR > 1 && $1 !~ /^suspend/ { names = names " " $1 } END { print "snapshots" names }' vms/g/snapshots/list
@@ -128,6 +139,10 @@ look() {
 }
 
 look_inside() {
+    if [ "$image" = container ]; then
+        inside 'found=$(echo $A $WORD $(cat /name name; stat -fc %t .; ps -o user,args | grep "[s]leep 1d"))
+            [ "$found" = "1 sesame second second ef53 app sleep 1d" ] || echo service $found'
+    fi
     inside "token=none; [ ! -e /dev/token ] || read token </dev/token; echo token \$token; echo $1 >/dev/token
         sum() { set -- \$(dd if=\$1 bs=256k count=1 iflag=direct 2>/dev/null | md5sum); echo \$1; }
         echo root \$(sum $root)

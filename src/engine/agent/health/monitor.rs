@@ -1,7 +1,7 @@
 //! The monitor of one VM: runs its checks, reports changes of its health, and requests restarts.
 
 use super::machine::{HealthMachine, Input};
-use super::probe::{CheckError, GuestRoute, Target};
+use super::probe::{CheckError, GuestRoute, Target, image_check};
 use crate::instances::Instances;
 use blixard_engine::Engine;
 use blixard_engine_adapters::breaker::{BACKOFF_MAX, Breaker};
@@ -54,6 +54,7 @@ impl Monitors {
         // A restarted daemon must first adopt the VM.
         drop(self.instances.wait_for(vm.id).await);
         let route = GuestRoute::of(&self.services, self.on_loopback, &self.engine.state(), &vm);
+        let image_check = image_check(&self.engine.state(), &vm);
         let mut machine = HealthMachine::new(vm.health().unwrap_or_default(), policy.rise, policy.fall);
         let (grace_end, mut restart_at) = (Instant::now() + grace, None);
         let mut ticks = interval_at(self.first_round(vm.id, policy.every_ms), Duration::from_millis(policy.every_ms));
@@ -62,7 +63,8 @@ impl Monitors {
             ticks.tick().await;
             // A restarted actor adopts the VM as a new instance, which cannot connect while the old one is held.
             let instance = self.instances.wait_for(vm.id).await;
-            let target = Target { instance, route: &route, timeout_ms: policy.timeout_ms };
+            let target =
+                Target { instance, route: &route, image_check: image_check.as_deref(), timeout_ms: policy.timeout_ms };
             let permit = self.rounds.acquire().await;
             let is_in_grace = Instant::now() < grace_end;
             let (input, reason) = match target.run_round(policy.checks).await {

@@ -5,11 +5,11 @@
 
 use blixard_engine_host::ServiceMode;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::{HealthCheck, State, Vm};
+use blixard_engine_state::{HealthCheck, JobSpec, State, Vm};
 use blixard_guest::client::{GuestClient, GuestCommandHandle, is_at_capacity, is_unsupported};
 use blixard_guest::exec_protocol::GuestExitReason;
 use blixard_guest::session::SessionSpec;
-use blixard_text::duration;
+use blixard_text::{Code, duration};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use std::fmt::Display;
@@ -66,10 +66,20 @@ impl GuestRoute {
     }
 }
 
+/// The `HEALTHCHECK` of a container's image, which runs as the user of its entry point.
+pub(super) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
+    let spec = vm.effective_spec();
+    let image = state.container_info(&spec.image).filter(|image| !image.health_check.is_empty())?;
+    let user = [&spec.service.process.user, &image.user].into_iter().find(|user| !user.is_empty());
+    Some(Box::new(SessionSpec { argv: image.health_check.clone(), user: user.cloned(), ..SessionSpec::default() }))
+}
+
 /// The guest that is checked.
 pub(super) struct Target<'a> {
     pub(super) instance: Arc<dyn Instance>,
     pub(super) route: &'a Result<GuestRoute, &'static str>,
+    /// The command of `check=image`, if the image has one.
+    pub(super) image_check: Option<&'a SessionSpec>,
     /// The timeout of each check.
     pub(super) timeout_ms: u64,
 }
@@ -99,7 +109,14 @@ impl Target<'_> {
         let outcome = match check {
             HealthCheck::Tcp { port } => timeout_at(deadline, self.connect(*port)).await.ok().map(|c| c.map(drop)),
             HealthCheck::Http { port, path } => timeout_at(deadline, Box::pin(self.get(*port, path))).await.ok(),
-            HealthCheck::Exec { command } => Box::pin(self.exec(command, deadline)).await,
+            HealthCheck::Exec { command } => {
+                let spec = Box::new(SessionSpec { argv: JobSpec::shell(command).into(), ..SessionSpec::default() });
+                Box::pin(self.exec(&spec, deadline)).await
+            }
+            HealthCheck::Image => match self.image_check {
+                Some(spec) => Box::pin(self.exec(spec, deadline)).await,
+                None => Some(Err(CheckError::Unavailable("the running image has no HEALTHCHECK".to_owned()))),
+            },
             HealthCheck::Agent => timeout_at(deadline, Box::pin(self.ping())).await.ok(),
         };
         outcome.unwrap_or_else(|| Err(failed(format!("timed out after {}", duration::print(self.timeout_ms)))))
@@ -166,13 +183,12 @@ impl Target<'_> {
     }
 
     /// None if the command timed out. It is then killed, so that hung commands do not pile up in the guest.
-    async fn exec(&self, line: &str, deadline: Instant) -> Option<Result<(), CheckError>> {
-        let spec = SessionSpec { argv: ["/bin/sh", "-c", line].map(str::to_owned).into(), ..SessionSpec::default() };
+    async fn exec(&self, spec: &SessionSpec, deadline: Instant) -> Option<Result<(), CheckError>> {
         let start = async {
             let guest = self.guest().await?;
-            match guest.start_session(&spec).await {
+            match guest.start_session(spec).await {
                 Ok(session) => Ok(session),
-                Err(error) if is_unsupported(&error) => {
+                Err(error) if is_unsupported(&error) || error.is_refused_with(Code::Invalid) => {
                     Err(CheckError::Unavailable("the guest agent is too old to run commands".to_owned()))
                 }
                 Err(error) if is_at_capacity(&error) => {

@@ -5,6 +5,7 @@ use super::source::{Chunk, Source};
 use blixard_engine_state::image::public_url;
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap, HeaderValue, IF_RANGE, LAST_MODIFIED, RANGE, WWW_AUTHENTICATE};
 use reqwest::{Response, StatusCode, Url};
@@ -18,17 +19,21 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration
 const RETRIES_MAX: u32 = 6;
 const FIRST_RETRIES_MAX: u32 = 3;
 
+/// Gets new headers when the server no longer accepts their credentials.
+pub(super) type Renew = Box<dyn Fn() -> BoxFuture<'static, Result<HeaderMap, Refusal>> + Send + Sync>;
+
 /// Starts the download of an image.
 pub(super) async fn open(url: &str) -> Result<Source, Refusal> {
-    open_with(url, HeaderMap::new()).await
+    open_with(url, HeaderMap::new(), None).await
 }
 
 /// A redirect to another server drops the credentials among the headers.
-pub(super) async fn open_with(url: &str, headers: HeaderMap) -> Result<Source, Refusal> {
+pub(super) async fn open_with(url: &str, headers: HeaderMap, renew: Option<Renew>) -> Result<Source, Refusal> {
     let url = http::parse_url(url)?;
     let mut download = Box::new(Download {
         url,
         headers,
+        renew,
         response: None,
         version: None,
         total_bytes: None,
@@ -74,7 +79,7 @@ pub(super) async fn text(url: &str) -> Result<String, Refusal> {
 }
 
 pub(super) async fn whole(url: &str, headers: HeaderMap, bytes_max: usize) -> Result<Vec<u8>, Refusal> {
-    let mut chunks = open_with(url, headers).await?.chunks;
+    let mut chunks = open_with(url, headers, None).await?.chunks;
     let mut text = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         text.extend_from_slice(&chunk.data);
@@ -89,6 +94,7 @@ pub(super) async fn whole(url: &str, headers: HeaderMap, bytes_max: usize) -> Re
 struct Download {
     url: Url,
     headers: HeaderMap,
+    renew: Option<Renew>,
     response: Option<Response>,
     /// The file's ETag or date. Without one, a range could come from another version of it.
     version: Option<HeaderValue>,
@@ -120,6 +126,12 @@ impl Download {
             match self.try_next().await {
                 Ok(chunk) => return Ok(chunk),
                 Err(error) if error.may_pass() && retries > 0 => retries -= 1,
+                Err(HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))
+                    if let Some(renew) = self.renew.as_ref().filter(|_| retries > 0) =>
+                {
+                    self.headers = renew().await?;
+                    retries -= 1;
+                }
                 Err(error) => {
                     let code = match error {
                         HttpError::Status(StatusCode::NOT_FOUND) => Code::NotFound,

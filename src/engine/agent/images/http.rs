@@ -3,8 +3,8 @@
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::HeaderMap;
-use reqwest::redirect::{Action, Attempt, Policy};
+use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION};
+use reqwest::redirect::Policy;
 use reqwest::{Client, Response, StatusCode, Url};
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -69,13 +69,6 @@ pub(super) fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String>
     check_url(next)
 }
 
-fn redirect(attempt: Attempt<'_>) -> Action {
-    match check_redirect(attempt.previous(), attempt.url()) {
-        Ok(()) => attempt.follow(),
-        Err(reason) => attempt.error(reason),
-    }
-}
-
 /// Checks the resolved addresses, so that a host name cannot bypass the guard.
 struct GuardedResolver;
 
@@ -91,8 +84,10 @@ impl Resolve for GuardedResolver {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HttpError {
-    #[error("{}", with_causes(.0))]
+    #[error("{}{}", with_causes(.0), remedy(.0))]
     Request(reqwest::Error),
+    #[error("error following redirect: {0}")]
+    Redirect(String),
     #[error("the server answered {0}")]
     Status(StatusCode),
     #[error("the server did not send the rest of the file")]
@@ -111,13 +106,28 @@ impl HttpError {
     /// Whether a retry could succeed.
     pub(super) fn may_pass(&self) -> bool {
         match self {
-            HttpError::Request(error) => !error.is_redirect() && !error.is_builder(),
+            HttpError::Request(error) => !error.is_builder() && remedy(error).is_empty(),
             HttpError::Status(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) | HttpError::Incomplete => {
                 true
             }
             HttpError::Status(status) => status.is_server_error(),
-            HttpError::Changed => false,
+            HttpError::Changed | HttpError::Redirect(_) => false,
         }
+    }
+}
+
+/// reqwest hides the type of a TLS error, so this goes by the names of rustls's variants.
+fn remedy(error: &reqwest::Error) -> &'static str {
+    let causes = format!("{error:?}");
+    if causes.contains("InvalidContentType") {
+        "; the server has no TLS: use http://, or oci+http:// for a registry"
+    } else if causes.contains("UnknownIssuer") {
+        "; to trust a private CA, put its .crt file into /usr/local/share/ca-certificates on the node, and run \
+         update-ca-certificates"
+    } else if causes.contains("CaUsedAsEndEntity") {
+        "; give the server a certificate with CA:FALSE, and trust its issuer with update-ca-certificates on the node"
+    } else {
+        ""
     }
 }
 
@@ -126,12 +136,31 @@ fn with_causes(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-pub(super) async fn get(url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
+/// Follows redirects. Only the first server gets the credentials; reqwest would send them with a second redirect.
+pub(super) async fn get(url: &Url, mut headers: HeaderMap) -> Result<Response, HttpError> {
+    let mut visited = Vec::new();
+    let mut next = url.clone();
+    loop {
+        let response = request(&next, headers.clone()).await?;
+        let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
+            return Ok(response);
+        };
+        let target = next.join(&String::from_utf8_lossy(location.as_bytes()));
+        visited.push(next);
+        next = target.map_err(|error| HttpError::Redirect(error.to_string()))?;
+        check_redirect(&visited, &next).map_err(HttpError::Redirect)?;
+        if next.origin() != url.origin() {
+            headers.remove(AUTHORIZATION);
+        }
+    }
+}
+
+async fn request(url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
     let mut client = Client::builder()
         .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
-        .redirect(Policy::custom(redirect))
+        .redirect(Policy::none())
         .referer(false)
         .dns_resolver(GuardedResolver);
     if url.host_str() == Some("localhost") || literal_address(url).is_some_and(|address| address.is_loopback()) {

@@ -116,10 +116,10 @@ impl Importer<'_> {
             Checksum::Sha512(sha512.clone()).verify(&received, "sha512=").await?;
         }
         let earlier = self.store.engine.state().images.get(self.id.image).and_then(|image| image.disk.clone());
-        let (blob, format, virtual_bytes) =
+        let unpack::Unpacked { blob, format, virtual_bytes, container } =
             unpack::unpack(self.store, received, self.request.member.as_deref(), earlier.as_ref()).await?;
         let disk = DiskImage { sha256: blob.sha256.clone(), format, virtual_bytes, firmware: self.request.firmware };
-        let ready = ImportReport::Ready { disk, size_bytes: blob.size_bytes };
+        let ready = ImportReport::Ready { disk, size_bytes: blob.size_bytes, container };
         Ok((ready, self.store.blobs.commit(blob).await.map_err(storage_error)?))
     }
 

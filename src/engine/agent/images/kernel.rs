@@ -83,13 +83,16 @@ impl KernelImages {
         Ok(JobBootImage { kernel: dir.join(file.kernel), initrd: dir.join(file.initrd), cmdline: file.cmdline })
     }
 
-    /// The kernel for a container image, which must be the guest's first disk.
-    pub(crate) async fn for_container(&self) -> Result<JobBootImage, HypervisorError> {
+    /// The kernel for a container image, which must be the guest's first disk. `has_settings` means that the guest must
+    /// follow more than the image.
+    pub(crate) async fn for_container(&self, has_settings: bool) -> Result<JobBootImage, HypervisorError> {
         let image = self.read(CONTAINER_KERNEL).await?;
-        let marker = self.dir.join(CONTAINER_KERNEL).join("boots-containers");
+        let (marker, purpose) =
+            if has_settings { ("runs-services", "these settings") } else { ("boots-containers", "container images") };
+        let marker = self.dir.join(CONTAINER_KERNEL).join(marker);
         if !self.run_blocking(READ_TIMEOUT, move || marker.exists()).await.map_err(HypervisorError::Transient)? {
             return Err(HypervisorError::Transient(format!(
-                "this node's '{CONTAINER_KERNEL}' is too old for container images; import it again"
+                "this node's '{CONTAINER_KERNEL}' is too old for {purpose}; import it again"
             )));
         }
         Ok(JobBootImage { cmdline: format!("{} blixard.container", image.cmdline), ..image })

@@ -13,6 +13,7 @@ use blixard_oci::OciError;
 use blixard_oci::manifest::{DOCUMENT_BYTES_MAX, Digest, Document, INDEXES_MAX, LAYERS_MAX, choose_platform};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use reqwest::Url;
@@ -31,6 +32,12 @@ type Chunks = BoxStream<'static, Result<Chunk, Refusal>>;
 
 /// Checks the `url=` of an import.
 pub fn parse_source_url(text: &str) -> Result<String, Refusal> {
+    if let Some(name) = text.strip_prefix("docker://") {
+        // As in Docker, a name is Docker Hub's unless it starts with something like a host.
+        let has_host =
+            name.split_once('/').is_some_and(|(first, _)| first.contains(['.', ':']) || first == "localhost");
+        return parse_source_url(&format!("oci://{}{name}", if has_host { "" } else { "docker.io/" }));
+    }
     if text.starts_with("oci") {
         Reference::parse(text).map(|_| text.to_owned())
     } else {
@@ -150,7 +157,13 @@ impl Registry {
 
     /// Each gets a new token, because one lasts only minutes.
     async fn blob(self: Arc<Self>, digest: Digest) -> Result<Chunks, Refusal> {
-        Ok(download::open_with(&self.url("blobs", &digest), self.authorization().await?).await?.chunks)
+        let url = self.url("blobs", &digest);
+        let renew: download::Renew = Box::new(move || self.clone().new_authorization());
+        Ok(download::open_with(&url, renew().await?, Some(renew)).await?.chunks)
+    }
+
+    fn new_authorization(self: Arc<Self>) -> BoxFuture<'static, Result<HeaderMap, Refusal>> {
+        Box::pin(async move { self.authorization().await })
     }
 
     async fn authorization(&self) -> Result<HeaderMap, Refusal> {
@@ -218,6 +231,9 @@ mod tests {
     fn a_reference_follows_dockers_defaults_and_the_address_rules() {
         let Reference { api, repository, tag, .. } = Reference::parse("oci://docker.io/python").unwrap();
         assert_eq!([api.as_str(), &repository, &tag], ["https://registry-1.docker.io/v2/", "library/python", "latest"]);
+        for (name, url) in [("redis:7", "docker.io/redis:7"), ("a/b", "docker.io/a/b"), ("a:5000/b", "a:5000/b")] {
+            assert_eq!(parse_source_url(&format!("docker://{name}")).unwrap(), format!("oci://{url}"));
+        }
         for rest in ["python:3", "a/../b", "a/b@md5:0", "ann:secret@a/b", "169.254.169.254/b"] {
             assert!(Reference::parse(&format!("oci://{rest}")).is_err(), "{rest}");
         }

@@ -8,8 +8,8 @@ use super::store::ImageStore;
 use blixard_engine::storage::blobs::StagedBlob;
 use blixard_engine_host::command::package;
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
-use blixard_engine_state::image::IMAGE_BYTES_MAX;
-use blixard_engine_state::rules::RULES_VOLUMES;
+use blixard_engine_state::image::{ContainerInfo, IMAGE_BYTES_MAX};
+use blixard_engine_state::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use blixard_engine_state::{DiskFormat, DiskImage};
 use blixard_engine_volumes::dir::format::{self, DetectedFormat};
 use blixard_text::Refusal;
@@ -19,6 +19,7 @@ use serde_json::Value;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::ChildStdout;
@@ -37,19 +38,31 @@ const LISTING_BYTES_MAX: u64 = 16 << 20;
 const HARMLESS_EXITS: &[(&str, i32)] = &[("gzip", 2), ("lzop", 2), ("qemu-img", 3), ("qemu-img", 63)];
 const EXIT_NOT_FOUND: i32 = 127;
 
-/// Returns the file to store, with its format and virtual size.
-///
+/// The file to store.
+pub(super) struct Unpacked {
+    pub(super) blob: StagedBlob,
+    pub(super) format: DiskFormat,
+    pub(super) virtual_bytes: u64,
+    pub(super) container: Option<Arc<ContainerInfo>>,
+}
+
+impl Unpacked {
+    fn disk(blob: StagedBlob, format: DiskFormat, virtual_bytes: u64) -> Unpacked {
+        Unpacked { blob, format, virtual_bytes, container: None }
+    }
+}
+
 /// `earlier` is what the image had before its last copy was lost. An older release may have unpacked less.
 pub(super) async fn unpack(
     store: &ImageStore,
     mut blob: StagedBlob,
     mut member: Option<&str>,
     earlier: Option<&DiskImage>,
-) -> Result<(StagedBlob, DiskFormat, u64), Refusal> {
+) -> Result<Unpacked, Refusal> {
     let limit = blob.size_bytes.saturating_mul(EXPANSION_MAX).saturating_add(EXPANSION_BASE_BYTES).min(IMAGE_BYTES_MAX);
     for _ in 0..=LAYERS_MAX {
         if let Some(earlier) = earlier.filter(|earlier| earlier.sha256 == blob.sha256) {
-            return Ok((blob, earlier.format, earlier.virtual_bytes));
+            return Ok(Unpacked::disk(blob, earlier.format, earlier.virtual_bytes));
         }
         let path = blob.path().to_owned();
         let detected = blocking::run(move || format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)?;
@@ -60,9 +73,7 @@ pub(super) async fn unpack(
             DetectedFormat::Archive => {
                 let listing = layer.run("bsdtar", &["--numeric-owner", "-tvf", "/input"], read_listing).await?;
                 if archive::is_container(&listing, member) {
-                    let disk = layer.convert_container(member).await?;
-                    let bytes = disk.size_bytes;
-                    return Ok((disk, DiskFormat::Oci, bytes));
+                    return layer.convert_container(member).await;
                 }
                 layer.extract(&listing, &mut member).await?
             }
@@ -75,10 +86,10 @@ pub(super) async fn unpack(
             }
             DetectedFormat::Qcow2 => {
                 let virtual_bytes = layer.virtual_size("qcow2").await?;
-                return Ok((blob, DiskFormat::Qcow2, virtual_bytes));
+                return Ok(Unpacked::disk(blob, DiskFormat::Qcow2, virtual_bytes));
             }
-            DetectedFormat::Raw => return Ok((blob, DiskFormat::Raw, bytes)),
-            DetectedFormat::Iso => return Ok((blob, DiskFormat::Iso, bytes)),
+            DetectedFormat::Raw => return Ok(Unpacked::disk(blob, DiskFormat::Raw, bytes)),
+            DetectedFormat::Iso => return Ok(Unpacked::disk(blob, DiskFormat::Iso, bytes)),
         };
     }
     Err(invalid(format!("it is packed more than {LAYERS_MAX} times; unpack it first")))
@@ -144,10 +155,11 @@ impl Layer<'_> {
 
         self.write(self.sandbox(), output, "qemu-img", &["convert", "-O", "qcow2", "--image-opts", &source, "/output"])
             .await?
+            .map(drop)
             .map_err(|error| damaged(&error))
     }
 
-    async fn convert_container(&self, tag: Option<&str>) -> Result<StagedBlob, Refusal> {
+    async fn convert_container(&self, tag: Option<&str>) -> Result<Unpacked, Refusal> {
         if self.store.engine.state().rules() < RULES_VOLUMES {
             return Err(invalid("a container image needs every node to be upgraded first"));
         }
@@ -161,13 +173,18 @@ impl Layer<'_> {
         };
         let limit = self.limit.to_string();
         let arguments = Vec::from_iter(["convert-container", "--", &limit].into_iter().chain(tag));
-        self.write(sandbox, output.path(), "/blixard", &arguments).await?.map_err(|error| match error {
-            SandboxError::Failed { stderr, .. } if !stderr.is_empty() => {
-                invalid(stderr.trim_start_matches("blixard: "))
-            }
-            other => invalid(other),
-        })?;
-        stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await
+        let description =
+            self.write(sandbox, output.path(), "/blixard", &arguments).await?.map_err(|error| match error {
+                SandboxError::Failed { stderr, .. } if !stderr.is_empty() => {
+                    invalid(stderr.trim_start_matches("blixard: "))
+                }
+                other => invalid(other),
+            })?;
+        let info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
+        let container = (self.store.engine.state().rules() >= RULES_VOLUME_LIFECYCLE).then(|| Arc::new(info));
+        let blob =
+            stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await?;
+        Ok(Unpacked { virtual_bytes: blob.size_bytes, blob, format: DiskFormat::Oci, container })
     }
 
     /// Runs a program that writes `/output`. The inner error is the program's own.
@@ -177,7 +194,7 @@ impl Layer<'_> {
         output: &Path,
         program: &str,
         arguments: &[&str],
-    ) -> Result<Result<(), SandboxError>, Refusal> {
+    ) -> Result<Result<Vec<u8>, SandboxError>, Refusal> {
         if let Some((uid, gid)) = self.store.sandbox_ids {
             std::os::unix::fs::chown(output, Some(uid), Some(gid)).map_err(storage_error)?;
         }
@@ -188,7 +205,7 @@ impl Layer<'_> {
                 Err(storage_error(io::ErrorKind::StorageFull.into()))
             }
             Err(SandboxError::OutputTooLarge { .. }) => Err(bomb(self.limit)),
-            ended => Ok(ended.map(drop)),
+            ended => Ok(ended),
         }
     }
 

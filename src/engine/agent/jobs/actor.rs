@@ -3,7 +3,7 @@
 
 use super::feed::{Feed, FeedError};
 use super::{JobsShared, RunningGuard, environment};
-use crate::secrets::job_secrets;
+use crate::secrets::open_secrets;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
@@ -139,7 +139,7 @@ impl JobActor {
 
     async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
         let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
-        let secrets = job_secrets(self.shared.key_store.as_deref(), job).await;
+        let secrets = open_secrets(self.shared.key_store.as_deref(), &job.owner, &job.spec.secrets).await;
         let container = environment::await_container(&self.shared, job).await;
         // The job may have been cancelled or moved during those waits, or while the adapter was searching for it.
         let current = self.shared.engine.state().jobs.get(self.id).cloned();
@@ -189,7 +189,7 @@ impl JobActor {
         let (container, config) = container.unzip();
         let boot = match &spec.image {
             _ if spec.isolation == Isolation::Process => None,
-            Some(_) if container.is_some() => Some(self.shared.images.for_container().await),
+            Some(_) if container.is_some() => Some(environment::container_kernel(&self.shared, spec).await),
             Some(image) => Some(self.shared.images.read(image).await),
             None => None,
         };

@@ -2,14 +2,19 @@
 
 use std::path::PathBuf;
 
-use blixard_engine_adapters::AdapterError;
+use blixard_engine_adapters::{AdapterError, JobBootImage};
+use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
 use blixard_guest::container::ContainerConfig;
 use blixard_text::size;
 use blixard_util::blocking;
 
 use super::JobsShared;
+use crate::container::overrides;
 use crate::follow::until;
+
+/// A script whose name is the directory, and whose arguments are the command.
+const RUN_IN_DIR: &str = r#"[ -d "$0" ] || mkdir -p "$0"; cd "$0" && exec "$@""#;
 
 /// Waits until the image store has an intact copy of the job's container image, if it has one.
 pub(super) async fn await_container(
@@ -51,29 +56,39 @@ pub(super) async fn await_container(
     }
 }
 
+pub(super) async fn container_kernel(shared: &JobsShared, spec: &JobSpec) -> Result<JobBootImage, HypervisorError> {
+    let user = &spec.process.user;
+    let mut kernel = shared.images.for_container(!user.is_empty()).await?;
+    if !user.is_empty() {
+        kernel.cmdline += &format!(" blixard.user={user}");
+    }
+    Ok(kernel)
+}
+
 /// With `in=files`, the command first unpacks the input with the tar(1) of the job's environment, and stays there.
 pub(super) fn argv(spec: &JobSpec, container: Option<&ContainerConfig>) -> Vec<String> {
-    let command = match (container, spec.shell_line()) {
-        (Some(image), Some("")) => image.argv(&[]),
-        (Some(image), None) => image.argv(&spec.argv),
-        _ => spec.argv.to_vec(),
-    };
-    let (script, name) = match container.filter(|image| !image.dir.is_empty()) {
+    let container =
+        container.map(|image| image.clone().overridden(overrides(&spec.process, spec.shell_line(), &spec.argv)));
+    let command = container.as_ref().map_or_else(|| spec.argv.to_vec(), |config| config.argv(&[]));
+    let (script, name) = match container.as_ref().filter(|image| !image.dir.is_empty()) {
         _ if command.is_empty() => {
             ("echo 'blixard: the image has no command; give one' >&2; exit 127".to_owned(), "sh")
         }
-        _ if spec.input == InputMode::Files => (unpacking_script(spec), "sh"),
-        Some(image) => (r#"cd "$0" && exec "$@""#.to_owned(), image.dir.as_str()),
+        _ if spec.input == InputMode::Files && spec.process.dir.is_empty() => {
+            (unpacking_script(spec, r#"exec "$@""#), "sh")
+        }
+        Some(image) if spec.input == InputMode::Files => (unpacking_script(spec, RUN_IN_DIR), image.dir.as_str()),
+        Some(image) => (RUN_IN_DIR.to_owned(), image.dir.as_str()),
         None => return command,
     };
     ["/bin/sh", "-c", &script, name].map(str::to_owned).into_iter().chain(command).collect()
 }
 
-fn unpacking_script(spec: &JobSpec) -> String {
+fn unpacking_script(spec: &JobSpec, run: &str) -> String {
     // tar's own message about a full directory does not name the attribute that sets its size.
     let mut hint = "blixard: cannot unpack the files, so the command did not run".to_owned();
     if spec.vm.is_none() {
         hint += &format!("; if there was no space, raise disk={}", size::print(spec.disk_bytes));
     }
-    format!("tar -xof - || {{ code=$?; echo '{hint}' >&2; exit $code; }}; exec \"$@\" </dev/null")
+    format!("tar -xof - || {{ code=$?; echo '{hint}' >&2; exit $code; }}; {run} </dev/null")
 }

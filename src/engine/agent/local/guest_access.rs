@@ -2,6 +2,7 @@
 
 use crate::Agent;
 use crate::follow::until;
+use crate::vm::service::environment;
 use blixard_engine::GuestAccess;
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::{Vm, VmId};
@@ -9,6 +10,11 @@ use blixard_guest::client::GuestClient;
 use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// It is shorter than the deadline for the start of a command.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl GuestAccess for Agent {
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
@@ -22,6 +28,25 @@ impl GuestAccess for Agent {
                 HypervisorError::Gone => Refusal::busy(format!("busy: VM {vm} has stopped")),
                 other => Refusal::fault(other.to_string()),
             })
+        })
+    }
+
+    fn prepare_exec(&self, id: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>> {
+        let current = move || self.0.engine.state().vms.get(id).cloned();
+        Box::pin(async move {
+            // A command would otherwise write to the first disk, where a volume is about to be mounted.
+            let is_preparing = || {
+                current()
+                    .is_some_and(|vm| vm.is_preparing_service() || vm.service_state().is_some() && !vm.run.guest_ready)
+            };
+            timeout(PREPARE_TIMEOUT, until(&self.0.engine, || !is_preparing())).await.map_err(|_| {
+                Refusal::busy(format!("busy: VM {id} is preparing its image or volumes; vms/{id}/ready waits for that"))
+            })?;
+            match current() {
+                Some(vm) if !vm.is_container() => environment::for_exec(&self.0, &vm, &*self.guest(id).await?).await,
+                // Its agent has them from the supervisor.
+                _ => Ok(Vec::new()),
+            }
         })
     }
 }

@@ -1,13 +1,13 @@
-//! Decrypts the secrets of a job, just before an attempt starts, and those of hooks.
+//! Decrypts the secrets of a job, just before an attempt starts, and those of VMs and hooks.
 
 use super::envelope;
 use super::key_store::KeyStore;
 use blixard_engine::keyring::Plaintext;
 use blixard_engine_adapters::AdapterError;
 use blixard_engine_adapters::secrets::AttemptSecret;
+use blixard_engine_state::State;
 use blixard_engine_state::job::spec::JobSecret;
 use blixard_engine_state::secret::Secret;
-use blixard_engine_state::{Job, State};
 use blixard_text::{Code, Refusal};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,16 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on all values in a job's variables. The request that starts a command in a guest must fit in 64 KiB.
 const VARIABLE_BYTES_MAX: usize = 16 << 10;
 
-/// The values for an attempt. The error is [`AdapterError::Failed`] if another attempt may succeed.
-pub(crate) async fn job_secrets(store: Option<&KeyStore>, job: &Job) -> Result<Vec<AttemptSecret>, AdapterError> {
+/// The values for an attempt or a VM. The error is [`AdapterError::Failed`] if another attempt may succeed.
+pub(crate) async fn open_secrets(
+    store: Option<&KeyStore>,
+    owner: &str,
+    wanted: &[JobSecret],
+) -> Result<Vec<AttemptSecret>, AdapterError> {
     let (mut secrets, mut variable_bytes) = (Vec::new(), 0);
-    for JobSecret { variable, name, as_file } in &job.spec.secrets {
+    for JobSecret { variable, name, as_file } in wanted {
         let store = store.ok_or_else(|| AdapterError::Failed("this node has no key store".to_owned()))?;
-        let value = open_secret(store, &job.owner, name).await.map_err(|refusal| match refusal.code {
+        let value = open_secret(store, owner, name).await.map_err(|refusal| match refusal.code {
             Code::Again | Code::TimedOut | Code::NoSpace => AdapterError::Failed(refusal.message),
             _ => AdapterError::Refused(refusal.message),
         })?;

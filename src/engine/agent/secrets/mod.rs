@@ -7,6 +7,6 @@ mod reconciler;
 mod state_envelope;
 
 pub use delivery::open_setting;
-pub(super) use delivery::{job_secrets, open_secret};
+pub(super) use delivery::{open_secret, open_secrets};
 pub use key_store::{FetchKeys, KeyStore};
 pub use state_envelope::StateKey;

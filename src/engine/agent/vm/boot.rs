@@ -1,22 +1,24 @@
 //! How a VM boots on this host: its kernel or firmware, its CPU, and its pinned machine type.
 
-use crate::images::KernelImages;
+use crate::AgentShared;
 use crate::volumes::Volumes;
+use blixard_engine_adapters::JobBootImage;
 use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, VarStore};
+use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::vm::device::BootOrder;
 use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
 
-pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) -> Result<Boot, HypervisorError> {
+pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
     let Some(image) = vm.boot.as_ref().filter(|_| vm.has_firmware()) else {
-        let mut image =
-            if vm.is_container() { kernels.for_container().await? } else { kernels.read(&vm.spec.image).await? };
-        image
-            .cmdline
-            .extend(vm.name.as_ref().filter(|_| vm.is_container()).map(|name| format!(" blixard.host={name}")));
+        let image = if vm.is_container() {
+            container_kernel(shared, vm).await?
+        } else {
+            shared.images.read(&vm.spec.image).await?
+        };
         return Ok(Boot::Kernel(KernelBoot { kernel: image.kernel, initrd: image.initrd, cmdline: image.cmdline }));
     };
-    let volume = volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+    let volume = shared.volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;
     let is_uefi = vm.spec.firmware.unwrap_or(image.firmware) == Firmware::Uefi;
     let uefi_vars = is_uefi.then(|| VarStore::File(volume.companion_path(Companion::UefiVars)));
     Ok(Boot::Firmware {
@@ -26,6 +28,17 @@ pub(super) async fn resolve(kernels: &KernelImages, volumes: &Volumes, vm: &Vm) 
             prefers_cdrom: vm.spec.boot_order == Some(BootOrder::CdromFirst),
         },
     })
+}
+
+async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage, HypervisorError> {
+    let mut kernel = shared.images.for_container(vm.needs_supervisor()).await?;
+    if let Some(name) = &vm.name {
+        kernel.cmdline += &format!(" blixard.host={name}");
+    }
+    if shared.engine.state().rules() >= RULES_VOLUME_LIFECYCLE {
+        kernel.cmdline += " blixard.service";
+    }
+    Ok(kernel)
 }
 
 /// `newest` is the hypervisor's newest machine type. The VM's volume must be active.

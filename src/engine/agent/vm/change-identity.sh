@@ -21,9 +21,10 @@ update_network_manager() {
 read -r old_host < /proc/sys/kernel/hostname
 echo "$1" > /proc/sys/kernel/hostname || exit
 [ ! -e /etc/hostname ] || echo "$1" > /etc/hostname
-[ ! -e /etc/hosts ] || [ "$old_host" = "$1" ] || echo "127.0.1.1 $1" >> /etc/hosts
 
 while read -r old_mac mac old_address address prefix gateway; do
+    # A container's name stands for its address.
+    [ ! -e /.blixard/config ] || sed -i "s/^$old_address /$address $1 /" /etc/hosts
     for path in /sys/class/net/*; do
         [ -e "$path/device" ] || continue
         read -r found < "$path/address"
@@ -37,3 +38,6 @@ while read -r old_mac mac old_address address prefix gateway; do
         [ -z "$gateway" ] || ip route replace default via "$gateway" dev "$device" || exit
     done
 done
+[ ! -e /etc/hosts ] || [ "$old_host" = "$1" ] || grep -qF " $1 " /etc/hosts || echo "127.0.1.1 $1" >> /etc/hosts
+# A guest with a read-only /etc works too.
+true

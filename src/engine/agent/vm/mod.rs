@@ -12,6 +12,7 @@ pub(super) mod reconciler;
 pub(super) mod resources;
 pub(super) mod resume;
 pub(super) mod seed;
+pub(crate) mod service;
 pub(super) mod start;
 pub(crate) mod storage_move;
 pub(super) mod teardown;

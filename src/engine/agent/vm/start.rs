@@ -125,7 +125,7 @@ async fn acquire(
     guard: &mut StartGuard<'_>,
 ) -> Result<(LaunchSpec, Arc<dyn Instance>), HypervisorError> {
     let StartPlan { mut machine, devices, vm } = plan;
-    machine.boot = boot::resolve(&shared.images, &shared.volumes, &vm).await?;
+    machine.boot = boot::resolve(shared, &vm).await?;
     create_run_dir(shared, files, &machine, guard).await?;
     // From here on, a later run of the daemon can find anything that this start leaves behind.
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;

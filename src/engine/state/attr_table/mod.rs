@@ -118,6 +118,9 @@ impl<S: Default, C: Default> Table<S, C> {
         let mut line = Printer::new(out);
         let mut pending = self.spec_fields().filter(|(row, field)| row.needs_restart && field.differs(current, next));
         pending.try_for_each(|(row, field)| {
+            if row.is_private {
+                return line.named(row.name).value("(hidden)");
+            }
             field.print(next, line.named(row.name))?;
             if line.has_value() { Ok(()) } else { line.value("") }
         })
@@ -165,7 +168,7 @@ impl<S, C> Table<S, C> {
 }
 
 /// The capacity of [`Names`]. Exceeding it is a compile-time error.
-const NAMES_MAX: usize = 64;
+const NAMES_MAX: usize = 96;
 
 /// A list of attribute names that is built at compile time, because verb tables are constants.
 pub struct Names {

@@ -64,24 +64,28 @@ impl<T, X: Syntax<T>> Syntax<Option<T>> for Given<X> {
 /// Also parses the empty text, which stands for "none".
 pub(crate) struct OrEmpty<X>(pub(crate) X);
 
-impl<X: Syntax<String>> Syntax<String> for OrEmpty<X> {
+impl<T: Default, X: Syntax<T>> Syntax<T> for OrEmpty<X> {
     fn form(&self) -> Form {
         self.0.form()
     }
 
-    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
-        if word.text.is_empty() { Ok(String::new()) } else { self.0.parse(word) }
+    fn parse(&self, word: Word<'_>) -> Result<T, Refusal> {
+        if word.text.is_empty() { Ok(T::default()) } else { self.0.parse(word) }
     }
 
-    fn check(&self, name: &str, value: &String) -> Result<(), Refusal> {
+    fn merge(&self, field: &mut T, value: T) {
+        self.0.merge(field, value);
+    }
+
+    fn check(&self, name: &str, value: &T) -> Result<(), Refusal> {
         self.0.check(name, value)
     }
 
-    fn print(&self, value: &String, line: &mut Printer<'_>) -> fmt::Result {
+    fn print(&self, value: &T, line: &mut Printer<'_>) -> fmt::Result {
         self.0.print(value, line)
     }
 
-    fn json(&self, value: &String) -> Value {
+    fn json(&self, value: &T) -> Value {
         self.0.json(value)
     }
 }

@@ -12,6 +12,7 @@ pub(crate) struct Attribute<S: 'static, C: 'static> {
     /// The rules that introduced it; None if the first release had it.
     pub(super) since: Option<u8>,
     pub(super) needs_restart: bool,
+    pub(super) is_private: bool,
 }
 
 /// Where an attribute's value is stored.
@@ -46,6 +47,7 @@ pub(crate) const fn row<S, C>(name: &'static str, storage: Storage<S, C>, help: 
         default: DefaultDoc::Field,
         since: None,
         needs_restart: false,
+        is_private: false,
     }
 }
 
@@ -77,6 +79,11 @@ impl<S, C> Attribute<S, C> {
     /// Lists a change under `next-start` in the status of a running VM.
     pub(crate) const fn at_next_start(self) -> Self {
         Attribute { needs_restart: true, ..self }
+    }
+
+    /// Leaves its value out of `next-start`, which every user can read.
+    pub(crate) const fn private(self) -> Self {
+        Attribute { is_private: true, ..self }
     }
 
     pub(super) const fn is_settable(&self) -> bool {

@@ -19,6 +19,8 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
             keywords.split('|').filter(|word| *word != "latest").collect()
         }
         "NAME" | "LABEL" | "KEY" => vec!["web-1"],
+        "USER[:GROUP]" => vec!["app", "7:logs"],
+        "/PATH" => vec!["/srv/a b"],
         "VM/SNAPSHOT" => vec!["dev/warm"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
         "MAC" => vec!["bc:24:11:00:0a:ff"],
@@ -42,6 +44,7 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
         "JOB,..." => (number.to_string(), ","),
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),
+        "VOLUME:/PATH[:ro]" => (format!("v{number}:/srv/a {number}:ro"), ""),
         "CHECK" => (format!("exec:test -e /run/{number}"), ""),
         "PUBLIC-KEY" => (format!("{SSH_KEY} key {number}"), ""),
         "[ADDRESS:]HOSTPORT:GUESTPORT[/udp]" => (format!("{number}:80"), ""),

@@ -23,6 +23,8 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The empty image of a container's VM that was restored without its own. The VM runs what its disk has.
+pub const RESTORED_CONTAINER: &str = "restored-container";
 /// How long a run may wait for its node, or last beyond its timeout, before it is overdue.
 const OVERDUE_MS: u64 = 3_600_000;
 

@@ -3,6 +3,7 @@
 use super::Command;
 use crate::ENTRY_FORMAT_MIN;
 use crate::VolumeVerb;
+use crate::image::ImportReport;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
     RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
@@ -73,6 +74,9 @@ impl Command {
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
             Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,
+            Command::ImageReport { report: ImportReport::Ready { container: Some(_), .. }, .. } => {
+                RULES_VOLUME_LIFECYCLE
+            }
             Command::ImageImport { request, .. } => request.since(),
             Command::ImageSetSize { .. } | Command::ImageReport { .. } | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
             Command::NodeUp { .. }

@@ -1,5 +1,6 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
+use crate::vm::ServiceStatus;
 use crate::{
     AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb,
     OperationRequest, VmId, VmReport, VmVerb,
@@ -346,6 +347,9 @@ impl fmt::Display for VmReport {
             VmReport::DiskGrown { bytes } => write!(f, "disk-grown size={}", size::print(*bytes)),
             VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Health { state, reason } => write!(f, "health state={state} why={}", quote(reason)),
+            VmReport::Service(ServiceStatus::Preparing) => f.write_str("service preparing"),
+            VmReport::Service(ServiceStatus::Running { .. }) => f.write_str("service running"),
+            VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
             VmReport::DiskJob {

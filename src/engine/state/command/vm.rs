@@ -249,6 +249,8 @@ pub enum VmReport {
     StorageMove { copy: u64, report: crate::MoveReport },
     /// Any node's timer for `expires=` has fired. It only advances the cluster's time.
     ExpiryDue,
+    /// The entry point of a container has started or failed.
+    Service(crate::vm::ServiceStatus),
 }
 
 impl VmReport {
@@ -270,6 +272,7 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
+            VmReport::Service(_) => RULES_VOLUME_LIFECYCLE,
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
             VmReport::DiskJob { operation: Some(_), .. }
             | VmReport::Irreversible { .. }

@@ -165,6 +165,8 @@ pub enum EventKind {
     Detached(VmId),
     /// A run of a backup plan has ended or is overdue; carries any reason.
     Plan(PlanEvent, Arc<str>),
+    /// The entry point of a container has reached this state.
+    Service(Arc<str>),
 }
 
 impl EventKind {
@@ -248,6 +250,7 @@ impl EventKind {
             | EventKind::DiskWrite(_)
             | EventKind::RulesRaised(_)
             | EventKind::CloudInit(_)
+            | EventKind::Service(_)
             | EventKind::Cordoned
             | EventKind::Draining
             | EventKind::Drained
@@ -367,6 +370,7 @@ impl fmt::Display for EventKind {
             EventKind::KeyChanged => f.write_str("key changed"),
             EventKind::Tofu(event) => write!(f, "{event}"),
             EventKind::RulesRaised(rules) => write!(f, "rules {rules}"),
+            EventKind::Service(state) => write!(f, "service {state}"),
             EventKind::CloudInit(status) => write!(f, "cloud-init {status}"),
             EventKind::Cordoned => f.write_str("cordoned"),
             EventKind::Draining => f.write_str("draining"),

@@ -7,7 +7,7 @@ use crate::backup::BackupRecord;
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
 use crate::vm::device::{Devices, Plug};
 use crate::vm::ssh_keys::SshKeyChanges;
-use crate::vm::{Retries, Run, VmHealth};
+use crate::vm::{DataPlaces, Retries, Run, ServiceStatus, VmHealth};
 use crate::{
     ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
     History, Migration, NodeId, Operation, Resume, Snapshot, SnapshotId, VirtualHardware, Vm, VmId, VmSpec, Volume,
@@ -133,6 +133,14 @@ pub(crate) struct StoredVm {
     expires_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     reserved_bytes: u64,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    first_image: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    service: Option<Arc<ServiceStatus>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    is_failing_over: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    data_places: Option<Arc<DataPlaces>>,
 }
 
 impl StoredVm {
@@ -184,6 +192,8 @@ impl From<StoredVm> for Vm {
             changed_seq: stored.changed_seq,
             history: stored.history,
             boot: stored.boot,
+            first_image: stored.first_image,
+            data_places: stored.data_places,
             userdata: stored.userdata,
             health: stored.health,
             instance_id: stored.instance_id,
@@ -212,6 +222,7 @@ impl From<StoredVm> for Vm {
                 guest_ready: stored.guest_ready,
                 stop_grace_ms: stored.stop_grace_ms,
                 cloud_init: stored.cloud_init,
+                service: stored.service,
                 migration_epoch: stored.migration_epoch,
                 device_round: stored.device_round,
                 cdrom_drives: stored.cdrom_drives,
@@ -225,6 +236,7 @@ impl From<StoredVm> for Vm {
                 due_ms: stored.retry_at_ms,
                 failed_targets: stored.failed_targets,
                 is_held: stored.is_held,
+                is_failing_over: stored.is_failing_over,
                 failed_starts: stored.failed_starts,
             },
         }
@@ -274,6 +286,10 @@ impl From<Vm> for StoredVm {
             changed_seq: vm.changed_seq,
             history: vm.history,
             boot: vm.boot,
+            first_image: vm.first_image,
+            data_places: vm.data_places,
+            service: vm.run.service,
+            is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,
             health: vm.health,

@@ -10,8 +10,9 @@ use std::fmt;
 pub const EVENT_TYPES: &[(&str, &str)] = &[
     (
         "vm",
-        "created set waiting starting running guest-ready guest-reset cloud-init healthy degraded unhealthy pausing \
-         paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
+        "created set waiting starting running guest-ready guest-reset cloud-init service \
+         healthy degraded unhealthy pausing paused resuming resumed stopping stopped starting-again failed trouble \
+         trouble-over moving unassigned \
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
          reverting reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank \
          backup-done backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown \
@@ -176,6 +177,7 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::DiskWrite(_) => "disk-write",
         EventKind::DiskJob(event, _) => event.word(),
         EventKind::RulesRaised(_) => "rules",
+        EventKind::Service(_) => "service",
         EventKind::CloudInit(_) => "cloud-init",
         EventKind::KeyChanged => "key-changed",
         EventKind::Tofu(event) => event.word(),

@@ -1,12 +1,13 @@
 //! Applies the commands of images: registration of kernel images, imports, copies and deletion.
 
 use super::import::{check_sha256, check_size};
-use super::{ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
+use super::{ContainerInfo, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{AccessTarget, DiskImage, EventKind, Image, NodeId, Permission, Reply};
 use blixard_text::{Refusal, name};
 use imbl::{OrdMap, OrdSet};
+use std::sync::Arc;
 
 pub(crate) fn register_image(
     tx: &mut Transaction<'_>,
@@ -45,6 +46,7 @@ pub(crate) fn register_image(
         import: None,
         damaged: OrdSet::new(),
         users: Vec::new(),
+        container: None,
     };
     let (event, reply) =
         if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
@@ -154,6 +156,7 @@ fn empty_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Image, Refu
         import: None,
         damaged: OrdSet::new(),
         users: Vec::new(),
+        container: None,
     })
 }
 
@@ -228,7 +231,9 @@ pub(crate) fn import_report(
         return Err(stale());
     }
     match report {
-        ImportReport::Ready { disk, size_bytes } if import.is_active() => finish_import(tx, image, disk, *size_bytes),
+        ImportReport::Ready { disk, size_bytes, container } if import.is_active() => {
+            finish_import(tx, image, disk, *size_bytes, container.clone())
+        }
         ImportReport::Failed { reason } if import.is_active() => Ok(fail_image(tx, image, reason)),
         ImportReport::Started | ImportReport::Ready { .. } | ImportReport::Failed { .. } => Ok(Reply::Unchanged),
     }
@@ -239,6 +244,7 @@ fn finish_import(
     mut image: Image,
     disk: &DiskImage,
     size_bytes: u64,
+    container: Option<Arc<ContainerInfo>>,
 ) -> Result<Reply, Refusal> {
     check_sha256(&disk.sha256)?;
     let user = tx.state.vms.iter().find(|vm| vm.uses_image(&image.name));
@@ -252,6 +258,10 @@ fn finish_import(
     // Only now is the unpacked size known.
     if let Err(refusal) = tx.state.check_image_size(&image.name, size_bytes) {
         return Ok(fail_image(tx, image, &refusal.message));
+    }
+    // A copy of `data` brings a lost image back without its description.
+    if container.is_some() || image.sha256 != disk.sha256 {
+        image.container = container;
     }
     (image.sha256, image.size_bytes, image.disk) = (disk.sha256.clone(), size_bytes, Some(disk.clone()));
     image.nodes = OrdSet::unit(tx.cx.node);

@@ -113,6 +113,8 @@ pub enum ImportReport {
         /// The stored file.
         disk: DiskImage,
         size_bytes: u64,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        container: Option<Arc<super::ContainerInfo>>,
     },
     /// The import failed and left nothing on the node.
     Failed { reason: String },

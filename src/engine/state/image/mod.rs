@@ -2,12 +2,14 @@
 
 pub(super) mod apply;
 pub(super) mod catalogue;
+mod container;
 mod copies;
 mod import;
 pub(super) mod invariants;
 pub(super) mod table;
 
 pub use catalogue::CatalogueEntry;
+pub use container::ContainerInfo;
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
 
 use super::{ImageId, NodeId};
@@ -16,6 +18,7 @@ use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The kernel image that boots container images.
 pub const CONTAINER_KERNEL: &str = "tiny";
@@ -56,6 +59,9 @@ pub struct Image {
     /// The only users, besides its owner and admins, who may boot it. Empty means all.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub users: Vec<String>,
+    /// None for a container image that was imported under older rules, and for other images.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub container: Option<Arc<ContainerInfo>>,
 }
 
 words!(

@@ -52,6 +52,12 @@ fn check_job_image(tx: &Transaction<'_>, spec: &JobSpec) -> Result<(), Refusal> 
             spec.isolation
         )));
     }
+    if let Some(name) = spec.process.first_given().filter(|_| tx.state.container_of(spec).is_none()) {
+        return Err(Refusal::invalid(format!("invalid {name}=: it needs image= with a container image")));
+    }
+    if !boots_vm && !spec.process.user.is_empty() {
+        return Err(Refusal::invalid("invalid user=: a sandboxed process has a user of its own; use isolation=vm"));
+    }
     match &spec.image {
         Some(image) if spec.vm.is_some() && tx.state.images.named(image).is_some_and(Image::is_container) => {
             Err(Refusal::invalid("invalid job: with vm= it runs in that VM's own image; leave out image="))

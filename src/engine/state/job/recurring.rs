@@ -70,7 +70,7 @@ impl Jobs {
 /// Stores a new recurring job. It is due for a check at once, which computes the time of the first run.
 pub(super) fn create_recurring_job(tx: &mut Transaction<'_>, mut job: Job, request: &JobRequest) {
     let done_ms = tx.state.wall_ms();
-    let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };
+    let spec = JobSpec { argv: ThinVec::new(), env: ThinVec::new(), ..request.spec.clone() };
     let request = Arc::new(JobRequest { spec, ..request.clone() });
     job.runs = Some(Arc::new(RunProgress { done_ms, next_ms: Some(done_ms), request, ..RunProgress::default() }));
     debug_assert_eq!(job.state, JobState::Pending);

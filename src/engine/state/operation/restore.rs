@@ -8,6 +8,7 @@ use crate::scheduler::vm_placement::check_disk_resize;
 use crate::vm::VmTransition;
 use crate::vm::create::admit_vm;
 use crate::vm::lifecycle::store_vm;
+use crate::vm::service::with_permitted_secrets;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, undo_reservation};
 use crate::volume::named::settle::remove_volume;
@@ -74,7 +75,8 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
         Some(owner) if tx.is_by_admin() => owner,
         _ => tx.user(),
     };
-    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), spec, owner)? };
+    let spec = with_permitted_secrets(tx, owner, spec.clone());
+    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), &spec, owner)? };
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     let id = vm.id;
     store_vm(tx, vm, EventKind::Created);

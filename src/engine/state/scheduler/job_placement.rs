@@ -67,7 +67,10 @@ impl Job {
 impl Vm {
     /// True if the VM is running and its guest is ready, so that jobs can start in it.
     pub(super) fn accepts_jobs(&self) -> bool {
-        self.run.guest_ready && self.actual == ActualState::Running && self.operations.migration().is_none()
+        self.run.guest_ready
+            && !self.is_preparing_service()
+            && self.actual == ActualState::Running
+            && self.operations.migration().is_none()
     }
 }
 

@@ -369,6 +369,7 @@ mod tests {
             stored.promised.insert(id, Allocation { memory_bytes: allocated * GIB, cpus: *allocated, disk_bytes: 0 });
         }
         let tiny = Image {
+            container: None,
             id: ImageId(1),
             name: "tiny".to_owned(),
             size_bytes: 1,

@@ -4,7 +4,7 @@ use super::{
     CHUNK_OVERHEAD_BYTES, CHUNKS_MAX, SealedValue, Secret, SecretVerb, VALUE_BYTES_MAX, WrappedKey, value_too_long,
 };
 use crate::machine::transaction::Transaction;
-use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
+use crate::{AccessTarget, ActualState, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
 use blixard_text::{Refusal, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -46,6 +46,7 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
         SecretVerb::Delete => {
             let secret = controlled(tx, name)?;
             check_unused(tx, name)?;
+            check_no_vm_needs(tx, name)?;
             remove(tx, &secret);
             Ok(Reply::Done)
         }
@@ -72,6 +73,21 @@ fn check_unused(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
     user.map_or(Ok(()), |user| {
         Err(Refusal::busy(format!("secret '{name}' is busy: {user} uses it; set another there")))
     })
+}
+
+/// It would fail at its next start, which may be a failover.
+fn check_no_vm_needs(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
+    for vm in tx.state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting) {
+        if vm.spec.service.secrets.iter().any(|secret| secret.name == name)
+            && tx.state.secret_for(&vm.owner, name).is_ok()
+        {
+            return Err(Refusal::busy(format!(
+                "secret '{name}' is busy: vm {} uses it; change its secret= first",
+                vm.id
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn remove(tx: &mut Transaction<'_>, secret: &Secret) {

@@ -3,3 +3,4 @@
 pub(crate) mod check;
 pub(crate) mod index;
 pub(crate) mod keyword_enum;
+pub(crate) mod rare;

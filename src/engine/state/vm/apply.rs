@@ -142,6 +142,7 @@ pub(crate) fn vm_report(
             return Ok(Reply::Done);
         }
         VmReport::Device { change, error } => device::plug::reported(tx, &mut vm, *change, error.as_deref()),
+        VmReport::GuestReady if vm.is_container() && tx.has_volume_lifecycle() => vm.container_booted(),
         VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
         VmReport::Failed { message, may_retry } if is_last_try_to_resume(tx, &vm, *may_retry) => {

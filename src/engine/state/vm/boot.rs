@@ -2,6 +2,7 @@
 
 use super::VmTransition;
 use super::device::BootOrder;
+use super::service::check_container_attributes;
 use super::spec::UNIT_BYTES;
 use crate::rules::RULES_VOLUME_LIFECYCLE;
 use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmSpec};
@@ -48,6 +49,7 @@ pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>)
         return Err(Refusal::invalid(format!("invalid cdrom={cdrom}: it is not an imported ISO; see images/list")));
     }
     let name = &spec.image;
+    check_container_attributes(state, spec, boot.is_some_and(|image| image.format == DiskFormat::Oci))?;
     if boot.is_none_or(|image| image.format == DiskFormat::Oci) {
         let kind = if boot.is_some() { "container" } else { "kernel" };
         let has_default_order =
@@ -104,7 +106,7 @@ impl Vm {
         // Ceph has its own copy of the image under a disk.
         let is_in_pool = self.volume.is_on_ceph() && self.volume.contents == crate::Contents::Present;
         let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !is_in_pool && !self.spec.is_ejected();
-        let image = is_needed.then_some(self.spec.image.as_str());
+        let image = is_needed.then_some(self.first_image());
         image.into_iter().chain(self.spec.cdrom.as_deref()).chain(self.is_container().then_some(CONTAINER_KERNEL))
     }
 
@@ -153,7 +155,9 @@ impl Vm {
 
     /// True if its spec names the image, or it runs with it.
     pub fn uses_image(&self, name: &str) -> bool {
-        self.spec.image == name && !self.spec.is_ejected() || self.wanted_images().any(|image| image == name)
+        [&self.spec.image, self.first_image()].contains(&name) && !self.spec.is_ejected()
+            || self.system_image(self.effective_spec()) == Some(name)
+            || self.wanted_images().any(|image| image == name)
     }
 }
 

@@ -4,6 +4,8 @@ use super::VmTransition;
 use super::boot::{check_boot, check_image_change};
 use super::device::nic::set_nics;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use super::service::{attach_mounts, change_image, check_secrets};
+use super::start_order::check_no_cycle;
 use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -37,8 +39,13 @@ pub(super) fn set_vm(
         None => vm.name.clone(),
     };
     let spec = Arc::new(vm.spec.with_changes(changes));
-    prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default())?;
+    prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
+    check_no_cycle(tx.state, vm.id, name.as_deref(), &spec)?;
     let mut change = vm.set(name, spec)?;
+    if changes.service.mounts.is_some() && !has_mounted_volumes(vm) {
+        attach_mounts(tx, vm)?;
+        change = VmTransition::Changed(EventKind::Set);
+    }
     // Even the same value starts the time again.
     if changes.expires_ms.is_some() {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
@@ -87,10 +94,11 @@ pub(crate) fn redefine(
     });
     let new_owner = owner.filter(|owner| **owner != *old.owner);
     let has_volumes = given.volumes.iter().all(|name| tx.state.volumes.is_attached(name, old));
-    if spec == old.spec && new_owner.is_none() && has_volumes {
+    if spec == old.spec && new_owner.is_none() && has_volumes && has_mounted_volumes(old) {
         return Ok(Reply::Unchanged);
     }
-    prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish })?;
+    prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish }, false)?;
+    check_no_cycle(tx.state, vm.id, old.name.as_deref(), &spec)?;
     vm.set(old.name.clone(), spec)?;
     vm.check_fits_memory(tx.state.rules())?;
     if vm.spec.expires_ms != old.spec.expires_ms {
@@ -98,13 +106,24 @@ pub(crate) fn redefine(
     }
     new_owner.map_or(Ok(()), |owner| change_owner(tx, &mut vm, owner))?;
     attach_missing(tx, &mut vm, &given.volumes)?;
+    attach_mounts(tx, &mut vm)?;
     check_quota(tx.state, &vm, vm.usage())?;
     apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
+}
+
+fn has_mounted_volumes(vm: &Vm) -> bool {
+    vm.spec.service.mounts.iter().all(|mount| vm.has_serial(&mount.volume))
 }
 
 fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
     tx.state.users.existing(owner)?;
+    if !vm.spec.service.secrets.is_empty() {
+        let mut spec = VmSpec::clone(&vm.spec);
+        spec.service.secrets.clear();
+        vm.set(vm.name.clone(), spec.into())?;
+        vm.check_fits_memory(tx.state.rules())?;
+    }
     vm.owner = owner.into();
     record_new_owner(tx, vm.owner_entry());
     Ok(())
@@ -116,10 +135,12 @@ fn prepare_spec(
     vm: &mut Vm,
     spec: &VmSpec,
     new_ports: &[PortForward],
+    force: bool,
 ) -> Result<(), Refusal> {
     check_boot(tx.state, spec, vm.boot.as_deref())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
+    check_secrets(tx, &vm.owner, Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
         vm.check_not_active("its MAC address can be changed")?;
         tx.state.vms.check_mac_free(mac)?;
@@ -132,7 +153,11 @@ fn prepare_spec(
     snapshot::check_schedule(spec)?;
     if spec.image != vm.spec.image {
         tx.state.images.check_ready(&spec.image)?;
-        check_image_change(&tx.state.images, vm, &spec.image)?;
+        if vm.is_container() && tx.has_volume_lifecycle() {
+            change_image(tx.state, vm, &spec.image, force)?;
+        } else {
+            check_image_change(&tx.state.images, vm, &spec.image)?;
+        }
     }
     prepare_devices(tx, vm, spec)?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;

@@ -1,6 +1,6 @@
 //! A VM's cloud-init user data, and the result that its guest reported.
 
-use super::{ActualState, ERROR_BYTES_MAX, Vm, VmTransition};
+use super::{ActualState, ERROR_BYTES_MAX, ServiceStatus, Vm, VmTransition};
 use crate::event::truncate_message;
 use crate::support::keyword_enum::words;
 use crate::{EventKind, OperationKind};
@@ -43,11 +43,15 @@ impl CloudInit {
 }
 
 impl Vm {
-    /// True if the guest's agent answers and, in a VM of a disk image, cloud-init has finished. A guest that a
-    /// revert is about to kill is not ready.
+    /// True if the guest's agent answers, cloud-init has finished and a container's entry point has started. A guest
+    /// that a revert is about to kill is not ready.
     pub fn is_ready(&self) -> bool {
         let has_finished = self.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
-        self.run.guest_ready && (!self.has_firmware() || has_finished) && !self.operations.has(OperationKind::Revert)
+        let has_service = matches!(self.run.service.as_deref(), None | Some(ServiceStatus::Running { .. }));
+        self.run.guest_ready
+            && has_service
+            && (!self.has_firmware() || has_finished)
+            && !self.operations.has(OperationKind::Revert)
     }
 
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.

@@ -4,6 +4,8 @@ use super::boot::{check_boot, resolve_boot};
 use super::device::nic::set_nics;
 use super::device::{LAYOUT_LATEST, Mac, layout_since};
 use super::lifecycle::store_vm;
+use super::service::{attach_mounts, check_secrets};
+use super::start_order::check_no_cycle;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
@@ -25,6 +27,7 @@ pub(crate) fn create_vm(
     let hardware = spec.hardware.or(latest);
     let mut vm = admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner)?;
     attach_missing(tx, &mut vm, &spec.volumes)?;
+    attach_mounts(tx, &mut vm)?;
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, EventKind::Created);
     Ok(reply)
@@ -58,6 +61,8 @@ pub(crate) fn admit_vm(
     tx.check_spec_rights(None, &spec)?;
     spec.mac.map_or(Ok(()), |mac| tx.state.vms.check_mac_free(mac))?;
     let id = tx.state.vms.next_id()?;
+    check_secrets(tx, owner, None, &spec)?;
+    check_no_cycle(tx.state, id, vm_name, &spec)?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
     tx.state.vms.check_ports_free(id, &spec.publish)?;
     check_service_ports(tx.state, &spec.publish)?;

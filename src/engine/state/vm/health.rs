@@ -67,6 +67,7 @@ impl Vm {
             && (self.desired, self.actual) == (DesiredState::Running, ActualState::Running)
             && !self.is_saving_memory()
             && self.run.resumed.is_none()
+            && !self.is_preparing_service()
     }
 
     /// Consecutive restarts by `on-unhealthy=restart`.

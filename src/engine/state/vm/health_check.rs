@@ -33,6 +33,8 @@ pub enum HealthCheck {
     Exec { command: String },
     /// The guest agent responds.
     Agent,
+    /// The `HEALTHCHECK` of its container image passes.
+    Image,
 }
 
 impl HealthCheck {
@@ -40,7 +42,7 @@ impl HealthCheck {
     pub fn port(&self) -> Option<u16> {
         match self {
             HealthCheck::Tcp { port } | HealthCheck::Http { port, .. } => Some(*port),
-            HealthCheck::Exec { .. } | HealthCheck::Agent => None,
+            HealthCheck::Exec { .. } | HealthCheck::Agent | HealthCheck::Image => None,
         }
     }
 
@@ -82,6 +84,7 @@ impl FromStr for HealthCheck {
         let port = |digits: &str| digits.parse::<u16>().ok().filter(|_| digits.bytes().all(|b| b.is_ascii_digit()));
         let check = match text.split_once(':') {
             None if text == "agent" => Some(HealthCheck::Agent),
+            None if text == "image" => Some(HealthCheck::Image),
             Some(("tcp", digits)) => port(digits).map(|port| HealthCheck::Tcp { port }),
             Some(("http", target)) => {
                 let (digits, path) = target.split_once('/').unwrap_or((target, ""));
@@ -92,8 +95,8 @@ impl FromStr for HealthCheck {
         };
         let check = check.ok_or_else(|| {
             Refusal::invalid(format!(
-                "invalid check '{}': use tcp:PORT, http:PORT/PATH, exec:COMMAND or agent, with a port between 1 and \
-                 65535 and no host",
+                "invalid check '{}': use tcp:PORT, http:PORT/PATH, exec:COMMAND, agent or image, with a port between \
+                 1 and 65535 and no host",
                 shown(text)
             ))
         })?;
@@ -108,6 +111,7 @@ impl fmt::Display for HealthCheck {
             HealthCheck::Http { port, path } => write!(f, "http:{port}{path}"),
             HealthCheck::Exec { command } => write!(f, "exec:{command}"),
             HealthCheck::Agent => f.write_str("agent"),
+            HealthCheck::Image => f.write_str("image"),
         }
     }
 }

@@ -46,8 +46,10 @@ mod node_failure;
 mod report;
 mod restore;
 mod run;
+pub(super) mod service;
 pub mod spec;
 pub mod ssh_keys;
+mod start_order;
 pub(super) mod table;
 pub(super) mod upgrade;
 mod verbs;
@@ -56,6 +58,7 @@ pub use cloud_init::{CloudInit, CloudInitStatus};
 pub use health::{HEALTH_RESTARTS_MAX, HealthPolicy, VmHealth};
 pub use identity::VmIdentity;
 pub use run::{Retries, Run};
+pub use service::{DataPlaces, ServiceStatus};
 
 use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::{
@@ -128,6 +131,10 @@ pub struct Vm {
     pub spec: Arc<VmSpec>,
     /// The disk image that it boots from, pinned when it was created. None for a kernel image.
     pub boot: Option<Arc<DiskImage>>,
+    /// The name of that image, once `set image=` has given a container's VM another.
+    pub first_image: Option<Arc<str>>,
+    /// None until a container's entry point has run.
+    pub data_places: Option<Arc<DataPlaces>>,
     /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
     pub userdata: Option<Arc<str>>,
     /// None if it is the VM's UUID; see [`Vm::instance_id()`].
@@ -197,6 +204,8 @@ impl Vm {
             owner: owner.into(),
             spec: Arc::new(spec.clone()),
             boot: None,
+            first_image: None,
+            data_places: None,
             userdata: None,
             instance_id: None,
             backups: Vec::new(),

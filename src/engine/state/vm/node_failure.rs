@@ -33,6 +33,7 @@ impl Vm {
         }
         let is_fenced = self.run.fenced && !self.run.unfenced_before || injected(Mutant::StayMoved);
         if awaits_retry && !self.has_local_disk() || self.is_active() && is_fenced {
+            self.begin_failover();
             return self.ended();
         }
         if !self.is_active() {
@@ -75,6 +76,7 @@ impl Vm {
         if failed_permanently && !was_lost {
             return VmTransition::Changed(EventKind::Unassigned);
         }
+        self.begin_failover();
         if was_lost { self.disk_lost(node_name, at) } else { self.ended() }
     }
 

@@ -1,7 +1,8 @@
 //! The transitions that follow from an agent's reports, including the restart policy.
 
 use super::{
-    EARLY_POWER_OFF_MS, ERROR_BYTES_MAX, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, VmTransition,
+    EARLY_POWER_OFF_MS, ERROR_BYTES_MAX, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, ServiceStatus,
+    VmTransition,
 };
 use crate::event::truncate_message;
 use crate::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmReport};
@@ -29,6 +30,7 @@ impl Vm {
             (VmReport::DiskGrown { bytes }, _) => Ok(self.disk_grown(*bytes)),
             (VmReport::SshKeys { round, error }, _) => Ok(self.ssh_keys_reported(*round, error)),
             (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
+            (VmReport::Service(status), _) => Ok(self.service_reported(status)),
             (VmReport::Health { state, reason }, _) => Ok(self.health_reported(*state, reason, now)),
             (VmReport::RestartUnhealthy, _) => Ok(self.restart_unhealthy()),
             (VmReport::Started { pid }, ActualState::Starting) => {
@@ -36,6 +38,7 @@ impl Vm {
                 // The agent kills the processes of earlier generations before it starts a new one.
                 self.run.unfenced_before = false;
                 self.retries.failed_starts.clear();
+                self.retries.is_failing_over = false;
                 self.run.resumed = self.resume.take().filter(|resume| resume.memory.has_agent);
                 Ok(VmTransition::Changed(EventKind::Running { generation }))
             }
@@ -73,7 +76,10 @@ impl Vm {
             ) => Ok(self.fail(message, *may_retry, now)),
             (VmReport::Fenced, ActualState::Stopping) => Ok(self.ended()),
             // `ha=restart` requests this, so it is not a failure and `restart=` does not apply.
-            (VmReport::Fenced, ActualState::Starting | ActualState::Running | ActualState::Paused) => Ok(self.ended()),
+            (VmReport::Fenced, ActualState::Starting | ActualState::Running | ActualState::Paused) => {
+                self.begin_failover();
+                Ok(self.ended())
+            }
             (VmReport::RetryDue, ActualState::Failed) if self.retries.due_ms.is_some() => Ok(VmTransition::Start),
             (VmReport::Removed, ActualState::Deleting) => Ok(VmTransition::Remove),
             (VmReport::Removed, actual) => {
@@ -159,6 +165,9 @@ impl Vm {
 
     /// The guest powered itself off.
     fn powered_off(&mut self, now: HybridTime) -> VmTransition {
+        if let Some(ServiceStatus::Failed(reason)) = self.run.service.clone().as_deref() {
+            return self.fail(reason, true, now);
+        }
         if self.spec.restart != RestartPolicy::Always {
             self.desired = DesiredState::Stopped;
             return self.ended();

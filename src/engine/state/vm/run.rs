@@ -24,6 +24,8 @@ pub struct Run {
     /// True if the guest has responded.
     pub guest_ready: bool,
     pub cloud_init: Option<CloudInit>,
+    /// None until the guest of a container's VM has responded.
+    pub service: Option<Arc<super::ServiceStatus>>,
     /// The grace period of the current stop; 0 kills immediately.
     pub stop_grace_ms: u64,
     /// None if a release without live migration started it.
@@ -69,6 +71,8 @@ pub struct Retries {
     pub due_ms: Option<u64>,
     /// Its disk was found or restored after its last failure, so only a user may start it.
     pub is_held: bool,
+    /// It has lost its node, so its next start does not wait for `after=`.
+    pub is_failing_over: bool,
     /// The node of each start that has failed since it last ran.
     pub failed_starts: Vec<NodeId>,
     /// The target of each migration that has failed during the drain of its node.

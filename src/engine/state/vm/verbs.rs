@@ -157,6 +157,7 @@ impl Vm {
     fn start_by_user(&mut self) -> VmTransition {
         (self.desired, self.retries.failures, self.error) = (DesiredState::Running, 0, None);
         self.reset_health_restarts();
+        self.retries.is_failing_over = false;
         VmTransition::Start
     }
 

@@ -102,7 +102,7 @@ impl Vm {
             expected_on: [self.disk_node(), self.node, self.migration_target()].into_iter().flatten().collect(),
             storage_move: self.storage_move_of(None),
             bytes: self.spec.disk_bytes,
-            image: self.boot.clone().map(|image| (self.spec.image.clone(), image)),
+            image: self.boot.clone().map(|image| (self.first_image().to_owned(), image)),
             layers: ready.map(|snapshot| snapshot.id).collect(),
             damaged_layers: damaged.map(|snapshot| snapshot.id).collect(),
             write: write.map(|write| PendingWrite {

@@ -111,10 +111,13 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
 
 async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
     let slot = open.server.extension::<ExecSessions>()?.reserve(vm, request.spec.is_service)?;
+    let mut spec = request.spec.clone();
+    spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
+    spec.check_size()?;
     let guest = open.server.host().guest(vm).await?;
-    let (command, lease) = guest.start_session(&request.spec).await.map_err(|error| match error {
+    let (command, lease) = guest.start_session(&spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),
-        other if request.spec.is_service && other.is_refused_with(Code::Invalid) => agent_too_old(vm),
+        other if (spec.is_service || spec.user.is_some()) && other.is_refused_with(Code::Invalid) => agent_too_old(vm),
         other => guest_failure(&other),
     })?;
     if request.spec.is_service {

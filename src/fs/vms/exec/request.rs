@@ -8,16 +8,17 @@ use std::time::Duration;
 pub(super) const LINGER_DEFAULT: Duration = Duration::from_secs(60);
 const LINGER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "tty", "in", "linger"];
+const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "user", "tty", "in", "linger"];
 const REPEATABLE: &[&str] = &["arg", "env"];
 
 /// The text that a read of `new` returns before the first write.
 pub(crate) const USAGE: &str = "\
-# Write one line to run a command as root in the guest, then read the session's number from the same open file.
+# Write one line to run a command in the guest, then read the session's number from the same open file.
 cmd=LINE          # a line for /bin/sh; or:
 arg=WORD          # the program, then each argument (repeatable)
 env=NAME=VALUE    # an environment variable (repeatable)
-cwd=DIRECTORY     # default: root's home directory
+cwd=DIRECTORY     # default: the user's home directory
+user=USER[:GROUP] # by name or number; default: root
 tty=COLUMNSxROWS  # run on a pseudo-terminal; all output then arrives in N/out
 in=none           # none: no input; open: until N/in is closed; held: until `eof` is written to N/ctl
 linger=1m         # hang up and remove the session when none of its files has been open this long (at most 1d)

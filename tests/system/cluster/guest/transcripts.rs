@@ -83,6 +83,16 @@ fn container_images_run_as_jobs_and_vms() {
 }
 
 #[test]
+fn a_service_gets_its_settings_and_reports_its_failure() {
+    run(local, 1, "services service-settings");
+}
+
+#[test]
+fn the_data_of_a_service_outlasts_its_image() {
+    run(local, 2, "services service-data");
+}
+
+#[test]
 fn the_commands_of_the_how_tos_work() {
     run(local, 2, "how-tos");
 }
@@ -166,6 +176,21 @@ mod soak {
         #[test]
         fn guests_and_their_saved_memory_outlast_it() {
             run(with_old_qemu_on_beta, 2, "live-iso qemu-upgrade");
+        }
+    }
+
+    mod services {
+        use super::*;
+
+        #[test]
+        fn faults_are_reported_and_lose_nothing() {
+            run(local, 1, "services service-faults");
+        }
+
+        #[test]
+        fn postgresql_keeps_its_rows() {
+            assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
+            run(local, 2, "postgres");
         }
     }
 

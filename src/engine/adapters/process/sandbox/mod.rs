@@ -20,8 +20,10 @@ use prebuilt::Prebuilt;
 use rootfs::{BASE_MOUNT_FLAGS, JOB_ETC_DIR, mount_tmpfs, read_small_file, remount_read_only, with_context, write};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, mount};
+use std::ffi::CString;
+use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 /// The job's working directory.
@@ -91,5 +93,18 @@ fn mount_job_dirs(plan: &ShimPlan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
     mount_tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;
     // A size of 0 would mean unlimited.
     let disk_bytes = order.disk_bytes.max(1);
-    mount_tmpfs(WORK_DIR, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))
+    let has_files = order.container.is_some() && std::fs::read_dir(WORK_DIR)?.next().is_some();
+    let image_files = has_files.then(|| File::open(WORK_DIR)).transpose()?;
+    mount_tmpfs(WORK_DIR, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))?;
+    image_files.map_or(Ok(()), |files| show_image_files(&files, uid))
+}
+
+/// Puts the image's files under the job's own, in the working directory that has just hidden them.
+fn show_image_files(files: &File, uid: u32) -> io::Result<()> {
+    let [upper, scratch] = ["upper", "scratch"].map(|name| format!("{WORK_DIR}/{name}"));
+    std::fs::create_dir(&upper)?;
+    std::fs::create_dir(&scratch)?;
+    std::os::unix::fs::chown(&upper, Some(uid), Some(uid))?;
+    let options = format!("lowerdir=/proc/self/fd/{},upperdir={upper},workdir={scratch}", files.as_raw_fd());
+    mount("overlay", WORK_DIR, "overlay", BASE_MOUNT_FLAGS, &*CString::new(options)?).map_err(with_context(WORK_DIR))
 }

@@ -25,12 +25,12 @@ impl VmActor {
         let Some(owned) = &mut self.owned else { return };
         let round = vm.ssh_key_changes.as_ref().map_or(0, |changes| changes.round);
         if std::mem::replace(&mut owned.ssh_key_round, round) != round {
-            owned.cloud_init = None;
+            owned.follower = None;
         }
-        if vm.has_firmware() && vm.run.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
+        if vm.has_firmware() && vm.run.guest_ready && owned.generation == vm.generation && owned.follower.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
             let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.generation };
-            owned.cloud_init = Some(Arc::new(CLOUD_INIT.link(follower.run())));
+            owned.follower = Some(Arc::new(CLOUD_INIT.link(follower.run())));
         }
     }
 }

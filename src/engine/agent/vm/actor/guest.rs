@@ -12,7 +12,7 @@ impl VmActor {
     /// Handles a guest reboot, which loses any pending power-off request.
     pub(super) async fn on_guest_reset(&mut self, vm: &Vm, resets: u32) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
-        (owned.resets, owned.power_down_received, owned.cloud_init) = (resets, false, None);
+        (owned.resets, owned.power_down_received, owned.follower) = (resets, false, None);
         match owned.generation {
             generation if generation == vm.generation => self.report(generation, VmReport::GuestReset).await,
             _ => Ok(()),

@@ -18,6 +18,7 @@ mod migration;
 mod owned;
 mod power;
 mod report;
+mod service;
 mod write_fault;
 
 use super::decide::{
@@ -57,11 +58,13 @@ pub(crate) struct VmActor {
     owned: Option<OwnedVm>,
     /// The generation and exit of a VM process whose exit a previous run did not report.
     unreported_exit: Option<Box<(u64, VmExit)>>,
+    /// The last generation that has waited in vain for `after=`.
+    overdue_generation: u64,
 }
 
 impl VmActor {
     pub(crate) fn new(shared: Arc<AgentShared>, id: VmId, changed: Arc<Notify>) -> VmActor {
-        VmActor { shared, id, changed, owned: None, unreported_exit: None }
+        VmActor { shared, id, changed, owned: None, unreported_exit: None, overdue_generation: 0 }
     }
 
     /// Runs until there is nothing left to do or watch.
@@ -97,6 +100,10 @@ impl VmActor {
                 VmStep::Start if !self.has_volumes(&state, &vm) => {
                     drop(state);
                     Box::pin(self.await_volumes(&vm, &stop)).await?;
+                }
+                VmStep::Start if self.overdue_generation != vm.generation && vm.awaited_vm(&state).is_some() => {
+                    drop(state);
+                    Box::pin(self.await_predecessors(vm.generation, &stop)).await?;
                 }
                 VmStep::Start if Box::pin(self.verify_images(&state, &vm)).await => {}
                 VmStep::Start => Box::pin(self.start(state, &vm, lease_epoch, &stop)).await?,
@@ -218,6 +225,7 @@ impl VmActor {
     /// is done. The handlers are boxed to keep this long-lived future small.
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken, work: impl Future<Output = ()>) -> Result<(), String> {
         self.follow_cloud_init(vm);
+        self.follow_service(vm);
         let now = Instant::now();
         let retry = vm.retries.due_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
             // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.

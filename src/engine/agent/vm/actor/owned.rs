@@ -42,8 +42,8 @@ pub(super) struct OwnedVm {
     /// The guest channel is broken and is no longer read.
     pub(super) guest_lost: bool,
     pub(super) tap: TapState,
-    /// The task that follows cloud-init in the current boot.
-    pub(super) cloud_init: Option<Arc<LinkedTask>>,
+    /// The task that follows cloud-init, or a container's entry point, in the current boot.
+    pub(super) follower: Option<Arc<LinkedTask>>,
     /// The round of `set ssh-key=` that this task applies afterwards; 0 for none.
     pub(super) ssh_key_round: u32,
     /// It is known to have all its plugged devices and their limits.
@@ -81,7 +81,7 @@ impl OwnedVm {
             grace_expired: false,
             guest_lost: false,
             tap: TapState::Intact,
-            cloud_init: None,
+            follower: None,
             ssh_key_round: 0,
             has_devices: false,
             device_retry: None,
@@ -94,9 +94,9 @@ impl OwnedVm {
     /// Resolves with the new count when the guest resets. Fails if a task that serves this VM has failed; the actor
     /// then fails too, and its next run adopts the VM with new tasks.
     pub(super) fn reset_or_failure(&self) -> BoxFuture<'static, Result<u32, String>> {
-        let (instance, seen, cloud_init) = (self.instance.clone(), self.resets, self.cloud_init.clone());
+        let (instance, seen, follower) = (self.instance.clone(), self.resets, self.follower.clone());
         Box::pin(async move {
-            let following = cloud_init.as_ref().map(|task| task.failed());
+            let following = follower.as_ref().map(|task| task.failed());
             tokio::select! {
                 biased;
                 failure = instance.failed() => Err(failure),

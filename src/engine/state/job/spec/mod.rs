@@ -1,17 +1,20 @@
 //! Job specs and requests. An attribute is a field here, with its default, and a row in `table.rs`.
 
-mod secrets;
-mod syntax;
+pub(crate) mod process;
+pub(crate) mod secrets;
+pub(crate) mod syntax;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use process::ProcessSpec;
 pub use secrets::JobSecret;
 
 use super::schedule::JobSchedule;
 use crate::attr_table::{Table, spec_struct};
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
 use crate::support::keyword_enum::words;
+use crate::support::rare::Rare;
 use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
 use arcstr::ArcStr;
 use blixard_text::Refusal;
@@ -32,7 +35,7 @@ spec_struct! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     pub struct JobSpec {
         /// The program and its arguments. `cmd=LINE` becomes `/bin/sh -c LINE`.
-        pub argv: Box<[String]> = Box::default(),
+        pub argv: ThinVec<String> = ThinVec::new(),
         /// Environment variables, sorted by name and unique.
         pub env: ThinVec<(String, String)> = ThinVec::new(),
         pub cpus: u32 = 1,
@@ -87,6 +90,8 @@ spec_struct! {
         pub adapter: Option<ArcStr> = None,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub secrets: ThinVec<JobSecret> = ThinVec::new(),
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub process: Rare<ProcessSpec> = Rare::default(),
     }
 }
 
@@ -104,7 +109,7 @@ impl JobSpec {
     }
 
     /// The argv that runs a shell command line.
-    pub fn shell(line: &str) -> Box<[String]> {
+    pub fn shell(line: &str) -> ThinVec<String> {
         syntax::shell_argv(line)
     }
 
@@ -118,7 +123,9 @@ impl JobSpec {
         let variables = self.env.iter().flat_map(|(name, value)| [name, value]);
         let variables = variables.chain(self.secrets.iter().flat_map(|secret| [&secret.variable, &secret.name]));
         let labels = self.labels.iter().chain(&self.need);
-        let texts: u64 = self.argv.iter().chain(variables).chain(labels).map(|text| text.len() as u64).sum();
+        let process = self.process.entry_point.iter().chain([&self.process.user, &self.process.dir]);
+        let texts: u64 =
+            self.argv.iter().chain(process).chain(variables).chain(labels).map(|text| text.len() as u64).sum();
         texts.saturating_add(DEPENDENCY_BYTES.saturating_mul(self.after.len() as u64))
     }
 
@@ -126,11 +133,7 @@ impl JobSpec {
     pub fn check(&self) -> Result<(), Refusal> {
         JobSpec::ATTRIBUTES.check(self)?;
         self.check_count()?;
-        if let Some(secret) =
-            self.secrets.iter().find(|secret| self.env.iter().any(|(name, _)| *name == secret.variable))
-        {
-            return Err(Refusal::invalid(format!("invalid secret=: env= sets {} too", secret.variable)));
-        }
+        secrets::check_distinct(&self.secrets, &self.env)?;
         if self.deadline_ms.is_some_and(|deadline| Some(deadline) <= self.at_ms) {
             return Err(Refusal::invalid("invalid deadline=: it must be later than at="));
         }

@@ -1,4 +1,4 @@
-//! The job attribute `secret=`.
+//! The attribute `secret=` of jobs and VMs.
 
 use super::syntax::check_variable;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
@@ -29,7 +29,14 @@ impl fmt::Display for JobSecret {
     }
 }
 
-pub(super) struct SecretList;
+pub(crate) fn check_distinct(secrets: &[JobSecret], env: &[(String, String)]) -> Result<(), Refusal> {
+    match secrets.iter().find(|secret| env.iter().any(|(name, _)| *name == secret.variable)) {
+        Some(secret) => Err(Refusal::invalid(format!("invalid secret=: env= sets {} too", secret.variable))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) struct SecretList;
 
 impl Syntax<ThinVec<JobSecret>> for SecretList {
     fn form(&self) -> Form {

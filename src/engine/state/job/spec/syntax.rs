@@ -1,4 +1,4 @@
-//! The kinds of value that only job attributes have.
+//! The kinds of value of job attributes. VMs share some of them.
 
 use crate::JobId;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
@@ -20,7 +20,7 @@ const ENV_MAX: usize = 128;
 const AFTER_MAX: usize = 256;
 
 /// The argv that runs a shell command line.
-pub(super) fn shell_argv(line: &str) -> Box<[String]> {
+pub(super) fn shell_argv(line: &str) -> ThinVec<String> {
     ["/bin/sh", "-c", line].map(str::to_owned).into()
 }
 
@@ -35,20 +35,20 @@ pub(super) fn shell_line(argv: &[String]) -> Option<&str> {
 /// A command as a line for the shell. [`Argv`] checks it, and prints all other commands.
 pub(super) struct ShellLine;
 
-impl Syntax<Box<[String]>> for ShellLine {
+impl Syntax<ThinVec<String>> for ShellLine {
     fn form(&self) -> Form {
         Form::new("LINE")
     }
 
-    fn parse(&self, word: Word<'_>) -> Result<Box<[String]>, Refusal> {
+    fn parse(&self, word: Word<'_>) -> Result<ThinVec<String>, Refusal> {
         Ok(shell_argv(word.text))
     }
 
-    fn print(&self, argv: &Box<[String]>, line: &mut Printer<'_>) -> fmt::Result {
+    fn print(&self, argv: &ThinVec<String>, line: &mut Printer<'_>) -> fmt::Result {
         shell_line(argv).map_or(Ok(()), |command| line.text(command))
     }
 
-    fn json(&self, argv: &Box<[String]>) -> Value {
+    fn json(&self, argv: &ThinVec<String>) -> Value {
         shell_line(argv).into()
     }
 }
@@ -56,16 +56,16 @@ impl Syntax<Box<[String]>> for ShellLine {
 /// A command as one argument per line.
 pub(super) struct Argv;
 
-impl Syntax<Box<[String]>> for Argv {
+impl Syntax<ThinVec<String>> for Argv {
     fn form(&self) -> Form {
         Form::new("WORDS")
     }
 
-    fn parse(&self, word: Word<'_>) -> Result<Box<[String]>, Refusal> {
+    fn parse(&self, word: Word<'_>) -> Result<ThinVec<String>, Refusal> {
         Ok(word.text.split('\n').map(str::to_owned).collect())
     }
 
-    fn check(&self, _name: &str, argv: &Box<[String]>) -> Result<(), Refusal> {
+    fn check(&self, _name: &str, argv: &ThinVec<String>) -> Result<(), Refusal> {
         let bytes: usize = argv.iter().map(|word| word.len() + 1).sum();
         if argv.first().is_none_or(String::is_empty) {
             return Err(Refusal::invalid(
@@ -82,18 +82,18 @@ impl Syntax<Box<[String]>> for Argv {
         argv.iter().try_for_each(|word| check_no_nul(word))
     }
 
-    fn print(&self, argv: &Box<[String]>, line: &mut Printer<'_>) -> fmt::Result {
+    fn print(&self, argv: &ThinVec<String>, line: &mut Printer<'_>) -> fmt::Result {
         if shell_line(argv).is_some() { Ok(()) } else { line.text(&argv.join("\n")) }
     }
 
-    fn json(&self, argv: &Box<[String]>) -> Value {
+    fn json(&self, argv: &ThinVec<String>) -> Value {
         json!(argv)
     }
 }
 
 /// Environment variables, one `NAME=VALUE` per line. The value of `NAME:=VALUE` includes all remaining lines. The
 /// last value of a name wins.
-pub(super) struct Environment;
+pub(crate) struct Environment;
 
 impl Syntax<ThinVec<(String, String)>> for Environment {
     fn form(&self) -> Form {

@@ -1,5 +1,6 @@
 //! The table of job attributes.
 
+use super::process::{DIRECTORY, USER, Words};
 use super::secrets::SecretList;
 use super::syntax::{Argv, Dependencies, Environment, ShellLine};
 use super::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
@@ -8,7 +9,7 @@ use crate::attr_table::syntax::{Duration, Keyword, Name, Number, Printer, Size, 
 use crate::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row};
 use crate::job::BACKOFF_MAX_MS;
 use crate::job::arrays::ARRAY_SIZE_RANGE;
-use crate::rules::RULES_SHARING;
+use crate::rules::{RULES_SHARING, RULES_VOLUME_LIFECYCLE};
 use crate::vm::constraints::{Labels, PRIORITY_MAX};
 use blixard_text::time::rfc3339;
 use serde_json::json;
@@ -26,8 +27,8 @@ impl JobSpec {
 
 /// A field of the spec that routes leave alone.
 macro_rules! fixed {
-    ($field:ident, $syntax:expr) => {
-        Storage::Fixed(bind!(JobSpec, $field, $syntax))
+    ($($field:ident).+, $syntax:expr) => {
+        Storage::Fixed(bind!(JobSpec, $($field).+, $syntax))
     };
 }
 
@@ -158,6 +159,11 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     )
     .json_key("secrets")
     .since(RULES_SHARING),
+    row("entrypoint", fixed!(process.entry_point, Words), "replaces a container image's entry point and command")
+        .since(RULES_VOLUME_LIFECYCLE),
+    row("user", fixed!(process.user, USER), "replaces a container image's user").since(RULES_VOLUME_LIFECYCLE),
+    row("workdir", fixed!(process.dir, DIRECTORY), "replaces a container image's working directory")
+        .since(RULES_VOLUME_LIFECYCLE),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

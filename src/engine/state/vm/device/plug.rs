@@ -91,6 +91,10 @@ impl Vm {
         self.plugs.iter().find(|plug| plug.volume() == Some(volume))
     }
 
+    pub fn has_serial(&self, serial: &str) -> bool {
+        self.plugs.iter().any(|plug| plug.volume().is_some() && plug.name() == serial)
+    }
+
     pub(crate) fn has_volumes(&self) -> bool {
         self.plugs.iter().any(|plug| plug.volume().is_some())
     }

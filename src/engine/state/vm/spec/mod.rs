@@ -1,9 +1,12 @@
 //! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
 
+mod service;
 mod syntax;
 mod table;
 #[cfg(test)]
 mod tests;
+
+pub use service::{Mount, ServiceChanges, ServiceSpec};
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_since};
@@ -12,6 +15,7 @@ use crate::attr_table::{Table, spec_and_changes};
 use crate::network::EgressRule;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
+use crate::support::rare::Rare;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
 use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
 use blixard_util::added;
@@ -169,6 +173,8 @@ spec_and_changes! {
         /// The volumes to attach. Only a command has them; a stored VM has plugs.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub volumes: Vec<String> = Vec::new(),
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub service: Rare<ServiceSpec> = Rare::default() => Rare<ServiceChanges>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -182,6 +188,9 @@ spec_and_changes! {
         pub added_disk_bytes: Option<u64>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub owner: Option<String>,
+        /// Change the image although that leaves data behind.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub force: bool,
     }
 }
 
@@ -192,6 +201,7 @@ impl VmSpec {
     /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
         VmSpec::ATTRIBUTES.check(self)?;
+        self.service.check()?;
         self.check_expiry()?;
         self.check_nics()
     }
@@ -204,7 +214,7 @@ impl VmSpec {
     /// The rules that this spec needs.
     pub(crate) fn since(&self) -> u8 {
         let values = values_since(&self.publish, &self.allow, &self.ssh_keys).max(layout_since(self.hardware));
-        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values)
+        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values).max(checks_since(&self.checks))
     }
 
     /// The memory and CPUs that a start needs.
@@ -244,6 +254,11 @@ impl VmSpec {
     #[must_use]
     pub fn with_changes(&self, changes: &SpecChanges) -> VmSpec {
         let mut spec = self.clone();
+        if changes.service.cmd.is_some() || changes.service.argv.is_some() {
+            // They are two forms of one setting.
+            spec.service.cmd = None;
+            spec.service.argv.clear();
+        }
         VmSpec::ATTRIBUTES.apply(&mut spec, changes);
         if let Some(added) = changes.added_disk_bytes {
             spec.disk_bytes = Some(spec.disk_bytes.unwrap_or_default().saturating_add(added));
@@ -302,6 +317,10 @@ impl SpecChanges {
     /// The rules that these changes need.
     pub(crate) fn since(&self) -> u8 {
         let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
+        let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
+        if self.force {
+            return attributes.max(RULES_VOLUME_LIFECYCLE);
+        }
         if self.ssh_keys.is_some() || self.added_disk_bytes.is_some() || self.owner.is_some() {
             return attributes.max(RULES_VOLUMES);
         }
@@ -319,11 +338,18 @@ fn values_since(publish: &[PortForward], allow: &[AllowRule], ssh_keys: &[String
     if is_newer { RULES_VOLUMES } else { ENTRY_FORMAT_MIN }
 }
 
+fn checks_since(checks: &[HealthCheck]) -> u8 {
+    if checks.contains(&HealthCheck::Image) { RULES_VOLUME_LIFECYCLE } else { ENTRY_FORMAT_MIN }
+}
+
 /// The attributes of `set`, each after a space.
 impl fmt::Display for SpecChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         VmSpec::ATTRIBUTES.print_changes(self, f)?;
         self.added_disk_bytes.iter().try_for_each(|bytes| write!(f, " disk=+{}", size::print(*bytes)))?;
+        if self.force {
+            f.write_str(" force=yes")?;
+        }
         self.owner.iter().try_for_each(|owner| write!(f, " owner={}", quote(owner)))
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word};
 use crate::network::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
-use crate::vm::device::{ATTACHED_VOLUMES_MAX, LAYOUT_LATEST, Mac};
+use crate::vm::device::{LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
-use blixard_text::{Refusal, attrs::shown, ssh_key};
+use blixard_text::{Refusal, attrs::quote, attrs::shown, ssh_key};
 use serde_json::Value;
 use std::fmt;
 use std::str::FromStr;
@@ -225,7 +225,12 @@ impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
     }
 
     fn print(&self, items: &Vec<T>, line: &mut Printer<'_>) -> fmt::Result {
-        items.iter().try_for_each(|item| line.value(item))
+        for item in items.iter().map(ToString::to_string) {
+            // The `=` in a NIC needs no quotes.
+            let plain = item.replace('=', "");
+            if quote(&plain) == plain { line.value(item)? } else { line.text(&item)? }
+        }
+        Ok(())
     }
 
     fn json(&self, items: &Vec<T>) -> Value {
@@ -258,29 +263,29 @@ impl Syntax<u64> for ZeroIsOff {
     }
 }
 
-/// Names separated by commas, in the order of their slots.
-pub(super) struct VolumeNames;
+/// Names separated by commas, up to this many.
+pub(super) struct NameList(pub(super) usize);
 
-impl Syntax<Vec<String>> for VolumeNames {
+impl Syntax<Vec<String>> for NameList {
     fn form(&self) -> Form {
-        Form::list("NAME,...", ATTACHED_VOLUMES_MAX)
+        Form::list("NAME,...", self.0)
     }
 
     fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
         Ok(word.text.split_terminator(',').map(str::to_owned).collect())
     }
 
-    fn check(&self, name: &str, volumes: &Vec<String>) -> Result<(), Refusal> {
-        check_count(name, volumes.len(), ATTACHED_VOLUMES_MAX)?;
-        volumes.iter().try_for_each(|volume| blixard_text::name::check(volume))
+    fn check(&self, name: &str, names: &Vec<String>) -> Result<(), Refusal> {
+        check_count(name, names.len(), self.0)?;
+        names.iter().try_for_each(|one| blixard_text::name::check(one))
     }
 
-    fn print(&self, volumes: &Vec<String>, line: &mut Printer<'_>) -> fmt::Result {
-        line.list(volumes, ",")
+    fn print(&self, names: &Vec<String>, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(names, ",")
     }
 
-    fn json(&self, volumes: &Vec<String>) -> Value {
-        volumes.as_slice().into()
+    fn json(&self, names: &Vec<String>) -> Value {
+        names.as_slice().into()
     }
 }
 

@@ -1,7 +1,8 @@
 //! The table of VM attributes.
 
+use super::service::AFTER_MAX;
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, MacAddress, Note, PortForwards, Repeated, SshKeys, VolumeNames, ZeroIsOff,
+    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, Repeated, SshKeys, ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
@@ -9,6 +10,9 @@ use super::{
 };
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
+use crate::job::spec::secrets::SecretList;
+use crate::job::spec::syntax::Environment;
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUME_LIFECYCLE,
@@ -16,7 +20,7 @@ use crate::rules::{
 };
 use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
-use crate::vm::device::{BootOrder, DiskBus, Display, FURTHER_NICS_MAX, NicModel};
+use crate::vm::device::{ATTACHED_VOLUMES_MAX, BootOrder, DiskBus, Display, FURTHER_NICS_MAX, NicModel};
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
 /// A field that only `new` takes.
@@ -49,6 +53,14 @@ macro_rules! settable {
             },
         }
     };
+}
+
+const fn service_row(
+    name: &'static str,
+    storage: Storage<VmSpec, SpecChanges>,
+    help: &'static str,
+) -> Attribute<VmSpec, SpecChanges> {
+    row(name, storage, help).since(RULES_VOLUME_LIFECYCLE).at_next_start()
 }
 
 /// All attributes, in the order in which `spec` and the audit trail print them.
@@ -116,9 +128,13 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         "keep an incoming port or range open, and close all that are not listed",
     )
     .since(RULES_SHARING),
-    row("check", settable!(checks, HealthChecks), "a health check: tcp:PORT, http:PORT/PATH, exec:COMMAND or agent")
-        .since(RULES_MONITORING)
-        .json_key("checks"),
+    row(
+        "check",
+        settable!(checks, HealthChecks),
+        "a health check: tcp:PORT, http:PORT/PATH, exec:COMMAND, agent or image",
+    )
+    .since(RULES_MONITORING)
+    .json_key("checks"),
     row("check-every", settable!(check_every_ms, Optional(Duration(CHECK_EVERY_MS))), "the interval between checks")
         .since(RULES_MONITORING)
         .default_text("10s")
@@ -285,9 +301,48 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("no")
     .json_key("expire_volumes"),
-    row("volume", fixed!(volumes, VolumeNames), "volumes to attach; see volumes/list")
+    row("volume", fixed!(volumes, NameList(ATTACHED_VOLUMES_MAX)), "volumes to attach; see volumes/list")
         .since(RULES_VOLUME_LIFECYCLE)
         .without_json(),
+    service_row(
+        "env",
+        settable!(service.env, OrEmpty(Environment)),
+        "NAME=VALUE for a container's command and for exec",
+    )
+    .private(),
+    service_row(
+        "secret",
+        settable!(service.secrets, OrEmpty(SecretList)),
+        "a secret's value in a variable, as for jobs",
+    )
+    .json_key("secrets"),
+    service_row(
+        "cmd",
+        settable!(service.cmd, Clearable(Line)),
+        "a line for /bin/sh in place of a container's entry point",
+    ),
+    service_row(
+        "argv",
+        settable!(service.argv, OrEmpty(Words)),
+        "the arguments of a container's entry point, one per line",
+    ),
+    service_row(
+        "entrypoint",
+        settable!(@ service.process.entry_point, Words, OrEmpty(Words), |new| new.clone()),
+        "replaces a container image's entry point and command",
+    ),
+    service_row("user", settable!(service.process.user, USER), "replaces a container image's user"),
+    service_row("workdir", settable!(service.process.dir, DIRECTORY), "replaces a container image's working directory"),
+    service_row("pid1", settable!(service.pid1, Optional(YesNo)), "whether a container's entry point is PID 1")
+        .default_text("yes for s6-overlay, else no"),
+    service_row(
+        "mount",
+        settable!(service.mounts, Repeated { form: "VOLUME:/PATH[:ro]", limit: ATTACHED_VOLUMES_MAX }),
+        "attach a volume and mount it in a container; a blank one gets ext4",
+    )
+    .json_key("mounts"),
+    row("after", settable!(service.after, NameList(AFTER_MAX)), "VMs that a start waits for, up to five minutes")
+        .since(RULES_VOLUME_LIFECYCLE),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -22,10 +22,26 @@ fn changes(line: &str) -> SpecChanges {
 #[test]
 fn every_field_has_a_row() {
     let (spec, changes) = TABLE.with_every_attribute();
-    let without_row = [spec.fields_at_default(), spec.constraints.fields_at_default()].concat();
+    let without_row = [
+        spec.fields_at_default(),
+        spec.constraints.fields_at_default(),
+        spec.service.fields_at_default(),
+        spec.service.process.fields_at_default(),
+    ]
+    .concat();
     assert!(without_row.is_empty(), "add rows to table.rs for {without_row:?}");
-    let not_settable = [changes.fields_at_default(), changes.constraints.fields_at_default()].concat();
-    assert_eq!(not_settable, ["added_disk_bytes", "owner"], "the verb parses these; other rows must be settable!");
+    let not_settable = [
+        changes.fields_at_default(),
+        changes.constraints.fields_at_default(),
+        changes.service.fields_at_default(),
+        changes.service.process.fields_at_default(),
+    ]
+    .concat();
+    assert_eq!(
+        not_settable,
+        ["added_disk_bytes", "owner", "force"],
+        "the verb parses these; other rows must be settable!"
+    );
 }
 
 #[test]

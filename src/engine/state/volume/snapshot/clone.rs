@@ -7,6 +7,7 @@ use crate::scheduler::vm_placement::place;
 use crate::vm::create::admit_vm;
 use crate::vm::device::NicSpec;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::vm::service::with_permitted_secrets;
 use crate::volume::location::check_storage;
 use crate::volume::named::create::clone_volumes;
 use crate::volume::named::settle::settle_volumes;
@@ -61,7 +62,8 @@ fn create(
     name: Option<&str>,
     from: Option<(NodeId, SnapshotId)>,
 ) -> Result<Reply, Refusal> {
-    let clone = draft(tx, source, name, &spec_of_copy(&source.spec), from)?;
+    let spec = with_permitted_secrets(tx, tx.user(), spec_of_copy(&source.spec));
+    let clone = draft(tx, source, name, &spec, from)?;
     let reply = Reply::Created(clone.id.0);
     store_vm(tx, clone, EventKind::Created);
     Ok(reply)
@@ -93,6 +95,10 @@ pub(super) fn draft(
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, tx.user())? };
     let Some((node, snapshot)) = from else { return Ok(clone) };
     check_storage(spec, source.volume.shared_storage.as_ref())?;
+    if source.first_image.is_some() {
+        clone.boot.clone_from(&source.boot);
+        clone.first_image.clone_from(&source.first_image);
+    }
     clone.ssh_key_changes.clone_from(&source.ssh_key_changes);
     // The seed's boothook gives such an instance its own machine id.
     clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());

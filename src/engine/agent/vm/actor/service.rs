@@ -1,0 +1,55 @@
+//! An actor's steps for a service: waiting for the VMs of `after=`, and following a container's entry point.
+
+use super::VmActor;
+use crate::condition::Condition;
+use crate::follow::until;
+use crate::vm::service::ServiceFollower;
+use blixard_engine_state::{ActualState, Vm};
+use blixard_util::task::TaskKind;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+static SERVICE: TaskKind = TaskKind::new("service");
+
+/// A VM then starts anyway: a service that retries is better than one that is off.
+const AFTER_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl VmActor {
+    /// Starts following the guest's current boot, unless already doing so.
+    pub(super) fn follow_service(&mut self, vm: &Vm) {
+        let Some(owned) = self.owned.as_mut().filter(|owned| owned.generation == vm.generation) else { return };
+        if vm.run.guest_ready && vm.run.service.is_some() && owned.follower.is_none() {
+            let (shared, instance) = (self.shared.clone(), owned.instance.clone());
+            let follower = ServiceFollower { shared, instance, vm: vm.id, generation: vm.generation };
+            owned.follower = Some(Arc::new(SERVICE.link(follower.run())));
+        }
+    }
+
+    /// Waits until the VMs of `after=` serve, the start is cancelled, or the time is up.
+    pub(super) async fn await_predecessors(&mut self, generation: u64, stop: &CancellationToken) -> Result<(), String> {
+        let deadline = Instant::now() + AFTER_TIMEOUT;
+        while let Some(name) = self.awaited_vm(generation) {
+            self.set_condition(Condition::AwaitingVm { name: name.clone() }).await?;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                () = until(&self.shared.engine, || self.awaited_vm(generation).as_ref() != Some(&name)) => {}
+                () = sleep_until(deadline) => {
+                    blixard_util::warn!(vm = %self.id, name, "starting although the vm of after= is not ready");
+                    self.overdue_generation = generation;
+                    break;
+                }
+            }
+        }
+        self.clear_condition().await
+    }
+
+    fn awaited_vm(&self, generation: u64) -> Option<String> {
+        let state = self.shared.engine.state();
+        let vm =
+            state.vms.get(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
+        vm.awaited_vm(&state).map(str::to_owned)
+    }
+}

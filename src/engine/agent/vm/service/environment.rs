@@ -1,0 +1,58 @@
+//! A VM's `env=` and `secret=`, with the secrets' values.
+
+use std::time::Duration;
+
+use blixard_engine_adapters::AdapterError;
+use blixard_engine_state::Vm;
+use blixard_guest::client::GuestClient;
+use blixard_guest::container::SECRETS_DIR;
+use blixard_guest::script;
+use blixard_text::Refusal;
+
+use crate::AgentShared;
+use crate::secrets::open_secrets;
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Stores its input in memory, as the file `$1` in the directory `$0`.
+const WRITE_SECRET: &str = r#"umask 077; mkdir -p "$0" && cd "$0" || exit
+case $(stat -f -c %T .) in tmpfs | ramfs) ;; *) mount -t ramfs secrets "$0" && cd "$0" || exit ;; esac
+cat > ".$$" && mv ".$$" "$1""#;
+
+pub(super) struct Environment {
+    pub(super) variables: Vec<(String, String)>,
+    pub(super) files: Vec<(String, Vec<u8>)>,
+}
+
+impl Environment {
+    pub(super) async fn of(shared: &AgentShared, vm: &Vm) -> Result<Environment, AdapterError> {
+        let service = &vm.effective_spec().service;
+        // One that has been removed or replaced is not given out again, even before the next start.
+        let mut wanted = vm.spec.service.secrets.clone();
+        wanted.retain(|secret| service.secrets.iter().any(|started| started.variable == secret.variable));
+        let mut environment = Environment { variables: service.env.to_vec(), files: Vec::new() };
+        for secret in open_secrets(shared.options.key_store.as_deref(), &vm.owner, &wanted).await? {
+            environment.variables.push(secret.env_entry(SECRETS_DIR));
+            if secret.as_file {
+                environment.files.push((secret.variable, secret.value.to_vec()));
+            }
+        }
+        Ok(environment)
+    }
+}
+
+/// Writes the secrets' files into a guest without a supervisor, and returns the variables for a command.
+pub(crate) async fn for_exec(
+    shared: &AgentShared,
+    vm: &Vm,
+    guest: &GuestClient,
+) -> Result<Vec<(String, String)>, Refusal> {
+    let environment = Environment::of(shared, vm).await.map_err(|error| {
+        Refusal::invalid(format!("invalid secret= of vm {}: {error}; 'set secret=' removes it from the VM", vm.id))
+    })?;
+    for (name, contents) in &environment.files {
+        let written =
+            script::run(guest, &["/bin/sh", "-c", WRITE_SECRET, SECRETS_DIR, name], contents, WRITE_TIMEOUT).await;
+        written.map_err(|error| Refusal::fault(format!("cannot write {SECRETS_DIR}/{name}: {error}")))?;
+    }
+    Ok(environment.variables)
+}

@@ -1,0 +1,169 @@
+//! The host's side of a container's supervisor: answers its requests, and reports its status.
+
+pub(crate) mod environment;
+mod files;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_engine_adapters::AdapterError;
+use blixard_engine_host::HostError;
+use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::vm::ServiceStatus;
+use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
+use blixard_guest::client::{ClientError, GuestClient, is_unsupported};
+use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, Settings, Supervisor};
+use blixard_text::Refusal;
+use blixard_util::backoff::Backoff;
+
+use crate::AgentShared;
+use crate::container::overrides;
+use environment::Environment;
+
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
+/// A guest needs one for each mount and each `VOLUME`, and a few more. Others must not flood the log.
+const PROMPT_MESSAGES_MAX: usize = 64;
+const THROTTLE_DELAY: Duration = Duration::from_secs(10);
+
+/// All but the first are failures of the service.
+#[derive(Debug, thiserror::Error)]
+enum ServiceError {
+    #[error(transparent)]
+    Connection(#[from] ClientError),
+    #[error("{0}")]
+    Secret(#[from] AdapterError),
+    #[error("{0}")]
+    Refused(#[from] Refusal),
+    #[error("cannot create a file system: {0}")]
+    Format(#[from] HostError),
+    #[error("cannot prepare a file for the guest: {0}")]
+    File(#[from] io::Error),
+    #[error("{0}")]
+    Guest(String),
+}
+
+/// Follows one boot.
+pub(super) struct ServiceFollower {
+    pub(super) shared: Arc<AgentShared>,
+    pub(super) instance: Arc<dyn Instance>,
+    pub(super) vm: VmId,
+    pub(super) generation: u64,
+}
+
+impl ServiceFollower {
+    pub(super) async fn run(self) -> Result<(), String> {
+        let mut backoff = RECONNECT_BACKOFF;
+        loop {
+            let followed = match self.instance.guest().await {
+                Ok(guest) => self.follow(guest).await,
+                Err(HypervisorError::Gone) => return Ok(()),
+                // A simulated VM has no guest.
+                Err(HypervisorError::Permanent(_)) => Ok(()),
+                Err(error) => Err(ClientError::Closed(error.to_string()).into()),
+            };
+            match followed {
+                Ok(()) => {
+                    self.report(ServiceStatus::Running { is_steady: true, with_data: None }).await;
+                    return Ok(());
+                }
+                Err(ServiceError::Connection(error)) => {
+                    blixard_util::debug!(vm = %self.vm, %error, "lost the guest's supervisor; retrying");
+                }
+                Err(failure) => {
+                    self.report(ServiceStatus::Failed(failure.to_string().into())).await;
+                    if self.instance.power_down().await.is_ok() {
+                        // Another attempt could start the service while the guest powers off.
+                        tokio::time::sleep(THROTTLE_DELAY).await;
+                    }
+                }
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Returns without an error only if the guest is too old to have a supervisor.
+    async fn follow(&self, guest: Arc<GuestClient>) -> Result<(), ServiceError> {
+        let mut supervisor = match guest.supervisor().await {
+            Err(error) if is_unsupported(&error) => return Ok(()),
+            other => other?,
+        };
+        let mut messages = 0_usize;
+        loop {
+            let message = supervisor.next().await?;
+            self.handle(&supervisor, message).await?;
+            messages = messages.saturating_add(1);
+            if messages > PROMPT_MESSAGES_MAX {
+                tokio::time::sleep(THROTTLE_DELAY).await;
+            }
+        }
+    }
+
+    async fn handle(&self, supervisor: &Supervisor, message: Message) -> Result<(), ServiceError> {
+        let vm = self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.generation == self.generation).cloned();
+        // The actor is stopping this process.
+        let Some(vm) = vm else { return Ok(()) };
+        match message {
+            Message::Settings => {
+                // The guest may have rebooted while no daemon ran.
+                if !vm.is_preparing_service() {
+                    self.report(ServiceStatus::Preparing).await;
+                }
+                let environment = Environment::of(&self.shared, &vm).await?;
+                let text = settings(&self.shared.engine.state(), &vm, environment).encode();
+                let text = text.ok_or_else(|| Refusal::invalid("invalid settings: one has a NUL byte"))?;
+                supervisor.send_extent(0, text.as_bytes()).await?;
+                Ok(supervisor.end_file(text.len() as u64).await?)
+            }
+            Message::Image => files::send_image(&self.shared, &vm, supervisor).await,
+            Message::FileSystem { bytes } => files::send_file_system(&self.shared, &vm, bytes, supervisor).await,
+            Message::Running { is_steady, with_data } => {
+                let with_data = known_volumes(&self.shared.engine.state(), &vm, &with_data);
+                self.report(ServiceStatus::Running { is_steady, with_data }).await;
+                Ok(())
+            }
+            Message::Failed(reason) => Err(ServiceError::Guest(reason)),
+        }
+    }
+
+    async fn report(&self, status: ServiceStatus) {
+        let command = Command::VmReport { vm: self.vm, generation: self.generation, report: VmReport::Service(status) };
+        if let Err(refusal) = self.shared.report(command).await {
+            blixard_util::debug!(vm = %self.vm, %refusal, "the service's report arrived after its run had ended");
+        }
+    }
+}
+
+/// Those of the guest's directories that its image declares.
+fn known_volumes(state: &State, vm: &Vm, dirs: &[String]) -> Option<Vec<String>> {
+    let image = state.container_info(&vm.effective_spec().image)?;
+    Some(image.volumes.iter().filter(|dir| dirs.contains(dir)).cloned().collect())
+}
+
+fn wanted_system(state: &State, vm: &Vm) -> Option<String> {
+    match vm.system_image(vm.effective_spec()) {
+        Some(name) => Some(state.images.named(name)?.sha256.clone()),
+        None => vm.first_image.is_some().then(|| RESTORED_SYSTEM.to_owned()),
+    }
+}
+
+fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
+    let spec = vm.effective_spec();
+    let service = &spec.service;
+    let mut overrides = overrides(&service.process, service.cmd.as_deref(), &service.argv);
+    overrides.env = environment.variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let mounts = service.mounts.iter().map(|mount| Mount {
+        serial: mount.volume.clone(),
+        path: mount.path.clone(),
+        is_read_only: mount.is_read_only,
+    });
+    Settings {
+        overrides,
+        is_pid1: service.pid1,
+        mounts: mounts.collect(),
+        secret_files: environment.files,
+        unmounted: state.unmounted_volumes(spec),
+        first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
+        system: wanted_system(state, vm),
+    }
+}

@@ -1,0 +1,224 @@
+//! The service in a container's VM: its status, its volumes and secrets, and changes of its image.
+
+use super::{ERROR_BYTES_MAX, VmTransition};
+use crate::backup::RESTORED_CONTAINER;
+use crate::event::truncate_message;
+use crate::image::ContainerInfo;
+use crate::machine::transaction::Transaction;
+use crate::volume::named::attach::attach;
+use crate::{ActualState, EventKind, HealthCheck, Image, OperationKind, State, Vm, VmSpec};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::Arc;
+
+/// How far the entry point has got in the current boot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceStatus {
+    /// The guest is getting its settings, its image and its volumes.
+    Preparing,
+    Running {
+        /// It has outlasted its first moments.
+        is_steady: bool,
+        /// The image's `VOLUME`s that have files and no mount. None if the guest or the image is too old to tell.
+        with_data: Option<Vec<String>>,
+    },
+    /// The guest powers off next.
+    Failed(Arc<str>),
+}
+
+/// Where the service kept its data when it last ran.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataPlaces {
+    mounted: Vec<String>,
+    /// As in [`ServiceStatus::Running`].
+    with_data: Option<Vec<String>>,
+}
+
+impl Vm {
+    pub fn is_preparing_service(&self) -> bool {
+        self.run.guest_ready && self.run.service.as_deref() == Some(&ServiceStatus::Preparing)
+    }
+
+    /// `preparing`, `starting`, `running`, `failed` or `restarting`. None if the VM is off, or is no container's.
+    pub fn service_state(&self) -> Option<&'static str> {
+        if !self.is_container() || !self.is_active() && self.retries.due_ms.is_none() {
+            return None;
+        }
+        match self.run.service.as_deref().filter(|_| self.run.guest_ready) {
+            Some(ServiceStatus::Running { is_steady: true, .. }) => Some("running"),
+            // It was started under older rules.
+            None if self.run.guest_ready => Some("running"),
+            _ if self.retries.failures > 0 => Some("restarting"),
+            Some(ServiceStatus::Running { .. }) => Some("starting"),
+            Some(ServiceStatus::Failed(_)) => Some("failed"),
+            Some(ServiceStatus::Preparing) | None => Some("preparing"),
+        }
+    }
+
+    /// Like the report `GuestReady`, for a guest that waits for its settings next.
+    pub(super) fn container_booted(&mut self) -> VmTransition {
+        if self.run.started.is_none() || self.run.guest_ready {
+            return VmTransition::Unchanged;
+        }
+        self.run.guest_ready = true;
+        self.run.resumed = None;
+        self.run.service = Some(Arc::new(ServiceStatus::Preparing));
+        // The reason for a restart stays until the service is steady.
+        if self.retries.failures == 0 {
+            self.error = None;
+        }
+        VmTransition::Changed(EventKind::GuestReady { generation: self.generation })
+    }
+
+    pub(super) fn service_reported(&mut self, status: &ServiceStatus) -> VmTransition {
+        let status = match status {
+            ServiceStatus::Failed(reason) => ServiceStatus::Failed(truncate_message(reason, ERROR_BYTES_MAX)),
+            other => other.clone(),
+        };
+        if !self.run.guest_ready || self.run.service.as_deref() == Some(&status) {
+            return VmTransition::Unchanged;
+        }
+        if let ServiceStatus::Running { with_data, .. } = &status {
+            let mounted = self.effective_spec().service.mounts.iter().map(|mount| mount.path.clone()).collect();
+            self.data_places = Some(Arc::new(DataPlaces { mounted, with_data: with_data.clone() }));
+        }
+        let was_restarting = self.service_state() == Some("restarting");
+        self.run.service = Some(Arc::new(status));
+        let state = self.service_state().unwrap_or_default();
+        if was_restarting && state == "running" && self.actual == ActualState::Running {
+            self.error = None;
+        }
+        VmTransition::Changed(EventKind::Service(state.into()))
+    }
+
+    /// The name of the image that its disk was made from.
+    pub fn first_image(&self) -> &str {
+        self.first_image.as_deref().unwrap_or(&self.spec.image)
+    }
+
+    /// The image that the guest must switch to with this spec, unless it has. None if it runs what its disk has.
+    pub fn system_image<'s>(&self, spec: &'s VmSpec) -> Option<&'s str> {
+        (self.first_image.is_some() && spec.image != RESTORED_CONTAINER).then_some(&spec.image)
+    }
+
+    /// True if the guest of an older `tiny` would ignore some of its settings.
+    pub fn needs_supervisor(&self) -> bool {
+        let service = &self.effective_spec().service;
+        self.first_image.is_some()
+            || service.container_attribute().is_some()
+            || !service.env.is_empty()
+            || !service.secrets.is_empty()
+    }
+
+    /// A `VOLUME` whose data is, or may be, on the first disk.
+    fn unmounted_data(&self, state: &State, next_image: &str) -> Option<String> {
+        if self.node.is_none() && self.generation == 0 {
+            // It has no disk yet.
+            return None;
+        }
+        let places = self.data_places.clone().unwrap_or_default();
+        if let Some(dirs) = &places.with_data {
+            return dirs.first().cloned();
+        }
+        // The next image is usually another version of the same service.
+        let image = state.container_info(&self.effective_spec().image).or(state.container_info(next_image))?;
+        image.volumes.iter().find(|dir| !places.mounted.iter().any(|path| Path::new(dir).starts_with(path))).cloned()
+    }
+}
+
+impl State {
+    /// None if it is not known what the image's VMs run.
+    pub fn container_info(&self, image: &str) -> Option<&ContainerInfo> {
+        self.images.named(image).filter(|_| image != RESTORED_CONTAINER)?.container.as_deref()
+    }
+
+    /// The `VOLUME`s of the spec's image that have no mount.
+    pub fn unmounted_volumes(&self, spec: &VmSpec) -> Vec<String> {
+        let volumes = self.container_info(&spec.image).into_iter().flat_map(|info| &info.volumes);
+        volumes.filter(|dir| !spec.service.has_mount_for(dir)).cloned().collect()
+    }
+}
+
+/// Checks the attributes that need a container image.
+pub(super) fn check_container_attributes(state: &State, spec: &VmSpec, is_container: bool) -> Result<(), Refusal> {
+    let image = &spec.image;
+    if let Some(name) = spec.service.container_attribute().filter(|_| !is_container) {
+        return Err(Refusal::invalid(format!(
+            "invalid {name}=: it needs a container image, and '{image}' is none; leave it out"
+        )));
+    }
+    let has_check = state.container_info(&spec.image).is_some_and(|info| !info.health_check.is_empty());
+    if spec.checks.contains(&HealthCheck::Image) && !has_check && image != RESTORED_CONTAINER {
+        return Err(Refusal::invalid(format!(
+            "invalid check=image: '{image}' has no HEALTHCHECK, or an older release imported it; use check=exec:COMMAND"
+        )));
+    }
+    Ok(())
+}
+
+/// Only the owner of a secret can give it to a VM, and only to their own.
+pub(super) fn check_secrets(
+    tx: &Transaction<'_>,
+    owner: &str,
+    old: Option<&VmSpec>,
+    new: &VmSpec,
+) -> Result<(), Refusal> {
+    for secret in &new.service.secrets {
+        if old.is_none_or(|old| !old.service.secrets.contains(secret)) {
+            tx.state.secret_for(tx.user(), &secret.name)?;
+            tx.state.secret_for(owner, &secret.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// The spec of a clone or a restored VM, without the secrets that [`check_secrets`] would refuse.
+pub(crate) fn with_permitted_secrets(tx: &Transaction<'_>, owner: &str, mut spec: VmSpec) -> VmSpec {
+    if !spec.service.secrets.is_empty() {
+        spec.service.secrets.retain(|secret| owner == tx.user() && tx.state.secret_for(owner, &secret.name).is_ok());
+    }
+    spec
+}
+
+/// Attaches the volumes of `mount=` that the VM lacks.
+pub(super) fn attach_mounts(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<(), Refusal> {
+    for mount in &vm.spec.clone().service.mounts {
+        if vm.has_serial(&mount.volume) {
+            continue;
+        }
+        let volume = tx.state.volumes.existing_named(&mount.volume)?;
+        if let Some(plug) = vm.plug_of(volume.id) {
+            let (serial, path) = (plug.name(), &mount.path);
+            return Err(Refusal::invalid(format!(
+                "invalid mount={mount}: the VM knows that volume by the serial '{serial}'; use mount={serial}:{path}"
+            )));
+        }
+        attach(tx, vm, &mount.volume, None)?;
+        vm.check_fits_memory(tx.state.rules())?;
+    }
+    Ok(())
+}
+
+/// `set image=` for the VM of a container image.
+pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool) -> Result<(), Refusal> {
+    if !state.images.named(image).is_some_and(Image::is_container) {
+        return Err(Refusal::invalid(format!(
+            "invalid image={image}: the VM of a container image can change only to another one; create a new VM"
+        )));
+    }
+    // A restore names the image that the saved VM had, and taking back a pending change loses nothing.
+    let is_restored = vm.operations.has(OperationKind::Restore) && vm.generation == 0;
+    if !is_restored && vm.effective_spec().image != image {
+        vm.check_unprotected()?;
+        if let Some(dir) = vm.unmounted_data(state, image).filter(|_| !force) {
+            return Err(Refusal::busy(format!(
+                "{} is busy: its data in {dir} would stay behind; first start it with mount=VOLUME:{dir}, which \
+                 copies the data to a blank volume, or use 'set image={image} force=yes'",
+                vm.display_name()
+            )));
+        }
+    }
+    vm.first_image = Some(vm.first_image().into());
+    Ok(())
+}

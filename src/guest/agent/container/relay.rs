@@ -1,0 +1,59 @@
+//! The agent's `/service`, which relays between the host and the supervisor. That is a process of its own, so that the
+//! entry point outlives an agent that is killed.
+
+use std::io;
+use std::sync::Arc;
+
+use blixard_fs_tree::{Completion, Handle};
+use blixard_text::Refusal;
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, OnceCell};
+
+use super::watch::NewFiles;
+use super::{PRIVATE_DIR, SUPERVISOR_SOCKET};
+
+/// The host never reads and writes at once.
+#[derive(Clone, Default)]
+pub(crate) struct Relay(Arc<OnceCell<Mutex<UnixStream>>>);
+
+impl Relay {
+    async fn stream(&self) -> Result<&Mutex<UnixStream>, Refusal> {
+        self.0.get_or_try_init(connect).await.map_err(failed)
+    }
+}
+
+/// The agent and the supervisor start together.
+async fn connect() -> io::Result<Mutex<UnixStream>> {
+    let new_files = NewFiles::watch(&[PRIVATE_DIR])?;
+    loop {
+        match UnixStream::connect(SUPERVISOR_SOCKET).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => new_files.next().await,
+            connected => return connected.map(Mutex::new),
+        }
+    }
+}
+
+fn failed(error: io::Error) -> Refusal {
+    Refusal::fault(format!("the supervisor: {error}"))
+}
+
+impl Handle for Relay {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let relay = self.clone();
+        Completion::Later(Box::pin(async move {
+            let mut buffer = BytesMut::with_capacity(count);
+            relay.stream().await?.lock().await.read_buf(&mut buffer).await.map_err(failed)?;
+            Ok(buffer.freeze())
+        }))
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        let relay = self.clone();
+        Completion::Later(Box::pin(async move {
+            relay.stream().await?.lock().await.write_all(&data).await.map_err(failed)?;
+            Ok(data.len())
+        }))
+    }
+}

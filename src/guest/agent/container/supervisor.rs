@@ -1,0 +1,136 @@
+//! The supervisor of a container's entry point, which keeps the host informed. The VM powers off when it exits.
+
+use std::convert::Infallible;
+use std::fs;
+use std::io;
+use std::os::unix::net::UnixListener;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_guest::service::{Message, Settings};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::entry_point::{EntryPoint, flush_console};
+use super::host::Host;
+use super::watch::{DeviceEvents, NewFiles};
+use super::{
+    SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, kernel_argument, pid1, prepare, systems, volumes,
+};
+use crate::subprocess::say;
+
+/// A service with a wrong setting usually fails within this time.
+const STEADY_AFTER: Duration = Duration::from_secs(2);
+
+pub(super) fn run() -> io::Result<ExitCode> {
+    let _done_by_the_agent = add_kernel_interfaces();
+    // The agent connects as soon as the name exists.
+    let unready = format!("{SUPERVISOR_SOCKET}.new");
+    let listener = UnixListener::bind(&unready)?;
+    fs::rename(unready, SUPERVISOR_SOCKET)?;
+
+    // The host of an older release neither sends settings nor hears of a failure.
+    let is_managed = kernel_argument("blixard.service").is_some();
+    let (host, settings) = if is_managed {
+        prepare::run(&listener).map(|(host, settings)| (Some(host), settings))?
+    } else {
+        (None, Ok(Settings::default()))
+    };
+    listener.set_nonblocking(true)?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut reporter = Reporter { listener: listener.try_into()?, host };
+        let mut stop = signal(SignalKind::terminate())?;
+        let outcome = async { supervise(&settings?, &mut reporter, &mut stop).await }.await;
+        flush_console();
+        match outcome {
+            Err(error) if is_managed => {
+                say(&error.to_string());
+                rustix::fs::sync();
+                tokio::select! {
+                    never = reporter.announce(Message::Failed(error.to_string())) => match never {},
+                    _ = stop.recv() => Ok(ExitCode::SUCCESS),
+                }
+            }
+            outcome => outcome.map(|()| ExitCode::SUCCESS),
+        }
+    })
+}
+
+async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Signal) -> io::Result<()> {
+    let config = config().ok_or_else(|| io::Error::other("this guest is no container"))?;
+    let devices = DeviceEvents::watch()?;
+    volumes::grow_all(&settings.mounts);
+    // Docker creates them too.
+    let unmounted = Vec::from_iter(settings.unmounted.iter().filter(|dir| fs::create_dir_all(dir).is_ok()));
+    let entry_point = EntryPoint::start(&config, settings.is_pid1.unwrap_or_else(pid1::is_needed))?;
+    let ended = async {
+        let Some(entry_point) = entry_point else {
+            stop.recv().await;
+            return Ok(());
+        };
+        entry_point.run(stop.recv()).await
+    };
+    let growing = async {
+        loop {
+            devices.next().await;
+            volumes::grow_all(&settings.mounts);
+        }
+    };
+    tokio::select! {
+        biased;
+        never = reporter.report_running(unmounted) => match never {},
+        outcome = ended => outcome,
+        never = growing => never,
+        never = volumes::flush_during_start_up(&settings.mounts) => match never {},
+    }
+}
+
+struct Reporter {
+    listener: tokio::net::UnixListener,
+    host: Option<Host>,
+}
+
+impl Reporter {
+    /// Tells the host, and again whenever it reconnects.
+    async fn announce(&mut self, status: Message) -> Infallible {
+        loop {
+            self.host.take_if(|host| host.send(&status).is_err());
+            match self.listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => self.host = Some(Host(stream)),
+                // The guest has run out of memory or descriptors.
+                Err(_) => tokio::time::sleep(STEADY_AFTER).await,
+            }
+        }
+    }
+
+    /// `empty` are the directories whose first file the host must hear of.
+    async fn report_running(&mut self, mut empty: Vec<&String>) -> Infallible {
+        let mut steady = std::pin::pin!(tokio::time::sleep(STEADY_AFTER));
+        let mut is_steady = false;
+        let mut with_data = Vec::new();
+        loop {
+            with_data.extend(empty.extract_if(.., |dir| has_files(dir)).cloned());
+            tokio::select! {
+                biased;
+                never = self.announce(Message::Running { is_steady, with_data: with_data.clone() }) => match never {},
+                () = &mut steady, if !is_steady => {
+                    is_steady = true;
+                    systems::mark_steady();
+                }
+                watched = first_file(&empty), if !empty.is_empty() => {
+                    if watched.is_err() {
+                        // Assume the worst.
+                        with_data.extend(empty.drain(..).cloned());
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn first_file(dirs: &[&String]) -> io::Result<()> {
+    let new_files = NewFiles::watch(dirs)?;
+    while !dirs.iter().any(has_files) {
+        new_files.next().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! The protocol between the host and the supervisor of a container's entry point, over the agent's `/service`.
+//!
+//! The supervisor sends one [`Message`] per line. The host answers a request with a sparse file: extents that each have
+//! an [`ExtentHeader`]. On a new connection, the supervisor starts its preparations over or repeats its status.
+
+use std::time::Duration;
+
+use blixard_ninep::client::{ClientError, ClientFile};
+use blixard_text::attrs::{parse_words, quote};
+use blixard_text::hex;
+
+use crate::container::{ContainerConfig, decode_entries, encode_entries};
+
+/// A new file system has this directory until it has got the image's files.
+pub const UNFILLED_MARKER: &str = ".blixard-unfilled";
+/// As [`Settings::system`], the one that the disk ran when that was last None.
+pub const RESTORED_SYSTEM: &str = "restored";
+pub const BLOCK_BYTES: usize = 4096;
+const LINE_BYTES_MAX: u32 = 32 << 10;
+/// It allows for a guest that is writing to a slow disk.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What a VM adds to its image. It has the values of secrets, so it is not `Debug`.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Settings {
+    pub overrides: ContainerConfig,
+    /// None leaves the choice to the guest.
+    pub is_pid1: Option<bool>,
+    pub mounts: Vec<Mount>,
+    /// The names and contents of the files in [`crate::container::SECRETS_DIR`].
+    pub secret_files: Vec<(String, Vec<u8>)>,
+    /// The image's `VOLUME`s that have no mount.
+    pub unmounted: Vec<String>,
+    /// The SHA-256 of the image that the disk was made from.
+    pub first_system: String,
+    /// The SHA-256 of the image to run. None keeps the one that the disk has.
+    pub system: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    pub serial: String,
+    pub path: String,
+    pub is_read_only: bool,
+}
+
+impl Settings {
+    /// None if a value has a NUL.
+    pub fn encode(&self) -> Option<String> {
+        let mut own = vec![("first-system", self.first_system.clone())];
+        own.extend(self.system.clone().map(|system| ("system", system)));
+        own.extend(self.is_pid1.map(|is_pid1| ("pid1", is_pid1.to_string())));
+        own.extend(self.unmounted.iter().map(|path| ("unmounted", path.clone())));
+        for Mount { serial, path, is_read_only } in &self.mounts {
+            own.push((if *is_read_only { "mount-ro" } else { "mount" }, format!("{serial}:{path}")));
+        }
+        for (name, contents) in &self.secret_files {
+            own.push(("secret", format!("{name}:{}", hex(contents))));
+        }
+        encode_entries(self.overrides.entries().chain(own.iter().map(|(key, value)| (*key, value))))
+    }
+
+    pub fn decode(text: &str) -> Option<Settings> {
+        let mut settings = Settings { overrides: ContainerConfig::decode(text), ..Settings::default() };
+        for (key, value) in decode_entries(text) {
+            match key {
+                "first-system" => settings.first_system = value.to_owned(),
+                "system" => settings.system = Some(value.to_owned()),
+                "pid1" => settings.is_pid1 = value.parse().ok(),
+                "unmounted" => settings.unmounted.push(value.to_owned()),
+                "mount" | "mount-ro" => {
+                    let (serial, path) = value.split_once(':')?;
+                    let is_read_only = key == "mount-ro";
+                    settings.mounts.push(Mount { serial: serial.to_owned(), path: path.to_owned(), is_read_only });
+                }
+                "secret" => {
+                    let (name, digits) = value.split_once(':')?;
+                    settings.secret_files.push((name.to_owned(), from_hex(digits)?));
+                }
+                _ => {}
+            }
+        }
+        Some(settings)
+    }
+}
+
+fn from_hex(digits: &str) -> Option<Vec<u8>> {
+    digits.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Message {
+    /// Requests the [`Settings`].
+    Settings,
+    /// Requests the disk of [`Settings::system`].
+    Image,
+    /// Requests an empty ext4 file system of this size. busybox cannot create one with a journal.
+    FileSystem { bytes: u64 },
+    /// The entry point runs. It is steady once it has outlasted its first moments. `with_data` are those of
+    /// [`Settings::unmounted`] that are not empty.
+    Running { is_steady: bool, with_data: Vec<String> },
+    /// The guest waits for the host to power it off.
+    Failed(String),
+}
+
+impl Message {
+    pub fn print(&self) -> String {
+        match self {
+            Message::Settings => "settings\n".to_owned(),
+            Message::Image => "image\n".to_owned(),
+            Message::FileSystem { bytes } => format!("file-system={bytes}\n"),
+            Message::Running { is_steady, with_data } => {
+                let paths = String::from_iter(with_data.iter().map(|path| format!(" data={}", quote(path))));
+                format!("steady={is_steady}{paths}\n")
+            }
+            Message::Failed(reason) => format!("failed={}\n", quote(reason)),
+        }
+    }
+
+    fn parse(line: &[u8]) -> Option<Message> {
+        let mut words = parse_words(str::from_utf8(line).ok()?.trim_end_matches('\n')).ok()?.into_iter();
+        let first = words.next()?;
+        match first.key.as_str() {
+            "settings" => Some(Message::Settings),
+            "image" => Some(Message::Image),
+            "file-system" => Some(Message::FileSystem { bytes: first.value?.parse().ok()? }),
+            "steady" => Some(Message::Running {
+                is_steady: first.value?.parse().ok()?,
+                with_data: words.filter_map(|word| word.value).collect(),
+            }),
+            "failed" => Some(Message::Failed(first.value?)),
+            _ => None,
+        }
+    }
+}
+
+/// The offset and the length of an extent, little-endian. The last one is empty, and its offset is the file's size.
+pub type ExtentHeader = [[u8; 8]; 2];
+
+/// The host's end of a connection.
+pub struct Supervisor {
+    pub(crate) file: ClientFile,
+    pub(crate) received: Vec<u8>,
+}
+
+impl Supervisor {
+    /// Waits without a timeout.
+    pub async fn next(&mut self) -> Result<Message, ClientError> {
+        let malformed = || ClientError::Protocol("the guest's supervisor sent a malformed line".to_owned());
+        loop {
+            if let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
+                return Message::parse(self.received.drain(..=end).as_slice()).ok_or_else(malformed);
+            }
+            if self.received.len() > LINE_BYTES_MAX as usize {
+                return Err(malformed());
+            }
+            let more = self.file.read_some(0, LINE_BYTES_MAX, None).await?;
+            if more.is_empty() {
+                return Err(ClientError::Closed("the guest's supervisor has exited".to_owned()));
+            }
+            self.received.extend(more);
+        }
+    }
+
+    pub async fn send_extent(&self, offset: u64, data: &[u8]) -> Result<(), ClientError> {
+        let header: ExtentHeader = [offset, data.len() as u64].map(u64::to_le_bytes);
+        for chunk in [header.as_flattened(), data].concat().chunks(self.file.write_max().max(1)) {
+            self.file.write_with_timeout(Some(WRITE_TIMEOUT), 0, chunk).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn end_file(&self, bytes: u64) -> Result<(), ClientError> {
+        self.send_extent(bytes, &[]).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn settings_and_messages_round_trip(text in "[^\0]{1,20}", contents: Vec<u8>, flag: bool, bytes: u64) {
+            let settings = Settings {
+                overrides: ContainerConfig { env: vec![text.clone()], ..ContainerConfig::default() },
+                is_pid1: Some(flag),
+                mounts: vec![Mount { serial: "data".into(), path: text.clone(), is_read_only: flag }],
+                secret_files: vec![("KEY".into(), contents)],
+                unmounted: vec![text.clone()],
+                first_system: "a".into(),
+                system: Some("b".into()),
+            };
+            prop_assert!(Settings::decode(&settings.encode().unwrap()) == Some(settings));
+
+            let running = Message::Running { is_steady: flag, with_data: vec![text.clone(); 2] };
+            for message in [Message::Image, Message::FileSystem { bytes }, running, Message::Failed(text)] {
+                prop_assert_eq!(message.print().matches('\n').count(), 1);
+                prop_assert_eq!(Message::parse(message.print().as_bytes()), Some(message));
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Services in containers: their secrets, their status, changes of image, and the order of starts.
+
+use crate::cluster::{Cluster, new_vm, node_up, spec, user, verb};
+use crate::reschedule::{expire_lease, node_report, placed_at, three_nodes};
+use crate::secrets::with_token;
+use blixard::engine::state::image::{ContainerInfo, ImportReport, ImportRequest};
+use blixard::engine::state::vm::ServiceStatus;
+use blixard::engine::state::{
+    ActualState, Command, DiskFormat, DiskImage, Firmware, Principal, Reply, SpecChanges, VmReport, VmSpec, VmVerb,
+    VolumeChanges, VolumeSource,
+};
+use blixard::text::attrs::parse_line;
+
+/// The images `a`, `b` and `c` have the `VOLUME` /data.
+fn with_containers() -> Cluster {
+    let mut cluster = Cluster::new();
+    for name in ["a", "b", "c"].map(str::to_owned) {
+        cluster.submit_ok(user("root"), Command::ImageImport { name: name.clone(), request: ImportRequest::default() });
+        let disk =
+            DiskImage { sha256: name.repeat(64), format: DiskFormat::Oci, virtual_bytes: 1, firmware: Firmware::Bios };
+        let info = ContainerInfo { volumes: vec!["/data".into()], ..ContainerInfo::default() };
+        let report = ImportReport::Ready { disk, size_bytes: 1, container: Some(info.into()) };
+        cluster.submit_ok(Principal::Agent, Command::ImageReport { name, attempt: cluster.state.seq(), report });
+    }
+    cluster
+}
+
+fn changes(line: &str) -> SpecChanges {
+    let mut changes = SpecChanges::default();
+    VmSpec::ATTRIBUTES.parse_given(&mut changes, &parse_line(line).unwrap()).unwrap();
+    changes
+}
+
+fn with(line: &str) -> VmSpec {
+    spec().with_changes(&changes(line))
+}
+
+fn set(vm: u64, changes: SpecChanges) -> Command {
+    verb(vm, VmVerb::Set { name: None, changes })
+}
+
+fn create(cluster: &mut Cluster, by: &str, command: Command) -> u64 {
+    let Reply::Created(id) = cluster.submit_ok(user(by), command) else { panic!("nothing was created") };
+    id
+}
+
+fn running(with_data: &[&str]) -> VmReport {
+    let with_data = Some(with_data.iter().map(|dir| (*dir).to_owned()).collect());
+    VmReport::Service(ServiceStatus::Running { is_steady: true, with_data })
+}
+
+#[track_caller]
+fn assert_refused(cluster: &mut Cluster, command: Command, text: &str) {
+    let (_, message) = cluster.submit_err(user("root"), command);
+    assert!(message.contains(text), "{message}");
+}
+
+#[test]
+fn attributes_that_cannot_work_are_refused() {
+    let mut cluster = with_containers();
+    for line in ["cmd=x", "argv=x", "entrypoint=x", "user=x", "workdir=/x", "pid1=yes", "mount=x:/x"] {
+        assert_refused(&mut cluster, new_vm(None, with(line)), "needs a container image");
+    }
+    for (line, text) in [
+        ("cmd=x argv=y", "not both"),
+        ("check=image", "no HEALTHCHECK"),
+        ("mount=x:/data mount=y:/data/", "has its volume or path"),
+        ("mount=x:/data", "not found"),
+        ("env=A=1 secret=A:x", "sets A too"),
+    ] {
+        assert_refused(&mut cluster, new_vm(None, with(&format!("image=a {line}"))), text);
+    }
+    for mount in ["x", "x:data", "x:/", "x:/dev/shm", "x:/a/../proc", "/srv:/srv", "x:/a:z"] {
+        assert!(mount.parse::<blixard::engine::state::vm::spec::Mount>().is_err(), "{mount}");
+    }
+    assert_eq!(with("cmd=x").with_changes(&changes("argv=y")), with("argv=y"));
+    let full = with("env=A=1 secret=B:x argv=x entrypoint=x user=x workdir=/x mount=x:/x after=x");
+    assert_eq!(full.with_changes(&changes("env= secret= argv= entrypoint= user= workdir= mount= after=")), spec());
+}
+
+#[test]
+fn a_secret_stays_with_its_owner() {
+    let (mut cluster, _) = with_token();
+    assert_refused(&mut cluster, new_vm(None, with("secret=A:token")), "only its owner");
+    let vm = create(&mut cluster, "ann", new_vm(None, with("secret=A:token")));
+    assert_refused(&mut cluster, set(vm, changes("secret=B:token")), "only its owner");
+    cluster.submit_ok(user("root"), set(vm, changes("cpus=2")));
+    for (by, secrets) in [("ann", 1), ("root", 0)] {
+        let clone = create(&mut cluster, by, verb(vm, VmVerb::CloneCurrent { name: None }));
+        assert_eq!(cluster.expect_vm(clone).spec.service.secrets.len(), secrets);
+    }
+    cluster.submit_ok(user("root"), set(vm, SpecChanges { owner: Some("bob".into()), ..SpecChanges::default() }));
+    assert!(cluster.expect_vm(vm).spec.service.secrets.is_empty());
+}
+
+#[test]
+fn a_failed_service_is_restarting_until_it_is_steady() {
+    let mut cluster = with_containers();
+    let id = cluster.running_vm(with("image=a disk=8M"));
+    for (report, state, error, is_ready) in [
+        (VmReport::GuestReady, "preparing", None, false),
+        (VmReport::Service(ServiceStatus::Failed("42".into())), "failed", None, false),
+        (VmReport::PoweredOff, "restarting", Some("42"), false),
+        (VmReport::RetryDue, "restarting", Some("42"), false),
+        (VmReport::Started { pid: 7 }, "restarting", Some("42"), false),
+        (VmReport::GuestReady, "restarting", Some("42"), false),
+        (running(&[]), "running", None, true),
+    ] {
+        cluster.report(id, report).unwrap();
+        let vm = cluster.expect_vm(id);
+        assert_eq!((vm.service_state(), vm.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
+    }
+}
+
+#[test]
+fn a_change_of_image_is_guarded_and_keeps_the_first_image() {
+    let mut cluster = with_containers();
+    let vm = cluster.running_vm(with("image=a disk=8M protect=yes"));
+    let forced = set(vm, SpecChanges { force: true, ..changes("image=b") });
+    assert_refused(&mut cluster, forced.clone(), "protected");
+    cluster.submit_ok(user("root"), set(vm, changes("protect=no")));
+    assert_refused(&mut cluster, set(vm, changes("image=tiny")), "only to another one");
+    cluster.report(vm, VmReport::GuestReady).unwrap();
+    cluster.report(vm, running(&[])).unwrap();
+    cluster.submit_ok(user("root"), set(vm, changes("image=c")));
+    cluster.report(vm, running(&["/data"])).unwrap();
+    assert_refused(&mut cluster, set(vm, changes("image=b")), "its data in /data");
+    cluster.submit_ok(user("root"), forced);
+    cluster.verb(vm, VmVerb::Restart).unwrap();
+    let vm = cluster.expect_vm(vm);
+    assert_eq!(["a", "b", "c"].map(|name| vm.uses_image(name)), [true, true, false]);
+    assert!(vm.wanted_images().all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
+}
+
+#[test]
+fn a_mount_that_was_never_used_does_not_lift_the_guard() {
+    for with_data in [None, Some(vec!["/data".to_owned()])] {
+        let mut cluster = with_containers();
+        let vm = cluster.running_vm(with("image=a disk=8M restart=never"));
+        let ran = VmReport::Service(ServiceStatus::Running { is_steady: true, with_data });
+        let failed = VmReport::Service(ServiceStatus::Failed("1".into()));
+        for report in [VmReport::GuestReady, ran, failed, VmReport::PoweredOff] {
+            cluster.report(vm, report).unwrap();
+        }
+        let size = VolumeChanges { bytes: Some(8 << 20), ..VolumeChanges::default() };
+        cluster.submit_ok(
+            user("root"),
+            Command::VolumeNew { name: "v".into(), source: VolumeSource::Empty, changes: size },
+        );
+        cluster.submit_ok(user("root"), set(vm, changes("mount=v:/data")));
+        assert_refused(&mut cluster, set(vm, changes("image=b")), "its data in /data");
+    }
+}
+
+#[test]
+fn a_start_waits_for_its_predecessor_also_after_a_reboot() {
+    let mut cluster = Cluster::new();
+    let app = create(&mut cluster, "root", new_vm(Some("app"), with("after=db")));
+    assert_refused(&mut cluster, new_vm(Some("db"), with("after=app")), "wait for itself");
+    let other = cluster.create_vm(with("after=app"));
+    let rename = VmVerb::Set { name: Some("db".into()), changes: SpecChanges::default() };
+    assert_refused(&mut cluster, verb(other, rename.clone()), "wait for itself");
+
+    let db = cluster.running_vm(spec());
+    cluster.verb(db, rename).unwrap();
+    cluster.verb(app, VmVerb::Start).unwrap();
+    let waits = |cluster: &Cluster| cluster.expect_vm(app).awaited_vm(&cluster.state).is_some();
+    assert!(waits(&cluster));
+    cluster.report(db, VmReport::GuestReady).unwrap();
+    assert!(!waits(&cluster));
+    cluster.submit_ok(Principal::Agent, node_up("another boot"));
+    assert!(waits(&cluster));
+}
+
+#[test]
+fn a_failover_does_not_wait() {
+    let mut cluster = three_nodes();
+    create(&mut cluster, "root", new_vm(Some("db"), spec()));
+    let app = placed_at(&mut cluster, "beta", with("after=db ha=restart"));
+    expire_lease(&mut cluster, 2);
+    let vm = cluster.expect_vm(app);
+    assert_eq!((vm.actual, vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
+    node_report(&mut cluster, app, VmReport::Started { pid: 7 }).unwrap();
+    assert_eq!(cluster.expect_vm(app).awaited_vm(&cluster.state), Some("db"));
+}

@@ -1,0 +1,83 @@
+$ grep -E '^(digest|command|ports|volumes) ' images/one/status
+digest sha256:...
+command env ... sleep 1d
+ports 80/tcp
+volumes /data
+
+# The entry point and exec get the variables and the secrets. Other users see neither.
+$ echo 'B=two words' >$SCRATCH/env; script='echo got $VIA $A $B ${#WORD} $(id -un) $PWD $(ulimit -n); mkfifo /tmp/say; httpd -p $(hostname -i):80 -h /; while :; do cat /tmp/say; done'
+$ up one web env=A=1 --env-file $SCRATCH/env secret=WORD:word secret=FILE:word:file user=app workdir=/new argv=$'sh\n-c\n'"$script" check=image check-every=1s
+blixard: warning: the image's VOLUME /data has no mount...
+$ logged web '^got'; blixard logs web --tail 1 | tr -d '\r'; blixard exec -nu app web -- sh -c 'echo $A $WORD $(cat $FILE) $USER $HOME $PWD'
+got image 1 two words 11 app /new 1048576
+1 sesame-4711 sesame-4711 app /home/app /new
+$ blixard set web env=A=private; as ann cat vms/web/{spec,status,json} vms/json | grep -E 'A=private|"private"|two words'
+blixard: web needs a restart for env=(hidden)
+[exit 1]
+$ guest web sync; grep -rlaD skip sesame-4711 $SCRATCH/alpha/data /proc/$(value vms/web pid)/cmdline
+[exit 1]
+$ eventually guest web "wget -O- $(value vms/web ip)/version"; guest web 'unshare -U true; : </dev/fuse </dev/net/tun; stat -fc %t /sys/fs/cgroup'
+63677270
+
+# Ctrl-S does not hold its output up, and a terminal gets no escapes.
+$ printf '\023' >vms/web/console; guest web '{ seq 15000; printf "\033[2Jthe end\n"; } >/tmp/say'; logged web 'the end'
+$ blixard logs web -n 1 | grep -c $'\e'; script -qec 'blixard logs web' /dev/null </dev/null | grep -c $'\e'
+1
+0
+[exit 1]
+
+# after= waits for the image's health check. In other images, the variables are for exec.
+$ launch plain env=A=1 secret=WORD:word secret=FILE:word:file after=web --no-wait; eventually grep "waiting for vm 'web'" vms/plain/status
+$ blixard set web after=plain
+blixard: ...'web' would wait for itself
+[exit 1]
+$ guest web 'touch /tmp/app-1'; guest plain 'echo $A $WORD $(cat $FILE)'; blixard set plain owner=ann; guest plain 'echo $A $WORD'
+1 sesame-4711 sesame-4711
+blixard: plain needs a restart for secret=
+1
+$ blixard set plain protect=yes 2>/dev/null; blixard delete --force plain web; value vms/plain state; ls vms/web/status
+blixard: ...protected...
+running
+ls: ...No such file or directory
+[exit 1 2]
+$ blixard set plain protect=no 2>/dev/null; blixard delete --force plain
+
+# A failure has its exit status and its last lines.
+$ image bare : '"Entrypoint": [""], "Cmd": ["sh", "-c", "echo no password; exit 42"]'; up bare bad
+blixard: VM bad failed: the entry point exited with 42; ...
+  no password
+[exit 1]
+$ blixard list | grep -o restarting; grep -o restarting vms/list; value vms/bad error; grep -c panic vms/bad/log
+restarting
+restarting
+the entry point exited with 42
+0
+[exit 1]
+$ blixard delete --force bad
+
+# s6-overlay is PID 1, and exec sees its processes.
+$ image s6 'mkdir etc/s6-overlay' '"StopSignal": "SIGRTMIN+3"'
+$ up s6 init cmd='trap "echo stopping $$; exit 3" 37; echo waiting; sleep 1d & wait'; logged init waiting; guest init 'cat /proc/1/comm'
+sh
+$ blixard stop init; grep -ao 'stopping 1' vms/init/log
+init stopped
+stopping 1
+
+# Jobs get their account's home, and the image's files in /work.
+$ image job 'mkdir work; echo kept >work/file' '"User": "app", "Cmd": ["cat", "file"]'; run() { blixard run "$@" image=job memory=160M -f; }
+$ run 'echo $HOME $USER $(cat file); touch new'; run entrypoint=$'sh\n-c' argv='echo $(id -u) $PWD' user=7 workdir=/etc
+/home/app app kept
+7 /etc
+$ run isolation=process; run argv=ls isolation=process; run 'echo new >new; cat file new' isolation=process
+kept
+file
+kept
+new
+$ blixard logs 5 --tail 1; blixard logs -f 5 --tail 1; blixard cat jobs/5/get | tar -t | grep -o new
+new
+new
+new
+$ blixard run image=nosuch -f
+blixard: ...image=nosuch: it was not found...
+[exit 125]
+$ clean_up
