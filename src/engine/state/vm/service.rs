@@ -5,8 +5,9 @@ use crate::backup::RESTORED_CONTAINER;
 use crate::event::truncate_message;
 use crate::image::ContainerInfo;
 use crate::machine::transaction::Transaction;
+use crate::operation::Work;
 use crate::volume::named::attach::attach;
-use crate::{ActualState, EventKind, HealthCheck, Image, OperationKind, State, Vm, VmSpec};
+use crate::{ActualState, EventKind, HealthCheck, Image, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -208,7 +209,7 @@ pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool)
         )));
     }
     // A restore names the image that the saved VM had, and taking back a pending change loses nothing.
-    let is_restored = vm.operations.has(OperationKind::Restore) && vm.generation == 0;
+    let is_restored = vm.operations.iter().any(|one| matches!(&one.work, Work::Restore(restore) if restore.is_new));
     if !is_restored && vm.effective_spec().image != image {
         vm.check_unprotected()?;
         if let Some(dir) = vm.unmounted_data(state, image).filter(|_| !force) {
