@@ -14,10 +14,11 @@ RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificat
     bzip2 lzop libarchive-tools iproute2 nftables dnsmasq-base swtpm util-linux e2fsprogs squashfs-tools"
 BUILD_PACKAGES="gcc libc6-dev make"
 STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic"
-TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod faketime openssh-client"
+TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod faketime openssh-client git msmtp
+    python3-aiosmtpd"
 SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe systemd ansible-core $STORAGE_PACKAGES
     python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
-    docker-registry libcap2-bin skopeo umoci"
+    docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 

@@ -23,7 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "ninep", "oci", "serve"]),
     ("cli::doctor", &["cli", "client", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
     ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
-    ("cli::kind", &["fs::reference"]),
+    ("cli::kind", &["client", "fs::reference"]),
     ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
     (
         "backup",

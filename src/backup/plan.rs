@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use blixard_client::json::Object;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, Selection};
 use blixard_engine_state::VmId;
 use blixard_engine_state::backup::{PlanReport, WARNINGS_MAX};
@@ -86,7 +87,9 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::List => {
             let store = Store::open(dir);
-            list(&store, &visible_backups(client, job, &store).await?)
+            // A spec has `env=` and the commands of checks, and a viewer has lost an owner's right to see them.
+            let shows_specs = Object::read_lines(client, "me").await?.get("role") != "viewer";
+            list(&store, &visible_backups(client, job, &store).await?, shows_specs)
         }
         Action::Restore { backup, name, replace, attributes } => {
             let store = Store::open(dir);

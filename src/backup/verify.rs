@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// By name, and then oldest first.
-pub(super) fn list(store: &Store, catalog: &Catalog) -> Result<(), Failure> {
+pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Result<(), Failure> {
     let mut contents = BTreeMap::<&str, Vec<&SavedDisk>>::new();
     for disk in catalog.disks() {
         contents.entry(&disk.backup).or_default().push(disk);
@@ -25,7 +25,8 @@ pub(super) fn list(store: &Store, catalog: &Catalog) -> Result<(), Failure> {
         let volumes = disks.iter().filter_map(|disk| Some((disk, manifest.volumes.get(disk.volume?)?)));
         if let Some(vm) = disks.iter().find(|disk| disk.volume.is_none()) {
             let size = manifest.disk.as_ref().map(|disk| size::print(disk.bytes)).unwrap_or_default();
-            rows.push((&*vm.subject, vm.rank, [vm.name(), size, manifest.spec.clone()]));
+            let spec = if shows_specs { manifest.spec.clone() } else { String::new() };
+            rows.push((&*vm.subject, vm.rank, [vm.name(), size, spec]));
             continue;
         }
         // They were detached, or their VM is another user's.

@@ -44,6 +44,23 @@ impl ConnectArgs {
         Ok((nodes, ClientOptions { identity, print_messages: self.print_messages, ..ClientOptions::default() }))
     }
 
+    /// Adds the options that clap has not seen, because they stand among those of another program.
+    fn with(&self, options: &[(&str, &str)]) -> Result<ConnectArgs, Failure> {
+        let mut all = self.clone();
+        for (flag, value) in options {
+            match *flag {
+                "--at" => {
+                    all.at = Some(
+                        value.parse().map_err(|refusal: blixard_text::Refusal| Failure::Context(refusal.message))?,
+                    )
+                }
+                "--identity" => all.identity = Some(value.into()),
+                _ => all.print_messages = true,
+            }
+        }
+        Ok(all)
+    }
+
     /// A command line that reaches the same cluster from another directory and environment.
     fn as_arguments(&self) -> Result<Vec<String>, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
@@ -141,8 +158,12 @@ pub(super) enum ClientCommand {
     Exportfs(guest_access::Exportfs),
     /// Print your VMs as an Ansible inventory, with a group for each tag
     Inventory(guest_access::Inventory),
-    /// Print the users, pools, queues, VMs and hooks that you may change, as a spec file
-    Export,
+    /// Print the objects that you may change, as a spec file
+    Export {
+        /// Only these, such as web or volume/data
+        #[arg(value_name = "[KIND/]NAME")]
+        objects: Vec<String>,
+    },
     /// Show what 'apply' would change; exits with 1 on a difference, and 2 on an error
     Diff(specs::SpecFile),
     /// Create and change objects so that they match a spec file
@@ -237,6 +258,10 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         ClientCommand::Run(run) => run.sends_input(),
         _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),
     };
+    let at = &match verb {
+        ClientCommand::Ssh(ssh) => at.with(&ssh.parse()?.own)?,
+        _ => at.clone(),
+    };
     let client = at.connect(large_messages).await?;
     explained(&client, dispatch(at, &client, verb)).await
 }
@@ -254,7 +279,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientComman
         ClientCommand::Usage(args) => history::usage(client, args).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,
         ClientCommand::Object(command) => return command.run(client).await,
-        ClientCommand::Export => specs::export(client).await,
+        ClientCommand::Export { objects } => specs::export(client, objects).await,
         ClientCommand::Diff(file) => return file.diff(client).await,
         ClientCommand::Apply(apply) => apply.run(client).await,
         ClientCommand::Ssh(ssh) => ssh.run(client, &connection.as_arguments()?).await,

@@ -4,7 +4,8 @@
 use super::args::Shell;
 use super::client::ConnectArgs;
 use super::grammar;
-use super::kind::Kind;
+use super::{attributes, kind};
+use crate::kind::AttributeDoc;
 use blixard_ninep::Qid;
 use blixard_ninep::client::ListedEntry;
 use clap::{Arg, Command, FromArgMatches, ValueHint};
@@ -41,19 +42,40 @@ pub(super) fn exit_if_requested() {
 /// `parent` is the name of the command's parent.
 fn add_completers(command: Command, parent: &str) -> Command {
     let name = command.get_name().to_owned();
-    command.mut_args(|arg| add_completer(arg, parent, &name)).mut_subcommands(|child| add_completers(child, &name))
+    let path = Vec::from_iter([parent, &name].into_iter().filter(|word| *word != PROGRAM));
+    let has_attributes = command.get_positionals().any(|arg| attributes::takes(arg, attributes::ATTRIBUTE));
+    let docs = if has_attributes { attributes::of(&path) } else { Vec::new() };
+    let is_taken = |name: &str| name == "at" || command.get_arguments().any(|arg| arg.get_long() == Some(name));
+    let flags = Vec::from_iter(docs.iter().filter(|doc| !is_taken(&doc.name)).map(flag));
+    command
+        .mut_args(|arg| add_completer(arg, parent, &name, &docs))
+        .args(flags)
+        .mut_subcommands(|child| add_completers(child, &name))
 }
 
-fn add_completer(arg: Arg, parent: &str, command: &str) -> Arg {
+fn flag(doc: &AttributeDoc) -> Arg {
+    let values = Vec::from_iter(doc.keywords().into_iter().map(str::to_owned));
+    let candidates = ArgValueCandidates::new(move || Vec::from_iter(values.iter().map(CompletionCandidate::new)));
+    Arg::new(format!("{}=", doc.name)).long(&doc.name).help(&doc.help).add(candidates)
+}
+
+fn add_completer(arg: Arg, parent: &str, command: &str, docs: &[AttributeDoc]) -> Arg {
+    let words = Vec::from_iter(docs.iter().map(|doc| format!("{}=", doc.name)));
+    // Like numbers, they are offered only if no name matches.
+    let attributes = move || Vec::from_iter(words.iter().map(|word| CompletionCandidate::new(word).hide(true)));
     let id = arg.get_id().clone();
     match (parent, command, id.as_str()) {
-        (_, _, "vm" | "vms") if arg.is_positional() => arg.add(ArgValueCandidates::new(vms)),
-        (_, _, "object" | "objects") => match Kind::named(parent).filter(|kind| !kind.is_vm()) {
-            Some(kind) => arg.add(ArgValueCandidates::new(|| objects(&kind.directory))),
-            None => arg.add(ArgValueCandidates::new(vms)),
-        },
+        (_, _, "vm" | "vms") if arg.is_positional() => arg.add(ArgValueCandidates::new(|| objects("vms"))),
+        (_, _, "object" | "objects") => {
+            let directory = kind::named(parent).map_or("vms", |kind| &kind.directory);
+            arg.add(ArgValueCandidates::new(move || Vec::from_iter(objects(directory).into_iter().chain(attributes()))))
+        }
+        (_, _, "attrs") => arg.add(ArgValueCandidates::new(move || {
+            attributes().into_iter().map(|word| word.hide(false)).collect::<Vec<_>>()
+        })),
+        (_, "migrate", "others") => arg.add(ArgValueCandidates::new(|| objects("nodes"))),
         (_, _, "image") => arg.add(ArgValueCandidates::new(|| objects("images"))),
-        (PROGRAM, "migrate", "target") => arg.add(ArgValueCandidates::new(|| objects("nodes"))),
+        (_, "migrate", "to") => arg.add(ArgValueCandidates::new(|| objects("nodes"))),
         (PROGRAM, "ls" | "cat" | "write" | "rm", "path" | "paths") => arg.add(ArgValueCompleter::new(tree_paths)),
         ("image", "import", "words") => arg.value_hint(ValueHint::AnyPath),
         (_, _, "data" | "mount" | "images") | (_, "mount", "operands") if arg.get_action().takes_values() => {
@@ -64,14 +86,12 @@ fn add_completer(arg: Arg, parent: &str, command: &str) -> Arg {
 }
 
 /// Names are links to the numbered directories. A number is offered only if no name matches.
-fn vms() -> Vec<CompletionCandidate> {
-    let entries = list("vms").into_iter().filter(|entry| entry.qid.kind != Qid::FILE);
-    entries.map(|entry| CompletionCandidate::new(entry.name).hide(entry.qid.kind == Qid::DIRECTORY)).collect()
-}
-
 fn objects(directory: &str) -> Vec<CompletionCandidate> {
+    let is_numbered = kind::named(directory).is_some_and(|kind| kind.is_numbered);
     let entries = list(directory).into_iter().filter(|entry| entry.qid.kind != Qid::FILE);
-    entries.map(|entry| CompletionCandidate::new(entry.name)).collect()
+    entries
+        .map(|entry| CompletionCandidate::new(entry.name).hide(is_numbered && entry.qid.kind == Qid::DIRECTORY))
+        .collect()
 }
 
 fn tree_paths(typed: &OsStr) -> Vec<CompletionCandidate> {

@@ -1,6 +1,5 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
-use super::kind::Kind;
 use super::{spec_file, userdata};
 use blixard_client::failure::{Failure, at};
 use blixard_client::output::print;
@@ -40,7 +39,7 @@ pub(super) async fn new(
     words: &[String],
     wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
-    let kind = Kind::named(kind).map_or(kind, |kind| &kind.directory);
+    let kind = crate::kind::named(kind).map_or(kind, |kind| &kind.directory);
     let path = format!("{kind}/new");
     // Otherwise a job would wait for input, and no other client knows its number yet.
     let closes_input = kind == "jobs" && wait.is_some();

@@ -2,93 +2,88 @@
 
 use crate::args::{Command as Parsed, CommandLine};
 use crate::client::{ClientCommand, ConnectArgs};
-use crate::kind::{KINDS, Kind};
+use crate::kind::{self, KINDS, Kind};
 use crate::objects::{self, ObjectCommand};
+use crate::vms::VmCommand;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
-/// The commands of the first three groups also work after `vm`.
-const GROUPS: [(&str, &str); 10] = [
-    ("VMs", "list show launch start stop restart kill pause suspend resume set rename delete"),
-    ("Guests", "shell exec ssh cp console logs forward dial exportfs"),
-    ("Disks and moves", "snapshot clone fork migrate backup restore-vm"),
-    ("Spec files", "export diff apply inventory"),
-    ("Jobs", "run jobs cancel"),
+/// Each has its title, its commands, and a kind after which they work too.
+const GROUPS: [(&str, &str, Option<&str>); 10] = [
+    ("VMs", "list show launch start stop restart kill pause suspend resume set rename delete", Some("vm")),
+    ("Guests", "shell exec ssh cp console logs forward dial exportfs", Some("vm")),
+    ("Disks and moves", "snapshot clone fork migrate backup restore-vm", Some("vm")),
+    ("Spec files", "export diff apply inventory", None),
+    ("Jobs", "run jobs cancel", None),
     (
-        "Other objects; each has list, show and its verbs",
+        "Other objects; each has list, show, create and its verbs",
         "vm volume storage plan node image pool users queue hook secret tofu operation adapter",
+        None,
     ),
-    ("Watching", "status top dashboard usage sql"),
-    ("The file tree", "ls cat write new rm mount proxy"),
-    ("Running a cluster", "serve cluster doctor check-config restore backup-dir ca token"),
-    ("This program", "context completions manpages"),
+    ("Watching", "status top dashboard usage sql", None),
+    ("The file tree", "ls cat write new rm mount proxy", None),
+    ("Running a cluster", "serve cluster doctor check-config restore backup-dir ca token", None),
+    ("This program", "context completions manpages", None),
 ];
 
-/// The commands of the kind `vm` that need no `vm` before them.
-const SHORTCUTS: [(&str, &str); 4] = [
-    ("list", "List the VMs"),
-    ("show", "Print a VM's status"),
-    ("set", "Change attributes of VMs, such as memory=2G, disk=+5G, tags=prod or users=ann"),
-    ("delete", "Delete stopped VMs with their disks and snapshots; asks first on a terminal"),
-];
-
-/// The commands that have a page in the manual. Those after a kind differ only in their names.
-pub(super) fn documented() -> Command {
-    let mut root = CommandLine::command();
-    let of_vms = Kind::named("vm").map(objects::commands).unwrap_or_default();
-    for (name, about) in SHORTCUTS {
-        let command = of_vms.iter().filter(|command| command.get_name() == name);
-        root = root.subcommands(command.map(|command| command.clone().about(about).alias(None)));
-    }
-    root
-}
+/// A command of a kind has the second name too.
+const ALIASES: [(&str, &str); 3] = [("list", "ls"), ("show", "info"), ("delete", "rm")];
 
 pub(super) fn command() -> Command {
-    let root = KINDS.iter().fold(documented(), add_kind);
+    let root = KINDS.iter().fold(CommandLine::command(), add_kind);
     let line =
         |name| format!("  {name:<14}{}\n", root.find_subcommand(name).and_then(Command::get_about).unwrap_or_default());
-    let groups = GROUPS.map(|(title, names)| format!("{title}:\n{}\n", String::from_iter(names.split(' ').map(line))));
+    let groups =
+        GROUPS.map(|(title, names, _)| format!("{title}:\n{}\n", String::from_iter(names.split(' ').map(line))));
     root.before_help(groups.concat().trim_end().to_owned())
         .help_template("{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}")
 }
 
 fn add_kind(mut root: Command, kind: &'static Kind) -> Command {
+    let names = kind::names(kind);
     let name =
-        kind.names().into_iter().find(|name| root.find_subcommand(name).is_some()).unwrap_or_else(|| kind.singular());
+        names.iter().map(String::as_str).find(|name| root.find_subcommand(name).is_some()).unwrap_or(kind.facts.noun);
     if root.find_subcommand(name).is_none() {
-        root = root.subcommand(Command::new(name).about(format!("List and manage {}", kind.plural())));
+        root = root.subcommand(Command::new(kind.facts.noun).about(format!("List and manage {name}s")));
     }
-    let shared =
-        GROUPS.iter().take(3).flat_map(|(_, names)| names.split(' ')).filter(|name| kind.is_vm() && !is_shortcut(name));
-    let shared = Vec::from_iter(shared.filter_map(|name| root.find_subcommand(name)).cloned());
+    let shared = Vec::from_iter(shared_with(kind).into_iter().filter_map(|name| root.find_subcommand(name)).cloned());
     root.mut_subcommand(name, |mut command| {
         for subcommand in shared.into_iter().chain(objects::commands(kind)) {
             if command.find_subcommand(subcommand.get_name()).is_none() {
-                command = command.subcommand(subcommand);
+                let aliases = ALIASES.iter().filter(|(name, _)| *name == subcommand.get_name());
+                let aliases = Vec::from_iter(
+                    aliases
+                        .map(|(_, alias)| *alias)
+                        .filter(|alias| !subcommand.get_all_aliases().any(|own| own == *alias)),
+                );
+                command = command.subcommand(subcommand.visible_aliases(aliases));
             }
         }
         if command.get_arguments().next().is_none() {
             command =
                 command.arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("List them as a JSON array"));
         }
-        let aliases = kind.names().into_iter().filter(|other| *other != name);
+        let aliases = names.iter().filter(|other| *other != name);
         command.aliases(aliases).subcommand_required(false).arg_required_else_help(false)
     })
 }
 
-fn is_shortcut(name: &str) -> bool {
-    SHORTCUTS.iter().any(|(shortcut, _)| *shortcut == name)
+/// The top-level commands that also work after the kind.
+fn shared_with(kind: &Kind) -> Vec<&'static str> {
+    let groups = GROUPS.iter().filter(|group| group.2 == Some(kind.facts.noun));
+    groups.flat_map(|group| group.1.split(' ')).collect()
 }
 
 pub(super) fn interpret(matches: &ArgMatches) -> Result<CommandLine, clap::Error> {
     let object = |command| Parsed::Client(ClientCommand::Object(command));
     let (first, below) = matches.subcommand().unwrap_or(("", matches));
-    let kind = Kind::named(if is_shortcut(first) { "vm" } else { first });
     let is_declared =
         |path: &[&str]| path.iter().try_fold(&CommandLine::command(), |at, name| at.find_subcommand(name)).is_some();
-    let command = match (kind, below.subcommand()) {
-        (Some(kind), None) if is_shortcut(first) => object(ObjectCommand::from_matches(kind, first, below)?),
+    let command = match (kind::named(first), below.subcommand()) {
+        (Some(kind), None) if shared_with(kind).contains(&"list") => {
+            Parsed::Client(ClientCommand::Vm(VmCommand::List(objects::read::List::all(below.get_flag("json")))))
+        }
         (Some(kind), None) if first != "jobs" => object(ObjectCommand::listing(kind, below.get_flag("json"))),
-        (Some(kind), Some((second, _))) if kind.is_vm() && is_declared(&[second]) => {
+        (Some(kind), Some((second, _))) if shared_with(kind).contains(&second) => {
             match Parsed::from_arg_matches(below)? {
                 Parsed::Client(ClientCommand::Logs(logs)) => Parsed::Client(ClientCommand::VmLogs(logs)),
                 command => command,
@@ -109,7 +104,7 @@ mod tests {
     #[test]
     fn every_command_is_in_one_group() {
         let root = command();
-        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
+        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|(_, names, _)| names.split(' ')));
         let mut all = Vec::from_iter(root.get_subcommands().map(Command::get_name));
         grouped.sort_unstable();
         all.sort_unstable();
@@ -120,9 +115,9 @@ mod tests {
     fn every_name_of_a_kind_takes_every_name_of_a_command() {
         let mut root = command();
         for kind in KINDS.iter() {
-            let deletions = ["rm a", "delete a"].into_iter().filter(|_| kind.delete_verb().is_some());
-            for words in ["", "--json", "ls", "list --json", "show a"].into_iter().chain(deletions) {
-                for name in kind.names() {
+            let deletions = ["rm a", "delete a"].into_iter().filter(|_| objects::delete_verb(kind).is_some());
+            for words in ["", "--json", "ls", "list --json", "show a", "info a --json"].into_iter().chain(deletions) {
+                for name in kind::names(kind) {
                     let line = format!("blixard {name} {words}");
                     let parsed =
                         root.try_get_matches_from_mut(line.split_whitespace()).and_then(|matches| interpret(&matches));

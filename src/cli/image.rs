@@ -40,7 +40,7 @@ const ATTRIBUTES: &[&str] = &[
 #[derive(Debug, Clone, Subcommand)]
 pub enum ImageCommand {
     /// Import a disk image, an ISO or a container image and wait until it is ready
-    #[command(override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
+    #[command(visible_alias = "create", override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
     Import(Import),
 }
 

@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod args;
+mod attributes;
 mod client;
 mod completion;
 mod context;
@@ -25,6 +26,7 @@ mod mount_helper;
 mod objects;
 mod pack;
 mod proxy;
+mod readable;
 mod secret;
 mod spec_file;
 mod specs;
@@ -37,7 +39,7 @@ mod users;
 mod vms;
 
 use args::Internal;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use std::process::ExitCode;
 
 /// Parses this process's arguments and runs the command.
@@ -49,10 +51,17 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|name| Internal::has_subcommand(&name.to_string_lossy())) {
         return dispatch::run_internal(Internal::parse());
     }
-    dispatch::run(grammar::interpret(&grammar::command().get_matches()).unwrap_or_else(|error| error.exit()))
+    let mut words = Vec::from_iter(std::env::args_os());
+    // `scp -S` and `sftp -S` take a program without arguments, and pass it options of ssh.
+    if words.get(1).and_then(|word| word.to_str()).is_some_and(|word| word == "-x" || word.starts_with("-o")) {
+        words.insert(1, "ssh".into());
+    }
+    dispatch::run(
+        attributes::parse(words).and_then(|matches| grammar::interpret(&matches)).unwrap_or_else(|error| error.exit()),
+    )
 }
 
 /// The definition of all commands and flags, from which the reference page is generated.
 pub fn command() -> clap::Command {
-    grammar::documented()
+    args::CommandLine::command()
 }

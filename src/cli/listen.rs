@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 
-/// Concurrent clients. Each takes a connection or a session on the node.
-const CLIENTS_MAX: usize = 64;
+/// Concurrent clients: more than a VM takes, so that its node decides. Each needs two of the usual 1,024 descriptors.
+const CLIENTS_MAX: usize = 400;
 /// The delay before retrying accept(2) when the host is out of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 

@@ -23,6 +23,11 @@ const EXPORT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The subcommands of `blixard secret`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum SecretCommand {
+    /// Like set, but fail if the secret exists
+    Create {
+        /// The secret's name
+        name: String,
+    },
     /// Create a secret or replace its value, with the exact bytes of standard input: at most 1 MiB
     Set {
         /// The secret's name; a job gets it with secret=VARIABLE:NAME
@@ -35,6 +40,10 @@ pub enum SecretCommand {
 
 pub(super) async fn run(client: &Client, command: &SecretCommand) -> Result<(), Failure> {
     match command {
+        SecretCommand::Create { name } => match Object::read_if_exists(client, &directory(name)?).await? {
+            Some(_) => Err(Failure::Secret(format!("secret '{name}' exists; 'blixard secret set' replaces its value"))),
+            None => set(client, name, false).await,
+        },
         SecretCommand::Set { name, any_owner } => set(client, name, *any_owner).await,
     }
 }

@@ -23,7 +23,11 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, Args)]
 pub struct SpecFile {
     /// A file as 'blixard export' prints it; '-' is the standard input
-    file: PathBuf,
+    #[arg(required_unless_present = "option")]
+    file: Option<PathBuf>,
+    /// The same as an option
+    #[arg(short = 'f', long = "file", value_name = "FILE", conflicts_with = "file")]
+    option: Option<PathBuf>,
     /// Include the deletion of the objects that the file's set has created, and that the file no longer has
     #[arg(long)]
     prune: bool,
@@ -38,16 +42,36 @@ pub struct Apply {
     yes: bool,
 }
 
-pub(super) async fn export(client: &Client) -> Result<(), Failure> {
-    if !io::stdout().is_terminal() {
+pub(super) async fn export(client: &Client, names: &[String]) -> Result<(), Failure> {
+    let is_terminal = io::stdout().is_terminal();
+    if names.is_empty() && !is_terminal {
         return cat(client, &["export".to_owned()]).await;
     }
-    // The values are exact, and may be other users' text.
     let text = client.read_all("export").await.map_err(at("export"))?;
-    String::from_utf8_lossy(&text).lines().try_for_each(|line| print(format!("{}\n", escaped(line)).as_bytes()))
+    let text = String::from_utf8_lossy(&text);
+    if let Some(name) = names.iter().find(|name| !text.lines().any(|line| describes(line, name))) {
+        return Err(Failure::Object(format!(
+            "'{}' was not found among the objects that you may change",
+            escaped(name)
+        )));
+    }
+    let mut lines = text.lines().filter(|line| names.is_empty() || names.iter().any(|name| describes(line, name)));
+    // The values are exact, and may be other users' text.
+    lines.try_for_each(|line| print(format!("{}\n", if is_terminal { escaped(line) } else { line.into() }).as_bytes()))
+}
+
+/// Whether the line is that of `[KIND/]NAME`.
+fn describes(line: &str, object: &str) -> bool {
+    let Some((noun, rest)) = line.split_once(" name=") else { return false };
+    let (kind, name) = object.split_once('/').unwrap_or((noun, object));
+    rest.split(' ').next() == Some(name) && crate::kind::named(kind).is_some_and(|kind| kind.facts.noun == noun)
 }
 
 impl SpecFile {
+    fn path(&self) -> &Path {
+        self.file.as_deref().or(self.option.as_deref()).unwrap_or(Path::new("-"))
+    }
+
     pub(super) async fn diff(&self, client: &Client) -> Result<ExitCode, Failure> {
         let report = self.send(&open_apply(client).await?, &self.read()?, "diff").await?;
         print(report.as_bytes())?;
@@ -56,10 +80,10 @@ impl SpecFile {
 
     fn read(&self) -> Result<Vec<u8>, Failure> {
         let read = || {
-            let source: Box<dyn Read> = if self.file == Path::new("-") {
+            let source: Box<dyn Read> = if self.path() == Path::new("-") {
                 Box::new(io::stdin())
             } else {
-                Box::new(std::fs::File::open(&self.file)?)
+                Box::new(std::fs::File::open(self.path())?)
             };
             let mut text = Vec::new();
             source.take(INPUT_BYTES_MAX).read_to_end(&mut text)?;
@@ -74,14 +98,14 @@ impl SpecFile {
                 None => Ok(text),
             }
         };
-        read().map_err(|error| Failure::LocalFile { path: self.file.clone(), error })
+        read().map_err(|error| Failure::LocalFile { path: self.path().to_owned(), error })
     }
 
     /// Returns the node's report.
     async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
         let last = format!("\n{verb} prune={}\n", yes_no::print(self.prune));
         for chunk in text.chunks(file.write_max()).chain([last.as_bytes()]) {
-            file.write_with_timeout(Some(TIMEOUT), 0, chunk).await.map_err(at(&self.file.to_string_lossy()))?;
+            file.write_with_timeout(Some(TIMEOUT), 0, chunk).await.map_err(at(&self.path().to_string_lossy()))?;
         }
         Ok(String::from_utf8_lossy(&file.read_all().await.map_err(at(PATH))?).into_owned())
     }

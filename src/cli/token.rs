@@ -1,102 +1,167 @@
-//! `blixard token issue|list|revoke`.
+//! `blixard token issue|list|show|revoke`.
 
 use blixard_client::failure::{Failure, at};
+use blixard_client::json::{self, Object};
 use blixard_client::output::print;
 use blixard_client::text::quote_attribute;
 use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, columns::Table, name};
 use clap::Subcommand;
+use serde_json::Value;
 
 /// The columns of `list`: the user, and those of `users/NAME/tokens`.
 const HEADING: [&str; 6] = ["user", "id", "state", "issued", "expires", "comment"];
+
+type Row = [String; HEADING.len()];
 
 /// The subcommands of `blixard token`.
 #[derive(Debug, Clone, Subcommand)]
 pub(super) enum TokenCommand {
     /// Create a token with a user's rights, and print it; it cannot be shown again
+    #[command(visible_alias = "create")]
     Issue {
-        /// The user's name
-        user: String,
-        /// How long the token is valid, such as 30d; default: until it is revoked
+        /// The user's name; default: yours
+        user: Option<String>,
+        /// How long the token is valid; default: 30d, or for an admin until it is revoked
         #[arg(long, value_name = "DURATION")]
         expires: Option<String>,
         /// A note for the list, such as what uses the token
         #[arg(long, value_name = "TEXT")]
         comment: Option<String>,
+        /// Print a JSON object
+        #[arg(long)]
+        json: bool,
     },
     /// List the tokens by id
     #[command(visible_alias = "ls")]
     List {
-        /// The user's name; default: all users
+        /// The user's name; default: yours, or for an admin all users
         user: Option<String>,
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print the details of a token
+    #[command(visible_alias = "info")]
+    Show {
+        /// The id that `blixard token list` shows
+        id: String,
+        /// Print a JSON object
+        #[arg(long)]
+        json: bool,
     },
     /// Revoke tokens, and close the connections that use them
-    #[command(visible_alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Revoke {
-        /// The user's name
-        user: String,
+        /// The user's name, or one id alone
+        #[arg(value_name = "USER | ID")]
+        first: String,
         /// The ids that `blixard token list` shows
-        #[arg(required = true)]
         ids: Vec<String>,
     },
 }
 
+/// The tokens as one caller reaches them.
+struct Tokens<'c> {
+    client: &'c Client,
+    caller: String,
+    is_admin: bool,
+}
+
 pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), Failure> {
+    let me = Object::read_lines(client, "me").await?;
+    let tokens = Tokens { client, caller: me.get("user").to_owned(), is_admin: me.get("role") == "admin" };
     match command {
-        TokenCommand::Issue { user, expires, comment } => {
+        TokenCommand::Issue { user, expires, comment, json } => {
             let mut words = vec!["issue".to_owned()];
             words.extend(expires.iter().map(|expires| quote_attribute(&format!("expires={expires}"))));
             words.extend(comment.iter().map(|comment| quote_attribute(&format!("comment={comment}"))));
-            let path = path_of(user)?;
+            let user = user.as_ref().unwrap_or(&tokens.caller);
+            let path = tokens.path_of(user)?;
             let file = client.open(&path, open::READ_WRITE).await.map_err(for_user(user, &path))?;
             file.write(0, (words.join(" ") + "\n").as_bytes()).await.map_err(at(&path))?;
-            print(&file.read_all().await.map_err(at(&path))?)
-        }
-        TokenCommand::List { user } => list(client, user.as_deref()).await,
-        TokenCommand::Revoke { user, ids } => {
-            let path = path_of(user)?;
-            let file = client.open(&path, open::WRITE_ONLY).await.map_err(for_user(user, &path))?;
-            for id in ids {
-                let line = format!("revoke {}\n", quote_attribute(&format!("token={id}")));
-                file.write(0, line.as_bytes()).await.map_err(at(&path))?;
+            let token = file.read_all().await.map_err(at(&path))?;
+            if *json {
+                let object = serde_json::json!({ "user": user, "token": String::from_utf8_lossy(&token).trim() });
+                return print(format!("{object}\n").as_bytes());
             }
-            Ok(())
+            print(&token)
         }
+        TokenCommand::List { user, json } => {
+            let rows = tokens.list(user.as_deref()).await?.into_iter();
+            if *json {
+                return json::print_array(&Vec::from_iter(rows.map(to_json)));
+            }
+            print(rows.fold(&mut Table::new(&HEADING), Table::row).print().as_bytes())
+        }
+        TokenCommand::Show { id, json: true } => print(format!("{}\n", to_json(tokens.find(id).await?)).as_bytes()),
+        TokenCommand::Show { id, json: false } => HEADING
+            .iter()
+            .zip(tokens.find(id).await?)
+            .try_for_each(|(key, value)| print(format!("{key} {value}\n").as_bytes())),
+        TokenCommand::Revoke { first, ids } if ids.is_empty() => {
+            let [user, id, ..] = tokens.find(first).await?;
+            tokens.revoke(&user, &[id]).await
+        }
+        TokenCommand::Revoke { first, ids } => tokens.revoke(first, ids).await,
     }
 }
 
-async fn list(client: &Client, only: Option<&str>) -> Result<(), Failure> {
-    let users = match only {
-        Some(user) => vec![user.to_owned()],
-        None => blixard_client::json::filter_map(client, "users", |user| Some(user.label())).await?,
-    };
-    let mut table = Table::new(&HEADING);
-    for user in users {
-        let path = path_of(&user)?;
-        let text = match client.read_all(&path).await {
-            // The user has been deleted since the listing.
-            Err(error) if only.is_none() && error.is_refused_with(Code::NotFound) => continue,
-            read => read.map_err(for_user(&user, &path))?,
+impl Tokens<'_> {
+    fn path_of(&self, user: &str) -> Result<String, Failure> {
+        if user == self.caller && !self.is_admin {
+            return Ok("tokens".to_owned());
+        }
+        name::check(user).map_err(|refusal| Failure::User(refusal.message))?;
+        Ok(format!("users/{user}/tokens"))
+    }
+
+    async fn list(&self, only: Option<&str>) -> Result<Vec<Row>, Failure> {
+        let users = match only {
+            None if self.is_admin => json::filter_map(self.client, "users", |user| Some(user.label())).await?,
+            _ => vec![only.unwrap_or(&self.caller).to_owned()],
         };
-        for mut row in rows(&text) {
-            row.insert(0, user.clone());
-            let comment = row.split_off(row.len().min(HEADING.len() - 1)).join(" ");
-            table.row(row.into_iter().chain([comment]));
+        let mut rows = Vec::new();
+        for user in users {
+            let path = self.path_of(&user)?;
+            let text = match self.client.read_all(&path).await {
+                // The user has been deleted since the listing.
+                Err(error) if only.is_none() && self.is_admin && error.is_refused_with(Code::NotFound) => continue,
+                read => read.map_err(for_user(&user, &path))?,
+            };
+            for line in String::from_utf8_lossy(&text).lines().skip(1) {
+                if let [id, state, issued, expires, comment @ ..] = Vec::from_iter(line.split_whitespace()).as_slice() {
+                    rows.push([user.as_str(), id, state, issued, expires, &comment.join(" ")].map(str::to_owned));
+                }
+            }
         }
+        Ok(rows)
     }
-    print(table.print().as_bytes())
+
+    /// The error does not quote the id, which may be a token itself.
+    async fn find(&self, id: &str) -> Result<Row, Failure> {
+        let found = self.list(None).await?.into_iter().find(|[_, own, ..]| own.eq_ignore_ascii_case(id));
+        found.ok_or_else(|| {
+            Failure::User("the token was not found: give an id that 'blixard token list' shows".to_owned())
+        })
+    }
+
+    async fn revoke(&self, user: &str, ids: &[String]) -> Result<(), Failure> {
+        let path = self.path_of(user)?;
+        let file = self.client.open(&path, open::WRITE_ONLY).await.map_err(for_user(user, &path))?;
+        for id in ids {
+            let line = format!("revoke {}\n", quote_attribute(&format!("token={id}")));
+            file.write(0, line.as_bytes()).await.map_err(at(&path))?;
+        }
+        Ok(())
+    }
 }
 
-/// The words of each line below a table's heading.
-fn rows(table: &[u8]) -> Vec<Vec<String>> {
-    let words = |line: &str| line.split_whitespace().map(str::to_owned).collect();
-    String::from_utf8_lossy(table).lines().skip(1).map(words).collect()
-}
-
-fn path_of(user: &str) -> Result<String, Failure> {
-    name::check(user).map_err(|refusal| Failure::User(refusal.message))?;
-    Ok(format!("users/{user}/tokens"))
+fn to_json([user, id, state, issued, expires, comment]: Row) -> Value {
+    let expires = Some(expires).filter(|time| time != "never");
+    let comment = Some(comment).filter(|text| text != "-");
+    serde_json::json!({"user": user, "id": id, "state": state, "issued": issued, "expires": expires, "comment": comment})
 }
 
 /// The failure of an open of the user's `tokens` file.

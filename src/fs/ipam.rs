@@ -4,6 +4,7 @@ use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
@@ -77,6 +78,7 @@ pub(super) fn by_id(state: &State, id: u64) -> Option<&Pool> {
 pub(super) static KIND: KindTable = KindTable {
     number: kind::IPAM,
     name: "ipam",
+    facts: KindFacts::of("pool"),
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

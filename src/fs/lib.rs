@@ -52,6 +52,7 @@ impl Server {
     pub fn new(engine: Engine, host: Arc<dyn LocalHost>, node: NodeId, identity: PathBuf) -> Server {
         let extensions: Vec<Arc<dyn Extension>> = vec![
             Arc::new(ExecSessions::new()),
+            Arc::new(vms::session_log::SessionLog::default()),
             Arc::new(Drafts::default()),
             Arc::new(vms::disk::write::FinalSizes::default()),
             Arc::new(ExplainCache::default()),

@@ -1,14 +1,14 @@
 //! A description of every file in the tree, taken from the tables. docs/reference.md is generated from it.
 
 use super::access::privacy::Clearance;
+use super::core::facts::KindFacts;
 use super::core::qid::kind;
+use super::core::table::KindTable;
 use super::core::table::{Directory, FileContent, FileDef};
+use super::core::verbs::Verb;
 use super::{jobs, nodes, root, vms};
-use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::backup::PlanSpec;
-use blixard_engine_state::storage::CephSpec;
-use blixard_engine_state::tofu::WorkspaceSpec;
-use blixard_engine_state::{JobSpec, Permission, State, VmSpec};
+pub use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::{Permission, State};
 
 /// The usage texts of the files that parse their own writes, and so have none in their table rows.
 const OTHER_USAGE: &[(&str, &str)] = &[
@@ -16,6 +16,7 @@ const OTHER_USAGE: &[(&str, &str)] = &[
     ("/vms/ID/exec/new", vms::exec::NEW_USAGE),
     ("/vms/ID/exec/N/ctl", vms::exec::CTL_USAGE),
     ("/vms/ID/dial", vms::exec::DIAL_USAGE),
+    ("/tokens", super::users::tokens::USAGE),
     ("/apply", super::specs::USAGE),
     ("/nodes/new", nodes::NEW_USAGE),
     ("/users/NAME/tokens", super::users::tokens::USAGE),
@@ -51,10 +52,48 @@ pub struct VerbDoc {
     pub help: &'static str,
 }
 
-/// The names and descriptions of the verbs of each kind that has objects, by the kind's directory.
-pub fn kinds() -> Vec<(String, Vec<(&'static str, &'static str)>)> {
-    let kinds = root::LAYOUT.kinds.iter().filter(|kind| !kind.object_files.is_empty());
-    kinds.map(|kind| (root::LAYOUT.path_of(kind), kind.verbs().map(|verb| (verb.name, verb.help)).collect())).collect()
+impl From<&Verb> for VerbDoc {
+    fn from(verb: &Verb) -> VerbDoc {
+        VerbDoc { name: verb.name, attributes: verb.attributes, help: verb.help }
+    }
+}
+
+/// A kind that has objects.
+pub struct KindDoc {
+    pub directory: String,
+    pub facts: &'static KindFacts,
+    /// Whether a name is only a link to a number.
+    pub is_numbered: bool,
+    pub has_new: bool,
+    pub has_wait: bool,
+    pub verbs: Vec<VerbDoc>,
+    table: &'static KindTable,
+}
+
+impl KindDoc {
+    /// Those of `new`.
+    pub fn attributes(&self) -> Vec<AttributeDoc> {
+        self.table.attributes()
+    }
+}
+
+impl std::fmt::Debug for KindDoc {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.directory)
+    }
+}
+
+pub fn kinds() -> Vec<KindDoc> {
+    let describe = |table: &'static KindTable| KindDoc {
+        directory: root::LAYOUT.path_of(table),
+        facts: &table.facts,
+        is_numbered: table.numbered,
+        has_new: table.clone_file().is_some(),
+        has_wait: table.object_files.iter().any(|file| file.name == "wait"),
+        verbs: table.verbs().map(VerbDoc::from).collect(),
+        table,
+    };
+    root::LAYOUT.kinds.iter().copied().filter(|kind| !kind.object_files.is_empty()).map(describe).collect()
 }
 
 /// Describes all files, in listing order.
@@ -70,14 +109,8 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
         FileContent::New(clone_file) => Some((clone_file.usage)(&State::new())),
         _ => OTHER_USAGE.iter().find(|(other, _)| *other == path).map(|(_, usage)| (*usage).to_owned()),
     };
-    let attributes = match path.as_str() {
-        "/vms/new" => VmSpec::ATTRIBUTES.docs(),
-        "/jobs/new" => JobSpec::ATTRIBUTES.docs(),
-        "/storage/new" => CephSpec::ATTRIBUTES.docs(),
-        "/backups/new" => PlanSpec::ATTRIBUTES.docs(),
-        "/tofu/new" => WorkspaceSpec::ATTRIBUTES.docs(),
-        _ => Vec::new(),
-    };
+    let created = root::LAYOUT.kinds.iter().find(|kind| path == format!("/{}/new", kind.name));
+    let attributes = created.and_then(|kind| kind.facts.attributes).map(|docs| docs()).unwrap_or_default();
     FileDoc {
         directory: directory.path.clone(),
         name: file.name,
@@ -87,10 +120,7 @@ fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
             _ => holders(file.read_right().unwrap_or(Permission::Read), file, directory),
         },
         writers: file.write_right(directory.owner.is_some()).map(|right| holders(right, file, directory)),
-        verbs: verbs
-            .iter()
-            .map(|verb| VerbDoc { name: verb.name, attributes: verb.attributes, help: verb.help })
-            .collect(),
+        verbs: verbs.iter().map(VerbDoc::from).collect(),
         attributes,
         usage,
     }

@@ -159,6 +159,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "write a spec file and then `diff` or `apply`; read the changes",
     },
+    FileDef {
+        number: public_file::TOKENS,
+        name: "tokens",
+        content: FileContent::Stream(users::tokens::open_own, Some(Permission::Read)),
+        readers: Readers::USERS,
+        help: "your own tokens for HTTP; write `issue` or `revoke token=ID`",
+    },
 ];
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
@@ -297,6 +304,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("vms-failed", state.vms.count_in(ActualState::Failed))
         .line("vms-degraded", state.vms.count_in_health(HealthState::Degraded))
         .line("vms-unhealthy", state.vms.count_in_health(HealthState::Unhealthy))
+        .line("vms-node-lost", state.count_on_lost_nodes())
         .line("storage-degraded", state.degraded_storages())
         .line("backups-failed", state.plans.failed_count())
         .optional_line("simulated-nodes", simulated_nodes(state))
@@ -359,7 +367,7 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         numbers: "seq voters raft-voters vms vms-running vms-failed vms-degraded vms-unhealthy nodes-degraded \
-                  nodes-unhealthy images jobs rules storage-degraded backups-failed",
+                  nodes-unhealthy images jobs rules storage-degraded backups-failed vms-node-lost",
         flags: "quorum network-services private restrict-low-ports",
         repeated: "warning",
         ..json::Types::default()

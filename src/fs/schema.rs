@@ -1,11 +1,9 @@
 //! `/schema`: the attribute and verb tables as JSON, for clients that generate forms.
 
-use super::core::table::{FileContent, KindTable, RequestContext};
+use super::core::table::{KindTable, RequestContext};
 use super::{images, ipam, jobs, nodes, users, vms, volumes};
 use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::backup::PlanSpec;
-use blixard_engine_state::storage::CephSpec;
-use blixard_engine_state::{JobSpec, SpecChanges, State, VmSpec};
+use blixard_engine_state::{SpecChanges, VmSpec};
 use blixard_text::{Attr, Refusal};
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
@@ -31,17 +29,9 @@ fn schema() -> Value {
         &crate::plans::KIND,
     ];
     let verbs: Map<String, Value> = kinds.into_iter().map(|kind| (kind.name.to_owned(), verbs_of(kind))).collect();
+    let creatable = kinds.into_iter().filter(|kind| kind.clone_file().is_some());
     json!({
-        "new": {
-            "vms": attributes(&VmSpec::ATTRIBUTES.docs()),
-            "jobs": attributes(&JobSpec::ATTRIBUTES.docs()),
-            "users": from_usage(&users::KIND),
-            "ipam": from_usage(&ipam::KIND),
-            "images": attributes(&images::attribute_docs()),
-            "volumes": attributes(&volumes::attribute_docs()),
-            "storage": attributes(&CephSpec::ATTRIBUTES.docs()),
-            "backups": attributes(&PlanSpec::ATTRIBUTES.docs()),
-        },
+        "new": Map::from_iter(creatable.map(|kind| (kind.name.to_owned(), attributes(&kind.attributes())))),
         "verbs": verbs,
         "reset": { "vms": Map::from_iter(VmSpec::ATTRIBUTES.docs().iter().filter_map(vm_reset)) },
     })
@@ -59,19 +49,6 @@ fn attributes(docs: &[AttributeDoc]) -> Value {
         })
     };
     docs.iter().map(describe).collect()
-}
-
-/// The lines `# name=FORM  help` of a kind that has no attribute table.
-fn from_usage(kind: &KindTable) -> Value {
-    let usage = kind.files.iter().find_map(|file| match file.content {
-        FileContent::New(new) => Some((new.usage)(&State::new())),
-        _ => None,
-    });
-    let describe = |line: &str| {
-        let (word, help) = line.strip_prefix("# ")?.split_once(' ')?;
-        word.split_once('=').map(|(name, form)| json!({ "name": name, "form": form, "help": help.trim() }))
-    };
-    usage.unwrap_or_default().lines().filter_map(describe).collect()
 }
 
 /// The value with which `set` removes an attribute or restores its default, if there is one.

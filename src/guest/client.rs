@@ -98,6 +98,13 @@ impl GuestClient {
         self.0.open("ctl", open::WRITE_ONLY).await?.write_with_timeout(Some(REQUEST_TIMEOUT), 0, verb.as_bytes()).await
     }
 
+    pub async fn has(&self, feature: crate::Feature) -> Result<bool, ClientError> {
+        match self.write_ctl(&format!("has {}", feature.name())).await {
+            Err(error) if error.is_refused_with(Code::Invalid) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
     /// Gives a guest that was loaded from saved memory new random numbers.
     ///
     /// # Errors

@@ -84,6 +84,12 @@ pub struct GuestExit {
     pub usage: Option<GuestUsage>,
 }
 
+impl From<GuestExitReason> for GuestExit {
+    fn from(reason: GuestExitReason) -> GuestExit {
+        GuestExit { reason, out_of_memory: false, leaves_files: false, usage: None }
+    }
+}
+
 impl GuestExit {
     /// Formats the line that `wait` returns, without the newline.
     pub fn print(&self) -> String {

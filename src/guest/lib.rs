@@ -3,7 +3,8 @@
 //!
 //! ```text
 //!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970;
-//!                  reseed TEXT: rekey the kernel's random generator with this seed
+//!                  reseed TEXT: rekey the kernel's random generator with this seed;
+//!                  has FEATURE: fails with EINVAL if the agent is too old for it
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
 //!   /service       in a container's VM, a connection to the supervisor of its entry point
@@ -42,3 +43,22 @@ pub mod ssh_keys;
 pub const CHANNEL_NAME_PREFIX: &str = "org.blixard.agent.";
 /// The maximum 9P message size on a channel, in bytes.
 pub const MSIZE: u32 = 64 * 1024;
+/// The TCP connections that the host may have through one channel.
+pub const CONNECTIONS_MAX: usize = 256;
+
+/// What older agents lack.
+#[derive(Debug, Clone, Copy)]
+pub enum Feature {
+    /// Connections need no process, and do not count as commands.
+    Connections,
+}
+
+impl Feature {
+    pub const ALL: &[Feature] = &[Feature::Connections];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Feature::Connections => "connections",
+        }
+    }
+}

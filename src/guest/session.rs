@@ -57,6 +57,10 @@ pub struct SessionSpec {
 }
 
 impl SessionSpec {
+    pub fn is_connection(&self) -> bool {
+        self.is_service && self.argv.first().is_some_and(|name| name == DIAL_SERVICE)
+    }
+
     /// The line that the agent's `exec/session` accepts.
     pub fn print(&self) -> String {
         let args = self.argv.iter().map(|arg| format!("arg={}", quote(arg)));

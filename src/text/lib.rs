@@ -52,6 +52,28 @@ fn is_short_typo(word: &str, known: &str) -> bool {
     word.chars().next() == known.chars().next() && (word.len() != known.len() || has_same_letters)
 }
 
+/// Like [`nearest`], and also knows what other products call an attribute.
+pub fn nearest_attribute<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+    const SYNONYMS: &[(&str, &str)] = &[
+        ("ram", "memory"),
+        ("cores", "cpus"),
+        ("vcpu", "cpus"),
+        ("size", "disk"),
+        ("port", "publish"),
+        ("ports", "publish"),
+        ("network", "pool"),
+        ("address", "ip"),
+        ("description", "note"),
+        ("schedule", "every"),
+    ];
+    let word = word.to_lowercase().replace('_', "-");
+    let mut candidates = known.iter().copied();
+    let synonym = candidates.clone().find(|name| SYNONYMS.contains(&(&word, name)));
+    let shares_start =
+        |name: &&str| word.len().min(name.len()) >= 3 && (name.starts_with(&word) || word.starts_with(name));
+    synonym.or_else(|| nearest(&word, known)).or_else(|| candidates.find(shares_start))
+}
+
 /// The refusal for an unknown word: `invalid KIND 'word': did you mean 'near'? expected one of: a, b, c`.
 pub fn unknown(kind: &str, word: &str, known: &[&str]) -> Refusal {
     let hint = nearest(word, known).map(|n| format!("did you mean '{n}'? ")).unwrap_or_default();

@@ -34,6 +34,15 @@ pub fn check(name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Parses the name of a secret. The error does not quote the text, which may be the secret itself.
+pub fn of_secret(text: &str) -> Result<String, Refusal> {
+    check(text).map(|()| text.to_owned()).map_err(|_| {
+        Refusal::invalid(
+            "invalid name: write the name of a secret; store its value with 'blixard secret set NAME < FILE'",
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::check;

@@ -76,6 +76,18 @@ pub fn missing_unit(text: &str, range: &RangeInclusive<u64>) -> Option<String> {
     Some(likely.map_or_else(|| "it has no unit.".to_owned(), |size| format!("it has no unit; did you mean {size}?")))
 }
 
+/// For people: rounded to a tenth of the largest unit, as in `2.1G`.
+pub fn readable(bytes: u64) -> String {
+    let Some((suffix, shift)) = SUFFIXES.iter().find(|(_, shift)| bytes >> shift > 0) else { return bytes.to_string() };
+    let count = format!("{:.1}", bytes as f64 / (1_u64 << shift) as f64);
+    format!("{}{suffix}", count.trim_end_matches(".0"))
+}
+
+/// Two sizes that a message compares. They are exact if rounding would make them equal.
+pub fn compared(a: u64, b: u64) -> [String; 2] {
+    [a, b].map(if readable(a) == readable(b) { print } else { readable })
+}
+
 /// The shortest exact text: the largest suffix that divides the bytes.
 pub fn print(bytes: u64) -> String {
     let fits = |shift: u32| bytes != 0 && bytes.trailing_zeros() >= shift;

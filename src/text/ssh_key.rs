@@ -15,6 +15,7 @@ const PLAIN_BYTES_MAX: usize = 4_096;
 /// Text that marks another format, and what to do with such a file. The first match wins.
 const OTHER_FORMATS: &[(&str, &str, &str)] = &[
     ("PuTTY-User-Key-File", "a private key of PuTTY", "puttygen FILE -L"),
+    ("-cert-v01@openssh.com ", "an SSH certificate, not a key", "ssh-keygen -y -f PRIVATE-KEY"),
     ("BEGIN PGP ", "a PGP key", "gpg --export-ssh-key ID"),
     ("PRIVATE KEY", "a private key", "ssh-keygen -y -f FILE"),
     ("BEGIN RSA PUBLIC KEY", "a PKCS #1 key", "ssh-keygen -i -m PEM -f FILE"),

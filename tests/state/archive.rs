@@ -52,7 +52,7 @@ fn describe(records: &[ArchiveRecord]) -> Vec<String> {
             let outcome = row.end.as_ref().map_or("running".to_owned(), |end| format!("{:?}", end.outcome));
             Some(format!("run {}.{} {outcome}", row.vm.id, row.vm.generation))
         }
-        ArchiveRecord::Event(_) => None,
+        ArchiveRecord::Event(_) | ArchiveRecord::Session(_) => None,
         other => Some(format!("{other:?}")),
     };
     records.iter().filter_map(line).collect()

@@ -189,6 +189,7 @@ impl Model {
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own model")
             }
+            Command::VmSession { .. } => panic!("sessions have their own tests"),
             Command::Token { .. } => panic!("tokens have their own tests"),
             Command::JobNew { .. }
             | Command::Job { .. }

@@ -11,6 +11,16 @@ $ export LC_ALL=C.UTF-8 ANSIBLE_HOME=$PWD/ansible ANSIBLE_SSH_ARGS='-F config' A
 $ ansible -i inventory shop_eu -u debian -T 300 -e ansible_python_interpreter=/usr/bin/python3 -a hostname
 web | CHANGED | rc=0 >>
 web
+$ blixard new vms name=all image=tiny tags=web > /dev/null; ansible -i inventory web:shop_eu --list-hosts | xargs
+hosts (2): all.blixard web.blixard
+$ echo parcel > sent; rsync -e 'blixard ssh -F config' sent debian@web:; scp -S blixard -F config web:sent back; cat back
+parcel
+# A master connection stays with its VM when the name passes on.
+$ shared() { blixard ssh -F config -oControlMaster=auto -oControlPersist=60 -oControlPath=%n -l debian "$@"; }
+$ shared web true; blixard rename web old; blixard rename all web; shared web hostname 2> /dev/null
+[exit 255]
+$ blixard delete web; blixard rename old web; shared -O exit web
+Exit request sent...
 $ blixard set web ssh-key=none; blixard ssh web -F config true
 ...Permission denied (publickey...
 [exit 255]

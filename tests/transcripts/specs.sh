@@ -19,7 +19,7 @@ create vm web
 create vm db
 create vm old
 create hook chat
-...sends nothing until user 'root' has set the secret 'chat-key'
+...sends nothing until user 'root' has set the secret that secret= names
 $ printf hunter2 | blixard secret set chat-key; blixard export > first.blx; grep -c hunter2 first.blx
 0
 [exit 1]
@@ -96,3 +96,46 @@ $ seq -f "vm name=v%g image=tiny pool=back note=$(printf %01000d 0)" 250 > many.
 250
 $ blixard diff many.blx; echo $?
 0
+# A valid end state is accepted in any order, and its export elsewhere too.
+$ blixard pool create few network=10.78.0.0/24; vms() { printf 'vm image=tiny pool=few %s\n' "$@"; }
+$ vms name=a 'name=y ip=10.78.0.2 publish=81:80' 'name=z ip=10.78.0.3 publish=82:80' | blixard apply -f - | xargs
+create vm a create vm y create vm z
+$ blixard export few a vm/y z | blixard apply --at "$OTHER" - | grep -c ^create
+4
+$ vms 'name=y ip=10.78.0.3 publish=82:80' 'name=z ip=10.78.0.2 publish=81:80' | blixard apply -
+change vm y: ip 10.78.0.2 -> 10.78.0.3, publish 81:80 -> 82:80
+change vm z: ip 10.78.0.3 -> 10.78.0.2, publish 82:80 -> 81:80
+$ uids() { printf 'user name=%s uid=%s\n' u1 $1 u2 $2 | blixard apply -; }; uids 5001 5002 > /dev/null; uids 5002 5001
+change user u1: uid 5001 -> 5002
+change user u2: uid 5002 -> 5001
+$ for name in first second; do { echo set name=one; vms "name=$name ip=10.78.0.9 publish=83:80"; } | blixard apply --prune -y -; done
+create vm first
+create vm second
+delete vm first...
+# Neither an order nor a default is a difference. Lines continue.
+$ vms 'name=a allow=22 allow=80 check=tcp:1 check=agent users=u1,u2 note="a b"' | blixard apply - > /dev/null
+$ printf '%s\r\n' '# no continuation \' 'vm name=a image=tiny \' 'pool=few allow=80 note="a \' 'b" # a comment' > long.blx
+$ printf '\t%s\n' 'allow=22 check=agent check=tcp:1 users=u2,u1' 'tpm=no display=none iops=0 snapshot-every=0 expires=0 check-every=10s' >> long.blx
+$ echo pool name=few network=10.78.0.0/24 isolate-host=no >> long.blx; blixard diff long.blx
+$ printf '%s\n' 'vm name=a image=tiny' '#vm name=old image=tiny' '  expires=1h' | blixard apply -
+...line 3: invalid continuation...
+[exit 1]
+$ echo hook name=slip url=https://chat.example/x secret=hunter2 | blixard apply - | grep -c hunter2 || true
+0
+$ { timeout 2 blixard cat log || true; } | grep 'name=slip' | { grep -c hunter2 || true; }; blixard hook delete slip
+0
+# Volumes, plans and storages.
+$ printf '%s\n' 'set name=data' 'vm name=holder image=tiny volume=kept' 'volume name=kept size=2M protect=yes' > data.blx
+$ echo "plan name=nightly dir=$PWD/saved keep-last=3 tag=prod" >> data.blx
+$ echo storage name=fast pool=vms monitors=127.0.0.1:1 secret=chat-key >> data.blx; blixard apply data.blx | xargs
+create storage fast create volume kept create vm holder create plan nightly
+$ printf other | blixard secret set --at "$OTHER" chat-key; blixard export fast kept holder nightly > four.blx
+$ blixard apply --at "$OTHER" four.blx > /dev/null; blixard export --at "$OTHER" fast kept holder nightly | diff four.blx -
+$ sed -i 's/2M protect=yes/3M/; s/ keep-last=3 tag=prod//' data.blx; blixard apply data.blx
+change volume kept: size 2M -> 3M
+change plan nightly: keep-last 3 -> 0, tag prod -> (none)
+$ echo set name=data | blixard apply --prune --yes -
+delete plan nightly
+delete vm holder...
+...volume kept stays...
+delete storage fast

@@ -5,8 +5,8 @@ import { el } from "./element.js";
 const STATES_BY_TONE = {
   good: "ok running up healthy succeeded ready open back migrated resumed",
   busy: "verifying starting stopping deleting assigned importing migrating moving draining leaving",
-  warn: "waiting paused degraded cordoned drained",
-  bad: "overdue failed dead timed-out unhealthy down lost migration-failed",
+  warn: "waiting paused restarting degraded cordoned drained",
+  bad: "overdue failed dead timed-out unhealthy down lost node-lost migration-failed",
 };
 
 const TONES = new Map(
@@ -28,13 +28,20 @@ export const badge = (state, tone = toneOf) => state && el(`span.badge.${tone(st
 /** @param {string} state */
 export const dot = (state) => el(`span.dot.${toneOf(state)}`, { role: "img", "aria-label": state, title: state });
 
+/** The state, unless that alone would mislead. @param {Fields} object */
+export function shownState(object) {
+  if (object["node-lost"] === "yes") return "node-lost";
+  return object.service === "restarting" ? object.service : object.state;
+}
+
 /** The health of a VM or node if that is poor, and otherwise its state. @param {Fields} object */
-export const condition = ({ state, health }) => (health === "unhealthy" || health === "degraded" ? health : state);
+export const condition = (object) =>
+  ["unhealthy", "degraded"].includes(object.health) ? object.health : shownState(object);
 
 /** @param {Fields[]} rows */
 export function countByState(rows) {
   /** @type {Map<string, number>} */
   const counts = new Map();
-  for (const { state } of rows) counts.set(state, (counts.get(state) ?? 0) + 1);
+  for (const state of rows.map(shownState)) counts.set(state, (counts.get(state) ?? 0) + 1);
   return counts;
 }

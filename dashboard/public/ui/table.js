@@ -3,7 +3,7 @@
 import { useMemo, useState } from "../vendor/hooks.js";
 import { el } from "./element.js";
 import { count } from "./format.js";
-import { countByState } from "./states.js";
+import { countByState, shownState } from "./states.js";
 
 const PAGE_ROWS = 50;
 
@@ -91,7 +91,7 @@ export function BrowsableTable({ columns, rows, initialOrder, actions }) {
 
   const ordered = useMemo(() => sorted(rows, columns, order), [rows, order]);
   const found = useMemo(() => matching(ordered, columns, query), [ordered, query]);
-  const shown = state ? found.filter((row) => row.state === state) : found;
+  const shown = state ? found.filter((row) => shownState(row) === state) : found;
   const page = Math.min(view.page, Math.max(0, Math.ceil(shown.length / PAGE_ROWS) - 1));
   // The selected state keeps its button when its last row has gone.
   const counts = new Map([[state, 0], ["", found.length], ...countByState(found)]);

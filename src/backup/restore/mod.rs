@@ -36,7 +36,7 @@ impl RestoreVm {
     fn inspect(&self, store: &Store) -> Result<(), Failure> {
         store.check_has_backups()?;
         let catalog = Catalog::read(store, Inventory::default())?;
-        if self.list { list(store, &catalog) } else { check(store, &catalog, self.backup.as_deref()) }
+        if self.list { list(store, &catalog, true) } else { check(store, &catalog, self.backup.as_deref()) }
     }
 
     pub(super) fn of(backup: String, name: Option<String>, replace: bool, attrs: Vec<String>) -> RestoreVm {

@@ -1,24 +1,27 @@
 //! `blixard dial` and `blixard forward`.
 
-use super::Sink;
 use super::session::Session;
+use super::{Sink, find_host};
 use crate::listen;
 use blixard_client::failure::{Failure, explained};
-use blixard_client::json::Object;
 use blixard_client::output::log_to_stderr;
 use blixard_ninep::client::Client;
 use clap::Args;
 use futures::future::try_join_all;
+use rustix::net::sockopt;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
+use std::os::fd::AsFd;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Args)]
 pub struct DialArgs {
-    /// The VM's name or number
+    /// The VM's name or number, with or without .blixard
     vm: String,
     /// A port on the guest's loopback or on its own address
     port: NonZeroU16,
@@ -49,7 +52,8 @@ fn parse_ports(text: &str) -> Result<(SocketAddr, NonZeroU16), &'static str> {
 
 impl DialArgs {
     pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let session = Session::dial(client, &self.vm, &format!("port={}", self.port)).await?;
+        let vm = find_host(client, &self.vm).await?.id();
+        let session = Session::dial(client, &vm, &format!("port={}", self.port)).await?;
         let receive = async {
             session.out.copy_to(Sink::new(io::stdout())?).await?;
             // This closes the output, which is how its reader learns of a half-close.
@@ -63,7 +67,7 @@ impl DialArgs {
 impl Forward {
     pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
         // Its name may pass to another VM.
-        let vm = Object::of_vm(client, &self.vm).await?.id();
+        let vm = find_host(client, &self.vm).await?.id();
         let path = format!("vms/{vm}/dial");
         client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(blixard_client::failure::at(&path))?;
         let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
@@ -74,11 +78,29 @@ impl Forward {
 
     async fn serve(client: &Client, vm: &str, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
         socket.set_nodelay(true).map_err(Failure::Input)?;
+        let gone = until_gone(&socket).map_err(Failure::Input)?;
         let (input, output) = socket.split();
-        let served = connect(client, vm, &format!("port={port}"), input, output).await;
+        let target = format!("port={port}");
+        let served = tokio::select! {
+            served = connect(client, vm, &target, input, output) => served,
+            () = gone => Ok(()),
+        };
         // A reset, so that the client does not take a cut stream for a whole one.
-        served.inspect_err(|_| rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).unwrap_or(()))
+        served.inspect_err(|_| sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).unwrap_or(()))
     }
+}
+
+/// A client that has closed its socket looks like one that waits for an answer, until it refuses a keepalive probe.
+fn until_gone(socket: &TcpStream) -> io::Result<impl Future<Output = ()> + use<>> {
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
+    let watched = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(async move {
+        let _reset = watched.ready(Interest::ERROR).await;
+        // Its last data may still be on the way to the guest.
+        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+    })
 }
 
 pub(super) async fn serve_tcp<F: Future<Output = Result<(), Failure>>>(

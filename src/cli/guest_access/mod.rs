@@ -6,10 +6,12 @@ mod dial;
 mod download;
 mod exec;
 mod exportfs;
+mod inventory;
 mod merge;
 mod paths;
 mod session;
 mod ssh;
+mod ssh_line;
 mod terminal;
 mod unpack;
 mod upload;
@@ -20,9 +22,11 @@ pub(super) use copy::{Cp, copy};
 pub(super) use dial::{DialArgs, Forward};
 pub(super) use exec::{Exec, exec};
 pub(super) use exportfs::{Exportfs, is_export};
-pub(super) use ssh::{Inventory, Ssh};
+pub(super) use inventory::Inventory;
+pub(super) use ssh::Ssh;
 
 use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
 use blixard_ninep::client::{Client, ClientError, Follow};
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
@@ -31,6 +35,9 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::SignalKind;
+
+/// The end of the host names of VMs.
+const DOMAIN: &str = ".blixard";
 
 /// The signals, other than SIGINT, that would end this process before it has cleaned up.
 const FATAL_SIGNALS: [SignalKind; 6] = [
@@ -50,6 +57,16 @@ pub(super) fn catch_all_signals() -> Result<ShutdownSignals, Failure> {
 /// The exit status that a shell reports for a process that a signal ended.
 pub(super) fn exit_code_for(signal: SignalKind) -> ExitCode {
     ExitCode::from(u8::try_from(128 + signal.as_raw_value()).unwrap_or(u8::MAX))
+}
+
+/// The VM with this host name, name or number.
+async fn find_host(client: &Client, host: &str) -> Result<Object, Failure> {
+    if let Some(name) = host.strip_suffix(DOMAIN).filter(|name| !name.is_empty())
+        && let Some(vm) = Object::read_if_exists(client, &format!("vms/{name}")).await?
+    {
+        return Ok(vm);
+    }
+    Object::of_vm(client, host).await
 }
 
 /// The directory of the VM with this name or number.

@@ -45,7 +45,9 @@ pub(super) async fn run(client: &Client, command: &TofuCommand) -> Result<(), Fa
         TofuCommand::List { name: None, json } => {
             cat(client, &[if *json { "tofu/json" } else { "tofu/list" }.to_owned()]).await
         }
-        TofuCommand::List { name: Some(name), .. } => cat(client, &[format!("{}/list", history(name)?)]).await,
+        TofuCommand::List { name: Some(name), .. } => {
+            crate::readable::print_file(client, &format!("{}/list", history(name)?)).await
+        }
         TofuCommand::Diff { name, from, to } => {
             // The newest version may have been written through another node. Without a quorum, older ones still work.
             let _synced = client.read_all("sync").await;

@@ -20,7 +20,7 @@ pub(crate) fn row(vm: &Object) -> Vec<String> {
     vec![
         vm.label(),
         if vm.get("service") == "restarting" { text("service") } else { text("state") },
-        text("health"),
+        if vm.value("node_lost") == true { "node-lost".to_owned() } else { text("health") },
         text("ip"),
         cpus,
         bytes("memory"),
@@ -35,7 +35,7 @@ pub(crate) fn row(vm: &Object) -> Vec<String> {
 pub(crate) fn loss(vm: &Object, with_volumes: bool) -> String {
     let volumes = Vec::from_iter(volume_names(vm)).join(" ");
     let parts = [
-        vm.number("spec/disk").map(|bytes| format!("its disk of {}", size::print(bytes))),
+        vm.number("spec/disk").map(|bytes| format!("its disk of {}", size::readable(bytes))),
         Some(vm.snapshots().join(" "))
             .filter(|names| !names.is_empty())
             .map(|names| format!("its snapshots ({names})")),

@@ -1,6 +1,6 @@
 //! `blixard migrate`: the verbs `migrate` and `migrate-cancel`, and the wait for the outcome.
 
-use blixard_client::failure::Failure;
+use blixard_client::failure::{Failure, explained};
 use blixard_client::json::Object;
 use blixard_client::output::print;
 use blixard_client::progress::Spinner;
@@ -8,7 +8,10 @@ use blixard_client::vm::{follow, parse_name, parse_vm, stalled_volume, write};
 use blixard_ninep::client::Client;
 use blixard_text::size;
 use clap::Args;
+use std::process::ExitCode;
 use std::time::Duration;
+
+use crate::objects::write::for_each;
 
 /// Progress has no events, so a terminal's display is refreshed at this interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -18,9 +21,12 @@ pub struct Migrate {
     /// The VM's name or number
     #[arg(value_parser = parse_vm)]
     vm: String,
-    /// The node to move it to; default: the scheduler chooses
-    #[arg(value_name = "NODE", value_parser = parse_name)]
-    target: Option<String>,
+    /// The node to move it to, or with --to further VMs; default: the scheduler chooses
+    #[arg(value_name = "NODE | VM", value_parser = parse_vm)]
+    others: Vec<String>,
+    /// The node to move them to, one after another
+    #[arg(long, alias = "node", value_name = "NODE", value_parser = parse_name)]
+    to: Option<String>,
     /// Send at most this many bytes per second, such as 100M
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     bandwidth: Option<u64>,
@@ -28,16 +34,27 @@ pub struct Migrate {
     #[arg(long)]
     no_wait: bool,
     /// Cancel the VM's migration; it stays on its node
-    #[arg(long, conflicts_with_all = ["target", "bandwidth", "no_wait"])]
+    #[arg(long, conflicts_with_all = ["others", "to", "bandwidth", "no_wait"])]
     cancel: bool,
 }
 
-pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<(), Failure> {
-    let Migrate { vm, target, bandwidth, no_wait, cancel } = arguments;
+pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<ExitCode, Failure> {
+    let (target, further) = match (&arguments.to, arguments.others.as_slice()) {
+        (Some(node), further) => (Some(node), further),
+        (None, node @ ([] | [_])) => (node.first(), [].as_slice()),
+        (None, _) => return Err(Failure::InvalidArguments("to move several VMs, name their node with --to")),
+    };
+    let vms = Vec::from_iter([&arguments.vm].into_iter().chain(further));
+    Ok(for_each(&vms, async |vm| explained(client, migrate(client, vm, target.map(String::as_str), arguments)).await)
+        .await)
+}
+
+async fn migrate(client: &Client, vm: &str, target: Option<&str>, arguments: &Migrate) -> Result<(), Failure> {
+    let Migrate { bandwidth, no_wait, cancel, .. } = arguments;
     if *cancel {
         return write(client, vm, "ctl", "migrate-cancel\n").await;
     }
-    let node = target.as_ref().map(|node| format!(" node={node}")).unwrap_or_default();
+    let node = target.map(|node| format!(" node={node}")).unwrap_or_default();
     let bandwidth = bandwidth.map(|bytes| format!(" bandwidth={}", size::print(bytes))).unwrap_or_default();
     let before = Object::of_vm(client, vm).await?;
     write(client, vm, "ctl", &format!("migrate{node}{bandwidth}\n")).await?;
@@ -61,7 +78,7 @@ pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<(), Fail
     }
     let error = match status.text("migration_error") {
         // A VM that was on the target already keeps the error of an earlier migration.
-        _ if target.as_deref() == Some(status.get("node")) => "",
+        _ if target == Some(status.get("node")) => "",
         None if status.get("node") == before.get("node") => "the move was cancelled, or the VM was started",
         error => error.unwrap_or_default(),
     };
@@ -92,8 +109,8 @@ async fn show_progress(client: &Client, vm: &str) -> Result<(), Failure> {
 
 fn describe(status: &Object) -> Option<String> {
     let target = status.get("migration_to");
-    let mebibytes = |key| format!("{}M", status.number(key).unwrap_or(0).div_ceil(1 << 20));
-    let [sent, left] = ["migration_sent", "migration_remaining"].map(mebibytes);
+    let [sent, left] =
+        ["migration_sent", "migration_remaining"].map(|key| size::readable(status.number(key).unwrap_or(0)));
     let slowed = status.number("migration_throttle").map(|by| format!(", guest slowed by {by}%")).unwrap_or_default();
     match status.get("migration") {
         "" => None,

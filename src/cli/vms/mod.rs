@@ -1,13 +1,14 @@
 //! Commands that create, start and stop VMs.
 
 mod clone;
-pub(super) mod describe;
+mod describe;
 mod fork;
 pub(super) mod group;
 mod launch;
 pub(super) mod logs;
+mod manage;
 mod migrate;
-pub(super) mod power;
+mod power;
 mod snapshot;
 pub(super) mod wait;
 
@@ -19,9 +20,21 @@ use clap::Subcommand;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::objects::read::{List, Show};
+
 /// A command about VMs.
 #[derive(Debug, Clone, Subcommand)]
 pub enum VmCommand {
+    /// List the VMs
+    List(List),
+    /// Print a VM's status
+    #[command(alias = "info")]
+    Show(Show),
+    /// Change attributes of VMs, such as memory=2G, disk=+5G, tags=prod or users=ann
+    Set(manage::Set),
+    /// Delete stopped VMs with their disks and snapshots; asks first on a terminal
+    #[command(alias = "remove")]
+    Delete(manage::Delete),
     /// Create a VM, start it, print its number and wait until its guest is ready
     Launch(launch::Launch),
     /// Start VMs and wait until they run
@@ -58,15 +71,19 @@ pub enum VmCommand {
     Clone(clone::CloneArgs),
     /// Start copies of a snapshot with memory, and print their numbers
     Fork(fork::Fork),
-    /// Move a VM to another node without stopping it, and print that node
+    /// Move VMs to another node without stopping them, and print that node
     Migrate(migrate::Migrate),
 }
 
 pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
+        VmCommand::List(list) => manage::list(client, list).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Show(show) => show.run(client, crate::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Set(set) => set.run(client).await,
+        VmCommand::Delete(delete) => delete.run(client).await,
         VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Clone(arguments) => clone::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
-        VmCommand::Migrate(arguments) => migrate::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Migrate(arguments) => migrate::run(client, arguments).await,
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,

@@ -1,9 +1,10 @@
-//! `blixard snapshot create`, `list`, `revert` and `rm`.
+//! `blixard snapshot create`, `list`, `show`, `revert` and `rm`.
 
 use super::parse_duration;
 use super::wait::{self, Goal};
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::{Object, settle};
+use crate::readable::print_file;
+use blixard_client::failure::Failure;
+use blixard_client::json::{Object, print_array, settle};
 use blixard_client::output::{print, warn};
 use blixard_client::progress::{Spinner, with_spinner};
 use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, stalled_volume, write};
@@ -23,14 +24,35 @@ pub enum SnapshotCommand {
         /// Also save the memory of the running VM, for reverts and forks
         #[arg(long)]
         memory: bool,
+        /// Print the snapshot as a JSON object
+        #[arg(long)]
+        json: bool,
     },
     /// List a VM's snapshots, oldest first
+    #[command(visible_alias = "ls")]
     List {
         /// A name or a number
         #[arg(value_parser = parse_vm)]
         vm: String,
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print a snapshot's status
+    #[command(visible_alias = "info")]
+    Show {
+        /// A name or a number
+        #[arg(value_parser = parse_vm)]
+        vm: String,
+        /// The snapshot
+        #[arg(value_parser = parse_name)]
+        name: String,
+        /// Print a JSON object
+        #[arg(long)]
+        json: bool,
     },
     /// Give a VM's disk the contents of a snapshot; a running VM is killed and started again
+    #[command(visible_alias = "restore")]
     Revert {
         #[command(flatten)]
         target: Target,
@@ -39,6 +61,7 @@ pub enum SnapshotCommand {
         name: String,
     },
     /// Remove a snapshot; the disk and the other snapshots keep their contents
+    #[command(visible_alias = "delete")]
     Rm {
         #[command(flatten)]
         target: Target,
@@ -63,14 +86,32 @@ pub struct Target {
 
 pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Create { target, name, memory } => create(client, target, name.as_deref(), *memory).await,
-        SnapshotCommand::List { vm } => print(list(client, vm).await?.as_bytes()),
+        SnapshotCommand::Create { target, name, memory, json } => {
+            let name = create(client, target, name.as_deref(), *memory).await?;
+            if *json { print_json(client, &target.vm, &name).await } else { print(format!("{name}\n").as_bytes()) }
+        }
+        SnapshotCommand::List { vm, json: false } => {
+            print_file(client, &format!("vms/{}/snapshots/list", Object::of_vm(client, vm).await?.id())).await
+        }
+        SnapshotCommand::List { vm, json: true } => print_array(&snapshots(client, vm).await?),
+        SnapshotCommand::Show { vm, name, json: false } => {
+            print_file(client, &format!("vms/{vm}/snapshots/{name}/status")).await
+        }
+        SnapshotCommand::Show { vm, name, json: true } => print_json(client, vm, name).await,
         SnapshotCommand::Revert { target, name } => revert(client, target, name).await,
         SnapshotCommand::Rm { target, name } => remove(client, target, name).await,
     }
 }
 
-async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bool) -> Result<(), Failure> {
+async fn print_json(client: &Client, vm: &str, name: &str) -> Result<(), Failure> {
+    let found =
+        snapshots(client, vm).await?.into_iter().find(|snapshot| snapshot.get("name").is_some_and(|own| own == name));
+    let missing = || Failure::Vm(format!("snapshot '{name}' was not found: see 'blixard snapshot list {vm}'"));
+    print(format!("{}\n", found.ok_or_else(missing)?).as_bytes())
+}
+
+/// Returns its name.
+async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bool) -> Result<String, Failure> {
     let verb = if memory { "snapshot memory=yes" } else { "snapshot" };
     let line = name.map_or_else(|| format!("{verb}\n"), |name| format!("{verb} name={name}\n"));
     let status = request(client, target, &line).await?;
@@ -78,7 +119,7 @@ async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bo
     let failed = status.as_ref().filter(|status| status.get("disk_job_error").starts_with("taking"));
     match (failed, name.or_else(|| vm.snapshots().into_iter().rfind(|name| name.starts_with("snap-")))) {
         (Some(status), _) => Err(job_failure(&target.vm, status)),
-        (None, Some(name)) => print(format!("{name}\n").as_bytes()),
+        (None, Some(name)) => Ok(name.to_owned()),
         (None, None) => Err(Failure::Vm(format!("the snapshot is gone; see 'blixard cat vms/{}/status'", target.vm))),
     }
 }
@@ -164,7 +205,6 @@ fn job_failure(vm: &str, status: &Object) -> Failure {
     Failure::Vm(format!("VM {vm}: {}", status.message("disk_job_error")))
 }
 
-async fn list(client: &Client, vm: &str) -> Result<String, Failure> {
-    let path = format!("vms/{vm}/snapshots/list");
-    Ok(String::from_utf8_lossy(&client.read_all(&path).await.map_err(at(&path))?).into_owned())
+async fn snapshots(client: &Client, vm: &str) -> Result<Vec<serde_json::Value>, Failure> {
+    Ok(Object::of_vm(client, vm).await?.value("snapshots").as_array().cloned().unwrap_or_default())
 }

@@ -94,6 +94,12 @@ pub fn run(
     configured: impl FnOnce(&InitArgs) -> Result<(PathBuf, String), String>,
 ) -> Result<String, RestoreError> {
     let RestoreArgs { file, first, accept_loss, check, key } = arguments;
+    if file.join("manifests").is_dir() {
+        return Err(RestoreError::Refused(Refusal::invalid(
+            "invalid source: this directory has backups of VMs; use 'blixard restore-vm', or to create a whole cluster, \
+             name a file below its directory 'clusters'",
+        )));
+    }
     let keys = keys_for_restore(key.as_deref(), file)?;
     let RestoreSource { head, state, mut database, hashes, last } = match file.is_dir() {
         true => block_on(read_data_dir(file, *accept_loss))??,

@@ -14,6 +14,7 @@ use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,8 @@ pub enum Declaration {
     Confinement { user: String, vms: Vec<String> },
     /// Puts an object into a set.
     Member { set: String, kind: ObjectKind, name: String },
+    /// Quarantines a free address, so that only a VM that names it gets it.
+    Address { pool: String, ip: IpAddr },
 }
 
 impl Declaration {
@@ -44,6 +47,9 @@ impl State {
             ObjectKind::Pool => self.ipam.pool(name).map(|_| Subject::Pool(name.into())),
             ObjectKind::User => self.users.named(name).map(|_| Subject::User(name.into())),
             ObjectKind::Queue => self.queues.id_of(name).map(|_| Subject::Queue(name.into())),
+            ObjectKind::Volume => self.volumes.named(name).map(|_| Subject::Volume(name.into())),
+            ObjectKind::Storage => self.storages.named(name).map(|_| Subject::Storage(name.into())),
+            ObjectKind::Plan => self.plans.named(name).ok().map(|_| Subject::Plan(name.into())),
             _ => None,
         }
     }
@@ -93,6 +99,13 @@ pub(crate) fn declare(tx: &mut Transaction<'_>, declaration: &Declaration) -> Re
         }
         Declaration::Confinement { user, vms } => administer("users").and_then(|()| confine(tx, user, vms)),
         Declaration::Member { set, kind, name } => join_set(tx, set, *kind, name),
+        Declaration::Address { pool, ip } => {
+            tx.check_may_enter(pool)?;
+            tx.state.ipam.allocate(pool, Declaration::NO_VM.0, Some(*ip), tx.cx.now, tx.cx.seq)?;
+            tx.state.ipam.release(pool, Declaration::NO_VM.0, tx.cx.now, tx.cx.seq);
+            tx.cx.touch(ObjectKind::Pool);
+            Ok(Reply::Done)
+        }
     }
 }
 
@@ -118,7 +131,9 @@ fn join_set(tx: &mut Transaction<'_>, set: &str, kind: ObjectKind, name: &str) -
     let set: Arc<str> = tx.state.full_set_name(tx.user(), set).into();
     let missing = || Refusal::not_found(format!("'{}' was not found", shown(name)));
     let object = tx.state.subject_named(kind, name).ok_or_else(missing)?;
-    tx.check_permission((&object).into(), Permission::Control, &object)?;
+    let volume = tx.state.volumes.named(name).filter(|_| kind == ObjectKind::Volume);
+    let target = volume.map_or((&object).into(), |volume| AccessTarget::Volume(volume.id));
+    tx.check_permission(target, Permission::Control, &object)?;
     // Its status names the set.
     if let Subject::Vm(id) = object {
         let vm = tx.state.vms.existing(id)?;
@@ -154,12 +169,15 @@ impl fmt::Display for Declaration {
         match self {
             Declaration::Vm { name, owner, spec } => write!(f, "vm name={}{} {spec}", quote(name), owned(owner)),
             Declaration::Hook { name, owner, changes } => {
+                // The secret need not exist yet, so this may be its value in place of its name.
+                let changes = HookChanges { secret: None, ..changes.clone() };
                 write!(f, "hook name={}{}{changes}", quote(name), owned(owner))
             }
             Declaration::Pool { name, settings } => write!(f, "pool name={}{settings}", quote(name)),
             Declaration::Confinement { user, vms } => {
                 write!(f, "user name={} within={}", quote(user), quote(&vms.join(",")))
             }
+            Declaration::Address { pool, ip } => write!(f, "pool name={} hold={ip}", quote(pool)),
             Declaration::Member { set, name, .. } => write!(f, "set name={} add={}", quote(set), quote(name)),
         }
     }

@@ -119,7 +119,8 @@ pub struct BackupContents {
 pub enum BackupError {
     /// The file is not a backup.
     #[error(
-        "invalid: this is not a blixard backup: its signature is missing; create one with: cat /n/blixard/backup > FILE"
+        "invalid: this is not a blixard backup: its signature is missing; create one with: cat /n/blixard/backup > FILE; \
+         for the backup of a VM, use 'blixard restore-vm'"
     )]
     Foreign,
     /// The file was truncated or modified.

@@ -10,6 +10,7 @@ mod dispatch;
 pub(super) mod events;
 pub(super) mod evicted;
 pub(super) mod exclusive;
+pub(crate) mod facts;
 pub(super) mod handles;
 pub(crate) mod json;
 pub(super) mod listing;

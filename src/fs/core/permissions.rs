@@ -18,7 +18,9 @@ use std::time::Duration;
 pub(super) fn admit(server: &Server, credential: &Credential) -> Result<(), Refusal> {
     let state = server.state();
     match credential {
-        Credential::Certificate { name, serial, issued_ms } => state.users.check_certificate(name, serial, *issued_ms),
+        Credential::Certificate { name, serial, issued_ms, .. } => {
+            state.users.check_certificate(name, serial, *issued_ms)
+        }
         Credential::Node { name, number, .. } if state.nodes.for_certificate(name, *number).is_none() => {
             Err(Refusal::denied(format!("no permission: node '{name}' is not a member of this cluster")))
         }
@@ -66,7 +68,7 @@ pub(super) fn caller(
     let state = server.state();
     let (uid, user) = match credential {
         Credential::Uid(uid) => (Some(*uid), state.users.with_uid(*uid)),
-        Credential::Certificate { name, serial, issued_ms } => {
+        Credential::Certificate { name, serial, issued_ms, .. } => {
             let admitted = state.users.check_certificate(name, serial, *issued_ms).is_ok();
             (None, state.users.named(name).filter(|_| admitted))
         }

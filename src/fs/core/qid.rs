@@ -47,7 +47,8 @@ pub(crate) mod public_file {
     pub(crate) const ME: u8 = 9;
     pub(crate) const SCHEMA: u8 = 13;
     pub(crate) const LOGIN: u8 = 14;
-    pub(crate) const ALL: [u8; 8] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN];
+    pub(crate) const TOKENS: u8 = 18;
+    pub(crate) const ALL: [u8; 9] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS];
 }
 
 /// The root's kind.

@@ -2,6 +2,7 @@
 
 use super::evicted::Missing;
 use super::qid::QidParts;
+use super::qid::kind;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, FileDef, ObjectMeta, RequestContext};
@@ -11,6 +12,7 @@ use crate::access::confinement::{self, is_visible};
 use crate::access::privacy::Reader;
 use crate::forward;
 use blixard_engine_state::{LastChange, State};
+use blixard_engine_state::{NodeId, VmId};
 use blixard_fs_tree::{Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -63,13 +65,31 @@ pub(super) fn qid_info(server: &Server, caller: &Caller, qid_path: QidPath) -> R
 
 pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Option<Sizing> {
     let (state, parts) = (server.state(), QidParts::unpack(qid_path));
-    let Ok(Resolved::File(file, _)) = server.resolve(&state, caller, qid_path) else { return None };
-    let is_stream = match file.content {
+    let (Resolved::File(file, _) | Resolved::KindFile(_, file)) = server.resolve(&state, caller, qid_path).ok()? else {
+        return None;
+    };
+    let lacks_size = match file.content {
         FileContent::NodeLocal(_) => forward::vm_is_remote(&RequestContext::new(server, &state, caller, parts)),
+        FileContent::Listing(listing) => listing.is_long(&state),
         _ => file.kind() == FileKind::Stream,
     };
-    // The `out` and `err` of an exec session are pipes.
-    Sizing::of_stream(file.name).filter(|_| is_stream && parts.member == 0)
+    match Sizing::of_stream(file.name).filter(|_| lacks_size)? {
+        // The `out` and `err` of an exec session are pipes.
+        Sizing::Growing if parts.member != 0 => None,
+        Sizing::Short | Sizing::Sample if !is_available(&state, file, parts) => None,
+        sizing => Some(sizing),
+    }
+}
+
+/// False if a read would fail, so that `ls -l` neither waits for that nor fills `/err`.
+fn is_available(state: &State, file: &FileDef, parts: QidParts) -> bool {
+    let node = match (parts.kind, state.vms.get(VmId(parts.object))) {
+        (kind::VMS, Some(vm)) if file.name == "screen" && !vm.is_active() => return false,
+        (kind::VMS, Some(vm)) => vm.node,
+        (kind::NODES, _) => Some(NodeId(parts.object)),
+        _ => None,
+    };
+    node.and_then(|id| state.nodes.get(id)).is_none_or(|node| node.is_live())
 }
 
 /// The part of a stat that does not depend on the file's contents.

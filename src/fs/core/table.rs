@@ -1,10 +1,12 @@
 //! The types of the static directory tables. A file is one row, and each kind of object has a table of files.
 
+use super::facts::{KindFacts, attributes_in};
 use super::listing::Listing;
 use super::qid::QidParts;
 use super::server::Server;
 use super::verbs::Verb;
 use crate::access::privacy::{Reader, Readers};
+use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Command, ObjectKind, Permission, State};
 use blixard_fs_tree::{Caller, Handle, OpenMode};
 use blixard_text::Refusal;
@@ -215,6 +217,7 @@ pub(crate) struct KindTable {
     /// The kind's number in qid paths, from [`kind`](super::qid::kind).
     pub(crate) number: u8,
     pub(crate) name: &'static str,
+    pub(crate) facts: KindFacts,
     /// The number of the kind whose directory contains this one; `None` for the root.
     pub(crate) parent: Option<u8>,
     /// The files in the kind's directory.
@@ -250,6 +253,7 @@ impl KindTable {
         KindTable {
             number,
             name,
+            facts: KindFacts::of(name),
             parent: None,
             files,
             object_files: &[],
@@ -262,6 +266,18 @@ impl KindTable {
             entity,
             delete: |_, _| None,
         }
+    }
+
+    /// The attributes of its clone file.
+    pub(crate) fn attributes(&self) -> Vec<AttributeDoc> {
+        if let Some(attributes) = self.facts.attributes {
+            return attributes();
+        }
+        self.clone_file().map(|new| attributes_in(&(new.usage)(&State::new()))).unwrap_or_default()
+    }
+
+    pub(crate) fn clone_file(&self) -> Option<&'static CloneFile> {
+        self.files.iter().find_map(|file| if let FileContent::New(new) = file.content { Some(new) } else { None })
     }
 
     /// The verbs of an object's ctl file.

@@ -45,11 +45,7 @@ impl<'l> Attributes<'l> {
     pub(crate) fn new(attrs: &'l [Attr], known: &[&str], context: &str) -> Result<Attributes<'l>, Refusal> {
         for attr in attrs {
             if !known.contains(&attr.key.as_str()) {
-                let refusal = match known {
-                    [] => Refusal::invalid(format!("invalid attribute '{}': {context} takes none", shown(&attr.key))),
-                    _ => unknown(&format!("attribute of {context}"), &attr.key, &abridged(known, &attr.key)),
-                };
-                return Err(refusal);
+                return Err(unknown_attribute(&attr.key, known, context));
             }
             if attr.secret {
                 return Err(Refusal::invalid(format!(
@@ -171,10 +167,16 @@ fn print(verbs: &[Verb]) -> String {
     text
 }
 
-/// The attributes that a refusal lists. All of a VM's would not fit in an error message.
-fn abridged<'k>(known: &[&'k str], mistyped: &str) -> Vec<&'k str> {
-    const LISTED_MAX: usize = 32;
-    let (listed, omitted) = known.split_at_checked(LISTED_MAX).unwrap_or((known, &[]));
-    let more = omitted.first().map(|_| "and more that the file lists");
-    listed.iter().copied().chain(blixard_text::nearest(mistyped, omitted)).chain(more).collect()
+fn unknown_attribute(key: &str, known: &[&str], context: &str) -> Refusal {
+    /// Nobody reads a longer list.
+    const LISTED_MAX: usize = 12;
+    let advice = match blixard_text::nearest_attribute(key, known) {
+        _ if known.is_empty() => {
+            return Refusal::invalid(format!("invalid attribute '{}': {context} takes none", shown(key)));
+        }
+        Some(near) => format!("did you mean '{near}'?"),
+        None if known.len() <= LISTED_MAX => format!("expected one of: {}", known.join(", ")),
+        None => "read the file, or the command's --help, for the list".to_owned(),
+    };
+    Refusal::invalid(format!("invalid attribute of {context} '{}': {advice}", shown(key)))
 }

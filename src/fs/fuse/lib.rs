@@ -20,6 +20,7 @@ mod poll;
 mod program;
 mod reply;
 mod seekable;
+mod short_stream;
 mod sizes;
 mod spawn;
 mod writers;

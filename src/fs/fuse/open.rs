@@ -7,6 +7,7 @@ use super::mountable::Mountable;
 use super::poll::PollableFile;
 use super::program::Program;
 use super::seekable::SeekableStream;
+use super::short_stream::{Reader, Samples};
 use super::sizes::{FullReads, MeasuredStream};
 use blixard_fs_tree::{BlockingKind, OpenMode, OpenedFile, Sizing, is_replaced_at_close, joins_chunks, takes_document};
 use fuser::{FopenFlags, OpenFlags};
@@ -17,8 +18,7 @@ use tokio::runtime::Handle as Runtime;
 /// What is known about an open before the tree has answered it.
 pub(super) struct OpenPlan {
     pub(super) mode: OpenMode,
-    uid: u32,
-    pid: u32,
+    reader: Reader,
     /// The kind that the file has if it is a stream.
     blocking: Option<BlockingKind>,
     sizing: Option<Sizing>,
@@ -54,7 +54,16 @@ impl OpenPlan {
         mode.nonblock |= blocking.is_some() && (is_walker || must_not_block);
         let (writes_chunks, writes_document) = (mode.write && joins_chunks(&name), mode.write && takes_document(&name));
         let watches_writer = writes_chunks || mode.write && (is_replaced_at_close(&name) || name == "in");
-        OpenPlan { watches_writer, mode, uid, pid, blocking, sizing, program, writes_chunks, writes_document }
+        OpenPlan {
+            watches_writer,
+            mode,
+            reader: Reader { uid, pid, inode },
+            blocking,
+            sizing,
+            program,
+            writes_chunks,
+            writes_document,
+        }
     }
 
     /// The kernel serializes the reads and writes of a seekable file, so a blocked read would hold up a write. Programs
@@ -64,7 +73,7 @@ impl OpenPlan {
         self.mode.read && (is_plain || matches!(self.program, Program::Head | Program::Follower))
     }
 
-    pub(super) fn finish(self, opened: OpenedFile, runtime: Runtime) -> KernelFile {
+    pub(super) fn finish(self, opened: OpenedFile, samples: &Samples, runtime: Runtime) -> KernelFile {
         let OpenedFile { handle, stream, .. } = opened;
         if self.writes_chunks {
             let file = OpenFile::ChunkedText(Arc::new(ChunkedText::new(handle)));
@@ -79,8 +88,11 @@ impl OpenPlan {
         if !stream {
             return KernelFile { file: OpenFile::Finite(handle), flags, measured: None };
         }
-        let measured =
-            self.sizing.map(|sizing| Arc::new(MeasuredStream::new(handle.clone(), sizing, self.uid, self.pid)));
+        let sizing = self.sizing.filter(|sizing| *sizing != Sizing::Long);
+        let measured = sizing.map(|sizing| Arc::new(MeasuredStream::new(handle.clone(), sizing, self.reader, samples)));
+        if let (Some(Sizing::Short | Sizing::Sample), Some(short)) = (sizing, &measured) {
+            return KernelFile { file: OpenFile::Finite(short.handle.clone()), flags, measured };
+        }
         let waits = self.blocking.filter(|_| !self.mode.nonblock);
         if self.can_seek() {
             let growing = measured.clone().filter(|_| self.sizing == Some(Sizing::Growing));
@@ -88,9 +100,9 @@ impl OpenPlan {
             let file = if waits.is_some() { OpenFile::Stream(handle) } else { OpenFile::Finite(handle) };
             return KernelFile { file, flags, measured };
         }
-        let file = match (waits, &measured) {
+        let file = match (waits, self.sizing) {
             (Some(kind), _) => OpenFile::BlockingStream(Arc::new(PollableFile::new(handle, kind, runtime))),
-            (None, Some(measured)) => OpenFile::Finite(Arc::new(FullReads::new(measured.clone()))),
+            (None, Some(_)) => OpenFile::Finite(Arc::new(FullReads::new(handle, measured.clone()))),
             (None, None) => OpenFile::Stream(handle),
         };
         KernelFile { file, flags: flags | FopenFlags::FOPEN_STREAM, measured }

@@ -9,6 +9,7 @@ use super::mountable::{Attributes, Mountable, ReaddirBuffer};
 use super::open::{KernelFile, OpenPlan, open_mode};
 use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
+use super::short_stream::{Reader, Samples};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
 use super::writers::Writers;
@@ -49,6 +50,7 @@ pub(super) struct FuseFrontend {
     files: Arc<FileTable>,
     writers: Arc<Writers>,
     measured: Arc<MeasuredStreams>,
+    samples: Arc<Samples>,
     write_bytes_max: u32,
 }
 
@@ -66,6 +68,7 @@ impl FuseFrontend {
             files: Arc::default(),
             writers: Arc::default(),
             measured: Arc::default(),
+            samples: Arc::default(),
             write_bytes_max,
         }
     }
@@ -163,10 +166,13 @@ impl Filesystem for FuseFrontend {
             let found = self.mounted.attributes(uid, inode);
             if let Some(open) = open {
                 // Measuring a disk may take minutes, so it can be interrupted like a read.
-                let measured = Completion::Later(Box::pin(async move { open.measure(found.resolve().await?).await }));
+                let measured =
+                    Completion::Later(Box::pin(async move { Ok(open.measure(found.resolve().await?).await) }));
                 return self.responder.respond(request, RequestKind::Read, measured, reply, send_attributes);
             }
-            let found = if fh.is_none() { sizes::with_estimate(&self.mounted, uid, found) } else { found };
+            let reader = Reader { uid, pid: request.pid(), inode };
+            let found =
+                if fh.is_none() { sizes::with_estimate(&self.mounted, &self.samples, reader, found) } else { found };
             self.responder.respond(request, RequestKind::Query, found, reply, send_attributes);
         });
     }
@@ -236,9 +242,10 @@ impl Filesystem for FuseFrontend {
             let opened = self.mounted.open(uid, inode.0, plan.mode);
             let writers = plan.watches_writer.then(|| self.writers.clone());
             let pid = request.pid();
+            let samples = self.samples.clone();
             let (files, streams, runtime) = (self.files.clone(), self.measured.clone(), self.responder.runtime.clone());
             self.responder.respond(request, RequestKind::Query, opened, reply, move |reply, opened| {
-                let KernelFile { file, flags, measured } = plan.finish(opened, runtime);
+                let KernelFile { file, flags, measured } = plan.finish(opened, &samples, runtime);
                 let Some(fh) = files.insert(uid, file) else { return reply.error(Errno::ENFILE) };
                 if let Some(measured) = measured {
                     streams.insert(inode.0, fh, measured);
@@ -254,7 +261,7 @@ impl Filesystem for FuseFrontend {
     fn read(
         &self,
         request: &Request,
-        _: INodeNo,
+        inode: INodeNo,
         fh: FileHandle,
         offset: u64,
         size: u32,
@@ -264,7 +271,10 @@ impl Filesystem for FuseFrontend {
     ) {
         contain(|| {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-            let read = file.read(offset, size, open_mode(flags).nonblock);
+            let read = match self.measured.get(inode.0, fh.0).and_then(|stream| stream.failure()) {
+                Some(refusal) => Completion::Now(Err(refusal)),
+                None => file.read(offset, size, open_mode(flags).nonblock),
+            };
             self.responder.respond(request, RequestKind::Read, read, reply, |reply, data| reply.data(&data));
         });
     }

@@ -16,6 +16,8 @@ pub(super) enum Program {
     RecursiveCopy,
     /// `rmdir`. The kernel rejects it on a symbolic link without asking the file system.
     Rmdir,
+    /// It may read no more than the size of a file.
+    Archiver,
     Other,
 }
 
@@ -29,6 +31,13 @@ impl Program {
             b"tail" if read("cmdline").split(|byte| *byte == 0).any(is_follow_option) => Program::Follower,
             b"cp" if read("cmdline").split(|byte| *byte == 0).any(is_recursive_option) => Program::RecursiveCopy,
             b"rmdir" => Program::Rmdir,
+            b"tar" | b"bsdtar" | b"cpio" | b"rsync" | b"git" | b"scp" => Program::Archiver,
+            // A script has its own name in `comm`.
+            _ if std::fs::read_link(format!("/proc/{pid}/exe"))
+                .is_ok_and(|path| path.to_string_lossy().contains("/python")) =>
+            {
+                Program::Archiver
+            }
             _ => Program::Other,
         }
     }

@@ -4,6 +4,8 @@
 //! fstat(2) is for, so it is matched by the caller. A stat without an open file gets an estimate.
 
 use super::mountable::{Attributes, Mountable};
+use super::program::Program;
+use super::short_stream::{READ_BYTES, Reader, Samples, ShortStream};
 use blixard_fs_tree::{Completion, Handle, OpenMode, Sizing, StreamRequest};
 use blixard_text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
@@ -15,22 +17,39 @@ use std::time::Duration;
 
 /// How long a stat waits for an estimate.
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it waits for a stream to be read whole, if the caller depends on the size.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Reported if there is no estimate. tar would archive a file of size 0 without opening it, and so miss the error.
 const UNKNOWN_BYTES: u64 = 4096;
 
 /// A measurable stream that is open for reading only.
 pub(super) struct MeasuredStream {
-    handle: Arc<dyn Handle>,
+    pub(super) handle: Arc<dyn Handle>,
     sizing: Sizing,
     uid: u32,
     pid: u32,
     /// The last size, and the modification time when it was first seen. tar rejects a file whose time changes.
     last: Mutex<Option<(u64, Duration)>>,
+    /// Why it could not be measured. Reads report that, because rsync gives up altogether if an fstat fails.
+    failure: Mutex<Option<Refusal>>,
+    /// It stays charged to its user's quota.
+    _opened: Arc<dyn Handle>,
 }
 
 impl MeasuredStream {
-    pub(super) fn new(handle: Arc<dyn Handle>, sizing: Sizing, uid: u32, pid: u32) -> MeasuredStream {
-        MeasuredStream { handle, sizing, uid, pid, last: Mutex::default() }
+    pub(super) fn new(opened: Arc<dyn Handle>, sizing: Sizing, reader: Reader, samples: &Samples) -> MeasuredStream {
+        let handle = match sizing {
+            Sizing::Short | Sizing::Sample => {
+                Arc::new(samples.take(reader).unwrap_or_else(|| ShortStream::new(opened.clone())))
+            }
+            _ => opened.clone(),
+        };
+        let Reader { uid, pid, .. } = reader;
+        MeasuredStream { handle, sizing, uid, pid, last: Mutex::default(), failure: Mutex::default(), _opened: opened }
+    }
+
+    pub(super) fn failure(&self) -> Option<Refusal> {
+        self.failure.lock().clone()
     }
 
     fn last(&self) -> MutexGuard<'_, Option<(u64, Duration)>> {
@@ -43,21 +62,26 @@ impl MeasuredStream {
     }
 
     /// Completes the attributes with the exact size.
-    pub(super) async fn measure(&self, attributes: Attributes) -> Result<Attributes, Refusal> {
+    pub(super) async fn measure(&self, attributes: Attributes) -> Attributes {
         let size = match StreamRequest::Size.measure(&*self.handle).await {
-            Err(refusal) if refusal.code == Code::Unsupported => return Ok(attributes),
-            size => size?,
+            Err(refusal) if refusal.code == Code::Unsupported => return attributes,
+            measured => {
+                *self.failure.lock() = measured.clone().err();
+                measured.unwrap_or(self.reported_size().unwrap_or(UNKNOWN_BYTES))
+            }
         };
         let mut last = self.last();
         let modified = last.filter(|(before, _)| *before == size).map_or(attributes.modified, |(_, time)| time);
         *last = Some((size, modified));
-        Ok(Attributes { size, modified, ..attributes })
+        Attributes { size, modified, ..attributes }
     }
 }
 
 /// Fills each read of a stream up to the size that was reported. tar takes a short read for a file that has shrunk.
 pub(super) struct FullReads {
-    stream: Arc<MeasuredStream>,
+    handle: Arc<dyn Handle>,
+    /// None fills all reads.
+    measured: Option<Arc<MeasuredStream>>,
     progress: Arc<tokio::sync::Mutex<Progress>>,
 }
 
@@ -69,20 +93,20 @@ struct Progress {
 }
 
 impl FullReads {
-    pub(super) fn new(stream: Arc<MeasuredStream>) -> FullReads {
-        FullReads { stream, progress: Arc::default() }
+    pub(super) fn new(handle: Arc<dyn Handle>, measured: Option<Arc<MeasuredStream>>) -> FullReads {
+        FullReads { handle, measured, progress: Arc::default() }
     }
 }
 
 impl Handle for FullReads {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        let (stream, progress) = (self.stream.clone(), self.progress.clone());
+        let (handle, progress) = (self.handle.clone(), self.progress.clone());
+        let size = self.measured.as_ref().map_or(u64::MAX, |stream| stream.reported_size().unwrap_or(0));
         Completion::Later(Box::pin(async move {
             let mut progress = progress.lock().await;
-            let size = stream.reported_size().unwrap_or(0);
             while progress.pending.len() < count && (progress.pending.is_empty() || progress.fetched < size) {
                 let wanted = count - progress.pending.len();
-                let part = stream.handle.read(StreamRequest::Next.encode(), wanted).resolve().await?;
+                let part = handle.read(StreamRequest::Next.encode(), wanted).resolve().await?;
                 if part.is_empty() {
                     break;
                 }
@@ -95,45 +119,64 @@ impl Handle for FullReads {
     }
 
     fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        self.stream.handle.write(offset, data)
+        self.handle.write(offset, data)
     }
 }
 
 /// Completes the attributes of a file that the caller has not opened, if it is a measurable stream that they may read.
 pub(super) fn with_estimate(
     mounted: &Arc<dyn Mountable>,
-    uid: u32,
+    samples: &Arc<Samples>,
+    reader: Reader,
     found: Completion<Attributes>,
 ) -> Completion<Attributes> {
-    let needs_estimate = move |mounted: &dyn Mountable, file: Attributes| {
-        let may_be_stream = file.size == 0 && file.kind() == FileType::RegularFile;
-        may_be_stream && file.mode & 0o444 != 0 && mounted.sizing(uid, file.inode).is_some()
-    };
-    match found {
-        Completion::Now(Ok(file)) if !needs_estimate(&**mounted, file) => Completion::Now(Ok(file)),
-        found => {
-            let mounted = mounted.clone();
-            Completion::Later(Box::pin(async move {
-                let file = found.resolve().await?;
-                Ok(if needs_estimate(&*mounted, file) { estimate(&*mounted, uid, file).await } else { file })
-            }))
-        }
+    if matches!(found, Completion::Now(Ok(file)) if missing_size(&**mounted, reader, file).is_none()) {
+        return found;
     }
+    let mounted = mounted.clone();
+    let samples = samples.clone();
+    Completion::Later(Box::pin(async move {
+        let file = found.resolve().await?;
+        let Some(sizing) = missing_size(&*mounted, reader, file) else { return Ok(file) };
+        let is_read_whole = matches!(sizing, Sizing::Short | Sizing::Sample | Sizing::Long);
+        let must_be_exact = is_read_whole && Program::of(reader.pid) == Program::Archiver;
+        if sizing == Sizing::Long && !must_be_exact {
+            return Ok(file);
+        }
+        let limit = if must_be_exact { COUNT_TIMEOUT } else { ESTIMATE_TIMEOUT };
+        let size = match tokio::time::timeout(limit, estimate(&*mounted, &samples, reader, sizing)).await {
+            Ok(Ok(size)) => size,
+            Ok(Err(refusal)) if refusal.code == Code::Unsupported => 0,
+            Err(_elapsed) if must_be_exact => return Err(Refusal::timed_out("timed out: the file has no size yet")),
+            // `ls -l` must not fail.
+            _ => UNKNOWN_BYTES,
+        };
+        Ok(Attributes { size, ..file })
+    }))
 }
 
-/// Never fails, so that `ls -l` does not.
-async fn estimate(mounted: &dyn Mountable, uid: u32, attributes: Attributes) -> Attributes {
-    let measure = async {
-        let mode = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
-        let opened = mounted.open(uid, attributes.inode, mode).resolve().await?;
-        StreamRequest::SizeEstimate.measure(&*opened.handle).await
-    };
-    let size = match tokio::time::timeout(ESTIMATE_TIMEOUT, measure).await {
-        Ok(Ok(size)) => size,
-        Ok(Err(refusal)) if refusal.code == Code::Unsupported => 0,
-        _ => UNKNOWN_BYTES,
-    };
-    Attributes { size, ..attributes }
+fn missing_size(mounted: &dyn Mountable, reader: Reader, file: Attributes) -> Option<Sizing> {
+    let may_be_stream = file.size == 0 && file.kind() == FileType::RegularFile;
+    if may_be_stream && file.mode & 0o444 != 0 { mounted.sizing(reader.uid, reader.inode) } else { None }
+}
+
+async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, sizing: Sizing) -> Result<u64, Refusal> {
+    let mode = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
+    let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await?.handle;
+    match sizing {
+        Sizing::Growing | Sizing::Generated => StreamRequest::SizeEstimate.measure(&*handle).await,
+        Sizing::Sample => {
+            let sample = ShortStream::new(handle);
+            StreamRequest::Size.measure(&sample).await.inspect(|_| samples.keep(reader, sample))
+        }
+        Sizing::Short | Sizing::Long => {
+            let mut size = 0;
+            while let count @ 1.. = handle.read(size, READ_BYTES).resolve().await?.len() {
+                size += count as u64;
+            }
+            Ok(size)
+        }
+    }
 }
 
 /// The measurable streams that are open, by inode and file handle.

@@ -9,13 +9,14 @@ use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::attrs::shown;
 use blixard_text::{Attr, Refusal, duration, name, yes_no};
 
-pub(super) const SETTABLE: &[&str] = &["url", "events", "secret", "allow-private", "timeout", "attempts"];
+pub(super) const SETTABLE: &[&str] = &["url", "events", "secret", "allow-private", "timeout", "attempts", "format"];
 
 pub(super) fn usage(_state: &State) -> String {
     let timeout = duration::print(TIMEOUT_MS_DEFAULT);
     let mut text = format!(
         "# Write attr=value here, one hook per line; then read the new id.\n\
-         # url=URL                  the receiver, https:// or http://; required\n\
+         # url=URL                  the receiver: https://, http://, or for admins mailto:ADDRESS,...; required\n\
+         # format=cloudevents|slack|discord|ntfy|text  the form of the requests; default: cloudevents\n\
          # events=PATTERN,...       OBJECT.EVENT, with * for either part; default *\n\
          # secret=NAME|none         your secret that signs the messages: whsec_BASE64, or the key itself; default \
          none\n\
@@ -57,7 +58,7 @@ fn changes(attributes: &Attributes<'_>, old: &HookSpec) -> Result<HookChanges, R
     if attributes.all().iter().filter(|attr| attr.key == "secret").count() > 1 {
         return Err(Refusal::invalid("invalid secret=: a hook has only one"));
     }
-    let secret = |text: &str| if text == "none" { Ok(String::new()) } else { checked_secret(text) };
+    let secret = |text: &str| if text == "none" { Ok(String::new()) } else { name::of_secret(text) };
     let changes = HookChanges {
         url: attributes.text("url").map(str::to_owned),
         events: attributes.parsed("events", pattern::parse)?,
@@ -65,6 +66,7 @@ fn changes(attributes: &Attributes<'_>, old: &HookSpec) -> Result<HookChanges, R
         allow_private: attributes.parsed("allow-private", yes_no::parse)?,
         timeout_ms: attributes.parsed("timeout", duration::parse_strict)?,
         attempts: attributes.parsed("attempts", attempts)?,
+        format: attributes.parsed("format", str::parse)?,
     };
     if let Some(url) = &changes.url {
         check_hook_url(url, changes.allow_private.unwrap_or(old.allow_private))?;
@@ -74,13 +76,6 @@ fn changes(attributes: &Attributes<'_>, old: &HookSpec) -> Result<HookChanges, R
 
 fn checked_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
-}
-
-/// The error does not quote the text, which may be the key itself.
-fn checked_secret(text: &str) -> Result<String, Refusal> {
-    checked_name(text).map_err(|_| {
-        Refusal::invalid("invalid name: write the name of a secret; store a key with 'blixard secret set NAME < FILE'")
-    })
 }
 
 fn attempts(text: &str) -> Result<u32, Refusal> {

@@ -8,6 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Verb, VerbAction};
+use crate::core::facts::KindFacts;
 use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Permission};
 
 static FILES: &[FileDef] = &[
@@ -91,6 +92,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::HOOKS,
     name: "hooks",
+    facts: KindFacts { keywords: &[("state", &["active", "failing", "paused"])], ..KindFacts::of("hook") },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

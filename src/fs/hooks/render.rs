@@ -20,6 +20,12 @@ fn private<'t>(request: &RequestContext<'_>, hook: &Hook, text: &'t str) -> Opti
     request.state.may(&request.caller.user, AccessTarget::Hook(hook.id), Permission::Control).then_some(text)
 }
 
+/// A spec file can name a secret that does not exist. That may be a value in place of a name.
+fn secret<'h>(request: &RequestContext<'_>, hook: &'h Hook) -> Option<&'h str> {
+    let name = hook.spec.secret.as_deref()?;
+    if request.state.secrets.named(name).is_some() { Some(name) } else { private(request, hook, name).or(Some(HIDDEN)) }
+}
+
 fn error<'h>(request: &RequestContext<'_>, hook: &'h Hook) -> Option<&'h str> {
     hook.failure.as_ref().map(|failure| private(request, hook, &failure.error).unwrap_or(HIDDEN))
 }
@@ -44,7 +50,8 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("state", hook.state_name())
         .line("url", private(request, hook, &hook.spec.url).unwrap_or(HIDDEN))
         .line("events", hook.spec.events.join(","))
-        .line("secret", hook.spec.secret.as_deref().unwrap_or("-"))
+        .line("format", hook.spec.sent_format())
+        .line("secret", secret(request, hook).unwrap_or("-"))
         .line("sender", sender.map_or("-", |node| node.name.as_str()))
         .line("breaker", breaker(hook))
         .line("backlog", hook.backlog())
@@ -61,7 +68,8 @@ pub(super) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let hook = hook_of(request)?;
     let name = hook.name.as_ref().map(|name| format!("name={name} ")).unwrap_or_default();
     let url = quote(private(request, hook, &hook.spec.url).unwrap_or(HIDDEN));
-    let others = HookChanges { url: None, ..HookChanges::from(&*hook.spec) };
+    let others =
+        HookChanges { url: None, secret: secret(request, hook).map(str::to_owned), ..HookChanges::from(&*hook.spec) };
     Ok(format!("{name}url={url}{others}\n"))
 }
 
@@ -89,7 +97,8 @@ fn json_value(request: &RequestContext<'_>, hook: &Hook) -> serde_json::Value {
         "state": hook.state_name(),
         "url": private(request, hook, &hook.spec.url),
         "events": hook.spec.events,
-        "secret": hook.spec.secret,
+        "format": hook.spec.sent_format().to_string(),
+        "secret": secret(request, hook),
         "allow_private": hook.spec.allow_private,
         "timeout_ms": hook.spec.timeout_ms,
         "attempts": hook.spec.attempts,

@@ -11,6 +11,7 @@ use super::core::qid::kind;
 use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::image::Import;
 use blixard_engine_state::user::names;
@@ -88,6 +89,11 @@ fn by_id(state: &State, id: u64) -> Option<&Image> {
 pub(super) static KIND: KindTable = KindTable {
     number: kind::IMAGES,
     name: "images",
+    facts: KindFacts {
+        attributes: Some(|| attribute_docs().into()),
+        keywords: &[("state", &["ready", "importing", "failed"])],
+        ..KindFacts::of("image")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

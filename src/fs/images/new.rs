@@ -22,7 +22,7 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 12] {
             "URL",
             "the node downloads it over HTTP or HTTPS, or pulls oci://REGISTRY/NAME:TAG; admins only",
         ),
-        AttributeDoc::new("secret", "NAME", "a secret with USER:PASSWORD for that registry"),
+        AttributeDoc::new("secret", "NAME", "the name of a secret that holds USER:PASSWORD for that registry"),
         AttributeDoc::new("catalogue", "NAME", "the node downloads this entry of /catalogue/list, such as debian-13"),
         AttributeDoc::new("mirror", "URL", "replaces the server of a built-in entry; admins only"),
         AttributeDoc::new("from", "VM/NAME", "copies a snapshot of a VM; firmware= defaults to the VM's"),
@@ -52,7 +52,7 @@ fn usage(_state: &State) -> String {
 }
 
 fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &attribute_docs().map(|doc| doc.name), "an image")?;
+    let attributes = Attributes::new(attrs, &attribute_docs().each_ref().map(|doc| &*doc.name), "an image")?;
     let name = attributes.text("name").ok_or_else(|| Refusal::invalid("invalid image: name= is missing"))?;
     let size_follows = attributes.text("size") == Some("later");
     let (source, default_firmware) = match attributes.text("from") {
@@ -69,7 +69,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         size_follows,
         sha512: attributes.text("sha512").map(str::to_ascii_lowercase),
         users: attributes.parsed("users", names::parse)?.unwrap_or_default(),
-        secret: attributes.text("secret").map(str::to_owned),
+        secret: attributes.parsed("secret", blixard_text::name::of_secret)?,
         member: attributes.text("member").map(str::to_owned),
         firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
     };

@@ -1,6 +1,7 @@
 //! `/adapters`: the adapters that run jobs.
 
 use crate::access::privacy::Readers;
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -54,6 +55,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(crate) static KIND: KindTable = KindTable {
     number: kind::ADAPTERS,
     name: "adapters",
+    facts: KindFacts::of("adapter"),
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

@@ -19,8 +19,10 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::facts::KindFacts;
 use blixard_engine_adapters::OutputStream;
 use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Permission};
+use blixard_engine_state::{JobSpec, JobState};
 use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -181,6 +183,11 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::JOBS,
     name: "jobs",
+    facts: KindFacts {
+        attributes: Some(|| JobSpec::ATTRIBUTES.docs()),
+        keywords: &[("state", JobState::WORDS)],
+        ..KindFacts::of("job")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

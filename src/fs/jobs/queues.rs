@@ -1,6 +1,7 @@
 //! `/jobs/queues`: the job queues.
 
 use crate::access::privacy::Readers;
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -70,6 +71,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(crate) static KIND: KindTable = KindTable {
     number: kind::QUEUES,
     name: "queues",
+    facts: KindFacts::of("queue"),
     parent: Some(kind::JOBS),
     files: FILES,
     object_files: OBJECT_FILES,

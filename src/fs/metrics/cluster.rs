@@ -29,6 +29,8 @@ fn nodes(state: &State, out: &mut Families<'_>) -> fmt::Result {
 fn objects(state: &State, out: &mut Families<'_>) -> fmt::Result {
     let vms = ActualState::ALL.iter().map(|each| ([("state", each.to_string())], state.vms.count_in(*each)));
     out.gauges("blixard_cluster_vms", "VMs by state.", vms)?;
+    let unknown = Some(state.count_on_lost_nodes());
+    out.gauge("blixard_cluster_vms_on_lost_nodes", "VMs that were active when their node was lost.", unknown)?;
     let jobs = JobState::ALL.iter().map(|each| ([("state", each.to_string())], state.jobs.count_in(*each)));
     out.gauges("blixard_cluster_jobs", "Jobs by state, including finished jobs that are still kept.", jobs)?;
     out.gauge("blixard_cluster_images", "Images.", Some(state.images.iter().len()))

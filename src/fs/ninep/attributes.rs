@@ -20,8 +20,9 @@ impl NinepSession {
         match self.tree.exact_stat(&fid.caller, fid.qid_path) {
             Completion::Now(stat) => {
                 let stat = stat?;
-                let is_measurable =
-                    stat.kind == FileKind::Stream && self.tree.sizing(&fid.caller, fid.qid_path).is_some();
+                let is_measurable = stat.size == 0
+                    && stat.kind != FileKind::Directory
+                    && self.tree.sizing(&fid.caller, fid.qid_path).is_some();
                 send_attributes(&stat, mask, is_measurable, responder)
             }
             Completion::Later(stat) => {

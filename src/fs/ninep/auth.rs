@@ -27,10 +27,10 @@ const TLS_PREFIX: [u8; 2] = [0x16, 0x03];
 
 /// The credential that a certificate proves.
 pub(super) fn credential(cert: &CertInfo) -> Credential {
-    let CertInfo { name, node, serial, issued_ms, purpose, .. } = cert.clone();
+    let CertInfo { name, node, serial, issued_ms, expires_ms, purpose, .. } = cert.clone();
     match purpose {
         CertPurpose::Node => Credential::Node { name, number: node, user: String::new() },
-        CertPurpose::User | CertPurpose::Other => Credential::Certificate { name, serial, issued_ms },
+        CertPurpose::User | CertPurpose::Other => Credential::Certificate { name, serial, issued_ms, expires_ms },
     }
 }
 

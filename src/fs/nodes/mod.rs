@@ -6,6 +6,7 @@ mod leaks;
 mod log_feed;
 mod render;
 mod stats;
+mod wait;
 
 pub(super) use invitations::USAGE as NEW_USAGE;
 
@@ -16,12 +17,14 @@ use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestCon
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine::storage::archive::Archive;
 use blixard_engine_state::vm::constraints::parse_labels;
 use blixard_engine_state::{
     Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Permission, Vm,
 };
+use blixard_engine_state::{HealthState, NodeRole};
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::columns::Table;
 use blixard_text::kv::KeyValues;
@@ -145,11 +148,28 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "the lines of `status` that only the node itself knows, through any node",
     },
+    FileDef {
+        number: 16,
+        name: "wait",
+        content: FileContent::Stream(wait::open, None),
+        readers: Readers::USERS,
+        help: "blocks during a drain, then gives its schedule, or failed",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::NODES,
     name: "nodes",
+    facts: KindFacts {
+        keywords: &[
+            ("state", &["up", "down", "lost"]),
+            ("health", HealthState::WORDS),
+            ("role", NodeRole::WORDS),
+            ("schedule", NodeScheduleState::WORDS),
+        ],
+        holds_disks_as: &["node", "disk_from"],
+        ..KindFacts::of("node")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

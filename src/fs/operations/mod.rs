@@ -9,6 +9,8 @@ use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta};
 use super::core::verbs::{Verb, VerbAction};
 use super::vms::backup;
+use crate::core::facts::KindFacts;
+use blixard_engine_state::operation::OperationState;
 use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb, Permission};
 
 static FILES: &[FileDef] = &[
@@ -76,6 +78,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::OPERATIONS,
     name: "operations",
+    facts: KindFacts { keywords: &[("state", OperationState::WORDS)], ..KindFacts::of("operation") },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

@@ -6,6 +6,7 @@ mod requests;
 pub(crate) use requests::RESTORE_USAGE;
 
 use crate::access::privacy::Readers;
+use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
@@ -91,6 +92,12 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::PLANS,
     name: "backups",
+    facts: KindFacts {
+        attributes: Some(|| PlanSpec::ATTRIBUTES.docs()),
+        keywords: &[("state", &["ok", "failed", "waiting", "running", "verifying", "overdue"])],
+        outcomes: &[("create", "error"), ("run", "error"), ("verify", "verify_error")],
+        ..KindFacts::of("plan")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
@@ -167,7 +174,7 @@ fn usage(_state: &State) -> String {
     "# Creates a backup plan. Each run also saves the cluster's own state.\n".to_owned() + &PlanSpec::ATTRIBUTES.usage()
 }
 
-fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, PlanSpec::ATTRIBUTES.names().as_slice(), "a backup plan")?;
     let name =
         attributes.parsed("name", parse_name)?.ok_or_else(|| Refusal::invalid("invalid plan: name= is missing"))?;

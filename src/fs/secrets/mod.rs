@@ -8,6 +8,7 @@ use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, SecretVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
@@ -94,6 +95,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::SECRETS,
     name: "secrets",
+    facts: KindFacts { keywords: &[("state", &["empty", "locked", "ready"])], ..KindFacts::of("secret") },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

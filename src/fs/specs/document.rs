@@ -27,8 +27,10 @@ impl Document {
     }
 
     pub(super) fn parse(text: &[u8]) -> Result<Document, Refusal> {
-        let mut lines = attrs::parse_document(text)?;
-        let last = lines.pop().map(|line| line.attrs).unwrap_or_default();
+        let text = attrs::utf8(text)?.trim_end();
+        let (objects, last) = text.rsplit_once('\n').unwrap_or(("", text));
+        let lines = super::continuation::parse(objects)?;
+        let last = attrs::parse_line(last)?;
         let (verb, options) = last.split_first().ok_or_else(|| Refusal::invalid("invalid spec file: it is empty"))?;
         let prunes = Attributes::new(options, &["prune"], &verb.key)?.parsed("prune", yes_no::parse)? == Some(true);
         let mut document = Document { is_applied: verb.key == "apply", prunes, ..Document::default() };
@@ -43,10 +45,11 @@ impl Document {
     }
 
     fn add(&mut self, AttrLine { number, mut attrs }: AttrLine) -> Result<(), Refusal> {
+        attrs::check_no_duplicates(&attrs)?;
         let first = attrs.remove(0);
-        let kind = KINDS.iter().find(|kind| kind.word == first.key);
+        let kind = KINDS.iter().find(|kind| kind.word() == first.key);
         if kind.is_none() && first.key != "set" || first.value.is_some() {
-            let words = Vec::from_iter(KINDS.iter().map(|kind| kind.word).chain(["set"]));
+            let words = Vec::from_iter(KINDS.iter().map(|kind| kind.word()).chain(["set"]));
             return Err(unknown("kind", &first.key, &words));
         }
         let missing = || Refusal::invalid(format!("invalid {0}: name= is missing, as in '{0} name=web'", first.key));
@@ -60,7 +63,7 @@ impl Document {
                 .map_or(Ok(()), |_| Err(Refusal::invalid("invalid set: a file has only one")));
         };
         if let Some(earlier) = self.declared.insert((kind.table.entity, name.clone()), number) {
-            return Err(Refusal::invalid(format!("invalid {} '{name}': line {earlier} has it too", kind.word)));
+            return Err(Refusal::invalid(format!("invalid {} '{name}': line {earlier} has it too", kind.word())));
         }
         if value(&attrs, "id").is_some() {
             return Err(Refusal::invalid("invalid id=: the name identifies the object; leave it out"));

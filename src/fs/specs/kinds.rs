@@ -1,20 +1,20 @@
 //! The kinds of object in a spec file: how each is printed, and which commands make it match a line.
 
-use super::line::Line;
+use super::line::{Commands, Line, unexpected};
+use super::{storage, vm};
 use crate::core::table::{KindTable, RequestContext};
 use crate::{hooks, ipam, jobs, users, vms};
 use blixard_engine_state::hook::HookChanges;
 use blixard_engine_state::queue::settings::QueueSettings;
 use blixard_engine_state::{
     AccessTarget, ActualState, Command, Declaration, HookId, ObjectKind, Permission, QueueChanges, QueueVerb,
-    QuotaChanges, QuotaResource, Role, State, UserId, VmId, VmSpec,
+    QuotaChanges, QuotaResource, Role, State, UserId, VmId,
 };
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Ipam, Pool};
 use blixard_text::{Refusal, attrs::quote};
 
 pub(super) struct Kind {
-    pub(super) word: &'static str,
     pub(super) table: &'static KindTable,
     /// An object's attributes, but for its name, in their canonical form.
     print: fn(&State, u64) -> Option<String>,
@@ -22,46 +22,25 @@ pub(super) struct Kind {
     pub(super) commands: fn(&RequestContext<'_>, &Line) -> Result<Commands, Refusal>,
 }
 
-#[derive(Default)]
-pub(super) struct Commands {
-    pub(super) first: Vec<Command>,
-    /// These run after the first commands of all lines.
-    pub(super) last: Vec<Command>,
-}
-
-impl From<Command> for Commands {
-    fn from(command: Command) -> Commands {
-        Commands { first: vec![command], last: Vec::new() }
-    }
-}
-
 /// In the order of their creation.
-pub(super) static KINDS: [Kind; 5] = [
-    Kind { word: "user", table: &users::KIND, print: print_user, commands: user },
-    Kind {
-        word: "pool",
-        table: &ipam::KIND,
-        print: |state, id| ipam::by_id(state, id).map(ipam::spec),
-        commands: pool,
-    },
-    Kind { word: "queue", table: &jobs::queues::KIND, print: print_queue, commands: queue },
-    Kind { word: "vm", table: &vms::KIND, print: print_vm, commands: vm },
-    Kind { word: "hook", table: &hooks::KIND, print: print_hook, commands: hook },
+pub(super) static KINDS: [Kind; 8] = [
+    Kind { table: &users::KIND, print: print_user, commands: user },
+    Kind { table: &ipam::KIND, print: |state, id| ipam::by_id(state, id).map(ipam::spec), commands: pool },
+    Kind { table: &jobs::queues::KIND, print: print_queue, commands: queue },
+    Kind { table: &crate::storage::KIND, print: storage::print_storage, commands: storage::storage },
+    Kind { table: &crate::volumes::KIND, print: storage::print_volume, commands: storage::volume },
+    Kind { table: &vms::KIND, print: vm::print, commands: vm::commands },
+    Kind { table: &crate::plans::KIND, print: storage::print_plan, commands: storage::plan },
+    Kind { table: &hooks::KIND, print: print_hook, commands: hook },
 ];
 
 impl Kind {
     pub(super) fn attributes(&self, state: &State, name: &str) -> Option<String> {
-        let id = (self.table.find)(state, name)?;
-        let mut text = (self.print)(state, id)?;
-        // An export leaves them out, because it must also apply to a cluster that lacks the volumes.
-        if self.table.entity == ObjectKind::Vm {
-            let volumes =
-                Vec::from_iter(state.volumes.attached_to(state.vms.get(VmId(id))?).map(|volume| &*volume.name));
-            if !volumes.is_empty() {
-                text += &format!(" volume={}", volumes.join(","));
-            }
-        }
-        Some(text)
+        (self.print)(state, (self.table.find)(state, name)?)
+    }
+
+    pub(super) fn word(&self) -> &'static str {
+        self.table.facts.noun
     }
 
     /// The ids and names of the objects that the user may change, in the order of their names.
@@ -69,6 +48,7 @@ impl Kind {
         let target = |id| match self.table.entity {
             ObjectKind::Vm => AccessTarget::Vm(VmId(id)),
             ObjectKind::Hook => AccessTarget::Hook(HookId(id)),
+            ObjectKind::Volume => AccessTarget::Volume(blixard_engine_state::VolumeId(id)),
             _ => AccessTarget::Cluster,
         };
         let all = (self.table.after)(state, 0);
@@ -86,30 +66,13 @@ pub(super) fn export(state: &State, user: &str) -> String {
             text += "# A hook's URL may hold a token. Check that before you share this file.\n";
         }
         text.extend(objects.into_iter().map(|(id, name)| match name.zip((kind.print)(state, id)) {
-            Some((name, attributes)) => format!("{} name={name} {attributes}\n", kind.word),
+            Some((name, attributes)) => format!("{} name={name} {attributes}\n", kind.word()),
+            // It is built in.
+            None if name.is_some() => String::new(),
             None => format!("# {}/{id} is left out, because it has no name.\n", kind.table.name),
         }));
     }
     text
-}
-
-fn unexpected(command: &Command) -> Result<Commands, Refusal> {
-    Err(Refusal::fault(format!("a spec file cannot have '{command}'")))
-}
-
-fn print_vm(state: &State, id: u64) -> Option<String> {
-    let vm = state.vms.get(VmId(id))?;
-    // Without it, a new VM would get the latest.
-    let spec = VmSpec { hardware: vm.spec.hardware.or(Some(0)), ..VmSpec::clone(&vm.spec) };
-    Some(format!("{spec} owner={}", quote(&vm.owner)))
-}
-
-fn vm(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
-    let new = vms::attrs::new(request, &line.without("owner"), OpenMode::default())?;
-    let new = vms::publish::checked(request, new)?;
-    let Command::VmNew { spec, .. } = new else { return unexpected(&new) };
-    let owner = line.value("owner").map(str::to_owned);
-    Ok(Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() }).into())
 }
 
 fn print_hook(state: &State, id: u64) -> Option<String> {
@@ -143,7 +106,7 @@ fn pool(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> 
             "pool '{name}' is busy: its network, gateway and reserved addresses cannot change while it has VMs"
         )));
     }
-    Ok(Commands { first: vec![Command::PoolDelete { name }, new], last: Vec::new() })
+    Ok(Commands { first: vec![Command::PoolDelete { name }, new], ..Commands::default() })
 }
 
 fn print_queue(state: &State, id: u64) -> Option<String> {
@@ -193,8 +156,12 @@ fn user(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> 
         None => Commands {
             first: vec![Command::UserNew { name: name(), role: Role::Viewer, uid: None }],
             last: vec![set_quota],
+            ..Commands::default()
         },
     };
+    if let Some(old) = request.state.users.named(&line.name).filter(|old| old.uid != uid) {
+        commands.releases.push(Command::UserSet { name: name(), role: old.role, uid: None });
+    }
     let vms: Vec<String> =
         users::vm_names(line.value("within").unwrap_or_default())?.into_iter().map(str::to_owned).collect();
     if vms.is_empty() {

@@ -1,5 +1,6 @@
 //! The line of one object in a spec file.
 
+use blixard_engine_state::Command;
 use blixard_text::{Attr, Refusal, typography};
 
 pub(super) struct Line {
@@ -22,6 +23,29 @@ impl Line {
     pub(super) fn refusal(&self, refusal: Refusal) -> Refusal {
         refused_at(format_args!("line {}", self.number), &typography::explain(refusal, &self.attrs))
     }
+}
+
+/// The commands that make an object match its line.
+#[derive(Default)]
+pub(super) struct Commands {
+    /// These keep other lines of the kind from taking what this one names. They may fail.
+    pub(super) claims: Vec<Command>,
+    pub(super) first: Vec<Command>,
+    /// These run after the first commands of all lines.
+    pub(super) last: Vec<Command>,
+    /// These give up what the object will not keep, and run if its other commands are refused. Two objects may each
+    /// want what the other has. They may fail.
+    pub(super) releases: Vec<Command>,
+}
+
+impl From<Command> for Commands {
+    fn from(command: Command) -> Commands {
+        Commands { first: vec![command], ..Commands::default() }
+    }
+}
+
+pub(super) fn unexpected(command: &Command) -> Result<Commands, Refusal> {
+    Err(Refusal::fault(format!("a spec file cannot have '{command}'")))
 }
 
 pub(super) fn refused_at(origin: impl std::fmt::Display, refusal: &Refusal) -> Refusal {

@@ -1,9 +1,13 @@
 //! `/export` and `/apply`: the cluster's objects as a spec file, with one line `KIND name=NAME attr=value...` each.
 
+mod compare;
+mod continuation;
 mod document;
 mod kinds;
 mod line;
 mod plan;
+mod storage;
+mod vm;
 
 use crate::access::open_quota::QuotaGuard;
 use crate::core::commit::{self, End, Progress, Sink, WriteError};
@@ -27,7 +31,7 @@ diff              # only show the changes
 apply             # make them; if a line is refused, nothing is changed
 apply prune=yes   # also delete the objects of the file's set that it no longer has; diff takes it too
 # A spec file has lines such as `vm name=web image=debian`, with the attributes of that kind's `new`. The kinds are
-# user, pool, queue, vm and hook. The line `set name=NAME` names the set of the objects that the file creates.
+# user, pool, queue, storage, volume, vm, plan and hook. `set name=NAME` names the set of the objects that it creates.
 ";
 
 pub(super) fn open_export(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

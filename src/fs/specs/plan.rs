@@ -2,14 +2,15 @@
 //!
 //! So the state machine makes every check, and a difference is whatever changes an object's canonical form.
 
+use super::compare::differences;
 use super::document::Document;
 use super::kinds::{KINDS, Kind};
-use super::line::{Line, refused_at};
+use super::line::{Commands, Line, refused_at};
 use crate::core::handles::OpenContext;
-use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State};
-use blixard_text::attrs::{parse_words, quote};
-use blixard_text::{Attr, Refusal, escaped};
-use std::collections::{BTreeSet, VecDeque};
+use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State, storage};
+use blixard_text::{Refusal, escaped};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Default)]
@@ -36,8 +37,18 @@ struct Planner<'a> {
     set: Option<String>,
     before: Arc<State>,
     after: Arc<State>,
+    docs: BTreeMap<ObjectKind, Vec<AttributeDoc>>,
     plan: Plan,
 }
+
+struct Item<'a> {
+    kind: &'static Kind,
+    line: &'a Line,
+    commands: Commands,
+}
+
+/// Selects the commands that are due.
+type Phase = fn(&Commands) -> &[Command];
 
 impl Plan {
     pub(super) fn new(open: &OpenContext, document: &Document) -> Result<Plan, Refusal> {
@@ -45,24 +56,12 @@ impl Plan {
         let set = document.set.as_ref().map(|set| before.full_set_name(&open.caller.user, set));
         let plan =
             Plan { is_applied: document.is_applied, deletions: document.prunes.then(Vec::new), ..Plan::default() };
-        let mut planner = Planner { open, document, set, after: before.clone(), before, plan };
-        let lines = KINDS.iter().flat_map(|kind| document.lines.iter().filter(|(other, _)| other.word == kind.word));
-        let mut queue = VecDeque::from_iter(lines.map(|(kind, line)| (*kind, line, true)));
-        let mut deferred = Vec::new();
-        while let Some((kind, line, is_first_try)) = queue.pop_front() {
-            let commands =
-                (kind.commands)(&open.request(&planner.after), line).map_err(|refusal| line.refusal(refusal))?;
-            match planner.run(kind, line, commands.first) {
-                // A later line may free the port or the quota that it needs.
-                Err(_) if is_first_try => queue.push_back((kind, line, false)),
-                has_changed => deferred.push((kind, line, has_changed?, commands.last)),
-            }
-        }
+        let docs = KINDS.iter().map(|kind| (kind.table.entity, kind.table.attributes())).collect();
+        let mut planner = Planner { open, document, set, after: before.clone(), before, docs, plan };
+        let items = planner.run_all()?;
         let mut other_sets = BTreeSet::new();
-        for (kind, line, has_changed, last) in deferred {
-            if planner.run(kind, line, last)? || has_changed {
-                planner.describe(kind, &line.name);
-            }
+        for Item { kind, line, .. } in items {
+            planner.describe(kind, &line.name);
             if planner.set.is_none() {
                 other_sets.extend(set_of(&planner.after, kind, &line.name).map(str::to_owned));
             }
@@ -77,7 +76,77 @@ impl Plan {
     }
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn run_all(&mut self) -> Result<Vec<Item<'a>>, Refusal> {
+        let mut items = Vec::new();
+        let mut refused = Vec::new();
+        for kind in &KINDS {
+            let same_kind = self.items(kind)?;
+            same_kind.iter().for_each(|item| self.attempt(&item.line.name, &item.commands.claims));
+            for item in same_kind {
+                if self.run(&item, &item.commands.first).is_ok() { items.push(item) } else { refused.push(item) }
+            }
+        }
+        self.settle(refused.iter().collect(), |commands| &commands.first)?;
+        items.append(&mut refused);
+        self.settle(items.iter().collect(), |commands| &commands.last)?;
+        Ok(items)
+    }
+
+    fn items(&self, kind: &'static Kind) -> Result<Vec<Item<'a>>, Refusal> {
+        let request = self.open.request(&self.after);
+        let mut items = Vec::new();
+        for (_, line) in self.document.lines.iter().filter(|(other, _)| other.word() == kind.word()) {
+            let commands = (kind.commands)(&request, line).map_err(|refusal| line.refusal(refusal))?;
+            items.push(Item { kind, line, commands });
+        }
+        Ok(items)
+    }
+
+    /// Finds an order that works: one line may free the port or the quota that another needs.
+    fn settle(&mut self, mut pending: Vec<&Item<'_>>, phase: Phase) -> Result<(), Refusal> {
+        pending.retain(|item| self.run(item, phase(&item.commands)).is_err());
+        if pending.is_empty() {
+            return Ok(());
+        }
+        pending.iter().for_each(|item| self.attempt(&item.line.name, &item.commands.releases));
+        self.release_pruned();
+        loop {
+            let count = pending.len();
+            pending.retain(|item| self.run(item, phase(&item.commands)).is_err());
+            if pending.len() == count {
+                return pending.iter().try_for_each(|item| self.run(item, phase(&item.commands)));
+            }
+        }
+    }
+
+    /// A deleted VM would keep its ports and addresses until its node has removed its files.
+    fn release_pruned(&mut self) {
+        let state = self.after.clone();
+        for vm in state.vms.iter().filter(|vm| !vm.spec.is_protected()) {
+            if let Some(name) = vm.name.as_deref().filter(|name| self.is_dropped(ObjectKind::Vm, name)) {
+                self.attempt(name, &super::vm::releases(vm, None));
+            }
+        }
+    }
+
+    /// Whether the file prunes, and no longer has this member of its set.
+    fn is_dropped(&self, kind: ObjectKind, name: &str) -> bool {
+        let set = self.after.subject_named(kind, name).and_then(|object| self.after.set_of(&object));
+        self.document.prunes
+            && set == self.set.as_deref()
+            && !self.document.declared.contains_key(&(kind, name.to_owned()))
+    }
+
+    /// Adds those of the commands that are not refused.
+    fn attempt(&mut self, origin: &str, commands: &[Command]) {
+        for command in commands.chunks(1) {
+            if self.rehearse(command).is_ok() {
+                self.plan.steps.push(Step { origin: origin.to_owned(), commands: command.to_vec() });
+            }
+        }
+    }
+
     /// A refusal leaves the copy as it was.
     fn rehearse(&mut self, commands: &[Command]) -> Result<(), Refusal> {
         let mut state = State::clone(&self.after);
@@ -92,36 +161,42 @@ impl Planner<'_> {
         self.plan.report.extend([&escaped(line), "\n"]);
     }
 
-    /// Adds the commands to the plan if they change the line's object, and returns whether they do.
-    fn run(&mut self, kind: &Kind, line: &Line, mut commands: Vec<Command>) -> Result<bool, Refusal> {
+    /// Adds the commands to the plan if they change the line's object.
+    fn run(&mut self, Item { kind, line, .. }: &Item<'_>, commands: &[Command]) -> Result<(), Refusal> {
         if commands.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
-        let old = kind.attributes(&self.after, &line.name);
+        let mut commands = commands.to_vec();
+        let old = self.after.clone();
         // An object that has moved to this file must not be pruned by its earlier one.
-        let joins =
-            old.is_none() || set_of(&self.after, kind, &line.name).is_some_and(|set| Some(set) != self.set.as_deref());
+        let joins = (kind.table.find)(&old, &line.name).is_none()
+            || set_of(&self.after, kind, &line.name).is_some_and(|set| Some(set) != self.set.as_deref());
         let set = self.document.set.as_ref().filter(|_| joins);
         let member =
             |set: &String| Declaration::Member { set: set.clone(), kind: kind.table.entity, name: line.name.clone() };
         commands.extend(set.map(member).map(Command::Declare));
         self.rehearse(&commands).map_err(|refusal| line.refusal(refusal))?;
-        let has_changed = set.is_some() || old != kind.attributes(&self.after, &line.name);
-        if has_changed {
+        if self.change_since(&old, kind, &line.name).is_some() {
             self.plan.steps.push(Step { origin: format!("line {}", line.number), commands });
+        } else {
+            self.after = old;
         }
-        Ok(has_changed)
+        Ok(())
+    }
+
+    /// The report's line, if the object has changed.
+    fn change_since(&self, old: &State, kind: &Kind, name: &str) -> Option<String> {
+        let words = |state: &State| {
+            let set = set_of(state, kind, name).map(|set| format!("set={set} ")).unwrap_or_default();
+            Some(set + &kind.attributes(state, name)?)
+        };
+        let Some(old) = words(old) else { return Some(format!("create {} {name}", kind.word())) };
+        let changes = differences(self.docs.get(&kind.table.entity)?, &old, &words(&self.after)?);
+        (!changes.is_empty()).then(|| format!("change {} {name}: {changes}", kind.word()))
     }
 
     fn describe(&mut self, kind: &Kind, name: &str) {
-        let words = |state: &State| {
-            let set = set_of(state, kind, name).map(|set| format!(" set={set}")).unwrap_or_default();
-            parse_words(&(kind.attributes(state, name)? + &set)).ok()
-        };
-        let text = match words(&self.before).zip(words(&self.after)) {
-            Some((old, new)) => format!("change {} {name}: {}", kind.word, differences(&old, &new)),
-            None => format!("create {} {name}", kind.word),
-        };
+        let Some(text) = self.change_since(&self.before, kind, name) else { return };
         self.say(&text);
         if let Some(image) =
             replaced_image(&self.before, &self.after, name).filter(|_| kind.table.entity == ObjectKind::Vm)
@@ -129,22 +204,19 @@ impl Planner<'_> {
             self.say(&format!("# vm {name} leaves its changes outside volumes behind; image={image} returns to them"));
         }
         if let Some(advice) = advice(&self.after, kind, name) {
-            self.say(&format!("# {} {name} {advice}", kind.word));
+            self.say(&format!("# {} {name} {advice}", kind.word()));
         }
     }
 
     fn prune(&mut self, kind: &Kind) -> Result<(), Refusal> {
         let state = self.after.clone();
         for (id, name) in kind.objects(&state, &self.open.caller.user) {
-            let Some(name) = name.filter(|name| set_of(&state, kind, name) == self.set.as_deref()) else { continue };
-            if self.document.declared.contains_key(&(kind.table.entity, name.to_owned())) {
-                continue;
-            }
+            let Some(name) = name.filter(|name| self.is_dropped(kind.table.entity, name)) else { continue };
             if let Some(reason) = reason_to_keep(&state, kind, name) {
-                self.say(&format!("# {} {name} stays, because {reason}", kind.word));
+                self.say(&format!("# {} {name} stays, because {reason}", kind.word()));
                 continue;
             }
-            let origin = format!("delete {} {name}", kind.word);
+            let origin = format!("delete {} {name}", kind.word());
             self.say(&format!("{origin}{}", loss(&state, kind, name)));
             let commands = Vec::from_iter((kind.table.delete)(&state, id));
             match self.rehearse(&commands) {
@@ -165,11 +237,18 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
         ObjectKind::Pool => {
             (state.ipam.pool(name)?.leases().len() > 0).then_some("it has VMs; prune again when they are gone")
         }
+        ObjectKind::Volume => Some("only 'blixard volume delete' deletes a volume"),
+        ObjectKind::Storage => {
+            let disks = state.vms.iter().map(|vm| &vm.volume.shared_storage);
+            let mut disks = disks.chain(state.volumes.iter().map(|volume| &volume.shared_storage));
+            disks.any(|id| storage::name_of(id.as_deref()) == name).then_some("it has disks")
+        }
         ObjectKind::User => {
             let is_among = |users: &[String]| users.iter().any(|user| user == name);
             let mut vms = state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting);
             let is_named = vms.any(|vm| *vm.owner == *name || is_among(&vm.spec.users))
                 || state.ipam.pools().any(|pool| is_among(pool.settings().users()))
+                || state.volumes.iter().any(|volume| *volume.owner == *name)
                 || state.hooks.iter().any(|hook| *hook.owner == *name);
             is_named.then_some("an owner= or a users= has that name; 'blixard user delete' revokes it now")
         }
@@ -189,23 +268,6 @@ fn loss(state: &State, kind: &Kind, name: &str) -> String {
 
 fn set_of<'s>(state: &'s State, kind: &Kind, name: &str) -> Option<&'s str> {
     state.set_of(&state.subject_named(kind.table.entity, name)?)
-}
-
-/// Such as `memory 1G -> 2G, tags (none) -> prod`.
-fn differences(old: &[Attr], new: &[Attr]) -> String {
-    let values = |attrs: &[Attr], key: &str| {
-        let values = Vec::from_iter(
-            attrs.iter().filter(|attr| attr.key == key).flat_map(|attr| &attr.value).map(|value| quote(value)),
-        );
-        if values.is_empty() { "(none)".to_owned() } else { values.join(" ") }
-    };
-    let keys = BTreeSet::from_iter(old.iter().chain(new).map(|attr| attr.key.as_str()));
-    let changed = keys.into_iter().filter(|key| values(old, key) != values(new, key)).map(|key| match key {
-        // It may hold a token, and reports end up in the logs of CI.
-        "url" | "env" => key.to_owned(),
-        _ => format!("{key} {} -> {}", values(old, key), values(new, key)),
-    });
-    Vec::from_iter(changed).join(", ")
 }
 
 /// The container image that this VM no longer has.
@@ -231,8 +293,8 @@ fn advice(state: &State, kind: &Kind, name: &str) -> Option<String> {
         }
         ObjectKind::Hook => {
             let hook = state.hooks.named(name)?;
-            let secret = hook.spec.secret.as_ref().filter(|secret| state.secret_for(&hook.owner, secret).is_err())?;
-            Some(format!("sends nothing until user '{}' has set the secret '{secret}'", hook.owner))
+            hook.spec.secret.as_ref().filter(|secret| state.secret_for(&hook.owner, secret).is_err())?;
+            Some(format!("sends nothing until user '{}' has set the secret that secret= names", hook.owner))
         }
         _ => None,
     }

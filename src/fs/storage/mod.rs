@@ -3,11 +3,13 @@
 mod render;
 
 use crate::access::privacy::Readers;
+use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
+use blixard_engine_state::HealthState;
 use blixard_engine_state::attr_table::Names;
 use blixard_engine_state::storage::{CephChanges, CephSpec};
 use blixard_engine_state::{Command, ObjectKind, Permission, State, StorageVerb};
@@ -72,6 +74,13 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::STORAGE,
     name: "storage",
+    facts: KindFacts {
+        attributes: Some(|| CephSpec::ATTRIBUTES.docs()),
+        keywords: &[("health", HealthState::WORDS)],
+        outcomes: &[("create", "error")],
+        holds_disks_as: &["storage_name"],
+        ..KindFacts::of("storage")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
@@ -123,7 +132,7 @@ fn usage(_state: &State) -> String {
     "# Adds a pool of an existing Ceph cluster.\n".to_owned() + &CephSpec::ATTRIBUTES.usage()
 }
 
-fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+pub(crate) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, CephSpec::ATTRIBUTES.names().as_slice(), "a storage")?;
     let name =
         attributes.parsed("name", parse_name)?.ok_or_else(|| Refusal::invalid("invalid storage: name= is missing"))?;

@@ -22,8 +22,10 @@ use super::core::qid::kind;
 use super::core::table::{
     BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext, Subdirectory,
 };
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::tofu::TofuVerb;
+use blixard_engine_state::tofu::WorkspaceSpec;
 use blixard_engine_state::{ObjectKind, Permission, WorkspaceId};
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -148,6 +150,12 @@ static VERSION_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::TOFU,
     name: "tofu",
+    facts: KindFacts {
+        attributes: Some(|| WorkspaceSpec::ATTRIBUTES.docs()),
+        keywords: &[("state", &["empty", "locked", "ready"])],
+        loss: Some("every version of its state"),
+        ..KindFacts::of("workspace")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

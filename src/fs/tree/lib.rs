@@ -41,6 +41,9 @@ pub enum Credential {
         serial: String,
         /// Milliseconds since the epoch.
         issued_ms: u64,
+        /// It is 0 in the logins that older releases have stored.
+        #[serde(default)]
+        expires_ms: u64,
     },
     /// A node of the cluster, acting for a user that it names.
     Node {
@@ -268,6 +271,12 @@ pub enum Sizing {
     Growing,
     /// It is generated for each open, and can only be read in order.
     Generated,
+    /// It is short and takes no [`StreamRequest`], so it is read whole to measure it.
+    Short,
+    /// Like `Short`, and it differs at every open.
+    Sample,
+    /// It takes no [`StreamRequest`] either, but reading it whole may take long.
+    Long,
 }
 
 impl Sizing {
@@ -276,6 +285,9 @@ impl Sizing {
         match name {
             "log" | "out" | "err" => Some(Sizing::Growing),
             "backup" | "disk" | "data" => Some(Sizing::Generated),
+            "export" | "tokens" | "efivars" | "tpm" => Some(Sizing::Short),
+            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" => Some(Sizing::Sample),
+            "list" | "json" | "get" | "leaks" => Some(Sizing::Long),
             _ => None,
         }
     }

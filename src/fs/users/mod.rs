@@ -3,6 +3,7 @@
 pub(super) mod tokens;
 
 use crate::access::privacy::Readers;
+use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -78,6 +79,7 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::USERS,
     name: "users",
+    facts: KindFacts { keywords: &[("role", Role::WORDS)], ..KindFacts::of("user") },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

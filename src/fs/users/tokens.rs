@@ -1,12 +1,15 @@
-//! `/users/NAME/tokens`: a read lists the user's tokens, and a write issues or revokes one. A new token is generated
-//! here and read back from the same open; the cluster stores only its hash.
+//! `/users/NAME/tokens` for admins, and `/tokens` for the caller's own. A read lists the tokens, and a write issues or
+//! revokes one. A new token is generated here and read back from the same open; the cluster stores only its hash.
 
 use super::user;
 use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
+use blixard_engine_state::user::token::{Issuer, Token};
 use blixard_engine_state::{Command, TokenVerb};
+use blixard_engine_state::{User, UserId};
+use blixard_fs_tree::Credential;
 use blixard_fs_tree::logins;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs, columns::Table, duration, time::rfc3339, unknown};
@@ -20,7 +23,15 @@ pub(crate) const USAGE: &str = "\
 # revoke token=ID                           also closes the connections that use it
 ";
 
+const DAY_MS: u64 = 86_400_000;
+/// The validity of a token that users issue to themselves.
+const OWN_DEFAULT_MS: u64 = 30 * DAY_MS;
+const OWN_MAX_MS: u64 = 365 * DAY_MS;
+
 struct TokensHandle {
+    /// None for an anonymous caller.
+    user: Option<UserId>,
+    is_own: bool,
     open: OpenContext,
     readable: bool,
     /// The list at the open, which reads return until the first write.
@@ -29,19 +40,33 @@ struct TokensHandle {
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let (open, list) = (OpenContext::of(request), list(request)?.into());
-    Ok(Arc::new(TokensHandle { open, readable: mode.read, list, reply: ReplyBuffer::default() }))
+    Ok(handle(request, Some(user(request)?), false, mode))
 }
 
-fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
+pub(crate) fn open_own(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(handle(request, request.state.users.named(&request.caller.user), true, mode))
+}
+
+fn handle(request: &RequestContext<'_>, user: Option<&User>, is_own: bool, mode: OpenMode) -> Arc<dyn Handle> {
+    Arc::new(TokensHandle {
+        user: user.map(|user| user.id),
+        is_own,
+        open: OpenContext::of(request),
+        readable: mode.read,
+        list: list(request, user.map_or(&[], |user| &user.tokens)).into(),
+        reply: ReplyBuffer::default(),
+    })
+}
+
+fn list(request: &RequestContext<'_>, tokens: &[Token]) -> String {
     let now_ms = request.server.now().unwrap_or(request.state.now()).millis();
     let mut table = Table::new(&["id", "state", "issued", "expires", "comment"]);
-    for token in &user(request)?.tokens {
+    for token in tokens {
         let state = if token.is_expired(now_ms) { "expired" } else { "valid" };
         let expires = token.expires_ms.map_or("never".to_owned(), rfc3339);
         table.row([token.id(), state.to_owned(), rfc3339(token.issued_ms), expires, token.comment.clone()]);
     }
-    Ok(table.print())
+    table.print()
 }
 
 impl TokensHandle {
@@ -56,11 +81,12 @@ impl TokensHandle {
             Refusal::invalid("invalid text: write one line, 'issue [expires=30d] [comment=TEXT]' or 'revoke token=ID'")
         })?;
         let state = self.open.server.state();
-        let request = self.open.request(&state);
-        let user = user(&request)?;
+        let no_account = || Refusal::denied("no permission: tokens are for users with an account (see /me)");
+        let user = self.user.and_then(|id| state.users.get(id)).ok_or_else(no_account)?;
         let (verb, reply) = match word.key.as_str() {
             "issue" => self.issue(user.id.0, attrs)?,
-            "revoke" => (revoke(attrs)?, String::new()),
+            "revoke" if self.is_own => (TokenVerb::RevokeOwn { id: revoked_id(attrs)? }, String::new()),
+            "revoke" => (TokenVerb::Revoke { id: revoked_id(attrs)? }, String::new()),
             other => return Err(unknown("verb", other, &["issue", "revoke"])),
         };
         Ok((Command::Token { user: user.name.clone(), verb }, reply))
@@ -70,7 +96,7 @@ impl TokensHandle {
         logins::check_may_issue(&self.open.caller.credential)?;
         let attributes = Attributes::new(attrs, &["expires", "comment"], "issue")?;
         let parse_expiry = |text: &str| if text == "never" { Ok(None) } else { duration::parse(text).map(Some) };
-        let valid_ms = attributes.parsed("expires", parse_expiry)?.flatten();
+        let valid_ms = attributes.parsed("expires", parse_expiry)?;
         let comment = attributes.text("comment").unwrap_or_default().to_owned();
         if !self.readable {
             return Err(Refusal::invalid(
@@ -79,17 +105,35 @@ impl TokensHandle {
             ));
         }
         let (token, sha256) = token::generate(user_id)?;
-        Ok((TokenVerb::Issue { sha256, comment, valid_ms }, format!("{token}\n")))
+        if !self.is_own {
+            return Ok((TokenVerb::Issue { sha256, comment, valid_ms: valid_ms.flatten() }, format!("{token}\n")));
+        }
+        let issuer = issuer(&self.open.caller.credential)?;
+        let Some(valid_ms @ ..=OWN_MAX_MS) = valid_ms.unwrap_or(Some(OWN_DEFAULT_MS)) else {
+            return Err(Refusal::invalid("invalid expires=: the limit is 365d; an admin can issue a longer token"));
+        };
+        Ok((TokenVerb::IssueOwn { sha256, comment, valid_ms, issuer }, format!("{token}\n")))
     }
 }
 
-fn revoke(attrs: &[Attr]) -> Result<TokenVerb, Refusal> {
+/// A stolen token must not be able to prolong itself.
+fn issuer(credential: &Credential) -> Result<Issuer, Refusal> {
+    match credential.clone() {
+        Credential::Uid(uid) => Ok(Issuer::Uid(uid)),
+        Credential::Certificate { serial, issued_ms, expires_ms, .. } => {
+            Ok(Issuer::Certificate { serial, issued_ms, expires_ms })
+        }
+        _ => Err(Refusal::denied("no permission: you can issue a token only with your certificate, or on a node")),
+    }
+}
+
+fn revoked_id(attrs: &[Attr]) -> Result<String, Refusal> {
     let id = Attributes::new(attrs, &["token"], "revoke")?.text("token").unwrap_or_default();
     // The text is neither quoted nor submitted, because it may be a token itself.
     if id.is_empty() || id.len() > 16 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(Refusal::invalid("invalid revoke: give token=ID, with an id that 'blixard token list' shows"));
     }
-    Ok(TokenVerb::Revoke { id: id.to_lowercase() })
+    Ok(id.to_lowercase())
 }
 
 impl Handle for TokensHandle {

@@ -1,12 +1,14 @@
 //! `vms/ID/console`: the serial console, full duplex through one open.
 
 use super::following;
+use super::session_log;
 use crate::core::exclusive::Checkout;
 use crate::core::handles::{OpenContext, slice};
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine_hypervisor::Console;
 use blixard_engine_state::VmId;
+use blixard_engine_state::vm::session::Session;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
 use bytes::{Bytes, BytesMut};
@@ -29,7 +31,7 @@ fn open_on_current_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<
     if let Some(forwarded) = forward::open_vm_file(request, "console", mode, None)? {
         return Ok(forwarded);
     }
-    Ok(Arc::new(ConsoleHandle { shared: Arc::new(ConsoleShared::new(OpenContext::of(request), mode.nonblock)) }))
+    Ok(Arc::new(ConsoleHandle { shared: Arc::new(ConsoleShared::new(OpenContext::of(request), mode)) }))
 }
 
 /// The connection to the VM's console.
@@ -47,7 +49,7 @@ struct ConsoleOutput {
 
 struct ConsoleShared {
     open: OpenContext,
-    nonblock: bool,
+    mode: OpenMode,
     connection: OnceCell<ConsoleConnection>,
 }
 
@@ -56,13 +58,17 @@ struct ConsoleHandle {
 }
 
 impl ConsoleShared {
-    fn new(open: OpenContext, nonblock: bool) -> ConsoleShared {
-        ConsoleShared { open, nonblock, connection: OnceCell::new() }
+    fn new(open: OpenContext, mode: OpenMode) -> ConsoleShared {
+        ConsoleShared { open, mode, connection: OnceCell::new() }
     }
 
     async fn connection(&self) -> Result<&ConsoleConnection, Refusal> {
         let connect = || async {
             let Console { output: chunks, input } = self.open.server.host().console(VmId(self.open.object)).await?;
+            // A program such as `grep -r` only passes by.
+            if self.mode.write || !self.mode.nonblock {
+                session_log::record(&self.open, Session::Console)?;
+            }
             Ok(ConsoleConnection { input, output: Mutex::new(Some(ConsoleOutput { chunks, rest: Bytes::new() })) })
         };
         self.connection.get_or_try_init(connect).await
@@ -72,7 +78,7 @@ impl ConsoleShared {
         let connection = self.connection().await?;
         let mut checkout = Checkout::take(&connection.output)?;
         match checkout.get() {
-            Some(output) => Ok(output.read(count, self.nonblock).await),
+            Some(output) => Ok(output.read(count, self.mode.nonblock).await),
             None => Ok(Bytes::new()),
         }
     }

@@ -3,12 +3,14 @@
 //! A VNC session has state in the VM's process, so it ends with a migration, and the viewer connects again.
 
 use super::render;
+use super::session_log;
 use crate::core::handles::OpenContext;
 use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine_hypervisor::{HypervisorError, Screen};
 use blixard_engine_state::VmId;
+use blixard_engine_state::vm::session::Session;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;
@@ -97,6 +99,7 @@ impl Viewer {
     async fn socket(&self) -> Result<&Socket, Refusal> {
         let connect = || async {
             let (output, input) = with_screen(&self.open, |screen| screen.viewer()).await?.into_split();
+            session_log::record(&self.open, Session::Vnc)?;
             Ok(Socket { output: output.into(), input: input.into(), runtime: runtime::Handle::current() })
         };
         self.socket.get_or_try_init(connect).await

@@ -16,6 +16,7 @@ pub(crate) mod lost;
 mod migration;
 pub(super) mod publish;
 mod render;
+pub(crate) mod session_log;
 mod snapshots;
 mod stats;
 pub(super) mod userdata;
@@ -28,7 +29,9 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
+use crate::core::facts::KindFacts;
 use blixard_engine::local::vm_disks::FirmwareState;
+use blixard_engine_state::{ActualState, DesiredState, HealthState, VmSpec};
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VmId, VmVerb};
 use blixard_text::{Refusal, duration};
 
@@ -255,6 +258,29 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::VMS,
     name: "vms",
+    facts: KindFacts {
+        attributes: Some(|| VmSpec::ATTRIBUTES.docs()),
+        keywords: &[
+            ("state", ActualState::WORDS),
+            ("state", &["suspended"]),
+            ("desired", DesiredState::WORDS),
+            ("health", HealthState::WORDS),
+            ("service", &["preparing", "starting", "running", "restarting", "failed"]),
+            ("node_lost", &["yes", "no"]),
+            ("disk_missing", &["yes", "no"]),
+            ("container", &["yes", "no"]),
+        ],
+        outcomes: &[
+            ("attach", "device_error"),
+            ("detach", "device_error"),
+            ("add-nic", "device_error"),
+            ("remove-nic", "device_error"),
+            ("eject", "device_error"),
+            ("insert", "device_error"),
+            ("move", "disk_job_error"),
+        ],
+        ..KindFacts::of("vm")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

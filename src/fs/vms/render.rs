@@ -145,6 +145,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("desired", vm.desired)
         .optional_line("uncommitted", vm.is_uncommitted().then_some("yes"))
         .optional_line("node", node_name(request.state, vm))
+        .optional_line("node-lost", request.state.is_on_lost_node(vm).then_some("yes"))
         .optional_line(
             "moving-to",
             vm.operations.reserved().and_then(|id| request.state.nodes.get(id)).map(|node| node.name.as_str()),
@@ -284,6 +285,7 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
         (!vm.volume.snapshots.is_empty()).then(|| vm.volume.snapshots.iter().map(snapshot_json).collect::<Value>());
     let entries = [
         ("identity", Some(vm.identity().to_string().into())),
+        ("node_lost", state.is_on_lost_node(vm).then_some(true.into())),
         ("container", vm.is_container().then_some(true.into())),
         ("service", vm.service_state().map(Value::from)),
         ("first_image", vm.first_image.as_deref().map(Value::from)),
@@ -367,7 +369,7 @@ pub(crate) static ALL_JSON: Listing = Listing {
 pub(crate) static LIST: Listing = Listing {
     count: |state| state.vms.iter().len(),
     format: ListingFormat::Columns(
-        &["id", "name", "state", "node", "ip", "created", "health", "owner", "tags", "users", "service"],
+        &["id", "name", "state", "node", "ip", "created", "health", "owner", "tags", "users", "service", "node-lost"],
         |state, reader, after| {
             Box::new(
                 state
@@ -393,5 +395,6 @@ fn row(state: &State, vm: &Vm) -> Vec<String> {
         vm.spec.tags.join(","),
         vm.spec.users.join(","),
         vm.service_state().unwrap_or_default().to_owned(),
+        if state.is_on_lost_node(vm) { "yes".to_owned() } else { String::new() },
     ]
 }

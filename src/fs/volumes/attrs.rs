@@ -39,8 +39,12 @@ pub(super) fn usage(_state: &State) -> String {
         + &attribute_docs().map(|doc| doc.usage()).concat()
 }
 
-pub(super) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &attribute_docs().map(|doc| doc.name), "a volume")?;
+pub(crate) fn checked(attrs: &[Attr]) -> Result<Attributes<'_>, Refusal> {
+    Attributes::new(attrs, &attribute_docs().each_ref().map(|doc| &*doc.name), "a volume")
+}
+
+pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
+    let attributes = checked(attrs)?;
     let name =
         attributes.parsed("name", parse_name)?.ok_or_else(|| Refusal::invalid("invalid volume: name= is missing"))?;
     let source = match (attributes.parsed("image", parse_name)?, attributes.text("from"), attributes.text("size")) {
@@ -74,7 +78,7 @@ pub(super) fn set(attributes: &Attributes<'_>) -> Result<VolumeVerb, Refusal> {
         .ok_or_else(|| Refusal::invalid("invalid set: no attribute was given; read ctl for the list"))
 }
 
-fn changes(attributes: &Attributes<'_>) -> Result<VolumeChanges, Refusal> {
+pub(crate) fn changes(attributes: &Attributes<'_>) -> Result<VolumeChanges, Refusal> {
     let mut bytes = attributes.parsed("size", |text| size::parse(text.strip_prefix('+').unwrap_or(text)))?;
     Ok(VolumeChanges {
         added_bytes: bytes.take_if(|_| attributes.text("size").is_some_and(|text| text.starts_with('+'))),

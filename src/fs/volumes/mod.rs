@@ -1,6 +1,6 @@
 //! `/volumes`: disks that exist apart from any VM.
 
-mod attrs;
+pub(crate) mod attrs;
 mod render;
 
 pub(crate) use attrs::attribute_docs;
@@ -11,6 +11,8 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, json, streams};
 use super::vms::disk;
+use crate::core::facts::KindFacts;
+use blixard_engine_state::volume::named::VolumeState;
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VolumeId, VolumeVerb};
 use blixard_text::Refusal;
 
@@ -102,6 +104,13 @@ static OBJECT_FILES: &[FileDef] = &[
 pub(super) static KIND: KindTable = KindTable {
     number: kind::VOLUMES,
     name: "volumes",
+    facts: KindFacts {
+        attributes: Some(|| attribute_docs().into()),
+        keywords: &[("state", VolumeState::WORDS)],
+        outcomes: &[("create", "error")],
+        loss: Some("all its data"),
+        ..KindFacts::of("volume")
+    },
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,

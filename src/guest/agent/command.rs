@@ -4,10 +4,12 @@ use super::account::{self, Account};
 use super::container;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
+use crate::connection;
+use crate::input::{Input, InputEnd, input_closed};
 use blixard_guest::container::ContainerConfig;
 use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason, GuestUsage};
 use blixard_guest::session::{SessionSpec, WindowSize};
-use blixard_text::{Code, Refusal};
+use blixard_text::Refusal;
 use blixard_util::task::{Task, TaskKind};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
@@ -26,6 +28,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use wait4::{ResUse, Wait4};
 
+static CONNECTION: TaskKind = TaskKind::new("guest-connection");
 static REAPER: TaskKind = TaskKind::new("command-reaper");
 
 /// The default environment, which a command can override.
@@ -89,17 +92,9 @@ impl JobProcesses {
     }
 }
 
-/// A command's stdin.
-#[derive(Debug, Default)]
-struct CommandStdin {
-    /// None once stdin is closed.
-    pipe: Option<pipe::Sender>,
-    written_bytes: u64,
-}
-
 #[derive(Debug)]
 pub(super) struct GuestCommand {
-    input: Mutex<CommandStdin>,
+    input: Arc<Mutex<Input>>,
     /// Standard output and error.
     pub(super) outputs: [Arc<GuestOutputBuffer>; 2],
     kind: GuestCommandKind,
@@ -119,6 +114,8 @@ enum GuestCommandKind {
     },
     /// An exec session.
     Session(Session),
+    /// A TCP connection, which has no process.
+    Connection { closed: CancellationToken },
 }
 
 impl GuestCommand {
@@ -131,7 +128,7 @@ impl GuestCommand {
                 let (exited, mut collectors) = (CancellationToken::new(), Vec::new());
                 for (output, pipe) in outputs.iter().cloned().zip(pipes) {
                     let exited = exited.clone();
-                    collectors.push(COLLECTOR.spawn(async move { output.fill_from(&pipe, exited).await }));
+                    collectors.push(COLLECTOR.spawn(async move { drop(output.fill_from(&pipe, exited).await) }));
                 }
                 // The child must be reaped even if the command is dropped. After a panic, `ended` fails.
                 REAPER.spawn(watch_exit(child, processes.clone(), exited, exit_sender, spec.dir.clone())).detach();
@@ -140,16 +137,11 @@ impl GuestCommand {
             Err(error) => {
                 outputs.iter().for_each(|output| output.finish());
                 let reason = GuestExitReason::SpawnFailed(error.to_string());
-                exit_sender.send_replace(Some(GuestExit {
-                    reason,
-                    out_of_memory: false,
-                    leaves_files: false,
-                    usage: None,
-                }));
+                exit_sender.send_replace(Some(reason.into()));
                 (None, GuestCommandKind::SpawnFailed)
             }
         };
-        GuestCommand { input: Mutex::new(CommandStdin { pipe: input, written_bytes: 0 }), outputs, kind, ended }
+        GuestCommand { input: Arc::new(Input::new(input).into()), outputs, kind, ended }
     }
 
     pub(super) fn start_session(spec: &SessionSpec) -> io::Result<GuestCommand> {
@@ -159,63 +151,63 @@ impl GuestCommand {
         let reaper = REAPER.spawn(async move {
             let reason = exit_reason(&reap(child).await.map(|reaped| reaped.status));
             exited.cancel();
-            exit_sender.send_replace(Some(GuestExit {
-                reason,
-                out_of_memory: false,
-                leaves_files: false,
-                usage: None,
-            }));
+            exit_sender.send_replace(Some(reason.into()));
         });
         reaper.detach();
-        let input = Mutex::new(CommandStdin { pipe: Some(input), written_bytes: 0 });
+        let input = Arc::new(Input::new(Some(input)).into());
         Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Session(session), ended })
+    }
+
+    pub(super) fn connect(spec: &SessionSpec) -> io::Result<GuestCommand> {
+        let addresses = Vec::from_iter(spec.argv.iter().filter_map(|address| address.parse().ok()));
+        let outputs = <[Arc<GuestOutputBuffer>; 2]>::default();
+        let input = Arc::<Mutex<Input>>::default();
+        let unconnected = input.clone().try_lock_owned().map_err(io::Error::other)?;
+        let (exit_sender, ended) = watch::channel(None);
+        let buffers = outputs.clone();
+        let closed = CancellationToken::new();
+        let relay = closed.clone().run_until_cancelled_owned(connection::run(addresses, unconnected, outputs.clone()));
+        let task = CONNECTION.spawn(async move {
+            let is_whole = relay.await == Some(true);
+            buffers.iter().for_each(|buffer| buffer.finish());
+            exit_sender.send_replace(Some(GuestExitReason::Code((!is_whole).into()).into()));
+        });
+        task.detach();
+        Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Connection { closed }, ended })
+    }
+
+    pub(super) fn is_connection(&self) -> bool {
+        matches!(self.kind, GuestCommandKind::Connection { .. })
     }
 
     /// Writes to stdin at `offset`, skipping bytes that were already written.
     pub(super) async fn write_stdin(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
-        let GuestCommandKind::Session(session) = &self.kind else { return self.write_input(offset, bytes).await };
+        let write = async { self.input.lock().await.write(offset, bytes).await };
+        let finished = async {
+            match &self.kind {
+                GuestCommandKind::Session(session) => session.finished().await,
+                GuestCommandKind::Connection { closed } => closed.cancelled().await,
+                _ => std::future::pending().await,
+            }
+        };
         // A daemon may hold the pipe open and never read it.
         tokio::select! {
             biased;
-            () = session.finished() => Err(input_closed()),
-            written = self.write_input(offset, bytes) => written,
+            () = finished => Err(input_closed()),
+            written = write => written,
         }
-    }
-
-    async fn write_input(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
-        let mut input = self.input.lock().await;
-        let skip = usize::try_from(input.written_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
-        if offset > input.written_bytes {
-            return Err(Refusal::invalid(format!(
-                "invalid offset: only {} bytes have been written",
-                input.written_bytes
-            )));
-        }
-        let mut rest = bytes.get(skip..).unwrap_or_default();
-        while !rest.is_empty() {
-            let pipe = input.pipe.as_ref().ok_or_else(input_closed)?;
-            // Count every partial write, so that a cancelled write can be resumed.
-            match pipe.writable().await.and_then(|()| pipe.try_write(rest)) {
-                Ok(written) => {
-                    input.written_bytes += written as u64;
-                    rest = rest.get(written..).unwrap_or_default();
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(_) => input.pipe = None,
-            }
-        }
-        Ok(bytes.len())
     }
 
     /// Closes stdin.
     pub(super) async fn close_stdin(&self) {
-        self.input.lock().await.pipe = None;
+        self.input.lock().await.close(InputEnd::Complete);
     }
 
     /// Signals all of the command's remaining processes.
     pub(super) fn signal(&self, signal: Signal) {
         match (&self.kind, rustix::process::Signal::from_named_raw(signal as i32)) {
             (GuestCommandKind::Job { processes, .. }, _) if self.ended.borrow().is_none() => processes.signal(signal),
+            (GuestCommandKind::Connection { closed }, _) => closed.cancel(),
             (GuestCommandKind::Session(session), Some(signal)) => session.signal(signal),
             _ => {}
         }
@@ -233,7 +225,7 @@ impl GuestCommand {
     pub(super) fn abandon(&self) {
         match &self.kind {
             GuestCommandKind::Session(session) => session.hang_up(),
-            GuestCommandKind::Job { .. } | GuestCommandKind::SpawnFailed => self.signal(Signal::SIGKILL),
+            _ => self.signal(Signal::SIGKILL),
         }
     }
 
@@ -242,10 +234,6 @@ impl GuestCommand {
         let known = ended.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
         known.ok_or_else(|| Refusal::fault("the exit status is unknown"))
     }
-}
-
-fn input_closed() -> Refusal {
-    Refusal::new(Code::BadFile, "the command's stdin is closed")
 }
 
 struct SpawnedJob {

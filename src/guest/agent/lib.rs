@@ -8,10 +8,12 @@
 mod account;
 mod cloud_init;
 mod command;
+mod connection;
 mod container;
 mod disks;
 mod file_system;
 mod freeze;
+mod input;
 mod leader;
 mod output_buffer;
 mod port;

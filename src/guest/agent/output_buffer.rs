@@ -62,8 +62,14 @@ impl GuestOutputBuffer {
 
     /// Buffers output until the pipe's last writer closes it or the main process has `exited`. After the exit, only
     /// data already in the pipe is read.
-    pub(super) async fn fill_from(&self, pipe: &Receiver, exited: CancellationToken) {
+    pub(super) async fn fill_from(&self, pipe: &Receiver, exited: CancellationToken) -> io::Result<()> {
         let _guard = FailOnPanic(self);
+        let filled = self.fill(pipe, exited).await;
+        self.finish();
+        filled
+    }
+
+    async fn fill(&self, pipe: &Receiver, exited: CancellationToken) -> io::Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut changes = self.changed.subscribe();
         // Limits the reads after the exit: a daemon may keep writing forever.
@@ -85,21 +91,25 @@ impl GuestOutputBuffer {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     tokio::select! {
-                        ready = pipe.readable() => if ready.is_err() { break },
+                        ready = pipe.readable() => ready?,
                         () = exited.cancelled() => {}
                     }
                     continue;
                 }
-                read => read.unwrap_or(0),
+                read => read?,
             };
             if read == 0 {
                 break;
             }
             remaining = remaining.map(|bytes| bytes.saturating_sub(read as u64));
-            self.window().bytes.extend_from_slice(chunk.get(..read).unwrap_or_default());
-            self.notify_changed();
+            self.append(chunk.get(..read).unwrap_or_default());
         }
-        self.finish();
+        Ok(())
+    }
+
+    pub(super) fn append(&self, bytes: &[u8]) {
+        self.window().bytes.extend_from_slice(bytes);
+        self.notify_changed();
     }
 
     /// Marks the end of the output.

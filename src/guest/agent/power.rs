@@ -56,6 +56,7 @@ pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
         |error: rustix::io::Errno| Refusal::fault(format!("the guest kernel returned an error: {error}"));
     match verb.split_once(' ').unwrap_or((verb, "")) {
         ("ping", "") => Ok(()),
+        ("has", name) if blixard_guest::Feature::ALL.iter().any(|feature| feature.name() == name) => Ok(()),
         ("poweroff", "") => {
             POWER_OFF.spawn(power_off()).detach();
             Ok(())

@@ -78,7 +78,7 @@ impl Session {
         let (exited, released, is_terminal) = (self.exited.clone(), self.released.clone(), self.terminal.is_some());
         async move {
             tokio::select! {
-                () = output.fill_from(&source, exited.clone()) => {}
+                _ = output.fill_from(&source, exited.clone()) => {}
                 // Closing the master hangs up the terminal.
                 () = released.cancelled() => if is_terminal && !exited.is_cancelled() { return },
             }

@@ -74,9 +74,11 @@ struct CommandTable {
 
 impl CommandTable {
     /// Checks the limit and allocates a number.
-    fn next_number(&mut self) -> Result<u64, Refusal> {
-        if self.by_number.len() >= COMMANDS_MAX {
-            return Err(Refusal::no_space(format!("no capacity: the limit is {COMMANDS_MAX} commands")));
+    fn next_number(&mut self, is_connection: bool) -> Result<u64, Refusal> {
+        // The host may open a connection before its release of another has arrived.
+        let limit = COMMANDS_MAX + if is_connection { blixard_guest::CONNECTIONS_MAX } else { 0 };
+        if self.by_number.values().filter(|command| command.is_connection() == is_connection).count() >= limit {
+            return Err(Refusal::no_space(format!("no capacity: the limit is {limit} commands")));
         }
         self.last_number += 1;
         Ok(self.last_number)
@@ -112,7 +114,7 @@ impl GuestTree {
     fn start(&self, line: &str) -> Result<u64, Refusal> {
         let spec = GuestCommandSpec::parse(line)?;
         let mut commands = self.commands();
-        let number = commands.next_number()?;
+        let number = commands.next_number(false)?;
         commands.tmpfs_dirs.extend(spec.disk_bytes.map(|_| PathBuf::from(&spec.dir)));
         commands.by_number.insert(number, Arc::new(GuestCommand::start(&spec)));
         Ok(number)
@@ -122,9 +124,11 @@ impl GuestTree {
         // Not trimmed: an argument may end with Unicode white space.
         let spec = SessionSpec::parse(blixard_text::attrs::utf8(data)?)?;
         let mut commands = self.commands();
-        let number = commands.next_number()?;
+        let number = commands.next_number(spec.is_connection())?;
+        let command =
+            if spec.is_connection() { GuestCommand::connect(&spec) } else { GuestCommand::start_session(&spec) };
         let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
-        commands.by_number.insert(number, Arc::new(GuestCommand::start_session(&spec).map_err(failed)?));
+        commands.by_number.insert(number, Arc::new(command.map_err(failed)?));
         Ok(number)
     }
 

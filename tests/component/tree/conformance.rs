@@ -148,10 +148,10 @@ async fn mode_bits_match_the_actual_access() {
     );
     assert!(writable(1001).contains("/vms/3/ctl") && writable(1001).contains("/vms/new"));
     assert!(!writable(1001).contains("/vms/1/ctl") && !writable(1001).contains("/ipam/new"));
-    // A viewer or unknown user can only write stream positions, queries and login requests.
+    // A viewer or unknown user can only write stream positions, queries and requests for their own credentials.
     for uid in [1002, 4_000_000_000] {
         assert!(
-            writable(uid).iter().all(|path| ["events", "log", "login"].contains(&name(path))
+            writable(uid).iter().all(|path| ["events", "log", "login", "tokens"].contains(&name(path))
                 || *path == "/jobs/ctl"
                 || path.starts_with("/history/query")),
             "{uid}: {:?}",

@@ -4,6 +4,7 @@ use super::harness::{Cluster, read_all, write};
 use crate::support::wait::wait_for_async;
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_SHARING;
+use blixard::engine::state::user::token::Issuer;
 use blixard::engine::state::{Command, Principal, TOKENS_MAX, TokenVerb};
 use blixard::fs::tree::{Credential, Tree};
 use blixard::text::{Code, Refusal};
@@ -104,4 +105,21 @@ async fn tokens_need_the_new_rules_and_do_not_survive_a_restore() {
     request(&cluster, "ann", "issue").await.unwrap();
     let restored = cluster.engine.state().restored(&FirstNode { name: "two", address: "", release: "0", now_ms: 0 });
     assert!(restored.unwrap().users.named("ann").unwrap().tokens.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_own_token_ends_with_its_credential() {
+    let cluster = Cluster::new().await;
+    let ann = || cluster.engine.state().users.named("ann").unwrap().clone();
+    let issue = async |by: &str, number, issuer| {
+        let verb = TokenVerb::IssueOwn { sha256: [number; 32], comment: String::new(), valid_ms: 86_400_000, issuer };
+        cluster.engine.submit(Principal::User(by.into()), vec![Command::Token { user: "ann".into(), verb }]).await
+    };
+    let uid = Issuer::Uid(ann().uid.unwrap());
+    assert_eq!(issue("bob", 1, uid.clone()).await.unwrap_err().code, Code::Denied);
+    issue("ann", 1, uid).await.unwrap();
+    let expires_ms = cluster.engine.state().now().millis() + 3_600_000;
+    issue("ann", 2, Issuer::Certificate { serial: "ab".into(), issued_ms: u64::MAX, expires_ms }).await.unwrap();
+    cluster.write("users/ann/ctl", "set uid=4242").await.unwrap();
+    assert_eq!(Vec::from_iter(ann().tokens.iter().map(|token| token.expires_ms)), [Some(expires_ms)]);
 }

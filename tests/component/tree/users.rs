@@ -21,6 +21,7 @@ const TABLE: &str = "
 /sync               r   r   r   r   r
 /me                 r   r   r   r   r
 /schema             r   r   r   r   r
+/tokens             rw  rw  rw  rw  rw
 /login              rw  rw  rw  rw  rw
 /events             rw  rw  rw  rw  rw
 /log                rw  rw  rw  rw  -
@@ -347,7 +348,7 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     assert_eq!(
         only(names(QidPath::ROOT, 0, 99)),
-        ["README", "version", "events", "err", "sync", "me", "schema", "login", "vms"]
+        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "vms"]
     );
     let vms = cluster.find("vms").unwrap();
     let visible = only(names(vms, 0, 99));
@@ -422,8 +423,12 @@ async fn user_files_confine_revoke_and_delete() {
     assert!(text.contains("\nrole viewer\n") && text.contains("\nuid 54321\n"), "{text}");
     cluster.write("users/con/ctl", "revoke cert=AB12\nrevoke cert=cd").await.unwrap();
     assert!(cluster.read("users/con/status").await.contains("\nrevoked ab12,cd\n"));
-    let certificate =
-        |serial: &str| Credential::Certificate { name: "con".into(), serial: serial.into(), issued_ms: u64::MAX };
+    let certificate = |serial: &str| Credential::Certificate {
+        name: "con".into(),
+        serial: serial.into(),
+        issued_ms: u64::MAX,
+        expires_ms: u64::MAX,
+    };
     assert!(cluster.server.admit(&certificate("ab12")).is_err() && cluster.server.admit(&certificate("ab")).is_ok());
     assert_eq!(cluster.server.caller(&certificate("ab12"), "", "").user, "none");
     assert_eq!(cluster.server.caller(&certificate("ab"), "", "").user, "con");

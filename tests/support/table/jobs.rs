@@ -72,8 +72,8 @@ const VALUES: Rows = &[
     ("count=1000001", Invalid, "between 1 and 1000"),
     ("count=-1", Invalid, "whole number"),
     ("count=2 in=open", Invalid, "cannot be combined with in= or every="),
-    ("adapter=none", Invalid, "expected one of: cmd, argv"),
-    ("colour=red", Invalid, "expected one of: cmd, argv"),
+    ("adapter=none", Invalid, "--help, for the list"),
+    ("colour=red", Invalid, "--help, for the list"),
     ("cpu=2", Invalid, "did you mean 'cpus'?"),
 ];
 

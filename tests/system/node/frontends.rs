@@ -99,7 +99,9 @@ fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path
 /// A stream that has a size over FUSE only.
 pub fn is_measured_stream(path: &Path) -> bool {
     let is_output = path.starts_with("jobs") && (path.ends_with("out") || path.ends_with("err"));
-    is_output || path.ends_with("disk") || path == Path::new("backup") || path == Path::new("log")
+    is_output
+        || ["disk", "tokens", "stats", "usage", "vm-usage"].iter().any(|name| path.ends_with(name))
+        || ["backup", "log", "export"].map(Path::new).contains(&path)
 }
 
 #[test]
@@ -304,6 +306,7 @@ fn every_file_follows_its_format() {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
             }
             "wait" if path.starts_with("storage") => assert_eq!(text, "healthy\n"),
+            "wait" if path.starts_with("nodes") => assert_eq!(text, "open\n"),
             "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),
             "wait" => assert!(["running\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),

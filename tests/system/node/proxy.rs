@@ -170,7 +170,7 @@ fn plain_9p2000_creates_and_starts_a_vm_as_ann() {
 
     let second = format!("proxy {} --listen {}", secure.unix(), proxy.dial());
     expect(&mut blixard(dir, &second), 1, "it is in use");
-    let more: Vec<_> = (1..64).map(|_| PlainClient::attach(&proxy)).collect();
+    let more: Vec<_> = (1..400).map(|_| PlainClient::attach(&proxy)).collect();
     assert_eq!(UnixStream::connect(&proxy.socket).unwrap().read(&mut [0]).unwrap(), 0, "one client too many");
     drop(more);
 

@@ -89,7 +89,7 @@ fn directory(page: &mut Page, files: &[FileDoc]) {
 
 fn attribute(doc: &AttributeDoc) -> [String; 4] {
     let optional = |text: &Option<String>| prose(text.as_deref().unwrap_or_default());
-    let description = prose(doc.help) + if doc.is_repeatable { "; repeatable" } else { "" };
+    let description = prose(&doc.help) + if doc.is_repeatable { "; repeatable" } else { "" };
     [code(&format!("{}={}", doc.name, doc.form)), optional(&doc.default), optional(&doc.bounds), description]
 }
 

@@ -30,6 +30,22 @@ fn spec_files_are_exported_compared_and_applied() {
     run_with(&simulated(), "bash", "specs.sh", &[("OTHER", &other.dial())]);
 }
 
+#[test]
+fn the_first_guess_works() {
+    run_transcript(&simulated(), "bash", "first-guess.sh");
+}
+
+#[test]
+fn a_failed_backup_reaches_chats_and_mail() {
+    let mut node = simulated();
+    let programs = node.dir().to_str().unwrap().to_owned();
+    node.stop();
+    node.environment.push(("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap())));
+    node.start();
+    let receiver = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts/receiver.py");
+    run_with(&node, "bash", "notifications.sh", &[("PROGRAMS", &programs), ("RECEIVER", receiver)]);
+}
+
 mod guest {
     use super::*;
 

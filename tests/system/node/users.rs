@@ -199,7 +199,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     for (dial, identity) in [(secure.unix(), None), (secure.loopback(), None), (secure.tls(), Some(&*identity))] {
         assert_eq!(
             list_dir(&secure, &dial, identity, "/"),
-            "README version events err sync me schema login vms ",
+            "README version events err sync me schema login tokens vms ",
             "{dial}"
         );
         assert_eq!(list_dir(&secure, &dial, identity, "vms"), "list json events 1 web ", "{dial}");

@@ -7,6 +7,27 @@ $ for key in h e l l o; do vnc desk key $key; done; vnc desk key enter capture $
 $ eventually guest desk 'grep -x hello /typed'
 $ cp vms/desk/screen $SCRATCH/screen.png; head -c 4 $SCRATCH/screen.png | tail -c 3; echo
 PNG
+$ tar -C vms/desk -c screen | tar -xO | tail -c 8 | head -c 4; echo
+IEND
+
+# These viewers ask for exclusive access by default.
+$ Xvfb -displayfd 3 -nolisten tcp 3>$SCRATCH/x 2>/dev/null & x=$!; blixard console desk --vnc=5998 >/dev/null & relay=$!
+$ eventually test -s $SCRATCH/x; eventually grep -q ':176E 00000000:0000 0A' /proc/net/tcp
+$ view() { DISPLAY=:$(<$SCRATCH/x) HOME=$SCRATCH xtigervncviewer 127.0.0.1::5998 2>$SCRATCH/$1 & viewers+=($!); }
+$ for viewer in one two; do view $viewer; eventually grep 'Using pixel format' $SCRATCH/$viewer; done
+$ gvnccapture -q 127.0.0.1:98 $SCRATCH/gtk.png; ss -Htn state established '( dport = 5998 )' | wc -l
+2
+$ kill "${viewers[@]}" $relay $x; wait 2>/dev/null
+
+# Sessions are recorded, without their arguments.
+$ echo >vms/desk/console; blixard exec desk -- true hunter2
+$ sessions() { blixard sql --csv "select distinct name, actor, message from events where event = 'session' order by 3" | tr -d '\r'; }
+$ eventually eval 'sessions | grep true'; sessions
+name,actor,message
+desk,root,console
+desk,root,exec program=sh
+desk,root,exec program=true
+desk,root,vnc
 
 $ blixard image import rescue /usr/lib/grub-rescue/grub-rescue-cdrom.iso >/dev/null
 $ blixard image import ipxe /usr/lib/ipxe/ipxe.iso >/dev/null
@@ -34,6 +55,9 @@ blixard: ...is not running...
 $ launch plain disk=8M publish=8080:80 node=beta; blixard console plain --vnc
 blixard: ...has no display...
 [exit 1]
+$ rsync -a vms/plain/ $SCRATCH/copy 2>/dev/null; echo $?; cmp vms/plain/spec $SCRATCH/copy/spec; test ! -e $SCRATCH/copy/disk
+23
+[exit 23 0]
 $ ctl plain kill; blixard delete plain; blixard new vms image=tiny publish=8080:80
 4
 $ clean_up

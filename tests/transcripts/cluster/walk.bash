@@ -140,7 +140,7 @@ look() {
 
 look_inside() {
     if [ "$image" = container ]; then
-        inside 'found=$(echo $A $WORD $(cat /name name; stat -fc %t .; ps -o user,args | grep "[s]leep 1d"))
+        inside 'found=$(echo $A $WORD $(cat /name name; stat -fc %t .; ps -o user,args | grep "^app "))
             [ "$found" = "1 sesame second second ef53 app sleep 1d" ] || echo service $found'
     fi
     inside "token=none; [ ! -e /dev/token ] || read token </dev/token; echo token \$token; echo $1 >/dev/token

@@ -13,7 +13,7 @@ import { h } from "../../vendor/preact.js";
 
 const VMS_SHOWN = 5;
 /** The worst comes first. */
-const VM_PROBLEMS = ["failed", "unhealthy", "degraded", "waiting"];
+const VM_PROBLEMS = ["failed", "node-lost", "restarting", "unhealthy", "degraded", "waiting"];
 /** Keys of /status. */
 const COUNTED_PROBLEMS = {
   "storage-degraded": "a Ceph pool cannot be used",
@@ -68,6 +68,6 @@ function NodeProblem({ node }) {
 /** @param {{vm: Fields}} props */
 function VmProblem({ vm }) {
   const object = `vms/${vm.id}`;
-  const { data } = useFile(object, condition(vm) === vm.state ? "status" : "health", parseFields);
+  const { data } = useFile(object, condition(vm) === vm.health ? "health" : "status", parseFields);
   return item(badge(condition(vm)), link(object, vmName(vm)), data?.reason ?? data?.error ?? data?.why);
 }

@@ -7,7 +7,7 @@ import { useStore } from "../../live/store.js";
 import { el } from "../../ui/element.js";
 import { bytes, dateTime, percent, plural, vmName } from "../../ui/format.js";
 import { emptyState, link, nodeLink, pageHeader, tagList, whenLoaded } from "../../ui/layout.js";
-import { badge } from "../../ui/states.js";
+import { badge, shownState } from "../../ui/states.js";
 import { BrowsableTable } from "../../ui/table.js";
 import { useMemo } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
@@ -16,7 +16,7 @@ import { h } from "../../vendor/preact.js";
 const COLUMNS = [
   { key: "id", title: "ID", isNumeric: true, isOptional: true },
   { key: "name", title: "Name", cell: (vm) => link(`vms/${vm.id}`, el("strong", vmName(vm))) },
-  { key: "state", title: "State", cell: ({ state }) => badge(state) },
+  { key: "state", title: "State", cell: (vm) => badge(shownState(vm)) },
   { key: "health", title: "Health", isOptional: true, cell: ({ health }) => badge(health) },
   { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
   { key: "ip", title: "Address", isOptional: true },

@@ -7,7 +7,7 @@ import { el } from "../../ui/element.js";
 import { bytes, capitalised, plural, vmName } from "../../ui/format.js";
 import { transferProgress } from "../../ui/gauges.js";
 import { card, notice, objectPage, pageHeader, tagList } from "../../ui/layout.js";
-import { badge } from "../../ui/states.js";
+import { badge, shownState } from "../../ui/states.js";
 import { useEffect } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 import { ObjectEvents } from "../events.js";
@@ -61,7 +61,7 @@ export function VmPage({ id, tab = "summary" }) {
 function header(object, vm) {
   const name = vmName(vm);
   const facts = [vm.image, plural(Number(vm.cpus), "vCPU"), bytes(parseSize(vm.memory)), vm.ip, vm.node];
-  const badges = [badge(vm.state), vm.health !== "unknown" && badge(vm.health), tagList(vm.tags)];
+  const badges = [badge(shownState(vm)), vm.health !== "unknown" && badge(vm.health), tagList(vm.tags)];
   const verbs = vm.migration ? ["migrate-cancel", "stop"] : (VERBS_BY_STATE[vm.state] ?? ["start"]);
   return pageHeader(
     { title: name, badges, subtitle: facts.filter(Boolean).join(" · ") },

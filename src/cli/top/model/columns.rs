@@ -113,7 +113,7 @@ impl Content {
         let has_word = |row: &Row, field: &str| row.get(field).to_lowercase().contains(word);
         match self {
             Content::Text(field) | Content::Number(field) | Content::Condition(field) => has_word(row, field),
-            Content::State => has_word(row, "state"),
+            Content::State => has_word(row, "state") || state(row).contains(word),
             Content::Subject => {
                 has_word(row, "object") || cluster.subject(row).is_some_and(|subject| has_word(subject, "name"))
             }
@@ -125,6 +125,8 @@ impl Content {
 /// The state, or what is more notable about a running object: a narrow terminal has no column for that.
 pub fn state(row: &Row) -> &str {
     match (row.get("state"), row.get("schedule"), row.get("health")) {
+        _ if row.get("node-lost") == "yes" => "node-lost",
+        _ if row.get("service") == "restarting" => "restarting",
         ("up", schedule @ ("cordoned" | "draining" | "drained" | "leaving"), _) => schedule,
         ("up" | "running", _, health @ ("degraded" | "unhealthy")) => health,
         (state, ..) => state,

@@ -38,7 +38,7 @@ pub fn draw(frame: &mut Frame<'_>, area: Rect, cluster: &Cluster, view: &View) {
 fn cluster_facts(cluster: &Cluster) -> Facts<'_> {
     let value = |key| cluster.status(key).unwrap_or("-");
     let vms = &cluster.tables.vms.rows;
-    let running = vms.values().filter(|vm| vm.get("state") == "running").count();
+    let running = vms.values().filter(|vm| vm.get("state") == "running" && vm.get("node-lost").is_empty()).count();
     let are_all_up = cluster.tables.nodes.rows.values().all(Row::is_active);
     let mut facts = vec![
         ("health", theme::state(value("health").split([' ', ':']).next().unwrap_or_default())),
@@ -56,6 +56,7 @@ fn cluster_facts(cluster: &Cluster) -> Facts<'_> {
 fn object_facts(row: &Row) -> Facts<'_> {
     let keys = ["state", "health", "node", "ip", "role", "vms", "cpus"].into_iter();
     let fact = |key| match key {
+        "state" if row.get("node-lost") == "yes" => (key, theme::state("node-lost")),
         "state" | "health" => (key, theme::state(row.get(key))),
         _ => (key, Span::raw(row.get(key))),
     };

@@ -34,8 +34,9 @@ pub fn condition(text: &str) -> (&'static str, Style) {
     match text.split([' ', ':']).next().unwrap_or_default() {
         "running" | "up" | "healthy" | "back" | "migrated" => ("●", GOOD),
         "succeeded" => ("✓", GOOD),
-        "failed" | "dead" | "lost" | "down" | "unhealthy" | "timed" | "timed-out" | "migration-failed" => ("✗", BAD),
-        "degraded" | "unknown" | "cordoned" | "drained" | "paused" => ("▲", WARNING),
+        "failed" | "dead" | "lost" | "node-lost" | "down" | "unhealthy" | "timed" | "timed-out"
+        | "migration-failed" => ("✗", BAD),
+        "degraded" | "restarting" | "unknown" | "cordoned" | "drained" | "paused" => ("▲", WARNING),
         "starting" | "stopping" | "waiting" | "assigned" | "draining" | "leaving" | "deleting" => ("◐", WARNING),
         "stopped" | "cancelled" | "removed" => ("○", MUTED),
         _ => ("○", PLAIN),

@@ -2,7 +2,7 @@
 //! the host out of the guard's sight.
 
 use super::destination::{check_public, parse_url};
-use super::payload::{CONTENT_TYPE, SigningKey};
+use super::payload::{Payload, SigningKey};
 use super::retry::{SendError, parse_retry_after};
 use blixard_engine_state::hook::HookSpec;
 use blixard_text::duration;
@@ -58,14 +58,13 @@ impl HookClient {
     }
 
     /// Makes one attempt.
-    pub(super) async fn post(&self, id: &str, body: Vec<u8>) -> Result<(), SendError> {
+    pub(super) async fn post(&self, id: &str, Payload { headers, body }: Payload) -> Result<(), SendError> {
         let unix_seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let mut request = self
-            .client
-            .post(self.url.clone())
-            .header(header::CONTENT_TYPE, CONTENT_TYPE)
-            .header("webhook-id", id)
-            .header("webhook-timestamp", unix_seconds);
+        let mut request =
+            self.client.post(self.url.clone()).header("webhook-id", id).header("webhook-timestamp", unix_seconds);
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
         if let Some(key) = &self.key {
             request = request.header("webhook-signature", key.sign(id, unix_seconds, &body));
         }
@@ -112,7 +111,7 @@ mod tests {
         listener.set_nonblocking(true).unwrap();
         let url = format!("http://localhost:{}/", listener.local_addr().unwrap().port());
         let client = HookClient::new(&HookSpec { url, ..HookSpec::default() }, None).await.unwrap();
-        let message = client.post("id", Vec::new()).await.unwrap_err().message();
+        let message = client.post("id", Payload { headers: Vec::new(), body: Vec::new() }).await.unwrap_err().message();
         assert!(message.contains("allow-private=yes"), "{message}");
         assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     }

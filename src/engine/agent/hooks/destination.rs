@@ -1,5 +1,6 @@
 //! The rule for where a hook may send: public addresses only, unless an admin has set `allow-private=yes`.
 
+use blixard_engine_state::hook::MAILTO;
 use blixard_text::Refusal;
 use reqwest::Url;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -56,7 +57,7 @@ pub(super) fn check_public(address: IpAddr) -> Result<(), String> {
 
 /// Parses the URL of a hook. A literal address is checked here, because it never reaches the resolver.
 pub(super) fn parse_url(text: &str, allow_private: bool) -> Result<Url, String> {
-    const FORM: &str = "write https://HOST/PATH or http://HOST/PATH";
+    const FORM: &str = "write https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
     let url = Url::parse(text).map_err(|error| format!("{error}; {FORM}"))?;
     let host = url.host_str().filter(|_| ["http", "https"].contains(&url.scheme())).ok_or(FORM)?;
     // The parser would silently remove or encode them.
@@ -77,7 +78,11 @@ pub(super) fn parse_url(text: &str, allow_private: bool) -> Result<Url, String> 
 /// # Errors
 /// EINVAL with the reason.
 pub fn check_hook_url(text: &str, allow_private: bool) -> Result<(), Refusal> {
-    parse_url(text, allow_private).map(drop).map_err(|reason| Refusal::invalid(format!("invalid url=: {reason}")))
+    let checked = match text.strip_prefix(MAILTO) {
+        Some(recipients) => super::mail::check_recipients(recipients),
+        None => parse_url(text, allow_private).map(drop),
+    };
+    checked.map_err(|reason| Refusal::invalid(format!("invalid url=: {reason}")))
 }
 
 #[cfg(test)]

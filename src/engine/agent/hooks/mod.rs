@@ -3,8 +3,10 @@
 
 mod client;
 mod destination;
+mod mail;
 mod payload;
 mod retry;
+mod sentence;
 mod worker;
 
 pub use destination::check_hook_url;

@@ -1,15 +1,24 @@
-//! The form of a message on the wire: a CloudEvents 1.0 JSON body, and its Standard Webhooks signature.
+//! The form of a message on the wire: a body in the hook's format, and its Standard Webhooks signature.
+
+use std::cell::LazyCell;
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use blixard_engine_state::hook::HookFormat;
 use blixard_engine_state::hook::{Content, Hook, Message};
 use blixard_engine_state::{HookId, State, Subject};
 use blixard_text::time::rfc3339;
 use serde::Serialize;
+use serde_json::json;
 use zeroize::Zeroizing;
 
-pub(super) const CONTENT_TYPE: &str = "application/cloudevents+json";
+use super::sentence::Sentence;
+
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+/// The flag that keeps Discord from fetching a preview of a URL.
+const SUPPRESS_EMBEDS: u32 = 4;
 const KEY_PREFIX: &[u8] = b"whsec_";
 
 /// The `webhook-id` and CloudEvents `id`, the same in every attempt. The time distinguishes the messages of a cluster
@@ -44,7 +53,49 @@ enum Details<'a> {
     Gap { dropped: u64, first_seq: u64, last_seq: u64 },
 }
 
-pub(super) fn body(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Vec<u8>, String> {
+pub(super) struct Payload {
+    pub(super) headers: Vec<(&'static str, String)>,
+    pub(super) body: Vec<u8>,
+}
+
+impl Payload {
+    pub(super) fn of(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Payload, String> {
+        let sentence = LazyCell::new(|| Sentence::of(state, hook, &message.content));
+        let (content_type, body) = match hook.spec.format {
+            HookFormat::CloudEvents => ("application/cloudevents+json", cloud_event(state, hook, id, message)?),
+            HookFormat::Slack => (JSON, slack(&sentence.to_string()).into()),
+            HookFormat::Discord => (JSON, discord(&sentence.to_string()).into()),
+            HookFormat::Ntfy | HookFormat::Text => (TEXT, format!("{}\n", *sentence).into()),
+        };
+        let mut headers = vec![("content-type", content_type.to_owned())];
+        if hook.spec.format == HookFormat::Ntfy {
+            headers.push(("x-title", sentence.headline.clone()));
+            headers.push(("x-priority", if sentence.is_alarm { "high" } else { "default" }.to_owned()));
+        }
+        Ok(Payload { headers, body })
+    }
+}
+
+/// Slack's mentions and links are in angle brackets.
+fn slack(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    json!({"text": text, "mrkdwn": false, "link_names": false, "unfurl_links": false, "unfurl_media": false})
+        .to_string()
+}
+
+/// Discord always reads Markdown.
+fn discord(text: &str) -> String {
+    let mut content = String::new();
+    for character in text.chars() {
+        if r"\*_~`|<>[]@".contains(character) {
+            content.push('\\');
+        }
+        content.push(character);
+    }
+    json!({"content": content, "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}).to_string()
+}
+
+fn cloud_event(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Vec<u8>, String> {
     let own_subject = Subject::Hook(hook.id);
     let (subject, details) = match &message.content {
         Content::Event { event, name, owner } => {

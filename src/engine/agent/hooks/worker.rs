@@ -2,11 +2,14 @@
 //! delivery does not wait for the log. After a takeover, the uncommitted deliveries are repeated.
 
 use super::client::HookClient;
+use super::mail;
 use super::payload::{self, SigningKey};
 use super::retry::{RetryState, SendError};
+use super::sentence::Sentence;
 use crate::report::report;
 use crate::secrets::{KeyStore, open_secret};
 use blixard_engine::Engine;
+use blixard_engine_state::hook::MAILTO;
 use blixard_engine_state::hook::{Failure, FailureAction, Hook, HookVerb, Message};
 use blixard_engine_state::{Command, HookId, SecretId, State};
 use std::time::Duration;
@@ -107,14 +110,17 @@ impl Worker<'_> {
     }
 
     async fn send(&mut self, state: &State, hook: &Hook, message: &Message) -> Result<(), SendError> {
+        let id = payload::message_id(hook.id, message);
+        if let Some(recipients) = hook.spec.url.strip_prefix(MAILTO) {
+            return mail::send(recipients, &id, &Sentence::of(state, hook, &message.content), hook.spec.timeout_ms)
+                .await;
+        }
         let client = match self.session.client.take() {
             Some(client) => client,
             None => new_client(self.keys, hook).await.map_err(SendError::Local)?,
         };
         let client = self.session.client.insert(client);
-        let id = payload::message_id(hook.id, message);
-        let body = payload::body(state, hook, &id, message).map_err(SendError::Local)?;
-        client.post(&id, body).await
+        client.post(&id, payload::Payload::of(state, hook, &id, message).map_err(SendError::Local)?).await
     }
 
     async fn fail(&mut self, hook: &Hook, position: u64, error: &SendError) {

@@ -11,6 +11,11 @@ const DISK_BYTES_MIN: u64 = 8 << 10;
 const LISTED_MAX: usize = 8;
 /// Files that mark an archive as something else.
 const OTHER_KINDS: &[(&str, &str)] = &[
+    ("init", "an initrd"),
+    ("usr/lib/initrd-release", "an initrd"),
+    // An initrd may start with an archive of microcode.
+    ("kernel/x86/microcode/GenuineIntel.bin", "an initrd"),
+    ("kernel/x86/microcode/AuthenticAMD.bin", "an initrd"),
     ("etc/passwd", "a container's root file system"),
     ("rootfs/etc/passwd", "a container's root file system"),
     ("ova.xml", "an XVA of XenServer; export the disk as VHD instead"),

@@ -101,7 +101,8 @@ pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<Sourc
     let (manifest, blobs) = registry.manifest().await.map_err(|refusal| match refusal.code {
         Code::NotFound => Refusal::not_found(format!("{url} was not found: check its name and its tag or digest")),
         Code::Denied => Refusal::denied(format!(
-            "the registry denies access to {url}: check its name, and give secret= with USER:PASSWORD"
+            "the registry denies access to {url}: check its name, or store USER:PASSWORD with 'blixard secret set \
+             NAME' and give secret=NAME"
         )),
         _ => refusal,
     })?;

@@ -75,7 +75,7 @@ impl TarScanner {
         }
         self.position += bytes.len() as u64;
         if self.position.max(self.block_at) > UNPACKED_BYTES_MAX {
-            return Err(format!("its files exceed the limit of {} when unpacked", size::print(UNPACKED_BYTES_MAX)));
+            return Err(format!("its files exceed the limit of {} when unpacked", size::readable(UNPACKED_BYTES_MAX)));
         }
         Ok(())
     }

@@ -3,9 +3,12 @@
 //! Every change passes through one function per kind of object, which calls these with the old and the new value. No
 //! transition has to remember the archive, however it ends an attempt or a run.
 
+use super::SessionRow;
 use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
+use crate::VmId;
 use crate::machine::context::Context;
 use crate::machine::transaction::Transaction;
+use crate::vm::session::Session;
 use crate::{ActualState, Job, NodeId, Nodes, Reply, State, Vm};
 use std::sync::Arc;
 
@@ -92,6 +95,20 @@ pub(crate) fn switch_history(tx: &mut Transaction<'_>) {
     for record in state.vms.iter().filter_map(|vm| state.run_record(vm, (!is_on).then_some(RunOutcome::Unknown))) {
         tx.cx.archive(record);
     }
+}
+
+pub(crate) fn archive_session(tx: &mut Transaction<'_>, id: VmId, session: &Session) -> Reply {
+    if let Some(vm) = tx.state.vms.get(id).filter(|_| tx.cx.keeps_history) {
+        let row = SessionRow {
+            seq: tx.cx.seq,
+            at: tx.cx.now,
+            vm: vm.clone(),
+            actor: tx.user().into(),
+            session: session.clone(),
+        };
+        tx.cx.archive(ArchiveRecord::Session(row));
+    }
+    Reply::Done
 }
 
 pub(crate) fn prune_history(cx: &mut Context, before_ms: u64) -> Reply {

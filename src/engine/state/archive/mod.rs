@@ -7,7 +7,7 @@
 pub(super) mod emit;
 mod rows;
 
-pub use rows::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
+pub use rows::{AttemptRow, EventRow, JobRow, RunOutcome, SessionRow, VmRunEnd, VmRunRow};
 
 use super::{Job, JobId};
 use bytes::Bytes;
@@ -22,6 +22,7 @@ pub enum ArchiveRecord {
     /// A run has started or ended.
     VmRun(VmRunRow),
     Event(EventRow),
+    Session(SessionRow),
     /// Deletes the public rows that ended before this time, in milliseconds since the Unix epoch.
     Prune {
         before_ms: u64,

@@ -1,5 +1,6 @@
 //! The contents of the archive's public rows.
 
+use crate::vm::session::Session;
 use crate::{Event, Job, Vm};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;
@@ -58,4 +59,16 @@ pub struct EventRow {
     pub owner: Option<Arc<str>>,
     /// The subject's name, if its path has only an id.
     pub name: Option<Arc<str>>,
+    /// The user whose command caused it.
+    pub actor: Option<Arc<str>>,
+}
+
+/// A user's entry into a guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionRow {
+    pub seq: u64,
+    pub at: HybridTime,
+    pub vm: Arc<Vm>,
+    pub actor: Arc<str>,
+    pub session: Session,
 }

@@ -12,7 +12,7 @@ const USAGE_COLUMNS: usize = 100;
 /// The description of one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttributeDoc {
-    pub name: &'static str,
+    pub name: String,
     /// A placeholder such as `SIZE`, or keywords such as `yes|no`.
     pub form: String,
     /// None if the attribute is required, or unset by default.
@@ -25,7 +25,7 @@ pub struct AttributeDoc {
     pub is_repeatable: bool,
     /// The rules that introduced it; None if the first release had it.
     pub since: Option<u8>,
-    pub help: &'static str,
+    pub help: String,
 }
 
 impl<S: Default, C> Table<S, C> {
@@ -47,7 +47,7 @@ impl<S: Default, C> Attribute<S, C> {
             Storage::External { form, .. } => Form::new(form),
         };
         AttributeDoc {
-            name: self.name,
+            name: self.name.to_owned(),
             form: form.placeholder,
             default: match self.default {
                 DefaultDoc::Field => self.printed_default(),
@@ -58,7 +58,7 @@ impl<S: Default, C> Attribute<S, C> {
             is_settable: self.is_settable(),
             is_repeatable: form.is_repeatable,
             since: self.since,
-            help: self.help,
+            help: self.help.to_owned(),
         }
     }
 
@@ -71,17 +71,28 @@ impl<S: Default, C> Attribute<S, C> {
 
 impl AttributeDoc {
     /// Describes an attribute that its file parses without a [`Table`].
-    pub fn new(name: &'static str, form: &str, help: &'static str) -> AttributeDoc {
+    pub fn new(name: &str, form: &str, help: &str) -> AttributeDoc {
         AttributeDoc {
-            name,
+            name: name.to_owned(),
             form: form.to_owned(),
             default: None,
             bounds: None,
             is_settable: false,
             is_repeatable: false,
             since: None,
-            help,
+            help: help.to_owned(),
         }
+    }
+
+    /// Its default, also if only its help states that.
+    pub fn default_value(&self) -> Option<&str> {
+        self.default.as_deref().or_else(|| Some(self.help.rsplit_once("default: ")?.1))
+    }
+
+    /// Its values, if they are a fixed set of words.
+    pub fn keywords(&self) -> Vec<&str> {
+        let has_placeholder = self.form.contains(char::is_uppercase);
+        if self.form.contains('|') && !has_placeholder { self.form.split('|').collect() } else { Vec::new() }
     }
 
     /// Its lines in the usage text of `new`.

@@ -60,12 +60,26 @@ impl<S: Default, C: Default> Table<S, C> {
     }
 
     /// Applies the changes of a `set`.
-    pub(crate) fn apply(&self, spec: &mut S, changes: &C) {
+    pub fn apply(&self, spec: &mut S, changes: &C) {
         for row in self.0 {
             if let Storage::Settable { apply, .. } = row.storage {
                 apply(spec, changes);
             }
         }
+    }
+
+    /// The changes of a `set` that turns one spec into another. The table must have no repeatable attribute.
+    pub fn changes_between(&self, old: &S, new: &S) -> Result<C, Refusal> {
+        let mut changes = C::default();
+        for (row, field) in self.spec_fields().filter(|(_, field)| field.differs(old, new)) {
+            let mut word = String::new();
+            let _infallible = field.print(new, Printer::new(&mut word).named(row.name));
+            if word.is_empty() {
+                word = format!("{}=", row.name);
+            }
+            self.parse_given(&mut changes, &blixard_text::attrs::parse_words(&word)?)?;
+        }
+        Ok(changes)
     }
 
     /// The rules that a spec needs: those of the newest attribute that differs from its default, or else `oldest`.
@@ -92,7 +106,7 @@ impl<S: Default, C: Default> Table<S, C> {
     }
 
     /// Prints a spec in the syntax of `new`.
-    pub(crate) fn print(&self, spec: &S, out: &mut dyn fmt::Write) -> fmt::Result {
+    pub fn print(&self, spec: &S, out: &mut dyn fmt::Write) -> fmt::Result {
         let mut line = Printer::new(out);
         self.spec_fields().try_for_each(|(row, field)| field.print(spec, line.named(row.name)))
     }

@@ -439,6 +439,11 @@ pub enum Command {
     },
     /// How the submitting node's wall clock differs from its time.
     NodeClock(crate::clocks::ClockReport),
+    /// The user has entered a guest.
+    VmSession {
+        vm: VmId,
+        session: crate::vm::session::Session,
+    },
 }
 
 impl Command {
@@ -469,7 +474,7 @@ impl Command {
                 | Command::PoolDelete { .. }
                 | Command::UserDelete { .. }
                 | Command::CertificateRevoke { .. }
-                | Command::Token { verb: super::TokenVerb::Revoke { .. }, .. }
+                | Command::Token { verb: super::TokenVerb::Revoke { .. } | super::TokenVerb::RevokeOwn { .. }, .. }
         ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())
             || matches!(self, Command::SettingsSet { changes } if changes.is_retention_only())
             || matches!(self, Command::Vm { verb: VmVerb::Set { name: None, changes }, .. }

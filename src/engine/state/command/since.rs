@@ -3,11 +3,13 @@
 use super::Command;
 use crate::ENTRY_FORMAT_MIN;
 use crate::VolumeVerb;
+use crate::hook::HookVerb;
 use crate::image::ImportReport;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
     RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
+use crate::{Declaration, ObjectKind, TokenVerb};
 use blixard_util::added;
 
 impl Command {
@@ -20,13 +22,25 @@ impl Command {
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
             Command::VmReport { report, .. } => report.since(),
-            Command::NodeClock(_) | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => {
+            Command::HookNew { changes, .. }
+            | Command::Hook { verb: HookVerb::Set(changes), .. }
+            | Command::Declare(Declaration::Hook { changes, .. })
+                if changes.is_for_people() =>
+            {
                 RULES_VOLUME_LIFECYCLE
             }
+            Command::VmSession { .. }
+            | Command::Token { verb: TokenVerb::IssueOwn { .. } | TokenVerb::RevokeOwn { .. }, .. }
+            | Command::Declare(
+                Declaration::Address { .. }
+                | Declaration::Member { kind: ObjectKind::Volume | ObjectKind::Storage | ObjectKind::Plan, .. },
+            )
+            | Command::NodeClock(_)
+            | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => RULES_VOLUME_LIFECYCLE,
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()
             }
-            Command::Declare(crate::Declaration::Vm { spec, .. })
+            Command::Declare(Declaration::Vm { spec, .. })
             | Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) => spec.since().max(RULES_VOLUMES),
             Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
             Command::Storage { .. } => RULES_VOLUMES,

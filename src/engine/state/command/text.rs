@@ -26,6 +26,7 @@ impl fmt::Display for Command {
             }
             Command::NodeClock(report) if report.held_since_ms.is_some() => f.write_str("node clock ahead"),
             Command::NodeClock(report) if report.wall.catch_up_ms > 0 => f.write_str("node clock behind"),
+            Command::VmSession { vm, session } => write!(f, "vms/{vm} session {session}"),
             Command::NodeClock(_) => f.write_str("node clock"),
             Command::NodeHealth { problems } => {
                 f.write_str("node health")?;

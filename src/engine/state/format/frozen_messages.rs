@@ -80,7 +80,11 @@ fn quota<T: Display>(resource: &str, allowed: T, wanted: T, advice: &str) -> Ref
 
 /// A limit that an admin has set for the user has no room for `added`.
 pub(crate) fn over_quota(user: &str, resource: QuotaResource, used: u64, limit: u64, added: u64) -> Refusal {
-    let [used, limit, added] = [used, limit, added].map(|amount| resource.print(amount));
+    // No job is refused for its disk, so that form is not frozen.
+    let print = |amount| {
+        if resource == QuotaResource::Disk { blixard_text::size::readable(amount) } else { resource.print(amount) }
+    };
+    let [used, limit, added] = [used, limit, added].map(print);
     let message = format!(
         "over quota: user '{user}' uses {used} of {resource}-max={limit}, and this needs {added} more; use less, or \
          ask an admin to raise the limit"

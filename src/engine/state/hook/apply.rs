@@ -27,7 +27,7 @@ pub(crate) fn declare_hook(
     given: &HookChanges,
 ) -> Result<Reply, Refusal> {
     let spec = HookSpec::default().with(given);
-    let mut changes = HookChanges { secret: None, ..HookChanges::from(&spec) };
+    let mut changes = HookChanges { secret: None, format: Some(spec.format), ..HookChanges::from(&spec) };
     let Some(hook) = tx.state.hooks.named(name) else {
         let owner = tx.state.users.existing(owner.unwrap_or(tx.user()))?.name;
         return insert(tx, Some(name), &owner, spec.secret, &changes);
@@ -85,6 +85,9 @@ fn insert(
 fn changed_spec(tx: &Transaction<'_>, owner: &str, old: &HookSpec, changes: &HookChanges) -> Result<HookSpec, Refusal> {
     let new = old.with(changes);
     new.check()?;
+    if new.url.starts_with(super::MAILTO) && new.url != old.url && !tx.is_by_admin() {
+        return Err(Refusal::denied("no permission: only an admin can set url=mailto:, because it sends as the host"));
+    }
     // An admin allows one URL, not any that the owner may choose later.
     let is_allowed_already = old.allow_private && old.url == new.url;
     if new.allow_private && !is_allowed_already && !tx.is_by_admin() {

@@ -20,7 +20,7 @@ mod spool;
 pub(super) mod table;
 
 pub use message::{Content, Gap, Message};
-pub use spec::{HookChanges, HookSpec, TIMEOUT_MS_DEFAULT};
+pub use spec::{HookChanges, HookFormat, HookSpec, MAILTO, TIMEOUT_MS_DEFAULT};
 pub use spool::{DEAD_MAX, DeadMessage, SPOOL_MAX, SPOOL_RESERVED, SPOOLS_MAX, Spool};
 
 use super::HookId;

@@ -10,13 +10,11 @@ use std::fmt;
 pub const EVENT_TYPES: &[(&str, &str)] = &[
     (
         "vm",
-        "created set waiting starting running guest-ready guest-reset cloud-init service \
-         healthy degraded unhealthy pausing paused resuming resumed stopping stopped starting-again failed trouble \
-         trouble-over moving unassigned \
-         disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed \
-         reverting reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank \
-         backup-done backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown \
-         deleting removed",
+        "created set waiting starting running guest-ready guest-reset cloud-init service healthy degraded unhealthy \
+         pausing paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
+         disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed reverting \
+         reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank backup-done \
+         backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown deleting removed",
     ),
     (
         "job",

@@ -2,9 +2,12 @@
 
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, duration, yes_no};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
+
+use crate::support::keyword_enum::words;
 
 const URL_BYTES_MAX: usize = 2_048;
 /// Every event is compared with every pattern.
@@ -14,6 +17,22 @@ const PATTERN_BYTES_MAX: usize = 64;
 pub const TIMEOUT_MS_DEFAULT: u64 = 15_000;
 const TIMEOUT_MS: RangeInclusive<u64> = 100..=60_000;
 const ATTEMPTS_MAX: u32 = 1_000;
+
+/// The start of a URL that sends mail.
+pub const MAILTO: &str = "mailto:";
+
+words!(
+    /// The form of a request's body. All but the first carry one sentence.
+    #[derive(Default)]
+    HookFormat: "format" {
+        #[default]
+        CloudEvents = "cloudevents",
+        Slack = "slack",
+        Discord = "discord",
+        Ntfy = "ntfy",
+        Text = "text",
+    }
+);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HookSpec {
@@ -29,6 +48,8 @@ pub struct HookSpec {
     pub timeout_ms: u64,
     /// The failed attempts after which a message is dead. None means no limit.
     pub attempts: Option<u32>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub format: HookFormat,
 }
 
 impl Default for HookSpec {
@@ -40,6 +61,7 @@ impl Default for HookSpec {
             allow_private: false,
             timeout_ms: TIMEOUT_MS_DEFAULT,
             attempts: None,
+            format: HookFormat::default(),
         }
     }
 }
@@ -55,9 +77,22 @@ pub struct HookChanges {
     pub timeout_ms: Option<u64>,
     /// 0 removes the limit.
     pub attempts: Option<u32>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub format: Option<HookFormat>,
+}
+
+impl HookChanges {
+    /// Whether it chooses mail or a format, which older releases lack.
+    pub(crate) fn is_for_people(&self) -> bool {
+        self.format.is_some() || self.url.as_ref().is_some_and(|url| url.starts_with(MAILTO))
+    }
 }
 
 impl HookSpec {
+    pub fn sent_format(&self) -> HookFormat {
+        if self.url.starts_with(MAILTO) { HookFormat::Text } else { self.format }
+    }
+
     #[must_use]
     pub fn with(&self, changes: &HookChanges) -> HookSpec {
         HookSpec {
@@ -67,6 +102,7 @@ impl HookSpec {
             allow_private: changes.allow_private.unwrap_or(self.allow_private),
             timeout_ms: changes.timeout_ms.unwrap_or(self.timeout_ms),
             attempts: changes.attempts.or(self.attempts).filter(|attempts| *attempts > 0),
+            format: changes.format.unwrap_or(self.format),
         }
     }
 
@@ -84,6 +120,10 @@ impl HookSpec {
         } else if !TIMEOUT_MS.contains(&self.timeout_ms) {
             let [given, least, most] = [self.timeout_ms, *TIMEOUT_MS.start(), *TIMEOUT_MS.end()].map(duration::print);
             format!("invalid timeout={given}: {least} to {most} is allowed")
+        } else if self.url.starts_with(MAILTO)
+            && (self.secret.is_some() || !matches!(self.format, HookFormat::CloudEvents | HookFormat::Text))
+        {
+            "invalid hook: mail is plain, unsigned text; give format=text secret=none".to_owned()
         } else if self.attempts > Some(ATTEMPTS_MAX) {
             format!("invalid attempts=: 1 to {ATTEMPTS_MAX} is allowed, or unlimited")
         } else {
@@ -93,7 +133,7 @@ impl HookSpec {
     }
 }
 
-/// All attributes.
+/// All attributes, but for the default format.
 impl From<&HookSpec> for HookChanges {
     fn from(spec: &HookSpec) -> HookChanges {
         HookChanges {
@@ -103,6 +143,7 @@ impl From<&HookSpec> for HookChanges {
             allow_private: Some(spec.allow_private),
             timeout_ms: Some(spec.timeout_ms),
             attempts: Some(spec.attempts.unwrap_or(0)),
+            format: Some(spec.format).filter(|format| *format != HookFormat::default()),
         }
     }
 }
@@ -118,6 +159,7 @@ impl fmt::Display for HookChanges {
             ("allow-private", self.allow_private.map(|is_allowed| yes_no::print(is_allowed).to_owned())),
             ("timeout", self.timeout_ms.map(duration::print)),
             ("attempts", self.attempts.map(attempts)),
+            ("format", self.format.map(|format| format.to_string())),
         ];
         let mut given = attributes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         given.try_for_each(|(key, value)| write!(f, " {key}={}", quote(value)))

@@ -248,7 +248,7 @@ pub(super) fn check_size(bytes: u64) -> Result<(), Refusal> {
     if (1..=IMAGE_BYTES_MAX).contains(&bytes) {
         return Ok(());
     }
-    let (given, limit) = (size::print(bytes), size::print(IMAGE_BYTES_MAX));
+    let (given, limit) = (size::readable(bytes), size::print(IMAGE_BYTES_MAX));
     Err(Refusal::invalid(format!("invalid size={given}: an image cannot be empty or larger than {limit}")))
 }
 

@@ -21,6 +21,8 @@ pub(crate) struct Context {
     pub(crate) boot: u64,
     /// Whether the entry emits the archive's public rows.
     pub(crate) keeps_history: bool,
+    /// The user whose command is running. None for an agent, and for what the cluster does by itself.
+    pub(crate) actor: Option<Arc<str>>,
     /// The volumes that may have to follow a change, and the VMs whose volumes have changed.
     pub(crate) unsettled_volumes: BTreeSet<VolumeId>,
     pub(crate) unsettled_vms: BTreeSet<VmId>,
@@ -38,6 +40,7 @@ impl Context {
             node: entry.node,
             boot: entry.boot,
             keeps_history: false,
+            actor: None,
             unsettled_volumes: BTreeSet::new(),
             unsettled_vms: BTreeSet::new(),
             events: Vec::new(),
@@ -67,7 +70,12 @@ impl Context {
         }
         let event = Event { seq: self.seq, at: self.now, subject, kind };
         if self.keeps_history {
-            self.archive(ArchiveRecord::Event(EventRow { event: event.clone(), owner, name }));
+            self.archive(ArchiveRecord::Event(EventRow {
+                event: event.clone(),
+                owner,
+                name,
+                actor: self.actor.clone(),
+            }));
         }
         self.events.push(event);
     }

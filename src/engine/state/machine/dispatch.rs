@@ -2,6 +2,8 @@
 //!
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
+use crate::TokenVerb;
+use crate::archive::emit::archive_session;
 use crate::archive::emit::prune_history;
 use crate::backup::apply::plan_verb;
 use crate::clocks::apply::{follow_step, report_clock};
@@ -68,6 +70,9 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
     // Before the commands, so that expired uploads do not count against the limits.
     expire_workspaces(tx);
     expire_operations(tx)?;
+    if matches!(tx.by, Principal::User(_)) && tx.cx.keeps_history && tx.has_volume_lifecycle() {
+        tx.cx.actor = Some(tx.user().into());
+    }
     for (index, command) in commands.iter().enumerate() {
         let reply = run_idempotent(tx, command).map_err(|refusal| match commands.len() {
             1 => refusal,
@@ -76,6 +81,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         replies.push(reply);
         settle_volumes(tx);
     }
+    tx.cx.actor = None;
     expire_vms(tx)?;
     remove_unused_snapshots(tx)?;
     settle_vms(tx)?;
@@ -139,6 +145,13 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::ImageSetSize { .. } => Ok(()),
         // They change nothing that a user can see, and the verb that follows is checked.
         Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
+        // It has taken place, whatever the user may do by now.
+        Command::VmSession { .. } => Ok(()),
+        Command::Token { user, verb: TokenVerb::IssueOwn { .. } | TokenVerb::RevokeOwn { .. } }
+            if user == tx.user() =>
+        {
+            Ok(())
+        }
         Command::VmNew { .. } => create("vms/new"),
         Command::VolumeNew { .. } => create("volumes/new"),
         Command::JobNew { .. } => create("jobs/new"),
@@ -205,6 +218,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
 
         Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, user),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
+        Command::VmSession { vm, session } => Ok(archive_session(tx, *vm, session)),
         Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),
         Command::VolumeNew { name, source: crate::VolumeSource::Restore, changes } => {
             replace_missing(tx, name, changes)

@@ -71,6 +71,20 @@ impl<'t> Transaction<'t> {
         Err(Refusal::denied(format!("no permission for {object}{owned}: user '{}' has {role}", shown(user))))
     }
 
+    /// Replaces a refusal that names other objects, if they are hidden from the user.
+    pub(crate) fn for_confined(&self, checked: Result<(), Refusal>, message: &str) -> Result<(), Refusal> {
+        let is_confined = self.state.users.confined_vms(self.user()).is_some();
+        checked.map_err(|refusal| if is_confined { Refusal::new(refusal.code, message) } else { refusal })
+    }
+
+    pub(crate) fn check_image_ready(&self, name: &str) -> Result<(), Refusal> {
+        let checked = self.state.images.check_ready(name);
+        if self.state.images.named(name).is_some() {
+            return checked;
+        }
+        self.for_confined(checked, &format!("image '{}' was not found", shown(name)))
+    }
+
     pub(crate) fn require_agent(&self) -> Result<(), Refusal> {
         match self.by {
             Principal::Agent => Ok(()),

@@ -157,7 +157,9 @@ fn check_fits(state: &State, node: NodeId, to: &Option<Arc<str>>, bytes: u64) ->
         _ if !state.can_reach(&node, to.as_deref()) => {
             format!("{} cannot use it; see storage/{name}/status", node.name)
         }
-        free if free < bytes => format!("the disk needs {}, and {} is left", size::print(bytes), size::print(free)),
+        free if free < bytes => {
+            format!("the disk needs {}, and {} is left", size::readable(bytes), size::readable(free))
+        }
         _ => return Ok(()),
     };
     Err(Refusal::no_space(format!("no capacity on storage '{name}': {problem}")))

@@ -72,7 +72,6 @@ pub(super) enum FilterReason<'a> {
 impl FilterReason<'_> {
     /// Formats the reason as a clause that can be joined with others.
     pub(super) fn describe(&self, node: &str) -> String {
-        let print = |bytes: &u64| size::print(*bytes);
         match self {
             FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),
             FilterReason::Architecture { requested } => format!("{node} does not have the architecture {requested}"),
@@ -114,13 +113,13 @@ impl FilterReason<'_> {
                 format!("{node} is not starting jobs with isolation={isolation} at the moment (see adapters/*/status)")
             }
             FilterReason::Memory { requested, remaining } => {
-                format!("it needs {} of memory, and {node} has {} left", print(requested), print(remaining))
+                let [requested, remaining] = size::compared(*requested, *remaining);
+                format!("it needs {requested} of memory, and {node} has {remaining} left")
             }
             FilterReason::MemoryWithWorkDir { requested, remaining } => {
+                let [requested, remaining] = size::compared(*requested, *remaining);
                 format!(
-                    "it needs {} of memory including its working directory, and {node} has {} left",
-                    print(requested),
-                    print(remaining)
+                    "it needs {requested} of memory including its working directory, and {node} has {remaining} left"
                 )
             }
             FilterReason::Cpus { requested, remaining } => {
@@ -128,7 +127,8 @@ impl FilterReason<'_> {
                 format!("it needs {requested} virtual CPU{plural}, and {node} has {remaining} left")
             }
             FilterReason::Disk { requested, remaining } => {
-                format!("it needs a disk of {}, and {node} has {} left for disks", print(requested), print(remaining))
+                let [requested, remaining] = size::compared(*requested, *remaining);
+                format!("it needs a disk of {requested}, and {node} has {remaining} left for disks")
             }
             FilterReason::Reserved(ReservationHolder::Job(job)) => {
                 format!("{node} reserves freed capacity for job {job}, which smaller jobs have been overtaking")

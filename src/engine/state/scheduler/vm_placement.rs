@@ -327,7 +327,7 @@ impl State {
                 vm_filter_reason(self, node, vm).map(|filter_reason| filter_reason.describe(&node.name));
             let (bytes, ..) = free_for_vm(self, node, vm, Allocation::default());
             let line = filter_reason
-                .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::print(bytes)));
+                .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::readable(bytes)));
             let _ = writeln!(text, "    {line}");
         }
         match (pinned, &vm.spec.constraints.node) {

@@ -77,7 +77,7 @@ impl Usage {
             let limits = limits(|usage| usage.versions, count, "versions");
             Err(Refusal::no_space(format!("no capacity: {limits}; {shrink}")))
         } else if exceeds(|usage| usage.stored_bytes) {
-            let limits = limits(|usage| usage.stored_bytes, size::print, "of compressed states");
+            let limits = limits(|usage| usage.stored_bytes, size::readable, "of compressed states");
             Err(Refusal::no_space(format!("no capacity: {limits}; {shrink}")))
         } else if exceeds(|usage| usage.uploads) {
             let limits = limits(|usage| usage.uploads, count, "uploads at a time");
@@ -90,7 +90,7 @@ impl Usage {
 
 /// The error for a state that exceeds [`STATE_BYTES_MAX`].
 pub fn state_too_long() -> Refusal {
-    let limit = size::print(STATE_BYTES_MAX as u64);
+    let limit = size::readable(STATE_BYTES_MAX as u64);
     Refusal::new(Code::TooLong, format!("the state exceeds the limit of {limit} and was not saved"))
 }
 

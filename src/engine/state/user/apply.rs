@@ -65,6 +65,7 @@ impl Users {
         let (quota, tokens) = existing.as_ref().map(|u| (u.quota.clone(), u.tokens.clone())).unwrap_or_default();
         let user =
             User { id, name: user_name.to_owned(), role, uid, changed: cx.now, changed_seq: cx.seq, quota, tokens };
+        let user = self.without_orphaned_tokens(user);
         self.all.insert(user_name.to_owned(), user);
         self.ids.insert(id, user_name.to_owned());
         if let Some(before) = existing.as_ref().and_then(|u| u.uid) {
@@ -175,7 +176,7 @@ impl Users {
     }
 
     pub(crate) fn revoke_certificate(&mut self, cx: &mut Context, name: &str, serial: &str) -> Result<Reply, Refusal> {
-        self.existing(name)?;
+        let user = self.existing(name)?;
         let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
         if serial.is_empty() || serial.len() > SERIAL_DIGITS_MAX || !serial.bytes().all(is_digit) {
             return Err(Refusal::invalid(format!(
@@ -196,6 +197,7 @@ impl Users {
         }
         access.revoked.push(serial.to_owned());
         self.store_access(name, access)?;
+        self.all.insert(name.to_owned(), self.without_orphaned_tokens(user));
         self.touch(cx, name);
         Ok(Reply::Done)
     }

@@ -7,7 +7,7 @@ pub mod names;
 pub(super) mod quota;
 pub(super) mod sharing;
 pub(super) mod table;
-pub(super) mod token;
+pub mod token;
 pub(super) mod usage;
 
 use super::{AccessTarget, State, UserId, Users};

@@ -5,6 +5,7 @@ use crate::{Reply, User, UserId, Users};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::time::rfc3339;
 use blixard_text::{Refusal, duration, hex};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -25,6 +26,16 @@ pub struct Token {
     pub issued_ms: u64,
     /// In cluster time. `None` if it is valid until it is revoked.
     pub expires_ms: Option<u64>,
+    /// None if an admin has issued it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub issuer: Option<Issuer>,
+}
+
+/// The credential with which users have issued a token to themselves. The token ends with it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Issuer {
+    Uid(u32),
+    Certificate { serial: String, issued_ms: u64, expires_ms: u64 },
 }
 
 impl Token {
@@ -54,6 +65,16 @@ pub enum TokenVerb {
     Revoke {
         id: String,
     },
+    /// These two need no admin.
+    IssueOwn {
+        sha256: [u8; 32],
+        comment: String,
+        valid_ms: u64,
+        issuer: Issuer,
+    },
+    RevokeOwn {
+        id: String,
+    },
 }
 
 impl fmt::Display for TokenVerb {
@@ -66,7 +87,10 @@ impl fmt::Display for TokenVerb {
                 }
                 if comment.is_empty() { Ok(()) } else { write!(f, " comment={}", quote(comment)) }
             }
-            TokenVerb::Revoke { id } => write!(f, "revoke token={}", quote(id)),
+            TokenVerb::IssueOwn { sha256, comment, valid_ms, .. } => {
+                TokenVerb::Issue { sha256: *sha256, comment: comment.clone(), valid_ms: Some(*valid_ms) }.fmt(f)
+            }
+            TokenVerb::Revoke { id } | TokenVerb::RevokeOwn { id } => write!(f, "revoke token={}", quote(id)),
         }
     }
 }
@@ -90,13 +114,49 @@ impl Users {
             TokenVerb::Issue { sha256, comment, valid_ms } => {
                 check_attributes(comment, *valid_ms)?;
                 let expires_ms = valid_ms.map(|valid_ms| now_ms.saturating_add(valid_ms));
-                user.add_token(Token { sha256: *sha256, comment: comment.clone(), issued_ms: now_ms, expires_ms })?;
+                user.add_token(Token {
+                    sha256: *sha256,
+                    comment: comment.clone(),
+                    issued_ms: now_ms,
+                    expires_ms,
+                    issuer: None,
+                })?;
             }
-            TokenVerb::Revoke { id } => user.remove_token(id)?,
+            TokenVerb::IssueOwn { sha256, comment, valid_ms, issuer } => {
+                check_attributes(comment, Some(*valid_ms))?;
+                let expires_ms = Some(now_ms.saturating_add(*valid_ms).min(self.check_issuer(&user, issuer)?));
+                let issuer = Some(issuer.clone());
+                user.add_token(Token {
+                    sha256: *sha256,
+                    comment: comment.clone(),
+                    issued_ms: now_ms,
+                    expires_ms,
+                    issuer,
+                })?;
+            }
+            TokenVerb::Revoke { id } | TokenVerb::RevokeOwn { id } => user.remove_token(id)?,
         }
         self.all.insert(name.to_owned(), user);
         self.touch(cx, name);
         Ok(Reply::Done)
+    }
+
+    /// Checks that the credential is still the user's, and returns when it expires.
+    fn check_issuer(&self, user: &User, issuer: &Issuer) -> Result<u64, Refusal> {
+        match issuer {
+            Issuer::Uid(uid) if user.uid == Some(*uid) => Ok(u64::MAX),
+            Issuer::Uid(uid) => Err(Refusal::denied(format!("no permission: uid {uid} is not user '{}'", user.name))),
+            Issuer::Certificate { serial, issued_ms, expires_ms } => {
+                self.check_certificate(&user.name, serial, *issued_ms).map(|()| *expires_ms)
+            }
+        }
+    }
+
+    /// Drops the tokens whose issuing credential is no longer the user's.
+    pub(super) fn without_orphaned_tokens(&self, mut user: User) -> User {
+        let mut tokens = std::mem::take(&mut user.tokens);
+        tokens.retain(|token| token.issuer.as_ref().is_none_or(|issuer| self.check_issuer(&user, issuer).is_ok()));
+        User { tokens, ..user }
     }
 
     /// Drops all tokens. A backup may have some that were revoked after it was made.

@@ -33,7 +33,8 @@ pub(super) fn set_vm(
     let name = match vm_name {
         Some("") => None,
         Some(vm_name) => {
-            tx.state.vms.check_name(vm_name, Some(vm.id))?;
+            blixard_text::name::check(vm_name)?;
+            tx.for_confined(tx.state.vms.check_name(vm_name, Some(vm.id)), "that name already exists")?;
             Some(vm_name.into())
         }
         None => vm.name.clone(),
@@ -143,7 +144,7 @@ fn prepare_spec(
     check_secrets(tx, &vm.owner, Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
         vm.check_not_active("its MAC address can be changed")?;
-        tx.state.vms.check_mac_free(mac)?;
+        tx.for_confined(tx.state.vms.check_mac_free(mac), "mac=: that address exists already")?;
     }
     let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
     if adds_disk {
@@ -152,7 +153,7 @@ fn prepare_spec(
     check_storage(spec, vm.volume.shared_storage.as_ref())?;
     snapshot::check_schedule(spec)?;
     if spec.image != vm.spec.image {
-        tx.state.images.check_ready(&spec.image)?;
+        tx.check_image_ready(&spec.image)?;
         if vm.is_container() && tx.has_volume_lifecycle() {
             change_image(tx.state, vm, &spec.image, force)?;
         } else {
@@ -161,7 +162,8 @@ fn prepare_spec(
     }
     prepare_devices(tx, vm, spec)?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &vm.spec.publish)?;
-    tx.state.vms.check_ports_free(vm.id, &spec.publish)?;
+    let ports = tx.state.vms.check_ports_free(vm.id, &spec.publish);
+    tx.for_confined(ports, "publish=: a port exists already on another VM; choose another host port")?;
     check_service_ports(tx.state, new_ports)?;
     check_publishable(tx.state, spec)?;
     if spec.disk_bytes != vm.spec.disk_bytes {

@@ -50,7 +50,7 @@ pub(crate) fn admit_vm(
         tx.state.vms.check_name(vm_name, None)?;
     }
     if !spec.is_ejected() {
-        tx.state.images.check_ready(&spec.image)?;
+        tx.check_image_ready(&spec.image)?;
     }
     let (spec, boot) = resolve_boot(&tx.state.images, spec)?;
     check_boot(tx.state, &spec, boot.as_ref())?;

@@ -47,6 +47,7 @@ mod report;
 mod restore;
 mod run;
 pub(super) mod service;
+pub mod session;
 pub mod spec;
 pub mod ssh_keys;
 mod start_order;

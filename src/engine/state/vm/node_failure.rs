@@ -1,12 +1,25 @@
 //! VM transitions on node failure: the host rebooted, or the node is lost, has returned, or is permanently gone.
 
 use super::{ERROR_BYTES_MAX, VmTransition};
+use crate::State;
 use crate::event::truncate_message;
 use crate::format::frozen_messages;
 use crate::machine::transaction::Moment;
 use crate::operation::write::UNREPORTED;
 use crate::{ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, RestartPolicy, Vm};
 use blixard_util::mutants::{Mutant, injected};
+
+impl State {
+    /// Whether the VM's state is only the last that its node has reported.
+    pub fn is_on_lost_node(&self, vm: &Vm) -> bool {
+        vm.is_active() && vm.node.and_then(|id| self.nodes.get(id)).is_some_and(|node| node.lease.expired)
+    }
+
+    pub fn count_on_lost_nodes(&self) -> usize {
+        let lost = self.nodes.iter().filter(|node| node.lease.expired);
+        lost.flat_map(|node| self.vms.on_node(node.id)).filter(|vm| vm.is_active()).count()
+    }
+}
 
 impl Vm {
     /// The host rebooted. Any QEMU process is gone, and a VM that ran out of retries is started again, because the

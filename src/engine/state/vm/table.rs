@@ -343,7 +343,9 @@ impl Vms {
         let new = Arc::new(vm);
         let old = self.all.insert(new.id, new.clone());
         self.index(cx, new.id, old.as_deref(), Some(&new));
-        cx.owned_event(Subject::Vm(new.id), event, Some(new.owner.clone()), new.name.clone());
+        // A deletion frees the name at once.
+        let name = new.name.clone().or_else(|| old.as_ref()?.name.clone());
+        cx.owned_event(Subject::Vm(new.id), event, Some(new.owner.clone()), name);
         (old, new)
     }
 

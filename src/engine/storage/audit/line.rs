@@ -1,5 +1,6 @@
 //! The format of an audit line.
 
+use super::redact::{DAMAGED_PREFIX, without_refused_secrets};
 use crate::storage::replica::AppliedRecord;
 use blixard_engine_state::{Command, Principal, Reply};
 use blixard_text::attrs::{escape_from, quote};
@@ -17,6 +18,11 @@ pub(super) fn add(lines: &mut String, step: &AppliedRecord) {
     let start = lines.len();
     // Writing to a `String` cannot fail.
     let _infallible = write(lines, step);
+    if step.outcome.is_err()
+        && let Some(Cow::Owned(line)) = lines.get(start..).map(without_refused_secrets)
+    {
+        lines.replace_range(start.., &line);
+    }
     if let Some(Cow::Owned(line)) = lines.get(start..).map(escaped) {
         lines.replace_range(start.., &line);
     }
@@ -84,9 +90,6 @@ fn write_commands(lines: &mut String, commands: &[Command]) -> fmt::Result {
 
 /// The prefix of a note about missing lines.
 pub(super) const MISSING_PREFIX: &str = "# there are no lines for the entries ";
-
-/// The prefix of a note about damaged lines.
-pub(super) const DAMAGED_PREFIX: &str = "# damaged text in place of the entries ";
 
 /// The note that is served in place of damaged text.
 pub(super) fn damage_note(first: u64, last: u64, text: &[u8]) -> String {

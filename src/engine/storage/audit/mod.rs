@@ -63,7 +63,7 @@ impl AuditLines {
 
     /// Whether this is a note in place of damaged lines.
     pub fn is_damage_note(line: &str) -> bool {
-        line.starts_with(line::DAMAGED_PREFIX)
+        line.starts_with(redact::DAMAGED_PREFIX)
     }
 
     /// The last entry that a line or note covers.

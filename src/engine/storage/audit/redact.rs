@@ -1,20 +1,34 @@
 //! Audit lines for readers who are not admins. The trail stores whole lines, and outlives both the objects and the
 //! setting `private`, so lines are redacted when they are read.
 
-use super::line::DAMAGED_PREFIX;
+use std::borrow::Cow;
+
 use blixard_text::escaped;
 
 /// How much of the trail a reader sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditView {
     Whole,
-    /// The cluster is not private, but the locks of workspaces always are.
+    /// The cluster is not private, but the locks of workspaces and the programs of sessions always are.
     Open,
     Private,
 }
 
+/// The prefix of a note about damaged lines.
+pub(super) const DAMAGED_PREFIX: &str = "# damaged text in place of the entries ";
 const HIDDEN: &str = "(hidden)";
 const COMMAND_PREFIX: &str = "command='";
+
+/// People put the secret itself where its name belongs, and the command is then refused.
+const SECRET_ATTRIBUTES: &[&str] = &["secret=", "password=", "credentials=", "offsite="];
+
+/// Hides the values of a refused command that may be secrets.
+pub(super) fn without_refused_secrets(line: &str) -> Cow<'_, str> {
+    let mut outcome = line.split(' ').skip(5).take(2);
+    // The line of a repeated entry does not say whether it was refused.
+    let is_refused = outcome.any(|field| field == "result=repeated" || field.starts_with("reason="));
+    redact(line, if is_refused { SECRET_ATTRIBUTES } else { &[] })
+}
 
 impl AuditView {
     /// The attributes whose values are hidden. A message may quote a job's environment or input, and a health check
@@ -22,8 +36,8 @@ impl AuditView {
     fn hidden_attributes(self) -> &'static [&'static str] {
         match self {
             AuditView::Whole => &[],
-            AuditView::Open => &["lock="],
-            AuditView::Private => &["lock=", "token=", "comment=", "check=", "env=", "why=", "error="],
+            AuditView::Open => &["lock=", "program="],
+            AuditView::Private => &["lock=", "program=", "token=", "comment=", "check=", "env=", "why=", "error="],
         }
     }
 
@@ -33,14 +47,18 @@ impl AuditView {
         if self != AuditView::Whole && line.starts_with(DAMAGED_PREFIX) {
             return format!("{}: {HIDDEN}", line.split(':').next().unwrap_or_default());
         }
-        let hidden = self.hidden_attributes();
-        if !hidden.iter().any(|attribute| line.contains(attribute)) {
-            return line.into_owned();
-        }
-        // If the quotes do not pair up, the end of a value is unknown. Only the sequence number and the time remain.
-        redact_fields(&line, hidden)
-            .unwrap_or_else(|| line.split(' ').take(2).chain([HIDDEN]).collect::<Vec<_>>().join(" "))
+        // Older releases have stored refused secrets.
+        redact(&without_refused_secrets(&line), self.hidden_attributes()).into_owned()
     }
+}
+
+fn redact<'l>(line: &'l str, hidden: &[&str]) -> Cow<'l, str> {
+    if !hidden.iter().any(|attribute| line.contains(attribute)) {
+        return line.into();
+    }
+    // If the quotes do not pair up, the end of a value is unknown. Only the sequence number and the time remain.
+    let shortened = || line.split(' ').take(2).chain([HIDDEN]).collect::<Vec<_>>().join(" ");
+    redact_fields(line, hidden).unwrap_or_else(shortened).into()
 }
 
 fn redact_fields(line: &str, hidden: &[&str]) -> Option<String> {

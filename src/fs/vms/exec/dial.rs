@@ -3,6 +3,7 @@
 use super::request::{ExecRequest, InputMode, LINGER_DEFAULT, parse_input_mode, parse_line, parse_linger};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::Vm;
+use blixard_engine_state::vm::session::Session;
 use blixard_guest::session::{DIAL_SERVICE, EXPORTFS_SERVICE, SessionSpec};
 use blixard_text::{Refusal, attrs};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,17 +24,18 @@ pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
     let attributes = Attributes::new(&words, &["port", "dir", "in", "linger"], "dial")?;
     let parse_port =
         |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
-    let argv = match (attributes.parsed("port", parse_port)?, attributes.text("dir")) {
+    let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir")) {
         (Some(port), None) => {
             let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
             let hosts = [loopback, Ipv6Addr::LOCALHOST.into()].into_iter().chain(vm.ip);
             let addresses = hosts.map(|host| SocketAddr::new(host, port.get()).to_string());
-            [DIAL_SERVICE.to_owned()].into_iter().chain(addresses).collect()
+            (Session::Dial { port: port.get() }, [DIAL_SERVICE.to_owned()].into_iter().chain(addresses).collect())
         }
-        (None, Some(dir)) => vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()],
+        (None, Some(dir)) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
         _ => return Err(Refusal::invalid("invalid dial: give either port= or dir=")),
     };
     Ok(ExecRequest {
+        kind,
         spec: SessionSpec { argv, is_service: true, ..SessionSpec::default() },
         input: attributes.text("in").map_or(Ok(InputMode::Open), parse_input_mode)?,
         linger: attributes.text("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,

@@ -1,6 +1,7 @@
 //! `vms/ID/exec/new` and `vms/ID/dial`: the clone files that start sessions.
 
 use super::dial;
+use super::registry::Class;
 use super::registry::ExecSessions;
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
@@ -8,8 +9,10 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::forward;
+use crate::vms::session_log;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_guest::Feature;
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
@@ -110,11 +113,18 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
 }
 
 async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
-    let slot = open.server.extension::<ExecSessions>()?.reserve(vm, request.spec.is_service)?;
     let mut spec = request.spec.clone();
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
     let guest = open.server.host().guest(vm).await?;
+    let class = if !request.is_connection() {
+        Class::Command
+    } else if guest.has(Feature::Connections).await.map_err(|error| guest_failure(&error))? {
+        Class::Connection
+    } else {
+        Class::OldConnection
+    };
+    let slot = open.server.extension::<ExecSessions>()?.reserve(vm, class)?;
     let (command, lease) = guest.start_session(&spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),
         other if (spec.is_service || spec.user.is_some()) && other.is_refused_with(Code::Invalid) => agent_too_old(vm),
@@ -128,9 +138,7 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
         }
     }
     let number = slot.number();
-    // Arguments may contain secrets.
-    let program = request.spec.argv.first();
-    blixard_util::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
+    session_log::record(open, request.kind.clone())?;
     let session = HostExecSession::spawn(open.clone(), request, command, lease, |session| slot.publish(session));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }

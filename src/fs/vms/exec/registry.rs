@@ -9,12 +9,42 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 
-/// Sessions per VM: half of the commands that the guest agent accepts.
-const SESSIONS_PER_VM_MAX: usize = 32;
-/// `dial` stops earlier, so that idle connections cannot lock the owner out of a shell.
-const DIAL_SESSIONS_MAX: usize = 28;
+/// Each class has its own limit per VM, so that idle connections cannot lock the owner out of a shell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    Command,
+    Connection,
+    /// An older guest agent runs a process for each, and has room for 64 processes.
+    OldConnection,
+}
+
+impl Class {
+    fn limit(self) -> usize {
+        match self {
+            Class::Command => 32,
+            Class::Connection => blixard_guest::CONNECTIONS_MAX,
+            Class::OldConnection => 28,
+        }
+    }
+
+    fn too_many(self, vm: VmId) -> Refusal {
+        let rest = match self {
+            Class::Command => "exec sessions; wait for one to end",
+            Class::Connection => "connections; close one",
+            Class::OldConnection => {
+                "connections, because its guest agent is old; restart the VM (for a kernel or container image, run \
+                 'blixard image import tiny' first)"
+            }
+        };
+        Refusal::no_space(format!("no capacity: VM {vm} has reached the limit of {} {rest}", self.limit()))
+    }
+}
+
+/// A half-closed connection that has had output within this time is still in use.
+const SILENCE_MIN: Duration = Duration::from_secs(5);
 
 type Key = (VmId, u64);
 
@@ -26,8 +56,35 @@ pub(crate) struct ExecSessions {
 
 struct Table {
     last_number: u64,
-    /// None while the session is being started.
-    sessions: BTreeMap<Key, Option<Arc<HostExecSession>>>,
+    sessions: BTreeMap<Key, Entry>,
+}
+
+struct Entry {
+    class: Class,
+    /// None while it is being started.
+    session: Option<Arc<HostExecSession>>,
+}
+
+impl Table {
+    /// At the limit, closes a session that only lingers, or else the connection whose client has most likely left.
+    fn make_room(&mut self, vm: VmId, class: Class) -> Result<(), Refusal> {
+        let entries = self.sessions.range(keys_of(vm)).filter(|(_, entry)| entry.class == class);
+        if entries.clone().count() < class.limit() {
+            return Ok(());
+        }
+        let started = entries.filter_map(|(key, entry)| Some((*key, entry.session.as_ref()?)));
+        let mut unused = started.clone().find(|(_, session)| session.is_spent());
+        if unused.is_none() && class != Class::Command {
+            // TCP does not tell a client that has closed its socket from one that waits for an answer.
+            let half_closed = started
+                .filter(|(_, session)| session.has_input_ended() && session.last_activity().elapsed() >= SILENCE_MIN);
+            unused = half_closed.min_by_key(|(_, session)| session.last_activity());
+        }
+        let (key, session) = unused.ok_or_else(|| class.too_many(vm))?;
+        session.close();
+        self.sessions.remove(&key);
+        Ok(())
+    }
 }
 
 /// A reserved number. Dropping it removes the session from the registry.
@@ -38,14 +95,6 @@ pub(super) struct Slot {
 
 fn keys_of(vm: VmId) -> RangeInclusive<Key> {
     (vm, 0)..=(vm, u64::MAX)
-}
-
-/// The refusal for a VM that has reached its limit.
-fn too_many(vm: VmId) -> Refusal {
-    Refusal::no_space(format!(
-        "no capacity: VM {vm} has reached the limit of {SESSIONS_PER_VM_MAX} exec sessions ({DIAL_SESSIONS_MAX} for \
-         dial); wait for one to end"
-    ))
 }
 
 impl ExecSessions {
@@ -59,20 +108,15 @@ impl ExecSessions {
         ExecSessions { table: Arc::new(Mutex::new(table)), runtime: Runtime::try_current().ok() }
     }
 
-    /// Reserves a number. At the limit, a session that only lingers after its status was read makes room.
-    pub(super) fn reserve(&self, vm: VmId, is_dial: bool) -> Result<Slot, Refusal> {
+    /// Reserves a number.
+    pub(super) fn reserve(&self, vm: VmId, class: Class) -> Result<Slot, Refusal> {
         let mut table = self.table.lock();
-        if table.sessions.range(keys_of(vm)).count() >= if is_dial { DIAL_SESSIONS_MAX } else { SESSIONS_PER_VM_MAX } {
-            let mut started = table.sessions.range(keys_of(vm)).filter_map(|(key, entry)| Some((*key, entry.clone()?)));
-            let (key, spent) = started.find(|(_, session)| session.is_spent()).ok_or_else(|| too_many(vm))?;
-            spent.close();
-            table.sessions.remove(&key);
-        }
+        table.make_room(vm, class)?;
         loop {
             table.last_number = table.last_number % MEMBER_MAX + 1;
             let key = (vm, table.last_number);
             if let std::collections::btree_map::Entry::Vacant(entry) = table.sessions.entry(key) {
-                entry.insert(None);
+                entry.insert(Entry { class, session: None });
                 return Ok(Slot { table: self.table.clone(), key });
             }
         }
@@ -80,14 +124,13 @@ impl ExecSessions {
 
     /// A session, if it belongs to this user.
     pub(super) fn get(&self, vm: VmId, number: u64, user: &str) -> Option<Arc<HostExecSession>> {
-        self.table.lock().sessions.get(&(vm, number))?.clone().filter(|session| session.is_visible_to(user))
+        self.table.lock().sessions.get(&(vm, number))?.session.clone().filter(|session| session.is_visible_to(user))
     }
 
     /// The numbers of a user's sessions in a VM, in ascending order.
     pub(super) fn numbers(&self, vm: VmId, user: &str) -> Vec<u64> {
         let table = self.table.lock();
-        let is_own =
-            |entry: &Option<Arc<HostExecSession>>| entry.as_ref().is_some_and(|session| session.is_visible_to(user));
+        let is_own = |entry: &Entry| entry.session.as_ref().is_some_and(|session| session.is_visible_to(user));
         table.sessions.range(keys_of(vm)).filter(|(_, entry)| is_own(entry)).map(|((_, number), _)| *number).collect()
     }
 }
@@ -101,7 +144,7 @@ impl Slot {
 
     /// Makes the started session visible.
     pub(super) fn publish(self, session: Arc<HostExecSession>) -> Slot {
-        self.table.lock().sessions.insert(self.key, Some(session));
+        self.table.lock().sessions.entry(self.key).and_modify(|entry| entry.session = Some(session));
         self
     }
 }
@@ -120,8 +163,8 @@ mod tests {
     #[test]
     fn connections_leave_room_for_commands() {
         let sessions = ExecSessions::new();
-        let connections = Vec::from_iter(std::iter::from_fn(|| sessions.reserve(VmId(1), true).ok()));
-        assert!(connections.len() == DIAL_SESSIONS_MAX && sessions.reserve(VmId(1), false).is_ok());
+        let connections = Vec::from_iter(std::iter::from_fn(|| sessions.reserve(VmId(1), Class::Connection).ok()));
+        assert!(connections.len() == 256 && sessions.reserve(VmId(1), Class::Command).is_ok());
     }
 
     #[test]
@@ -129,12 +172,12 @@ mod tests {
         let sessions = ExecSessions::new();
         sessions.table.lock().last_number = MEMBER_MAX - 1;
         let mut slots: Vec<Slot> =
-            (0..SESSIONS_PER_VM_MAX).map(|_| sessions.reserve(VmId(1), false).unwrap()).collect();
+            (0..Class::Command.limit()).map(|_| sessions.reserve(VmId(1), Class::Command).unwrap()).collect();
         assert_eq!((slots[0].number(), slots[1].number()), (MEMBER_MAX, 1));
-        assert_eq!(sessions.reserve(VmId(1), false).err().map(|refusal| refusal.code), Some(Code::NoSpace));
-        assert!(sessions.reserve(VmId(2), false).is_ok());
+        assert_eq!(sessions.reserve(VmId(1), Class::Command).err().map(|refusal| refusal.code), Some(Code::NoSpace));
+        assert!(sessions.reserve(VmId(2), Class::Command).is_ok());
         let freed = slots.pop().unwrap().number();
         sessions.table.lock().last_number = 0;
-        assert_eq!(sessions.reserve(VmId(1), false).unwrap().number(), freed);
+        assert_eq!(sessions.reserve(VmId(1), Class::Command).unwrap().number(), freed);
     }
 }

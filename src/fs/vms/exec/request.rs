@@ -1,5 +1,6 @@
 //! The line that `vms/ID/exec/new` accepts.
 
+use blixard_engine_state::vm::session::Session;
 use blixard_guest::session::SessionSpec;
 use blixard_text::attrs::{self, shown};
 use blixard_text::{Attr, Code, Refusal, duration, nearest};
@@ -41,9 +42,14 @@ pub(super) struct ExecRequest {
     pub(super) spec: SessionSpec,
     pub(super) input: InputMode,
     pub(super) linger: Duration,
+    pub(super) kind: Session,
 }
 
 impl ExecRequest {
+    pub(super) fn is_connection(&self) -> bool {
+        matches!(self.kind, Session::Dial { .. })
+    }
+
     pub(super) fn parse(data: &[u8]) -> Result<ExecRequest, Refusal> {
         let words = parse_line(data)?;
         check_attributes(&words)?;
@@ -54,8 +60,10 @@ impl ExecRequest {
         let shell = value("cmd").into_iter().flat_map(|line| ["/bin/sh", "-c", line]);
         let shell = shell.map(|arg| Attr { key: "arg".into(), value: Some(arg.into()), secret: false, column: 1 });
         let rest = words.iter().filter(|word| !matches!(word.key.as_str(), "cmd" | "in" | "linger")).cloned();
+        let spec = SessionSpec::from_attrs(shell.chain(rest))?;
         Ok(ExecRequest {
-            spec: SessionSpec::from_attrs(shell.chain(rest))?,
+            kind: Session::exec(spec.argv.first().map_or("", String::as_str)),
+            spec,
             input: value("in").map_or(Ok(InputMode::None), parse_input_mode)?,
             linger: value("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,
         })

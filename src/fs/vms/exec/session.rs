@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+use tokio::time::Instant;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -57,6 +58,8 @@ pub(super) struct HostExecSession {
     /// The exit status, as a shell reports it.
     status: watch::Sender<Option<u8>>,
     status_read: AtomicBool,
+    /// Its start, its last output or the end of its input.
+    last_activity: Mutex<Instant>,
     open_files: watch::Sender<usize>,
     closed: CancellationToken,
     /// Why the session was closed, unless its client caused it.
@@ -132,6 +135,7 @@ impl HostExecSession {
             stderr: Arc::default(),
             status: watch::Sender::new(None),
             status_read: AtomicBool::new(false),
+            last_activity: Mutex::new(Instant::now()),
             open_files: watch::Sender::new(0),
             closed: CancellationToken::new(),
             failure: OnceLock::new(),
@@ -212,6 +216,15 @@ impl HostExecSession {
     /// Ends the input after the queued writes.
     pub(super) fn end_input(&self) {
         self.input.lock().take();
+        *self.last_activity.lock() = Instant::now();
+    }
+
+    pub(super) fn has_input_ended(&self) -> bool {
+        self.input.lock().is_none()
+    }
+
+    pub(super) fn last_activity(&self) -> Instant {
+        *self.last_activity.lock()
     }
 
     /// Waits until no other open file reads this output. Two readers would each get parts of it.
@@ -238,6 +251,7 @@ impl HostExecSession {
                 refusal = self.closure() => return Err(refusal),
                 fetched = fetch => fetched.map_err(|error| guest_failure(&error))?,
             };
+            *self.last_activity.lock() = Instant::now();
             cursor.offset += cursor.buffered.len() as u64;
         }
         Ok(cursor.buffered.split_to(count.min(cursor.buffered.len())))

@@ -1,24 +1,21 @@
-//! The services behind `vms/ID/dial`. Each runs in a process of its own, as the command of an exec session.
+//! The services of the agent. Each runs in a process of its own, as the command of an exec session.
 //!
 //! A service that cannot start says why on standard error. One that has started closes it.
 
 mod directory;
 mod exportfs;
 
-use blixard_guest::session::{DIAL_SERVICE, EXPORTFS_SERVICE};
+use blixard_guest::session::EXPORTFS_SERVICE;
 use std::fs::File;
 use std::io::{self, Write};
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
 
 pub(super) fn run_if_requested() -> Option<ExitCode> {
     let args = Vec::from_iter(std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()));
     let served = match args.as_slice() {
-        [name, addresses @ ..] if name == DIAL_SERVICE => block_on(dial(addresses)),
         [name, path] if name == EXPORTFS_SERVICE => block_on(export(path)),
         _ => return None,
     };
@@ -40,22 +37,6 @@ fn started() -> io::Result<(pipe::Receiver, pipe::Sender)> {
     rustix::stdio::dup2_stdout(&null)?;
     rustix::stdio::dup2_stderr(&null)?;
     Ok((input, output))
-}
-
-async fn dial(addresses: &[String]) -> io::Result<()> {
-    let addresses: Vec<SocketAddr> = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-    let mut socket = TcpStream::connect(addresses.as_slice()).await?;
-    socket.set_nodelay(true)?;
-    let (mut input, mut output) = started()?;
-    let (mut from_server, mut to_server) = socket.split();
-    // A server may answer and close without reading everything, so a failed write must not cut off its answer.
-    let send = async move {
-        let sent = tokio::io::copy(&mut input, &mut to_server).await;
-        let _closed_already = to_server.shutdown().await;
-        Ok(sent)
-    };
-    let receive = async move { tokio::io::copy(&mut from_server, &mut output).await };
-    tokio::try_join!(send, receive)?.0.map(drop)
 }
 
 async fn export(path: &str) -> io::Result<()> {

@@ -28,6 +28,16 @@ fn a_guest_is_plugged_forked_suspended_migrated_and_rebooted() {
 }
 
 #[test]
+fn a_drain_is_awaited_and_a_lost_node_is_shown() {
+    run(|lab, hosts| cluster_with_hypervisor("simulated", lab, hosts), 3, "lost-node");
+}
+
+#[test]
+fn users_have_their_own_tokens_and_see_only_their_share() {
+    run(local, 1, "accounts");
+}
+
+#[test]
 fn verbs_work_after_a_pause_a_fork_or_damage() {
     run(local, 2, "sequences");
 }

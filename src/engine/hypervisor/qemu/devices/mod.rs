@@ -58,7 +58,8 @@ pub(super) fn of_device(device: &Device, fd: u32, accelerator: Accelerator, spec
             plug("VGA", device.address),
             plug("qemu-xhci", USB_ADDRESS),
             plug("usb-tablet", Address::Board),
-            ("-vnc", "none,share=force-shared".to_owned()),
+            // Viewers ask for exclusive access by default. QEMU's other policies then drop them, or all others.
+            ("-vnc", "none,share=ignore".to_owned()),
         ],
         DeviceKind::Tpm(_) => vec![
             ("-chardev", format!("socket,id=tpm,fd={TPM_FD}")),

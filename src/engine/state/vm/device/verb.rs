@@ -87,7 +87,7 @@ fn insert(tx: &mut Transaction<'_>, vm: &mut Vm, image: &str) -> Result<VmTransi
         let vm = vm.display_name();
         return Err(Refusal::busy(format!("{vm} is busy: it runs without a CD-ROM drive; set cdrom= and restart it")));
     }
-    tx.state.images.check_ready(image)?;
+    tx.check_image_ready(image)?;
     let ejected = (vm.has_iso_image() && drives(vm) == 1).then_some(true);
     change_media(tx, vm, &SpecChanges { ejected, cdrom: Some(image.to_owned()), ..SpecChanges::default() })
 }

@@ -69,8 +69,8 @@ fn bounds_are_enforced() {
 
 #[test]
 fn set_has_the_same_effect_as_new() {
-    let settable: Vec<&str> = TABLE.docs().iter().filter(|doc| doc.is_settable).map(|doc| doc.name).collect();
-    for attrs in TABLE.samples().iter().filter(|attrs| settable.contains(&attrs[0].key.as_str())) {
+    let settable: Vec<String> = TABLE.docs().into_iter().filter(|doc| doc.is_settable).map(|doc| doc.name).collect();
+    for attrs in TABLE.samples().iter().filter(|attrs| settable.contains(&attrs[0].key)) {
         let (mut spec, mut changes) = (VmSpec::default(), SpecChanges::default());
         TABLE.parse(&mut spec, attrs).unwrap();
         TABLE.parse_given(&mut changes, attrs).unwrap();

@@ -35,7 +35,8 @@ pub(super) fn check_fits(state: &State, node: NodeId, volume: &NamedVolume, byte
     let problem = if !state.can_reach(&node, volume.shared_storage.as_deref()) {
         format!("is on shared storage that {} cannot use", node.name)
     } else if free < bytes {
-        format!("needs {}, and {} has {} left for disks", size::print(bytes), node.name, size::print(free))
+        let [needed, free] = size::compared(bytes, free);
+        format!("needs {needed}, and {} has {free} left for disks", node.name)
     } else {
         return Ok(());
     };

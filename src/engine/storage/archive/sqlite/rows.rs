@@ -1,15 +1,20 @@
 //! The rows of the public tables: how records become rows, and how the oldest rows are found and deleted.
 
 use crate::storage::archive::store::OldestRows;
-use blixard_engine_state::archive::{AttemptRow, EventRow, JobRow, RunOutcome, VmRunRow};
+use blixard_engine_state::archive::{AttemptRow, EventRow, JobRow, RunOutcome, SessionRow, VmRunRow};
 use blixard_engine_state::hook::pattern::EventType;
 use blixard_engine_state::{ArchiveRecord, EventKind, ExitKind, Job, Subject};
 use jiff::Timestamp;
+use rusqlite::ToSql;
 use rusqlite::{Connection, Params, Transaction, params};
 
 /// The public tables. `history/schema` shows this text.
 pub const SCHEMA: &str = include_str!("schema.sql");
 
+/// A member of an older release may get a copy of the database, and cannot insert into a table with more columns. So
+/// `actor` is added with its first value, which comes only after all nodes have been upgraded.
+pub(super) const DROP_ACTOR: &str = "ALTER TABLE events DROP COLUMN actor;";
+const ADD_ACTOR: &str = "ALTER TABLE events ADD COLUMN actor TEXT;";
 /// How much of a job's command line is kept. A whole one may be larger than a thousand rows.
 const COMMAND_BYTES_MAX: usize = 1_024;
 
@@ -20,6 +25,7 @@ pub(super) fn write(tx: &Transaction<'_>, record: &ArchiveRecord) -> rusqlite::R
         ArchiveRecord::AttemptEnded(row) => write_attempt(tx, row),
         ArchiveRecord::VmRun(row) => write_vm_run(tx, row),
         ArchiveRecord::Event(row) => write_event(tx, row),
+        ArchiveRecord::Session(row) => write_session(tx, row),
         ArchiveRecord::Prune { before_ms } => prune(tx, *before_ms),
         ArchiveRecord::PutJob(_)
         | ArchiveRecord::DropJob(_)
@@ -149,7 +155,7 @@ fn write_vm_run(db: &Connection, VmRunRow { vm, node, started, end }: &VmRunRow)
     execute(db, sql, values)
 }
 
-fn write_event(db: &Connection, EventRow { event, owner, name }: &EventRow) -> rusqlite::Result<()> {
+fn write_event(db: &Connection, EventRow { event, owner, name, actor }: &EventRow) -> rusqlite::Result<()> {
     let path = event.subject.to_string();
     let name = match &event.subject {
         Subject::Cluster | Subject::Routes => None,
@@ -160,7 +166,25 @@ fn write_event(db: &Connection, EventRow { event, owner, name }: &EventRow) -> r
     let word = EventType::of(event).event;
     let message = Some(event.kind.to_string()).filter(|message| message != word);
     let values = params![integer(event.seq), time(event.at.millis()), user.map(|u| &**u), path, name, word, message];
-    execute(db, "INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?)", values)
+    insert_event(db, values, actor.as_deref())
+}
+
+fn write_session(db: &Connection, SessionRow { seq, at, vm, actor, session }: &SessionRow) -> rusqlite::Result<()> {
+    let path = Subject::Vm(vm.id).to_string();
+    let values =
+        params![integer(*seq), time(at.millis()), &*vm.owner, path, vm.name.as_deref(), "session", session.to_string()];
+    insert_event(db, values, Some(actor))
+}
+
+fn insert_event(db: &Connection, values: &[&dyn ToSql], actor: Option<&str>) -> rusqlite::Result<()> {
+    if actor.is_none() {
+        let sql = "INSERT INTO events (seq, time, user, object, name, event, message) VALUES (?, ?, ?, ?, ?, ?, ?)";
+        return execute(db, sql, values);
+    }
+    if !db.column_exists(None, "events", "actor")? {
+        db.execute_batch(ADD_ACTOR)?;
+    }
+    execute(db, "INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?)", &*[values, params![actor]].concat())
 }
 
 /// Deletes the rows that ended before a time. A VM that is still running has no end, so its row stays.

@@ -81,8 +81,9 @@ CREATE TABLE IF NOT EXISTS events (
     user        TEXT,                -- the object's owner; NULL if it belongs to the cluster
     object      TEXT NOT NULL,       -- the object's path, such as vms/42
     name        TEXT,                -- the object's name, if it has one
-    event       TEXT NOT NULL,       -- the event's type, as in a webhook: created, running, failed and so on
-    message     TEXT                 -- the event's text, if it says more than the type
+    event       TEXT NOT NULL,       -- the event's type, as in a webhook: created, running, failed and so on; or session
+    message     TEXT,                -- the event's text if it says more than the type
+    actor       TEXT                 -- the user whose command or session it was; NULL for the cluster itself
 );
 
 -- The view `coverage` has one row. Its column `since` is the time of the oldest event of any user; NULL without one.

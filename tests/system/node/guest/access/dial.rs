@@ -22,8 +22,7 @@ pub(super) fn dial_and_forward_carry_bytes_and_a_half_close(f: &Fixture) {
     // It ends with the node if the test fails.
     let mut forward = f.command(&["forward", "web", "0:8"]).spawn().unwrap();
     let ready = BufReader::new(forward.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    // More than the limit of sessions.
-    for size in 0..40 {
+    for size in 0..3 {
         let mut socket = TcpStream::connect(ready.strip_prefix("ready ").unwrap()).unwrap();
         socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         socket.write_all(&vec![0; size]).unwrap();
@@ -32,6 +31,39 @@ pub(super) fn dial_and_forward_carry_bytes_and_a_half_close(f: &Fixture) {
     }
     forward.kill().unwrap();
     forward.wait().unwrap();
+}
+
+#[test]
+fn a_vm_takes_256_connections_and_those_who_leave_make_room() {
+    let f = Fixture::boot();
+    start_servers(&f);
+    // Each stopped server leaves its connections in the kernel's queue, where they stay silent.
+    f.ok("blixard exec web -- sh -c 'for port in $(seq 100 131); do httpd -p $port; done; killall -STOP httpd'");
+    let ports = Vec::from_iter((100..132).chain([7]).map(|port| format!("{}:{port}", 21_000 + port)));
+    let mut forward = f.command(&["forward", "web"]).args(&ports).spawn().unwrap();
+    assert_eq!(BufReader::new(forward.stdout.take().unwrap()).lines().take(ports.len()).count(), ports.len());
+    let connect = |port: u16| TcpStream::connect(("127.0.0.1", 21_000 + port)).unwrap();
+    let silent = Vec::from_iter((0..256).map(|index| connect(100 + index % 32)));
+    f.wait_in_guest("test $(netstat -tn | grep -c ESTABLISHED) = 512");
+    f.fails("blixard dial web 7", 1, "limit of 256 connections");
+    drop(silent);
+    f.wait_in_guest("test $(netstat -tn | grep -c ESTABLISHED) = 0");
+    // They must have been silent for this long.
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    for mut socket in Vec::from_iter((0..40).map(|_| echoing(connect(7)))) {
+        socket.write_all(b"still open").unwrap();
+        socket.read_exact(&mut [0; 10]).unwrap();
+    }
+    assert_eq!(f.ok("echo hello | blixard dial web.blixard 7"), "hello\n");
+    forward.kill().unwrap();
+    forward.wait().unwrap();
+}
+
+fn echoing(mut socket: TcpStream) -> TcpStream {
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    socket.write_all(b"x").unwrap();
+    socket.read_exact(&mut [0]).unwrap();
+    socket
 }
 
 #[test]

@@ -78,7 +78,9 @@ fn create_views(connection: &Connection, schema: &str, user: Option<&str>) -> Re
         let (name, is_public) = (quote_identifier(&table), PUBLIC_TABLES.contains(&table.as_str()));
         // The main database is empty.
         let source = if is_public { format!("{schema}.{name} {filter}") } else { format!("main.{name}") };
-        connection.execute_batch(&format!("CREATE TEMP VIEW {name} AS SELECT * FROM {source}"))?;
+        let lacks_actor = table == "events" && !connection.column_exists(Some(schema), "events", "actor")?;
+        let columns = if lacks_actor { "*, NULL AS actor" } else { "*" };
+        connection.execute_batch(&format!("CREATE TEMP VIEW {name} AS SELECT {columns} FROM {source}"))?;
     }
     let oldest = format!("SELECT time FROM {schema}.events ORDER BY rowid LIMIT 1");
     connection.execute_batch(&format!("CREATE TEMP VIEW {COVERAGE} AS SELECT ({oldest}) AS since"))?;

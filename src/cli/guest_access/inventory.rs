@@ -1,0 +1,92 @@
+//! `blixard inventory`: the VMs as an Ansible inventory.
+
+use super::DOMAIN;
+use super::ssh::{options, shell_line};
+use crate::filter::Filter;
+use crate::vms::group::usable;
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::print;
+use blixard_ninep::client::Client;
+use clap::Args;
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Ansible's own groups, and the names under which a playbook runs tasks on this host.
+const RESERVED: [&str; 4] = ["all", "ungrouped", "localhost", "127.0.0.1"];
+
+#[derive(Debug, Clone, Args)]
+pub struct Inventory {
+    /// Conditions as for 'blixard list', such as state=running. Without owner= or --all, only your own VMs are listed
+    #[arg(value_name = "KEY=VALUE")]
+    conditions: Vec<String>,
+    /// Include other users' VMs that you may enter. Their owners choose their tags, and so their groups
+    #[arg(long)]
+    all: bool,
+    /// Print the whole inventory, which is the default; Ansible passes this
+    #[arg(long = "list", conflicts_with = "host")]
+    _list: bool,
+    /// Print only the variables of this host
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+}
+
+impl Inventory {
+    pub(crate) async fn run(&self, client: &Client, program: &[String]) -> Result<(), Failure> {
+        let mut conditions = self.conditions.clone();
+        if !self.all && !conditions.iter().any(|condition| condition.starts_with("owner=")) {
+            conditions.push(format!("owner={}", Object::read_lines(client, "me").await?.get("user")));
+        }
+        let mut filter = Filter::parse(crate::kind::vms()?, &conditions)?;
+        let vms = usable(client, |vm| {
+            let groups = Vec::from_iter(vm.words("spec/tags").into_iter().map(group_name));
+            filter.matches(&vm).then(|| (vm.label(), groups, variables(program, &vm)))
+        })
+        .await?;
+        filter.finish()?;
+        let mut taken = BTreeSet::from_iter(vms.iter().map(|(name, ..)| name.clone()));
+        let mut groups =
+            BTreeMap::from_iter(vms.iter().flat_map(|(_, groups, _)| groups).map(|name| (name.clone(), Vec::new())));
+        let mut hosts = Map::new();
+        for (mut name, own_groups, variables) in vms {
+            // Ansible would take the group's name for this host alone.
+            if RESERVED.contains(&&*name) || groups.contains_key(&name) {
+                while !taken.insert(name.clone()) {
+                    name += DOMAIN;
+                }
+            }
+            for group in own_groups.into_iter().chain(["all".to_owned()]) {
+                groups.entry(group).or_default().push(name.clone());
+            }
+            hosts.insert(name, variables);
+        }
+        let inventory = match &self.host {
+            Some(name) => hosts.remove(name).ok_or_else(|| Failure::no_vm(name))?,
+            None => {
+                let groups = groups.into_iter().map(|(name, hosts)| (name, json!({ "hosts": hosts })));
+                groups.chain([("_meta".to_owned(), json!({ "hostvars": hosts }))]).collect()
+            }
+        };
+        print(format!("{inventory:#}\n").as_bytes())
+    }
+}
+
+/// Ansible evaluates templates in variables, so they have no free text, such as the VM's note.
+fn variables(program: &[String], vm: &Object) -> Value {
+    json!({
+        // Ansible shares a connection among the hosts with one address.
+        "ansible_host": format!("vm-{}.blixard", vm.get("mac").replace(':', "")),
+        "ansible_ssh_common_args": shell_line(&options(program, vm)) + " -oStrictHostKeyChecking=accept-new",
+        "blixard_id": vm.value("id"),
+        "blixard_state": vm.value("state"),
+        "blixard_ip": vm.value("ip"),
+        "blixard_node": vm.value("node"),
+        "blixard_owner": vm.value("owner"),
+    })
+}
+
+/// Ansible wants an identifier that is none of its own.
+fn group_name(tag: &str) -> String {
+    let is_free = tag.starts_with(|c: char| c.is_ascii_alphabetic()) && !RESERVED.contains(&tag);
+    format!("{}{}", if is_free { "" } else { "tag_" }, tag.replace(['.', '-', ':'], "_"))
+}

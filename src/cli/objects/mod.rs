@@ -1,0 +1,89 @@
+//! `list`, `show`, `create`, `delete` and the verbs of `ctl`, for every kind of object.
+
+mod forget;
+pub(crate) mod read;
+pub(crate) mod write;
+
+use crate::kind::Kind;
+use crate::kind::VerbDoc;
+use blixard_client::failure::Failure;
+use blixard_ninep::client::Client;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use read::{List, Show};
+use std::process::ExitCode;
+use write::{Create, Delete, Verb};
+
+#[derive(Debug, Clone)]
+pub struct ObjectCommand {
+    kind: &'static Kind,
+    action: Action,
+}
+
+#[derive(Debug, Clone)]
+enum Action {
+    List(List),
+    Show(Show),
+    Create(Create),
+    Delete(Delete),
+    Verb(String, Verb),
+}
+
+/// The verb that `delete` writes. A node calls it `remove`.
+pub(super) fn delete_verb(kind: &Kind) -> Option<&'static str> {
+    kind.verbs.iter().map(|verb| verb.name).find(|name| matches!(*name, "delete" | "remove"))
+}
+
+/// The subcommands of a kind.
+pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
+    let list = List::augment_args(Command::new("list")).about(format!("List the {}s", kind.facts.noun));
+    let show = Show::augment_args(Command::new("show")).about("Print the status of one");
+    let create = kind.has_new.then(|| Create::augment_args(Command::new("create")).about("Create one"));
+    [list, show].into_iter().chain(create).chain(kind.verbs.iter().map(|verb| verb_command(kind, verb))).collect()
+}
+
+fn verb_command(kind: &Kind, verb: &VerbDoc) -> Command {
+    let command = if delete_verb(kind) == Some(verb.name) {
+        Delete::augment_args(Command::new("delete").alias("remove"))
+    } else {
+        Verb::augment_args(Command::new(verb.name))
+            .mut_arg("wait", |arg| arg.hide(!kind.has_wait))
+            .mut_arg("yes", |arg| arg.hide(!forget::gives_up_disks(kind, verb.name)))
+    };
+    let (first, rest) = verb.help.split_at_checked(1).unwrap_or_default();
+    command.about(first.to_uppercase() + rest)
+}
+
+impl ObjectCommand {
+    /// `name` is one of [`commands`].
+    pub(super) fn from_matches(
+        kind: &'static Kind,
+        name: &str,
+        matches: &ArgMatches,
+    ) -> Result<ObjectCommand, clap::Error> {
+        let action = match name {
+            "list" => Action::List(List::from_arg_matches(matches)?),
+            "show" => Action::Show(Show::from_arg_matches(matches)?),
+            "create" => Action::Create(Create::from_arg_matches(matches)?),
+            "delete" => Action::Delete(Delete::from_arg_matches(matches)?),
+            verb => Action::Verb(verb.to_owned(), Verb::from_arg_matches(matches)?),
+        };
+        Ok(ObjectCommand { kind, action })
+    }
+
+    /// A kind without a subcommand is listed.
+    pub(super) fn listing(kind: &'static Kind, json: bool) -> ObjectCommand {
+        ObjectCommand { kind, action: Action::List(List::all(json)) }
+    }
+
+    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+        let kind = self.kind;
+        match &self.action {
+            Action::List(list) => list.run(client, kind).await?,
+            Action::Show(show) => show.run(client, kind).await?,
+            Action::Create(create) => create.run(client, kind).await?,
+            Action::Delete(delete) => return delete.run(client, kind, delete_verb(kind).unwrap_or_default()).await,
+            Action::Verb(name, verb) => return verb.run(client, kind, name).await,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

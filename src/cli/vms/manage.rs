@@ -1,0 +1,105 @@
+//! `blixard list`, `set` and `delete`, which do more for VMs than for other kinds.
+
+use super::group::Group;
+use super::{describe, power};
+use crate::kind;
+use crate::objects::read::{Found, List, find_all};
+use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, split_operands, write_verb};
+use crate::readable::Rounder;
+use blixard_client::env_file;
+use blixard_client::failure::Failure;
+use blixard_client::vm::{until_deleted, until_devices_are_set};
+use blixard_ninep::client::Client;
+use blixard_text::columns::Table;
+use clap::Args;
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+#[derive(Debug, Clone, Args)]
+pub struct Set {
+    /// Names or numbers, and then attributes
+    #[arg(value_name = "NAME | ATTR=VALUE", required_unless_present_any = ["all", "tag"])]
+    objects: Vec<String>,
+    /// Replace env= with a file of NAME=VALUE lines; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    #[command(flatten)]
+    group: Group,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Delete {
+    /// Names or numbers
+    #[arg(value_name = "NAME", required_unless_present_any = ["all", "tag"])]
+    objects: Vec<String>,
+    /// Do not ask first
+    #[arg(short, long)]
+    yes: bool,
+    /// Delete its attached volumes too; refused if one is protected
+    #[arg(long)]
+    volumes: bool,
+    /// Kill it first if it runs, or with volumes give it 10 s to stop; a protected VM is left alone
+    #[arg(short, long)]
+    force: bool,
+    #[command(flatten)]
+    group: Group,
+}
+
+pub(super) async fn list(client: &Client, list: &List) -> Result<(), Failure> {
+    if list.json {
+        return list.run(client, kind::vms()?).await;
+    }
+    let rows = list.select(client, kind::vms()?, describe::row).await?;
+    Rounder::new("list").print(&rows.into_iter().fold(&mut Table::new(describe::COLUMNS), Table::row).print())
+}
+
+impl Set {
+    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+        let (names, attrs) = split_operands(&self.objects);
+        let attrs = [&env_file::attributes(&self.env_file)?, attrs].concat();
+        if attrs.is_empty() {
+            return Err(NO_ATTRIBUTE);
+        }
+        let has_keys = attrs.iter().any(|word| word.starts_with("ssh-key="));
+        let set = async |vm: &Found| {
+            write_verb(client, vm, "set", &attrs, None).await?;
+            describe::after_set(client, &vm.object.id(), has_keys).await?;
+            until_devices_are_set(client, &vm.object.id(), &attrs, vm.object.get("device_error")).await
+        };
+        Ok(for_each(&select(client, names, &self.group).await?, set).await)
+    }
+}
+
+impl Delete {
+    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+        let vms = select(client, &self.objects, &self.group).await?;
+        if !self.yes && !vms.is_empty() {
+            if self.group.is_given() && !io::stdin().is_terminal() {
+                return Err(Failure::InvalidArguments("without a terminal, --all and --tag need --yes"));
+            }
+            confirm_deletion(vms.iter().map(|vm| describe::loss(&vm.object, self.volumes)))?;
+        }
+        if self.force {
+            power::kill_for_deletion(client, vms.iter().map(|vm| &vm.object)).await;
+        }
+        let attrs = Vec::from_iter(self.volumes.then(|| "volumes=yes".to_owned()));
+        let delete = async |vm: &Found| {
+            write_verb(client, vm, "delete", &attrs, None).await?;
+            describe::remaining_volumes(client, &vm.object).await;
+            Ok(())
+        };
+        let exit_code = for_each(&vms, delete).await;
+        until_deleted(client, vms.iter().map(|vm| vm.object.id())).await;
+        Ok(exit_code)
+    }
+}
+
+async fn select(client: &Client, names: &[String], group: &Group) -> Result<Vec<Found>, Failure> {
+    match (names, group.is_given()) {
+        ([], false) => Err(NO_NAME),
+        ([], true) => find_all(client, kind::vms()?, &group.select(client, |_| true).await?).await,
+        (_, false) => find_all(client, kind::vms()?, names).await,
+        (_, true) => Err(Failure::InvalidArguments("give either names, or --all or --tag")),
+    }
+}

@@ -1,0 +1,94 @@
+//! The line of a VM.
+
+use super::line::{Commands, Line, unexpected};
+use crate::core::table::RequestContext;
+use crate::vms;
+use blixard_engine_state::{Command, Conditions, Declaration, SpecChanges, State, Vm, VmId, VmSpec, VmVerb, storage};
+use blixard_fs_tree::OpenMode;
+use blixard_text::Refusal;
+use blixard_text::attrs::quote;
+
+pub(super) fn print(state: &State, id: u64) -> Option<String> {
+    let vm = state.vms.get(VmId(id))?;
+    let mut spec = VmSpec::clone(&vm.spec);
+    // Without it, a new VM would get the latest.
+    spec.hardware.get_or_insert(0);
+    spec.volumes = state.volumes.attached_to(vm).map(|volume| volume.name.to_string()).collect();
+    let mut line = format!("{spec} owner={}", quote(&vm.owner));
+    for plug in &vm.plugs {
+        let volume = plug.volume().and_then(|id| state.volumes.get(id));
+        if let Some(volume) = volume.filter(|volume| *volume.name != *plug.name()) {
+            line +=
+                &format!(" # to keep its serial, use the verb: attach volume={} serial={}", volume.name, plug.name());
+        }
+    }
+    Some(line)
+}
+
+pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Commands, Refusal> {
+    let new = vms::attrs::new(request, &line.without("owner"), OpenMode::default())?;
+    let new = vms::publish::checked(request, new)?;
+    let Command::VmNew { mut spec, .. } = new else { return unexpected(&new) };
+    let mut commands = Commands { claims: claims(&spec), ..Commands::default() };
+    if let Some(old) = request.state.vms.named(&line.name) {
+        keep_equivalents(request.state, old, &mut spec);
+        commands.releases = releases(old, Some(&spec));
+    }
+    let owner = line.value("owner").map(str::to_owned);
+    commands.first.push(Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() }));
+    Ok(commands)
+}
+
+/// Removes differences that mean nothing, but would be reported or ask for a restart.
+fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
+    keep_order(&old.spec.service.secrets, &mut new.service.secrets);
+    keep_order(&old.spec.service.mounts, &mut new.service.mounts);
+    keep_order(&old.spec.checks, &mut new.checks);
+    new.mac.take_if(|mac| *mac == old.mac());
+    new.storage.take_if(|name| !old.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));
+    new.volumes.retain(|name| !state.volumes.attached_to(old).any(|volume| *volume.name == **name));
+}
+
+fn keep_order<T: Clone + PartialEq>(old: &[T], new: &mut [T]) {
+    if old.len() == new.len() && old.iter().all(|item| new.contains(item)) && new.iter().all(|item| old.contains(item))
+    {
+        new.clone_from_slice(old);
+    }
+}
+
+fn claims(spec: &VmSpec) -> Vec<Command> {
+    let addresses = spec.nics.iter().map(|nic| (nic.pool.as_str(), nic.ip)).chain([(spec.pool(), spec.ip)]);
+    addresses
+        .filter_map(|(pool, ip)| Some(Command::Declare(Declaration::Address { pool: pool.to_owned(), ip: ip? })))
+        .collect()
+}
+
+/// Gives up the ports and addresses that the new spec lacks. It is None for a VM that will be deleted.
+pub(super) fn releases(old: &Vm, new: Option<&VmSpec>) -> Vec<Command> {
+    let set = |changes: SpecChanges| VmVerb::Set { name: None, changes };
+    let mut verbs = Vec::new();
+    let mut ports = old.spec.publish.clone();
+    ports.retain(|port| new.is_some_and(|new| new.publish.contains(port)));
+    if ports != old.spec.publish {
+        verbs.push(set(SpecChanges { publish: Some(ports), ..SpecChanges::default() }));
+    }
+    let mut nics = old.spec.nics.clone();
+    for (_, nic) in old.nics() {
+        let wanted = new.and_then(|new| new.nics.iter().find(|other| other.name == nic.spec.name));
+        if wanted.is_none_or(|wanted| wanted.ip.is_some_and(|ip| ip != nic.ip)) {
+            nics.retain(|other| other.name != nic.spec.name);
+        }
+    }
+    if nics != old.spec.nics && !old.is_active() {
+        verbs.push(set(SpecChanges { nics: Some(nics), ..SpecChanges::default() }));
+    }
+    if new.is_none_or(|new| new.ip.is_some() && new.ip != old.ip) {
+        verbs.push(VmVerb::Address { pool: None, ip: None });
+    }
+    if new.is_none_or(|new| new.mac.is_some()) {
+        let [.., a, b, c] = old.id.0.to_be_bytes();
+        let spare = format!("02:ff:ff:{a:02x}:{b:02x}:{c:02x}").parse().ok();
+        verbs.push(set(SpecChanges { mac: spare, ..SpecChanges::default() }));
+    }
+    verbs.into_iter().map(|verb| Command::Vm { vm: old.id, verb, conditions: Conditions::default() }).collect()
+}
