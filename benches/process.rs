@@ -41,6 +41,7 @@ fn attempt_spec(dir: &Path, job: u64, command: &[&str]) -> AttemptSpec {
         input: false,
         boot: None,
         container: None,
+        has_tree: false,
         shared_vm_dir: None,
         run_dir,
     }

@@ -20,7 +20,8 @@ SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe syste
     python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
     docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
-    libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
+    libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler
+    git openssh-sftp-server socat sshfs time vde2"
 
 SUPPORTED_SYSTEMS="Debian 12 and 13, on x86-64"
 

@@ -13,6 +13,7 @@ pub use blixard_ipam as ipam;
 pub use blixard_ninep as ninep;
 pub use blixard_peers as peers;
 pub use blixard_serve as serve;
+pub use blixard_share as share;
 pub use blixard_text as text;
 pub use blixard_util as util;
 

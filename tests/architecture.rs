@@ -22,6 +22,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::args", &["backup", "cli", "client", "cluster", "config", "engine::host::fence"]),
     ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "ninep", "oci", "serve"]),
     ("cli::doctor", &["cli", "client", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
+    ("cli::guest_access::cpu", &["cli", "client", "ninep", "share"]),
+    ("cli::guest_access::share", &["cli", "client", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["client", "fs::reference"]),
     ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),

@@ -61,6 +61,11 @@ impl ConnectArgs {
         Ok(all)
     }
 
+    /// The files and directories that hold the user's identities, for any cluster.
+    fn identity_files(&self) -> Vec<PathBuf> {
+        context::identity_files().into_iter().chain(self.identity.clone()).collect()
+    }
+
     /// A command line that reaches the same cluster from another directory and environment.
     fn as_arguments(&self) -> Result<Vec<String>, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
@@ -148,6 +153,10 @@ pub(super) enum ClientCommand {
     Exec(guest_access::Exec),
     /// Open root's shell in a VM; it needs no network and no SSH server
     Shell(guest_access::Exec),
+    /// Run a command in a VM, in this directory; without --read-only the guest can change its files
+    Cpu(guest_access::Cpu),
+    /// Mount a directory of this machine in a guest, until SIGINT or SIGTERM
+    Share(guest_access::Share),
     /// Run ssh through the cluster, to a VM whose network you need not reach
     Ssh(guest_access::Ssh),
     /// Forward local ports to ports of a guest, until SIGINT or SIGTERM
@@ -241,7 +250,9 @@ pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
             match verb {
                 ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
                 ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
-                ClientCommand::Exec(_) | ClientCommand::Shell(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                ClientCommand::Exec(_) | ClientCommand::Shell(_) | ClientCommand::Cpu(_) => {
+                    ExitCode::from(jobs::EXIT_NEVER_RAN)
+                }
                 _ => ExitCode::FAILURE,
             }
         }
@@ -288,6 +299,8 @@ async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientComman
         ClientCommand::Dial(dial) => dial.run(client).await,
         ClientCommand::Exportfs(export) => export.run(client).await,
         ClientCommand::Exec(args) | ClientCommand::Shell(args) => return guest_access::exec(client, args).await,
+        ClientCommand::Cpu(cpu) => return cpu.run(client, connection.identity_files()).await,
+        ClientCommand::Share(share) => share.run(client, connection.identity_files()).await,
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
         ClientCommand::Console(args) => return guest_access::console(client, args).await,
         ClientCommand::Jobs { json } => jobs::list(client, *json).await,

@@ -81,6 +81,12 @@ pub(super) fn identity_for(nodes: &NodeList) -> Option<PathBuf> {
     context.identity.filter(|_| is_listed || !Identity::default_path().exists())
 }
 
+/// The configuration directory, the default identity and those of all contexts.
+pub(super) fn identity_files() -> Vec<PathBuf> {
+    let saved = Saved::load().unwrap_or_default().contexts.into_values().filter_map(|context| context.identity);
+    saved.chain([Identity::config_dir(), Identity::default_path()]).collect()
+}
+
 /// Runs a subcommand and returns the text to print. `identity` is the value of `--identity`.
 pub(super) fn run(command: ContextCommand, identity: Option<&Path>) -> Result<String, String> {
     match command {

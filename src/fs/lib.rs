@@ -33,6 +33,7 @@ mod users;
 mod vms;
 mod volumes;
 
+pub use access::guest_view::GuestView;
 pub use core::server::Server;
 
 use blixard_engine::{Engine, LocalHost};

@@ -356,7 +356,7 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("authenticated-by", caller.authenticated_by)
         .optional_line("from", Some(&caller.from).filter(|from| !from.is_empty()))
         .line("dialect", caller.dialect);
-    if request.state.users.confined_vms(&caller.user).is_none() {
+    if !request.state.is_confined(&caller.user) {
         return Ok(text.print());
     }
     // A confined user has no `/status`, and needs these lines of it to follow `/events`.

@@ -4,7 +4,8 @@
 //! ```text
 //!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970;
 //!                  reseed TEXT: rekey the kernel's random generator with this seed;
-//!                  has FEATURE: fails with EINVAL if the agent is too old for it
+//!                  has FEATURE: fails with EINVAL if the agent is too old for it;
+//!                  mount-tree, unmount-tree: the mount at /n/blixard
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
 //!   /service       in a container's VM, a connection to the supervisor of its entry point
@@ -23,6 +24,7 @@
 //! - [`session`]: the line format of an exec session's command
 //! - [`service`]: the messages of `/service`
 //! - [`ssh_keys`]: changes to the default user's SSH keys
+//! - [`tree`]: connects the guest's mount of the tree to its server
 //! - [`client`]: the host's side
 //! - the crate in `agent/`: the guest's side, the program `blixard-guest`
 
@@ -37,12 +39,14 @@ pub mod script;
 pub mod service;
 pub mod session;
 pub mod ssh_keys;
+pub mod tree;
 
 /// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
 /// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.
 pub const CHANNEL_NAME_PREFIX: &str = "org.blixard.agent.";
-/// The maximum 9P message size on a channel, in bytes.
-pub const MSIZE: u32 = 64 * 1024;
+/// The maximum 9P message size on a channel, in bytes. A client's largest write fits with its header, because a
+/// remainder would cost another round trip.
+pub const MSIZE: u32 = 128 * 1024 + 24;
 /// The TCP connections that the host may have through one channel.
 pub const CONNECTIONS_MAX: usize = 256;
 
@@ -51,14 +55,17 @@ pub const CONNECTIONS_MAX: usize = 256;
 pub enum Feature {
     /// Connections need no process, and do not count as commands.
     Connections,
+    /// It can mount shares and the tree.
+    Mounts,
 }
 
 impl Feature {
-    pub const ALL: &[Feature] = &[Feature::Connections];
+    pub const ALL: &[Feature] = &[Feature::Connections, Feature::Mounts];
 
     pub fn name(self) -> &'static str {
         match self {
             Feature::Connections => "connections",
+            Feature::Mounts => "mounts",
         }
     }
 }

@@ -12,6 +12,10 @@ pub const SPEC_BYTES_MAX: usize = 60 * 1024;
 pub const DIAL_SERVICE: &str = "dial";
 /// `exportfs DIRECTORY`: serves 9P2000.L on the standard streams.
 pub const EXPORTFS_SERVICE: &str = "exportfs";
+/// `share`: mounts the directory that is served on the standard streams.
+pub const SHARE_SERVICE: &str = "share";
+/// `tree RUN`: the standard streams become the connection of the tree's mount. RUN names this start of the guest.
+pub const TREE_SERVICE: &str = "tree";
 
 /// The size of a terminal, written `COLUMNSxROWS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +54,8 @@ pub struct SessionSpec {
     pub cwd: Option<String>,
     /// `USER[:GROUP]`, in place of root. An older agent refuses it with EINVAL.
     pub user: Option<String>,
+    /// The number of the share in whose mount namespace it runs.
+    pub share: Option<u64>,
     /// Run on a pseudo-terminal of this size instead of pipes.
     pub terminal: Option<WindowSize>,
     /// `argv` names one of the agent's own services. An agent that has none refuses the session with EINVAL.
@@ -58,7 +64,7 @@ pub struct SessionSpec {
 
 impl SessionSpec {
     pub fn is_connection(&self) -> bool {
-        self.is_service && self.argv.first().is_some_and(|name| name == DIAL_SERVICE)
+        self.is_service && self.argv.first().is_some_and(|name| name == DIAL_SERVICE || name == TREE_SERVICE)
     }
 
     /// The line that the agent's `exec/session` accepts.
@@ -69,7 +75,8 @@ impl SessionSpec {
         let terminal = self.terminal.iter().map(|size| format!("tty={size}"));
         let user = self.user.iter().map(|user| format!("user={}", quote(user)));
         let service = self.is_service.then(|| "service".to_owned());
-        args.chain(env).chain(cwd).chain(user).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
+        let share = self.share.map(|number| format!("share={number}"));
+        args.chain(env).chain(cwd).chain(user).chain(share).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
     }
 
     /// Parses a line that [`SessionSpec::print`] produced.
@@ -93,6 +100,10 @@ impl SessionSpec {
                 ("service", None) => spec.is_service = true,
                 ("cwd", Some(cwd)) => spec.cwd = Some(cwd),
                 ("user", Some(user)) => spec.user = Some(user),
+                ("share", Some(number)) => {
+                    spec.share =
+                        Some(number.parse().map_err(|_| Refusal::invalid("invalid share=: expected a number"))?);
+                }
                 ("tty", Some(size)) => spec.terminal = Some(size.parse()?),
                 _ => return Err(Refusal::invalid(format!("invalid attribute '{}'", shown(&key)))),
             }
@@ -136,7 +147,7 @@ mod tests {
         ) {
             let argv = [vec!["program".to_owned()], args].concat();
             let terminal = size.map(|(columns, rows)| WindowSize { columns, rows });
-            let spec = SessionSpec { argv, env, user: cwd.clone(), cwd, terminal, is_service };
+            let spec = SessionSpec { argv, env, user: cwd.clone(), cwd, terminal, is_service, share: is_service.then_some(7) };
             prop_assert_eq!(SessionSpec::parse(&spec.print()), Ok(spec));
         }
     }

@@ -193,6 +193,7 @@ impl NodeRuntime<'_> {
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
         let tree: Arc<dyn Tree> = Arc::new(server.clone());
         start_session_revocation(supervisor, &server)?;
+        super::guest_trees::start(supervisor, agent.clone(), server.clone()).map_err(ServeError::Failed)?;
         let on_close = server.clone();
         let run_late = move |stop| {
             let on_close = on_close.clone();

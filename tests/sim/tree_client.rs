@@ -36,6 +36,12 @@ impl Client {
         Client { server: self.server.clone(), caller }
     }
 
+    /// A client with the rights of a VM's guest.
+    pub fn as_guest(&self, vm: u64) -> Client {
+        let caller = self.server.caller(&Credential::Guest { name: format!("vms/{vm}") }, "the simulator", "direct");
+        Client { server: self.server.clone(), caller }
+    }
+
     fn find(&self, path: &str) -> Result<QidPath, Refusal> {
         path.split('/').filter(|name| !name.is_empty()).try_fold(QidPath::ROOT, |dir, name| {
             let place = self.server.walk(&self.caller, dir, name)?;

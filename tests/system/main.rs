@@ -6,6 +6,7 @@ mod adapters;
 mod cluster;
 mod hypervisor;
 mod node;
+mod share;
 #[path = "../support/mod.rs"]
 mod support;
 mod transcript;

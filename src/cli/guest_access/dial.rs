@@ -131,9 +131,16 @@ pub(super) async fn connect(
     vm: &str,
     target: &str,
     input: impl AsyncRead + Unpin,
+    output: impl AsyncWrite + Unpin,
+) -> Result<(), Failure> {
+    relay(&explained(client, Session::dial(client, vm, target)).await?, input, output).await
+}
+
+pub(super) async fn relay(
+    session: &Session,
+    input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
-    let session = explained(client, Session::dial(client, vm, target)).await?;
     let gone = |error| Failure::GuestAccess(format!("cannot write to the local client: {error}"));
     let receive = async {
         loop {
@@ -143,7 +150,7 @@ pub(super) async fn connect(
             }
         }
     };
-    transfer(&session, input, receive).await
+    transfer(session, input, receive).await
 }
 
 async fn transfer(

@@ -22,15 +22,25 @@ const TERMINATION_GRACE: Duration = Duration::from_secs(10);
 pub struct Exec {
     /// The VM's name or number
     vm: String,
+    #[command(flatten)]
+    options: ExecOptions,
+    /// The working directory; default: a container's own, or the user's home directory
+    #[arg(long, value_name = "DIR")]
+    cwd: Option<String>,
+    /// The program and its arguments; default: root's login shell
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+// The options that `cpu` has too.
+#[derive(Debug, Clone, Args)]
+pub(super) struct ExecOptions {
     /// Set an environment variable; may be repeated
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
     /// Run as this user, by name or number; default: root
     #[arg(short, long, value_name = "USER[:GROUP]")]
-    user: Option<String>,
-    /// The working directory; default: a container's own, or the user's home directory
-    #[arg(long, value_name = "DIR")]
-    cwd: Option<String>,
+    pub(super) user: Option<String>,
     /// Use a pseudo-terminal; the default when standard input, output and error are all terminals
     #[arg(short = 't', long, conflicts_with = "no_tty")]
     tty: bool,
@@ -40,14 +50,11 @@ pub struct Exec {
     /// Do not read standard input
     #[arg(short = 'n', long)]
     no_stdin: bool,
-    /// The program and its arguments; default: root's login shell
-    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
-    command: Vec<String>,
 }
 
-impl Exec {
-    fn attributes(&self, has_terminal: bool, has_input: bool) -> Vec<String> {
-        let mut attributes: Vec<String> = self.command.iter().map(|arg| attribute("arg", arg)).collect();
+impl ExecOptions {
+    fn attributes(&self, command: &[String], has_terminal: bool, has_input: bool) -> Vec<String> {
+        let mut attributes: Vec<String> = command.iter().map(|arg| attribute("arg", arg)).collect();
         if attributes.is_empty() {
             attributes.push(attribute("cmd", r#"exec "$SHELL" -l"#));
         }
@@ -57,7 +64,6 @@ impl Exec {
         }
         attributes.extend(self.env.iter().map(|variable| attribute("env", variable)));
         attributes.extend(self.user.iter().map(|user| attribute("user", user)));
-        attributes.extend(self.cwd.iter().map(|cwd| attribute("cwd", cwd)));
         attributes.push(attribute("in", if has_input { "held" } else { "none" }));
         attributes
     }
@@ -65,6 +71,18 @@ impl Exec {
 
 /// Runs the command and returns its exit status.
 pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
+    let place = Vec::from_iter(args.cwd.iter().map(|cwd| attribute("cwd", cwd)));
+    run(client, &args.vm, &args.options, &args.command, &place).await
+}
+
+/// `place` has the attributes that say where in the guest it runs.
+pub(super) async fn run(
+    client: &Client,
+    vm: &str,
+    args: &ExecOptions,
+    command: &[String],
+    place: &[String],
+) -> Result<ExitCode, Failure> {
     let has_input = !args.no_stdin && !terminal::is_background();
     let all_terminals = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
     let has_terminal = args.tty || (!args.no_tty && has_input && all_terminals);
@@ -72,7 +90,8 @@ pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
     // Before the size is read, so that no change is missed.
     let resizes =
         ShutdownSignals::listen_to(has_terminal.then_some(SignalKind::window_change())).map_err(Failure::Runtime)?;
-    let session = Session::start(client, &args.vm, &args.attributes(has_terminal, has_input)).await?;
+    let session =
+        Session::start(client, vm, &[&args.attributes(command, has_terminal, has_input), place].concat()).await?;
     let interrupts = ShutdownSignals::listen_to([SignalKind::interrupt()]).map_err(Failure::Runtime)?;
     let fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
     let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };

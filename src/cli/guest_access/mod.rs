@@ -2,6 +2,7 @@
 
 mod console;
 mod copy;
+mod cpu;
 mod dial;
 mod download;
 mod exec;
@@ -10,6 +11,7 @@ mod inventory;
 mod merge;
 mod paths;
 mod session;
+mod share;
 mod ssh;
 mod ssh_line;
 mod terminal;
@@ -19,10 +21,12 @@ mod vnc;
 
 pub(super) use console::{Console, OpenConsole, console};
 pub(super) use copy::{Cp, copy};
+pub(super) use cpu::Cpu;
 pub(super) use dial::{DialArgs, Forward};
 pub(super) use exec::{Exec, exec};
 pub(super) use exportfs::{Exportfs, is_export};
 pub(super) use inventory::Inventory;
+pub(super) use share::Share;
 pub(super) use ssh::Ssh;
 
 use blixard_client::failure::{Failure, at};

@@ -71,6 +71,7 @@ impl SessionFile {
 
 /// A command in a guest. Dropping it hangs up the command.
 pub(super) struct Session {
+    pub(super) number: String,
     _new: SessionFile,
     ctl: SessionFile,
     input: SessionFile,
@@ -104,7 +105,7 @@ impl Session {
             file("err", open::READ_ONLY),
             file("wait", open::READ_ONLY),
         )?;
-        Ok(Session { _new: new, ctl, input, out, err, wait })
+        Ok(Session { number: number.trim().to_owned(), _new: new, ctl, input, out, err, wait })
     }
 
     /// Starts a shell script. Its arguments are passed as data and never parsed by the shell.

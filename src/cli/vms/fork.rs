@@ -81,19 +81,25 @@ async fn roll_back(client: &Client, fork: &Fork, forks: &[Object], failure: Fail
 
 /// Deletes a fork and its copies of volumes. An expiry completes even if this command does not.
 async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
-    let path = format!("vms/{}/events", vm.id());
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     // A node with a full disk accepts only the expiry.
     let unprotect = if vm.value("spec").get("protect").is_some_and(|value| value == true) { " protect=no" } else { "" };
-    write(client, &vm.id(), "ctl", &format!("kill\nset expires=1ms{unprotect}\n")).await?;
-    // The stream ends with the VM.
-    while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
+    expire(client, &vm.id(), &format!("kill\nset expires=1ms{unprotect}\n")).await?;
     if vm.value("spec/expire_volumes") == true {
         return Ok(());
     }
     for name in volume_names(vm) {
         write_line(client, &format!("volumes/{name}/ctl"), "delete").await?;
     }
+    Ok(())
+}
+
+/// Writes verbs that make the VM expire, and waits until it is gone.
+pub(super) async fn expire(client: &Client, vm: &str, verbs: &str) -> Result<(), Failure> {
+    let path = format!("vms/{vm}/events");
+    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    write(client, vm, "ctl", verbs).await?;
+    // The stream ends with the VM.
+    while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
     Ok(())
 }
 

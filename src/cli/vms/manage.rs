@@ -1,5 +1,6 @@
 //! `blixard list`, `set` and `delete`, which do more for VMs than for other kinds.
 
+use super::children::Children;
 use super::group::Group;
 use super::{describe, power};
 use crate::kind;
@@ -8,6 +9,7 @@ use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, s
 use crate::readable::Rounder;
 use blixard_client::env_file;
 use blixard_client::failure::Failure;
+use blixard_client::output::print_error;
 use blixard_client::vm::{until_deleted, until_devices_are_set};
 use blixard_ninep::client::Client;
 use blixard_text::columns::Table;
@@ -74,22 +76,34 @@ impl Set {
 impl Delete {
     pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
         let vms = select(client, &self.objects, &self.group).await?;
+        let mut families = Vec::new();
+        for vm in &vms {
+            families.push((vm, Children::of(client, &vm.object).await?));
+        }
         if !self.yes && !vms.is_empty() {
             if self.group.is_given() && !io::stdin().is_terminal() {
                 return Err(Failure::InvalidArguments("without a terminal, --all and --tag need --yes"));
             }
-            confirm_deletion(vms.iter().map(|vm| describe::loss(&vm.object, self.volumes)))?;
+            confirm_deletion(
+                families.iter().map(|(vm, children)| describe::loss(&vm.object, self.volumes) + &children.fate()),
+            )?;
         }
         if self.force {
             power::kill_for_deletion(client, vms.iter().map(|vm| &vm.object)).await;
         }
         let attrs = Vec::from_iter(self.volumes.then(|| "volumes=yes".to_owned()));
-        let delete = async |vm: &Found| {
+        // Children first, because they would be gone after their parent.
+        families.sort_by_key(|(_, children)| children.vms.len());
+        let delete = async |(vm, children): &(&Found, Children)| {
             write_verb(client, vm, "delete", &attrs, None).await?;
+            if !children.fate().is_empty() {
+                print_error(format_args!("{} is deleted{}", vm.object.label(), children.fate()));
+                children.until_gone(client).await;
+            }
             describe::remaining_volumes(client, &vm.object).await;
             Ok(())
         };
-        let exit_code = for_each(&vms, delete).await;
+        let exit_code = for_each(&families, delete).await;
         until_deleted(client, vms.iter().map(|vm| vm.object.id())).await;
         Ok(exit_code)
     }

@@ -1,5 +1,6 @@
 //! Commands that create, start and stop VMs.
 
+mod children;
 mod clone;
 mod describe;
 mod fork;
@@ -10,6 +11,7 @@ mod manage;
 mod migrate;
 mod power;
 mod snapshot;
+pub(super) mod temporary;
 pub(super) mod wait;
 
 use blixard_client::failure::Failure;

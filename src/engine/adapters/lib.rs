@@ -84,6 +84,9 @@ pub struct AttemptSpec {
     /// The disk of the container image that it runs in.
     #[serde(default)]
     pub container: Option<PathBuf>,
+    /// Whether its VM mounts the tree; see [`vm::tree`].
+    #[serde(default)]
+    pub has_tree: bool,
     /// The run directory of the VM, if the job runs in one that it shares with other jobs.
     #[serde(rename = "visits")]
     pub shared_vm_dir: Option<PathBuf>,

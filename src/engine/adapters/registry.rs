@@ -383,6 +383,7 @@ mod tests {
             input: false,
             boot: None,
             container: None,
+            has_tree: false,
             shared_vm_dir: None,
             run_dir: PathBuf::new(),
         }

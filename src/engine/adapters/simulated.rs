@@ -367,6 +367,7 @@ mod tests {
             input: true,
             boot: None,
             container: None,
+            has_tree: false,
             shared_vm_dir: None,
             run_dir: run_dir.to_owned(),
         }

@@ -7,6 +7,7 @@
 //! - Operations: snapshots, clones, writes, transfers and backups of those volumes.
 //! - Timers: report when a scheduled snapshot or the expiry of a VM is due.
 //! - Jobs: runs the attempts that are placed on this node.
+//! - Guest trees: connects the mounts inside guests to the tree.
 //! - Inputs: stores, copies and removes job input that is too large for the state.
 //! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
 //! - Hooks: posts events to webhooks, while this node is the leader.
@@ -30,6 +31,7 @@ mod copy_detection;
 mod decommission;
 mod error;
 mod follow;
+mod guest_trees;
 mod health;
 mod hooks;
 mod host_shutdown;

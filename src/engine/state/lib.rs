@@ -22,6 +22,7 @@
 //! | `node` | [`Nodes`] | [`Node`], membership, leases, the voters that Raft should have |
 //! | `image` | [`Images`] | kernel images, imports, and the copies on nodes |
 //! | `user` | [`Users`] | roles, confinement, revoked certificates, quotas |
+//! | `family` | [`Families`] | the rights of guests, and the VMs and jobs that they have created |
 //! | `secret` | [`Secrets`] | encrypted values, and which nodes have the cluster keys |
 //! | `hook` | [`Hooks`] | webhooks, and the spools of their undelivered events |
 //! | `tofu` | [`Workspaces`] | OpenTofu states: their locks, and the metadata of their versions |
@@ -55,6 +56,7 @@ pub mod clocks;
 pub mod command;
 mod declaration;
 pub mod event;
+mod family;
 mod format;
 mod health;
 pub mod hook;
@@ -85,6 +87,7 @@ pub use declaration::Declaration;
 pub use event::history::{HISTORY_MAX, History};
 pub use event::mtime::{DirectoryTimes, LastChange, ObjectKind};
 pub use event::{Event, EventKind, Subject};
+pub use family::{Families, Guest, TreeAccess};
 pub use format::encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use health::HealthState;
 pub use hook::HookVerb;
@@ -239,6 +242,7 @@ pub struct State {
     pub nodes: Nodes,
     pub images: Images,
     pub users: Users,
+    pub families: Families,
     pub secrets: Secrets,
     pub hooks: Hooks,
     pub workspaces: Workspaces,

@@ -2,9 +2,9 @@
 //! and the per-user files. Everything else is hidden, on every frontend.
 
 use crate::core::qid::{QidParts, ROOT, kind, public_file};
+use blixard_engine_state::Guest;
 use blixard_engine_state::{
-    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, LastChange, OperationId, SecretId, State, VmId, VolumeId,
-    WorkspaceId,
+    ANONYMOUS_USER, AccessTarget, HookId, ImageId, JobId, OperationId, SecretId, State, VmId, VolumeId, WorkspaceId,
 };
 use blixard_fs_tree::{Caller, QidPath, gone};
 use blixard_text::Refusal;
@@ -30,15 +30,17 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
 
 /// Whether the file is visible to the user.
 pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
-    if state.users.confined_vms(user).is_none() {
+    if !state.is_confined(user) {
         return true;
     }
     match QidParts::unpack(qid_path) {
         QidParts { kind: ROOT, file: 0, .. } => true,
         QidParts { kind: ROOT, file, .. } => public_file::ALL.contains(&file),
+        // `GuestView` selects among their files.
+        QidParts { kind: kind::VMS | kind::JOBS, object: 0, .. } if Guest::named(user).is_some() => true,
         QidParts { kind: kind::VMS, file, object: 0, .. } => file != NEW_VM_FILE,
         QidParts { object: 0, .. } => false,
-        _ => state.users.confinement_allows(user, access_target(qid_path)),
+        _ => state.is_visible_to(user, access_target(qid_path)),
     }
 }
 
@@ -52,9 +54,22 @@ pub(crate) fn check_visible(state: &State, caller: &Caller, qid_path: QidPath) -
     if is_visible(state, &caller.user, qid_path) { Ok(()) } else { Err(gone()) }
 }
 
-/// The last change in `/vms` among the VMs that a confined user sees.
-pub(crate) fn last_visible_change(state: &State, allowed: &[VmId]) -> LastChange {
-    let vms = allowed.iter().filter_map(|id| state.vms.get(*id));
-    let last = vms.map(|vm| (vm.changed_seq, vm.changed)).max().unwrap_or_default();
-    LastChange { seq: last.0, at: last.1 }
+/// The directory of a guest.
+pub(crate) fn directory_of(guest: Guest) -> QidParts {
+    match guest {
+        Guest::Vm(id) => QidParts::new(kind::VMS, 0, id.0),
+        Guest::Job(id) => QidParts::new(kind::JOBS, 0, id.0),
+    }
+}
+
+/// The ids of a kind that the user is confined to, in order. None if the user is not confined.
+pub(crate) fn visible_ids(state: &State, user: &str, kind: u8) -> Option<Vec<u64>> {
+    let Some(guest) = Guest::named(user) else {
+        return Some(state.users.confined_vms(user)?.iter().map(|id| id.0).collect());
+    };
+    let mut family = state.families.descendants(guest);
+    family.push(guest);
+    family.retain(|member| state.is_visible_to(user, member.target()));
+    family.sort_unstable();
+    Some(family.into_iter().map(directory_of).filter(|dir| dir.kind == kind).map(|dir| dir.object).collect())
 }

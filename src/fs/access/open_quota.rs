@@ -1,6 +1,7 @@
 //! Per-user quotas on open files and on the text buffered for them, across all frontends and connections. No user can
 //! exhaust the file slots or the memory.
 
+use blixard_engine_state::Guest;
 use blixard_fs_tree::Caller;
 use blixard_text::Refusal;
 use parking_lot::Mutex;
@@ -12,6 +13,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const FILES_PER_USER_MAX: usize = 4096;
 /// Total text buffered for one user's open files. A single text may exceed it.
 const TEXT_BYTES_MAX: usize = 256 << 20;
+
+/// A guest gets this fraction of both limits, because it can have many children.
+const GUEST_DIVISOR: usize = 16;
+
+fn limit_of(user: &str, limit: usize) -> usize {
+    if Guest::named(user).is_some() { limit / GUEST_DIVISOR } else { limit }
+}
 
 /// Anonymous users share one name and differ by uid.
 type UserKey = (Option<u32>, String);
@@ -41,9 +49,9 @@ impl OpenQuota {
         let key = (caller.uid, caller.user.clone());
         let mut users = self.0.lock();
         let usage = users.entry(key.clone()).or_default();
-        if usage.files >= FILES_PER_USER_MAX {
-            let message =
-                format!("busy: user '{}' has reached the limit of {FILES_PER_USER_MAX} open files", caller.user);
+        let limit = limit_of(&caller.user, FILES_PER_USER_MAX);
+        if usage.files >= limit {
+            let message = format!("busy: user '{}' has reached the limit of {limit} open files", caller.user);
             return Err(Refusal::again(message));
         }
         usage.files += 1;
@@ -58,8 +66,9 @@ impl QuotaGuard {
         let mut users = self.users.lock();
         let Some(usage) = users.get_mut(&self.key) else { return Ok(()) };
         let others = usage.text_bytes.saturating_sub(self.bytes.load(Ordering::Relaxed));
-        if others > 0 && others + bytes > TEXT_BYTES_MAX {
-            let (user, limit_mib) = (&self.key.1, TEXT_BYTES_MAX >> 20);
+        let limit = limit_of(&self.key.1, TEXT_BYTES_MAX);
+        if others > 0 && others + bytes > limit {
+            let (user, limit_mib) = (&self.key.1, limit >> 20);
             let message =
                 format!("busy: the open files of user '{user}' exceed the limit of {limit_mib} MiB; close some");
             return Err(Refusal::again(message));

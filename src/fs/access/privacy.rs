@@ -4,6 +4,7 @@
 //! the two a caller gets a redacted text. With `private=no` every caller has the highest clearance, and only the rights
 //! of [`FileDef::read_right`](crate::core::table::FileDef::read_right) apply.
 
+use blixard_engine_state::Guest;
 use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Role, State, Vm, VmId};
 use blixard_fs_tree::{AUTH_BY_NODE, Caller};
 
@@ -65,7 +66,12 @@ impl<'a> Reader<'a> {
     pub(crate) fn of(state: &State, caller: &'a Caller) -> Reader<'a> {
         // A node that forwards a read has checked its own caller, and checks again at each read.
         let sees_all = !state.settings().private || is_node(caller);
-        let role = if sees_all { Some(Role::Admin) } else { state.users.named(&caller.user).map(|user| user.role) };
+        let mut role = state.users.named(state.account_of(&caller.user)).map(|user| user.role);
+        if sees_all {
+            role = Some(Role::Admin);
+        } else if Guest::named(&caller.user).is_some() {
+            role = role.min(Some(Role::Operator));
+        }
         Reader { user: &caller.user, role }
     }
 
@@ -75,6 +81,8 @@ impl<'a> Reader<'a> {
             None => Clearance::Anonymous,
             Some(Role::Admin) => Clearance::Admin,
             Some(Role::Operator) if owner == Some(self.user) => Clearance::Owner,
+            // All that is visible to a guest belongs to its owner.
+            Some(Role::Operator) if owner.is_some() && Guest::named(self.user).is_some() => Clearance::Owner,
             Some(Role::Operator | Role::Viewer) => Clearance::User,
         }
     }
@@ -89,7 +97,7 @@ impl<'a> Reader<'a> {
 
     /// Whether the reader's confinement, if any, includes the VM.
     pub(crate) fn sees(self, state: &State, vm: VmId) -> bool {
-        state.users.confinement_allows(self.user, AccessTarget::Vm(vm))
+        state.is_visible_to(self.user, AccessTarget::Vm(vm))
     }
 
     pub(crate) fn sees_data_in(self, vm: &Vm) -> bool {

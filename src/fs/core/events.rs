@@ -87,8 +87,7 @@ impl Subscriber {
             };
             format!("{}\n", escaped(&line))
         };
-        let is_visible =
-            |event: &E| state.users.confinement_allows(&self.caller.user, (&event.borrow().subject).into());
+        let is_visible = |event: &E| state.is_visible_to(&self.caller.user, (&event.borrow().subject).into());
         events.filter(is_visible).map(line).collect()
     }
 }

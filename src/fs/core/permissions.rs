@@ -7,6 +7,7 @@ use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef};
 use crate::access::confinement::{access_target, check_visible};
 use crate::access::privacy::{Clearance, Reader, is_node};
+use blixard_engine_state::Guest;
 use blixard_engine_state::tofu::WorkspaceAccess;
 use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Permission, State, User, UserId};
 use blixard_fs_tree::logins;
@@ -28,7 +29,7 @@ pub(super) fn admit(server: &Server, credential: &Credential) -> Result<(), Refu
             state.users.check_token(UserId(*user_id), sha256, server.now()?.millis()).map(drop)
         }
         Credential::Browser { sha256 } => check_login(server, &state, sha256).map(drop),
-        Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
+        Credential::Uid(_) | Credential::Node { .. } | Credential::Guest { .. } | Credential::Unknown => Ok(()),
     }
 }
 
@@ -80,9 +81,18 @@ pub(super) fn caller(
             (None, state.users.get(UserId(*user_id)).filter(|_| admit(server, credential).is_ok()))
         }
         Credential::Browser { sha256 } => (None, check_login(server, &state, sha256).ok()),
-        Credential::Unknown => (None, None),
+        Credential::Guest { .. } | Credential::Unknown => (None, None),
     };
-    let user = user.map_or(ANONYMOUS_USER, |u| u.name.as_str()).to_owned();
+    let guest = match credential {
+        Credential::Guest { name } | Credential::Node { user: name, .. } => {
+            Guest::named(name).filter(|_| admit(server, credential).is_ok())
+        }
+        _ => None,
+    };
+    let user = match guest {
+        Some(guest) => guest.to_string(),
+        None => user.map_or(ANONYMOUS_USER, |u| u.name.as_str()).to_owned(),
+    };
     Caller { uid, user, credential: credential.clone(), authenticated_by, dialect, from: String::new() }
 }
 
@@ -133,7 +143,7 @@ impl ReadGrant {
     /// Resolves when the caller may no longer read a console, a session or a confined user's events, which could stay
     /// silent for ever. Reads of other files are checked when they complete.
     pub(super) async fn revoked(self, server: &Server, caller: &Caller) -> Refusal {
-        let is_confined = server.state().users.confined_vms(&caller.user).is_some();
+        let is_confined = server.state().is_confined(&caller.user);
         if is_confined || self.file.write_right(true) == Some(Permission::Use) {
             let mut changes = server.engine().coalesced_changes();
             loop {

@@ -8,7 +8,8 @@ use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileDef, KindTable, Layout, MemberScope, Subdirectory};
 use crate::access::confinement::is_visible;
-use blixard_engine_state::{State, VmId};
+use crate::access::confinement::visible_ids;
+use blixard_engine_state::State;
 use blixard_fs_tree::{Caller, DirEntry, FileKind, QidPath};
 use blixard_text::{Code, Refusal};
 
@@ -36,10 +37,10 @@ pub(super) fn readdir(
             let entries = files(layout.files, parts).chain(kinds(layout, None, OBJECT_COOKIE_BASE));
             visit_after(entries.filter(|entry| is_visible(&state, &caller.user, entry.qid_path)), after, visit);
         }
-        Resolved::KindDir(kind) => match state.users.confined_vms(&caller.user) {
+        Resolved::KindDir(kind) => match visible_ids(&state, &caller.user, kind.number) {
             Some(allowed) => {
                 let fixed = files(kind.files, parts).filter(|entry| is_visible(&state, &caller.user, entry.qid_path));
-                visit_after(fixed.chain(confined_vms(&state, kind, allowed)), after, visit);
+                visit_after(fixed.chain(confined_objects(&state, kind, &allowed)), after, visit);
             }
             None => {
                 let fixed = files(kind.files, parts).chain(kinds(layout, Some(kind.number), KIND_COOKIE_BASE));
@@ -92,11 +93,11 @@ fn objects_after(state: &State, kind: &KindTable, after: u64) -> impl Iterator<I
     objects.chain(linked.filter_map(move |(id, name)| Some(link_entry(kind, id, name?))))
 }
 
-/// `/vms` as a confined user sees it.
-fn confined_vms(state: &State, kind: &KindTable, allowed: &[VmId]) -> impl Iterator<Item = DirEntry> {
-    let vms = allowed.iter().filter_map(move |id| state.vms.get(*id));
-    let links = vms.clone().filter_map(move |vm| Some(link_entry(kind, vm.id.0, vm.name.as_deref()?)));
-    vms.map(move |vm| object_entry(kind, vm.id.0, None)).chain(links)
+/// A kind's objects and links as a confined user sees them.
+fn confined_objects(state: &State, kind: &KindTable, allowed: &[u64]) -> impl Iterator<Item = DirEntry> {
+    let objects = allowed.iter().filter_map(move |id| Some((*id, (kind.object)(state, *id)?.name)));
+    let links = objects.clone().filter_map(move |(id, name)| Some(link_entry(kind, id, &name?)));
+    objects.map(move |(id, _)| object_entry(kind, id, None)).chain(links)
 }
 
 fn subdirectories(kind: &KindTable, object: QidParts) -> impl Iterator<Item = DirEntry> {

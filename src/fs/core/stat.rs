@@ -5,6 +5,7 @@ use super::qid::QidParts;
 use super::qid::kind;
 use super::resolve::Resolved;
 use super::server::Server;
+use super::table::KindTable;
 use super::table::{FileContent, FileDef, ObjectMeta, RequestContext};
 use super::text_files::NoText;
 use super::{permissions, text_files};
@@ -128,7 +129,7 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
         }
         Resolved::KindDir(kind) => {
             let visible =
-                state.users.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
+                confinement::visible_ids(state, &caller.user, kind.number).map(|ids| last_change(state, kind, &ids));
             (with_change(visible.unwrap_or(state.directory(kind.entity).members), base), None)
         }
         Resolved::KindFile(kind, file) => {
@@ -211,6 +212,12 @@ fn file_stat(
         }
     };
     Ok((Stat { kind, size, version, nlink: 1, ..versioned }, None))
+}
+
+fn last_change(state: &State, kind: &KindTable, ids: &[u64]) -> LastChange {
+    let objects = ids.iter().filter_map(|id| (kind.object)(state, *id));
+    let (seq, at) = objects.map(|object| (object.changed_seq, object.changed)).max().unwrap_or_default();
+    LastChange { seq, at }
 }
 
 fn uid_of(state: &State, user: Option<&str>) -> u32 {

@@ -207,7 +207,7 @@ fn text_version(request: &RequestContext<'_>, qid_path: QidPath, file: &FileDef)
     };
     let view = permissions::view(state, request.caller, file, qid_path);
     // In such a listing each user sees more of their own objects, or only those.
-    let is_confined = || state.users.confined_vms(&request.caller.user).is_some();
+    let is_confined = || state.is_confined(&request.caller.user);
     let is_personal = parts.object == 0 && (view == Clearance::User && file.readers.whole > view || is_confined());
     (seq != UNCOMMITTED_SEQ && !is_personal).then_some((view, seq))
 }

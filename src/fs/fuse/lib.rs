@@ -103,7 +103,13 @@ impl FuseMount {
         path: &Path,
         options: FuseOptions,
     ) -> Result<FuseMount, FuseError> {
-        prepare(path)?;
+        // Root mounts without fusermount3, which most guests lack.
+        if rustix::process::geteuid().is_root() {
+            mountpoint::check_device()?
+        } else {
+            check()?
+        }
+        mountpoint::prepare(path)?;
         let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
         let blocked = Arc::new(BlockedRequests::default());
         let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), options.write_bytes_max.max(PAGE_BYTES));

@@ -59,7 +59,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         Some(_) if ["url", "catalogue", "mirror"].iter().any(|key| attributes.text(key).is_some()) => {
             return Err(Refusal::invalid("invalid from=: it cannot be combined with url=, catalogue= or mirror="));
         }
-        Some(from) => snapshot_source(context.state, from)?,
+        Some(from) => snapshot_source(context, from)?,
         None => source(context.state, &attributes)?,
     };
     let request = ImportRequest {
@@ -77,8 +77,8 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
 }
 
 /// Parses `from=VM/SNAPSHOT`. Also returns the VM's firmware.
-fn snapshot_source(state: &State, from: &str) -> Result<(ImageSource, Firmware), Refusal> {
-    let (vm, name) = snapshot_path(state, from)?;
+fn snapshot_source(context: &RequestContext<'_>, from: &str) -> Result<(ImageSource, Firmware), Refusal> {
+    let (vm, name) = snapshot_path(context, from)?;
     Ok((ImageSource::Snapshot { vm: vm.id, name: name.to_owned() }, vm.spec.firmware.unwrap_or_default()))
 }
 

@@ -1,6 +1,7 @@
 //! Open files of a remote tree. After a connection loss a file is reopened at its next use. If it cannot resume where
 //! it was, one read fails with EIO.
 
+use super::link::Origin;
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
 use blixard_fs_tree::error_replay::ErrorReplay;
@@ -194,6 +195,9 @@ impl RemoteFile {
 
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
         let session = self.shared.link.session().await?;
+        if self.is_guests(&session, &["wait", "ready"]) && !self.was_read.load(Ordering::SeqCst) {
+            return self.await_line(count).await;
+        }
         if self.unreported_gap.swap(false, Ordering::SeqCst) {
             return Err(gap_error());
         }
@@ -211,6 +215,41 @@ impl RemoteFile {
             }
             error.into_refusal(RequestEffect::ReadOnly)
         })
+    }
+
+    /// Whether it is one of these files, in a guest's mount.
+    fn is_guests(&self, session: &RemoteSession, names: &[&str]) -> bool {
+        let is_guest = matches!(session.origin, Origin::Host { .. });
+        is_guest && self.shared.inodes.name(self.inode).is_some_and(|name| names.contains(&name.as_str()))
+    }
+
+    /// A guest that saves its memory is frozen in this read, and each of its forks wakes here on a new connection.
+    async fn await_line(&self, count: u32) -> Result<Bytes, Refusal> {
+        let mut session = self.shared.link.session().await?;
+        loop {
+            let read = async {
+                let file = match self.file_on(&session) {
+                    Some(file) => file,
+                    None => self.reopen(&session, 0).await?,
+                };
+                Ok::<_, RemoteError>(file.read_stream(0, count, None).await?)
+            };
+            match read.await {
+                Err(error) if error.is_connection_loss() => session = self.shared.link.next_session(&session).await?,
+                Err(error) => return Err(error.into_refusal(RequestEffect::ReadOnly)),
+                Ok(line) => {
+                    self.was_read.store(true, Ordering::SeqCst);
+                    return Ok(line);
+                }
+            }
+        }
+    }
+
+    /// The guest may be frozen before it has the reply to its verb. If it then wakes in another start, the verb worked.
+    async fn woke_from_snapshot(&self, lost: &RemoteSession, verb: &[u8]) -> bool {
+        self.is_guests(lost, &["ctl"])
+            && verb.starts_with(b"snapshot ")
+            && self.shared.link.next_session(lost).await.is_ok_and(|next| next.origin != lost.origin)
     }
 
     /// Whether the server holds written data that it discards with the connection.
@@ -233,7 +272,10 @@ impl RemoteFile {
                     file
                 }
             };
-            file.write(offset, data).await?;
+            match file.write(offset, data).await.map_err(RemoteError::Client) {
+                Err(error) if error.is_connection_loss() && self.woke_from_snapshot(&session, data).await => {}
+                written => written?,
+            }
             self.written.store(true, Ordering::SeqCst);
             self.mid_text.store(!self.stream && may_continue(data), Ordering::SeqCst);
             Ok(data.len())

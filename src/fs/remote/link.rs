@@ -3,12 +3,16 @@
 
 use super::{GetattrReply, RemoteError};
 use blixard_fs_fuse::ROOT_INODE;
+use blixard_fs_fuse::WRITE_BYTES_MAX;
 use blixard_ninep::client::{Client, ClientError, ClientOptions, ConnectError, Fid, NodeList};
 use blixard_ninep::linux::getattr;
 use blixard_text::{Code, Dial, Refusal};
 use blixard_util::task::{LinkedTask, TaskKind};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
 use tokio::sync::watch;
 
 static RECONNECTOR: TaskKind = TaskKind::new("reconnector");
@@ -18,9 +22,30 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The longest delay, which bounds how long the mount takes to notice a restarted server.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// How long a guest's requests wait for its host to connect, as after a fork or a migration.
+const HOST_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(PartialEq)]
+pub(super) enum Origin {
+    Node(Dial),
+    /// A guest's host, with its name for this start of the guest.
+    Host {
+        run: String,
+    },
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Origin::Node(dial) => dial.fmt(f),
+            Origin::Host { .. } => f.write_str("the host"),
+        }
+    }
+}
+
 /// One 9P connection.
 pub(super) struct RemoteSession {
-    dial: Dial,
+    pub(super) origin: Origin,
     client: Client,
     root: Arc<Fid>,
     /// Incremented at each reconnect.
@@ -48,7 +73,9 @@ impl RemoteSession {
         options: &ClientOptions,
         lost: Option<&RemoteSession>,
     ) -> Result<RemoteSession, ConnectError> {
-        let (lost_dial, number) = (lost.map(|lost| &lost.dial), lost.map_or(1, |lost| lost.number + 1));
+        let lost_dial =
+            if let Some(RemoteSession { origin: Origin::Node(dial), .. }) = lost { Some(dial) } else { None };
+        let number = lost.map_or(1, |lost| lost.number + 1);
         let attempt = |dial| RemoteSession::connect_to(dial, options, number);
         let (dial, session) = nodes.first_to_answer(lost_dial, attempt).await?;
         if lost_dial.is_some_and(|lost| *lost != dial) {
@@ -58,12 +85,15 @@ impl RemoteSession {
     }
 
     async fn connect_to(dial: &Dial, options: &ClientOptions, number: u64) -> Result<RemoteSession, ClientError> {
-        let client = Client::connect_with(dial, options).await?;
+        RemoteSession::start(Client::connect_with(dial, options).await?, Origin::Node(dial.clone()), number).await
+    }
+
+    async fn start(client: Client, origin: Origin, number: u64) -> Result<RemoteSession, ClientError> {
         let root = Arc::new(client.root());
         let stat = root.getattr(super::GETATTR_MASK).await?;
         // A root is never a stream, so a server that sets this bit is echoing bits that it does not know.
         let hints = stat.valid & getattr::STREAM == 0;
-        Ok(RemoteSession { dial: dial.clone(), client, root, number, root_path: stat.qid.path, hints })
+        Ok(RemoteSession { origin, client, root, number, root_path: stat.qid.path, hints })
     }
 
     pub(super) fn root(&self) -> Arc<Fid> {
@@ -125,6 +155,13 @@ impl ServerLink {
         Ok(ServerLink { state, data_bytes_max, reconnector })
     }
 
+    /// The link of a guest. Its host makes the connections, and names the guest's current start with each.
+    pub fn to_host(connections: mpsc::Receiver<(UnixStream, String)>) -> ServerLink {
+        let (sender, state) = watch::channel(LinkState::Reconnecting);
+        let reconnector = Arc::new(RECONNECTOR.link(follow_host(connections, sender)));
+        ServerLink { state, data_bytes_max: WRITE_BYTES_MAX, reconnector }
+    }
+
     /// Resolves with the reason if the link can no longer reconnect.
     pub fn failed(&self) -> impl Future<Output = String> + use<> {
         let reconnector = self.reconnector.clone();
@@ -165,6 +202,30 @@ impl ServerLink {
     }
 }
 
+async fn follow_host(
+    mut connections: mpsc::Receiver<(UnixStream, String)>,
+    state: watch::Sender<LinkState>,
+) -> Result<(), String> {
+    for number in 1.. {
+        let (stream, run) = match tokio::time::timeout(HOST_TIMEOUT, connections.recv()).await {
+            Ok(Some(connection)) => connection,
+            Ok(None) => break,
+            Err(_elapsed) => {
+                state.send_replace(LinkState::Down("the host has not connected".into()));
+                continue;
+            }
+        };
+        let Ok(client) = Client::from_stream(stream, 2 * WRITE_BYTES_MAX).await else { continue };
+        let Ok(session) = RemoteSession::start(client, Origin::Host { run }, number).await.map(Arc::new) else {
+            continue;
+        };
+        state.send_replace(LinkState::Up(session.clone()));
+        session.client.closed().await;
+        state.send_replace(LinkState::Reconnecting);
+    }
+    Ok(())
+}
+
 struct Reconnector {
     nodes: NodeList,
     options: ClientOptions,
@@ -175,10 +236,10 @@ impl Reconnector {
     async fn run(self, mut session: Arc<RemoteSession>) -> Result<(), String> {
         loop {
             session.client.closed().await;
-            blixard_util::warn!(server = %session.dial, "lost the connection");
+            blixard_util::warn!(server = %session.origin, "lost the connection");
             self.state.send_replace(LinkState::Reconnecting);
             session = self.connect(&session).await;
-            blixard_util::info!(server = %session.dial, "connected again");
+            blixard_util::info!(server = %session.origin, "connected again");
             self.state.send_replace(LinkState::Up(session.clone()));
         }
     }

@@ -62,6 +62,8 @@ pub enum Credential {
     },
     /// The cookie of a browser login on this node.
     Browser { sha256: [u8; 32] },
+    /// The channel of a VM or a job on this node. The name is its path, such as `vms/42`.
+    Guest { name: String },
     /// An unauthenticated peer.
     #[default]
     Unknown,

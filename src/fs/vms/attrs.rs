@@ -3,6 +3,7 @@
 
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
+use blixard_engine_state::Guest;
 use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
 use blixard_engine_state::{Command, SpecChanges, State, Vm, VmId, VmSpec, VmVerb};
@@ -48,7 +49,7 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
 /// Parses a line of `new` with `fork=`.
 pub(super) fn fork(request: &RequestContext<'_>, attrs: &[Attr]) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, FORKING, "a fork")?;
-    let (source, snapshot) = snapshot_path(request.state, attributes.text("fork").unwrap_or_default())?;
+    let (source, snapshot) = snapshot_path(request, attributes.text("fork").unwrap_or_default())?;
     let mut changes = Box::<SpecChanges>::default();
     VmSpec::ATTRIBUTES.parse_given(&mut changes, attrs)?;
     let verb = VmVerb::Fork { snapshot: parse_name(snapshot)?, name: attributes.parsed("name", parse_name)?, changes };
@@ -80,11 +81,16 @@ pub(super) fn address_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusa
 }
 
 /// Splits `VM/SNAPSHOT` into the VM and the rest.
-pub(crate) fn snapshot_path<'s, 't>(state: &'s State, from: &'t str) -> Result<(&'s Vm, &'t str), Refusal> {
+pub(crate) fn snapshot_path<'s, 't>(request: &RequestContext<'s>, from: &'t str) -> Result<(&'s Vm, &'t str), Refusal> {
+    let state = request.state;
     let malformed =
         || Refusal::invalid(format!("invalid snapshot '{}': write VM/SNAPSHOT, as in web/nightly", shown(from)));
     let (vm, name) = from.split_once('/').ok_or_else(malformed)?;
-    let found = vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id)));
+    let found = match Guest::named(&request.caller.user) {
+        Some(Guest::Vm(id)) if vm == "self" => state.vms.get(id),
+        _ => vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id))),
+    };
+    let found = found.filter(|vm| request.reader().sees(state, vm.id));
     let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;
     Ok((vm, name))
 }

@@ -3,6 +3,7 @@
 use super::{devices, migration, warning};
 use crate::core::listing::{Listing, ListingFormat};
 use crate::core::table::RequestContext;
+use blixard_engine_state::Guest;
 use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
 use blixard_engine_state::vm::spec::Mount;
 use blixard_engine_state::{HealthCheck, Snapshot, State, Subject, Vm, VmId, VmSpec};
@@ -61,6 +62,11 @@ fn mounts(state: &State, vm: &Vm) -> Vec<Mount> {
         }
     }
     mounts
+}
+
+fn children(state: &State, vm: &Vm) -> Option<Vec<String>> {
+    let paths = Vec::from_iter(state.families.children(Guest::Vm(vm.id)).map(|child| child.to_string()));
+    (!paths.is_empty()).then_some(paths)
 }
 
 fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
@@ -171,6 +177,9 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("cloud-init", vm.cloud_init_shown().map(|report| report.status))
         .optional_line("cloud-init-errors", messages.map(|report| &report.errors).filter(|text| !text.is_empty()))
         .optional_line("cloud-init-warnings", messages.map(|report| &report.warnings).filter(|text| !text.is_empty()))
+        .optional_line("tree", vm.spec.tree)
+        .optional_line("parent", request.state.families.parent(Guest::Vm(vm.id)))
+        .optional_line("children", children(request.state, vm).map(|paths| paths.join(" ")))
         .line("generation", vm.generation)
         .line("version", vm.version)
         .line("image", &current.image)
@@ -286,6 +295,8 @@ fn optional_entries(state: &State, vm: &Vm) -> impl Iterator<Item = (String, Val
     let entries = [
         ("identity", Some(vm.identity().to_string().into())),
         ("node_lost", state.is_on_lost_node(vm).then_some(true.into())),
+        ("parent", state.families.parent(Guest::Vm(vm.id)).map(|parent| parent.to_string().into())),
+        ("children", children(state, vm).map(Value::from)),
         ("container", vm.is_container().then_some(true.into())),
         ("service", vm.service_state().map(Value::from)),
         ("first_image", vm.first_image.as_deref().map(Value::from)),

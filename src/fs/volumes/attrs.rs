@@ -53,7 +53,7 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
         (None, None, Some(_)) => VolumeSource::Empty,
         (Some(image), None, _) => VolumeSource::Image(image),
         (None, Some(from), _) => {
-            let (vm, rest) = snapshot_path(request.state, from)?;
+            let (vm, rest) = snapshot_path(request, from)?;
             let (snapshot, volume) = rest.split_once('/').unzip();
             VolumeSource::Snapshot {
                 vm: vm.id,

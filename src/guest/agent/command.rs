@@ -2,6 +2,7 @@
 
 use super::account::{self, Account};
 use super::container;
+use super::offload::PipeEnd;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
 use crate::connection;
@@ -11,6 +12,7 @@ use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason,
 use blixard_guest::session::{SessionSpec, WindowSize};
 use blixard_text::Refusal;
 use blixard_util::task::{Task, TaskKind};
+use bytes::Bytes;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
 use std::collections::BTreeSet;
@@ -128,11 +130,16 @@ impl GuestCommand {
                 let (exited, mut collectors) = (CancellationToken::new(), Vec::new());
                 for (output, pipe) in outputs.iter().cloned().zip(pipes) {
                     let exited = exited.clone();
-                    collectors.push(COLLECTOR.spawn(async move { drop(output.fill_from(&pipe, exited).await) }));
+                    collectors.push(
+                        COLLECTOR.spawn(async move { drop(output.fill_from(&PipeEnd::new(pipe, true), exited).await) }),
+                    );
                 }
                 // The child must be reaped even if the command is dropped. After a panic, `ended` fails.
                 REAPER.spawn(watch_exit(child, processes.clone(), exited, exit_sender, spec.dir.clone())).detach();
-                (input, GuestCommandKind::Job { processes, _collectors: collectors })
+                (
+                    input.map(|pipe| PipeEnd::new(pipe, true)),
+                    GuestCommandKind::Job { processes, _collectors: collectors },
+                )
             }
             Err(error) => {
                 outputs.iter().for_each(|output| output.finish());
@@ -144,9 +151,10 @@ impl GuestCommand {
         GuestCommand { input: Arc::new(Input::new(input).into()), outputs, kind, ended }
     }
 
-    pub(super) fn start_session(spec: &SessionSpec) -> io::Result<GuestCommand> {
+    /// It runs in the mount namespace of the process `share`.
+    pub(super) fn start_session(spec: &SessionSpec, share: Option<i32>) -> io::Result<GuestCommand> {
         let outputs = [Arc::<GuestOutputBuffer>::default(), Arc::<GuestOutputBuffer>::default()];
-        let (session, child, input) = Session::start(spec, &outputs)?;
+        let (session, child, input) = Session::start(spec, share, &outputs)?;
         let ((exit_sender, ended), exited) = (watch::channel(None), session.exited.clone());
         let reaper = REAPER.spawn(async move {
             let reason = exit_reason(&reap(child).await.map(|reaped| reaped.status));
@@ -159,14 +167,14 @@ impl GuestCommand {
     }
 
     pub(super) fn connect(spec: &SessionSpec) -> io::Result<GuestCommand> {
-        let addresses = Vec::from_iter(spec.argv.iter().filter_map(|address| address.parse().ok()));
         let outputs = <[Arc<GuestOutputBuffer>; 2]>::default();
         let input = Arc::<Mutex<Input>>::default();
         let unconnected = input.clone().try_lock_owned().map_err(io::Error::other)?;
         let (exit_sender, ended) = watch::channel(None);
         let buffers = outputs.clone();
         let closed = CancellationToken::new();
-        let relay = closed.clone().run_until_cancelled_owned(connection::run(addresses, unconnected, outputs.clone()));
+        let relay =
+            closed.clone().run_until_cancelled_owned(connection::run(spec.argv.clone(), unconnected, outputs.clone()));
         let task = CONNECTION.spawn(async move {
             let is_whole = relay.await == Some(true);
             buffers.iter().for_each(|buffer| buffer.finish());
@@ -176,12 +184,20 @@ impl GuestCommand {
         Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Connection { closed }, ended })
     }
 
+    /// The first process of a session, while it runs.
+    pub(super) fn leader(&self) -> Option<i32> {
+        match &self.kind {
+            GuestCommandKind::Session(session) if !session.exited.is_cancelled() => Some(session.leader.as_raw_pid()),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_connection(&self) -> bool {
         matches!(self.kind, GuestCommandKind::Connection { .. })
     }
 
     /// Writes to stdin at `offset`, skipping bytes that were already written.
-    pub(super) async fn write_stdin(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
+    pub(super) async fn write_stdin(&self, offset: u64, bytes: Bytes) -> Result<usize, Refusal> {
         let write = async { self.input.lock().await.write(offset, bytes).await };
         let finished = async {
             match &self.kind {

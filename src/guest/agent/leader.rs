@@ -8,23 +8,27 @@ use super::account;
 use super::container::pid1;
 use super::subprocess::{EXIT_SETUP_FAILED, OWN_BINARY, exec_failed, fail};
 use blixard_guest::session::SessionSpec;
+use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal, raise};
 use rustix::process::{Pid, ioctl_tiocsctty, setsid};
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
 
-/// The first argument of a leader. It is followed by the mode, the directory and the command.
+/// The first argument of a leader. It is followed by a mount namespace or an empty word, the mode,
+/// the directory and the command.
 const FLAG: &str = "--session-leader";
 const MODE_TERMINAL: &str = "terminal";
 const MODE_PIPES: &str = "pipes";
 
 /// The command that starts the leader of a session.
-pub(super) fn command(spec: &SessionSpec) -> Command {
+pub(super) fn command(spec: &SessionSpec, share: Option<i32>) -> Command {
     let mut command = own_binary();
     let mode = if spec.terminal.is_some() { MODE_TERMINAL } else { MODE_PIPES };
     command
+        .arg(share.map(|pid| format!("/proc/{pid}/ns/mnt")).unwrap_or_default())
         .args([mode, spec.cwd.as_deref().unwrap_or(".")])
         .args(account::prefix(spec.user.as_deref().unwrap_or_default()))
         .args(spec.is_service.then_some(OWN_BINARY))
@@ -42,24 +46,31 @@ fn own_binary() -> Command {
 pub(super) fn run_if_requested() -> Option<ExitCode> {
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match args.as_slice() {
-        [flag, mode, cwd, program, args @ ..] if flag == FLAG => Some(lead(mode == MODE_TERMINAL, cwd, program, args)),
+        [flag, share, mode, cwd, program, args @ ..] if flag == FLAG => {
+            Some(lead(share, mode == MODE_TERMINAL, cwd, program, args))
+        }
         // See `release_foreground`.
         [flag] if flag == FLAG => Some(ExitCode::SUCCESS),
         _ => None,
     }
 }
 
-fn lead(has_terminal: bool, cwd: &OsString, program: &OsString, args: &[OsString]) -> ExitCode {
+fn lead(share: &OsString, has_terminal: bool, cwd: &OsString, program: &OsString, args: &[OsString]) -> ExitCode {
     let session = setsid().and_then(|_| if has_terminal { ioctl_tiocsctty(io::stdin()) } else { Ok(()) });
     if let Err(error) = session {
         return fail(EXIT_SETUP_FAILED, &format!("cannot create a session: {error}"));
     }
     // The agent's own services signal by closing their streams, which a parent would keep open.
     let is_service = program == OWN_BINARY && args.first().is_some_and(|first| first != account::AS_USER);
+    // The entry point's /proc does not have the share's process.
+    let share = (!share.is_empty()).then(|| File::open(share));
     let has_joined = match if is_service { Ok(false) } else { pid1::join() } {
         Ok(has_joined) => has_joined,
         Err(error) => return fail(EXIT_SETUP_FAILED, &format!("cannot join the entry point's namespace: {error}")),
     };
+    if let Some(Err(error)) = share.map(|namespace| io::Result::Ok(setns(namespace?, CloneFlags::CLONE_NEWNS)?)) {
+        return fail(EXIT_SETUP_FAILED, &format!("cannot join the share's namespace: {error}"));
+    }
     if let Err(error) = std::env::set_current_dir(cwd) {
         return fail(EXIT_SETUP_FAILED, &format!("cannot change to the directory {}: {error}", cwd.display()));
     }

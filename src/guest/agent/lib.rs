@@ -13,8 +13,10 @@ mod container;
 mod disks;
 mod file_system;
 mod freeze;
+mod fuse_driver;
 mod input;
 mod leader;
+mod offload;
 mod output_buffer;
 mod port;
 mod power;
@@ -23,6 +25,7 @@ mod service;
 mod session;
 mod subprocess;
 mod tree;
+mod tree_mount;
 
 use blixard_fs_ninep::serve_channel;
 use blixard_guest::handshake;

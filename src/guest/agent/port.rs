@@ -6,17 +6,24 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::IoSliceMut;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use tokio::io::BufReader;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The sysfs directory that holds the port names.
 const PORTS_SYSFS_DIR: &str = "/sys/class/virtio-ports";
+
+/// The driver fills each slice of a read from one page.
+const PAGE_BYTES: usize = 4096;
+/// A reader's own buffer would be zeroed before each read.
+const BUFFER_BYTES: usize = 2 * blixard_guest::MSIZE as usize;
 
 /// A port to the host.
 pub(super) struct VirtioPort(Arc<File>);
@@ -35,11 +42,11 @@ impl VirtioPort {
     }
 
     /// Resolves when a host is connected.
-    pub(super) async fn connected(&self) -> io::Result<HostConnection> {
+    pub(super) async fn connected(&self) -> io::Result<BufReader<HostConnection>> {
         let port = self.0.clone();
         tokio::task::spawn_blocking(move || wait_for_host(&port)).await.map_err(io::Error::other)??;
         #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; a File owns it")]
-        AsyncFd::new(self.0.clone()).map(HostConnection)
+        AsyncFd::new(self.0.clone()).map(|port| BufReader::with_capacity(BUFFER_BYTES, HostConnection(port)))
     }
 }
 
@@ -77,8 +84,9 @@ impl AsyncRead for HostConnection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(context))?;
-            let (unfilled, has_hung_up) = (buf.initialize_unfilled(), guard.ready().is_read_closed());
-            if let Ok(read) = guard.try_io(|port| port.get_ref().as_ref().read(unfilled)) {
+            let has_hung_up = guard.ready().is_read_closed();
+            let mut pages = Vec::from_iter(buf.initialize_unfilled().chunks_mut(PAGE_BYTES).map(IoSliceMut::new));
+            if let Ok(read) = guard.try_io(|port| port.get_ref().as_ref().read_vectored(&mut pages)) {
                 let read = read?;
                 buf.advance(read);
                 return Poll::Ready(Ok(()));

@@ -5,6 +5,7 @@
 
 use super::account::Account;
 use super::leader;
+use super::offload::PipeEnd;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use blixard_guest::session::{SessionSpec, WindowSize};
 use rustix::mount::{MountFlags, mount};
@@ -12,23 +13,25 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcgetpgrp, tcsetwinsize};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
-use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Root's search path after a login.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin";
+/// Two messages, so that the command works on one while the host sends or fetches the other.
+const PIPE_BYTES: usize = 256 << 10;
 /// The size of one read of discarded output, in bytes.
 const DISCARD_BYTES: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct Session {
-    leader: Pid,
+    pub(super) leader: Pid,
     /// The master side of the pseudo-terminal, if there is one.
     terminal: Option<OwnedFd>,
     /// Cancelled when the leader has been reaped.
@@ -49,10 +52,11 @@ impl Session {
     /// Starts the leader and the tasks that copy its output into `outputs`. The caller must reap the child.
     pub(super) fn start(
         spec: &SessionSpec,
+        share: Option<i32>,
         outputs: &[Arc<GuestOutputBuffer>; 2],
-    ) -> io::Result<(Session, Child, pipe::Sender)> {
+    ) -> io::Result<(Session, Child, PipeEnd<pipe::Sender>)> {
         restore_default_signals()?;
-        let mut command = leader::command(spec);
+        let mut command = leader::command(spec, share);
         set_login_environment(&mut command, spec.user.as_deref());
         command.envs(spec.env.iter().map(|(name, value)| (name, value)));
         let streams = match spec.terminal {
@@ -62,19 +66,24 @@ impl Session {
         let child = command.spawn()?;
         let (exited, released) = (CancellationToken::new(), CancellationToken::new());
         let session = Session { leader: Pid::from_child(&child), terminal: streams.terminal, exited, released };
-        let mut sources = streams.outputs.into_iter();
+        let may_block = spec.terminal.is_none() && !spec.is_service;
+        let mut sources = streams.outputs.into_iter().map(|pipe| PipeEnd::new(pipe, may_block));
         for output in outputs {
             match sources.next() {
                 Some(source) => drop(COLLECTOR.spawn(session.collect(source, output.clone())).detach()),
                 None => output.finish(),
             }
         }
-        Ok((session, child, streams.input))
+        Ok((session, child, PipeEnd::new(streams.input, may_block)))
     }
 
     /// Buffers one output for the host, then discards it until its last writer is gone, so that a daemon that inherited
     /// it neither blocks nor dies of SIGPIPE.
-    fn collect(&self, mut source: pipe::Receiver, output: Arc<GuestOutputBuffer>) -> impl Future<Output = ()> + use<> {
+    fn collect(
+        &self,
+        source: PipeEnd<pipe::Receiver>,
+        output: Arc<GuestOutputBuffer>,
+    ) -> impl Future<Output = ()> + use<> {
         let (exited, released, is_terminal) = (self.exited.clone(), self.released.clone(), self.terminal.is_some());
         async move {
             tokio::select! {
@@ -83,8 +92,7 @@ impl Session {
                 () = released.cancelled() => if is_terminal && !exited.is_cancelled() { return },
             }
             drop(output);
-            let mut buffer = vec![0; DISCARD_BYTES];
-            while matches!(source.read(&mut buffer).await, Ok(1..)) {}
+            let _closed = discard(&source).await;
         }
     }
 
@@ -122,6 +130,18 @@ impl Session {
     }
 }
 
+async fn discard(source: &PipeEnd<pipe::Receiver>) -> io::Result<()> {
+    loop {
+        source.get()?.readable().await?;
+        match source.call(|pipe| pipe.try_read(&mut [0; DISCARD_BYTES])).await? {
+            Ok(0) => return Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+            // A daemon that never stops writing must not starve the other tasks.
+            _ => tokio::task::yield_now().await,
+        }
+    }
+}
+
 /// A shell's `&` and nohup(1) start the agent with these signals ignored, which commands would inherit. A signal that
 /// has a handler is reset to its default action by exec, and tokio never removes a handler.
 fn restore_default_signals() -> io::Result<()> {
@@ -155,6 +175,9 @@ fn root_account(passwd: &str) -> (&str, &str) {
 
 fn connect_pipes(command: &mut Command) -> io::Result<Streams> {
     let ((input, stdin), (stdout, out), (stderr, err)) = (pipe::pipe()?, pipe::pipe()?, pipe::pipe()?);
+    for pipe in [stdin.as_fd(), stdout.as_fd()] {
+        let _only_slower = rustix::pipe::fcntl_setpipe_size(pipe, PIPE_BYTES);
+    }
     command.stdin(stdin.into_blocking_fd()?).stdout(stdout.into_blocking_fd()?).stderr(stderr.into_blocking_fd()?);
     Ok(Streams { input, outputs: vec![out, err], terminal: None })
 }

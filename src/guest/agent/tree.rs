@@ -3,15 +3,20 @@
 use super::command::GuestCommand;
 use super::container::relay::Relay;
 use super::freeze::Freezer;
+use super::offload;
+use super::tree_mount;
 use blixard_fs_tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
     gone,
 };
 use blixard_guest::exec_protocol::GuestCommandSpec;
+use blixard_guest::session::SHARE_SERVICE;
 use blixard_guest::session::SessionSpec;
+use blixard_guest::tree::{MOUNT_VERB, UNMOUNT_VERB};
 use blixard_text::attrs::shown;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
+use futures::FutureExt;
 use nix::sys::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +75,7 @@ struct CommandTable {
     by_number: BTreeMap<u64, Arc<GuestCommand>>,
     /// The commands' private tmpfs mounts.
     tmpfs_dirs: BTreeSet<PathBuf>,
+    is_closed: bool,
 }
 
 impl CommandTable {
@@ -116,7 +122,8 @@ impl GuestTree {
         let mut commands = self.commands();
         let number = commands.next_number(false)?;
         commands.tmpfs_dirs.extend(spec.disk_bytes.map(|_| PathBuf::from(&spec.dir)));
-        commands.by_number.insert(number, Arc::new(GuestCommand::start(&spec)));
+        drop(commands);
+        self.insert(number, GuestCommand::start(&spec));
         Ok(number)
     }
 
@@ -124,12 +131,24 @@ impl GuestTree {
         // Not trimmed: an argument may end with Unicode white space.
         let spec = SessionSpec::parse(blixard_text::attrs::utf8(data)?)?;
         let mut commands = self.commands();
+        let share = spec.share.map(|number| commands.by_number.get(&number).and_then(|share| share.leader()));
+        let share = share.map(|leader| leader.ok_or_else(|| Refusal::stale("the share has ended"))).transpose()?;
         let number = commands.next_number(spec.is_connection())?;
+        drop(commands);
+        if spec.is_service && spec.argv == [SHARE_SERVICE] {
+            offload::enable();
+        }
         let command =
-            if spec.is_connection() { GuestCommand::connect(&spec) } else { GuestCommand::start_session(&spec) };
+            if spec.is_connection() { GuestCommand::connect(&spec) } else { GuestCommand::start_session(&spec, share) };
         let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
-        commands.by_number.insert(number, Arc::new(command.map_err(failed)?));
+        self.insert(number, command.map_err(failed)?);
         Ok(number)
+    }
+
+    /// The connection may have closed while the command was started.
+    fn insert(&self, number: u64, command: GuestCommand) {
+        let mut commands = self.commands();
+        if commands.is_closed { command.abandon() } else { drop(commands.by_number.insert(number, Arc::new(command))) }
     }
 
     /// Hangs up a session and forgets it.
@@ -143,7 +162,8 @@ impl GuestTree {
     pub(super) async fn shut_down(&self) {
         // First, because removing a directory from a frozen file system would block.
         self.freezer.thaw().await;
-        let commands = std::mem::take(&mut *self.commands());
+        let commands =
+            std::mem::replace(&mut *self.commands(), CommandTable { is_closed: true, ..CommandTable::default() });
         commands.by_number.values().for_each(|command| command.abandon());
         for directory in commands.tmpfs_dirs {
             // Unmount lazily: killed processes may still be using it.
@@ -176,23 +196,35 @@ struct GuestFileHandle {
     tree: GuestTree,
     file: GuestFile,
     number: u64,
-    /// `new` and `session`: the command number that the next read returns.
-    reply: Arc<Mutex<String>>,
+    starter: Arc<Starter>,
     /// `wait`: whether its line was read.
     status_read: AtomicBool,
-    /// `session`: the number of the session that ends with this file; 0 for none.
+}
+
+/// An open `new` or `session`.
+struct Starter {
+    tree: GuestTree,
+    /// The command number that the next read returns.
+    reply: Mutex<String>,
+    /// The number of the session that ends with this file; 0 for none.
     session: AtomicU64,
 }
 
-impl Drop for GuestFileHandle {
+impl Drop for Starter {
     fn drop(&mut self) {
         self.tree.release_session(*self.session.get_mut());
     }
 }
 
-impl GuestFileHandle {
-    fn set_reply(&self, number: u64) {
+impl Starter {
+    fn start(&self, file: GuestFile, data: &Bytes) -> Result<usize, Refusal> {
+        let number =
+            if file == GuestFile::New { self.tree.start(&text(data)?)? } else { self.tree.start_session(data)? };
+        if file == GuestFile::NewSession {
+            self.tree.release_session(self.session.swap(number, Ordering::Relaxed));
+        }
         *self.reply.lock() = format!("{number}\n");
+        Ok(data.len())
     }
 
     /// Returns the pending reply, once.
@@ -209,7 +241,7 @@ fn text(data: &Bytes) -> Result<String, Refusal> {
 impl Handle for GuestFileHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let command = match self.file {
-            GuestFile::New | GuestFile::NewSession => return self.take_reply(),
+            GuestFile::New | GuestFile::NewSession => return self.starter.take_reply(),
             GuestFile::Out | GuestFile::Err | GuestFile::Wait => self.tree.command(self.number),
             _ => return Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this file is write-only"))),
         };
@@ -232,7 +264,7 @@ impl Handle for GuestFileHandle {
         let (tree, number, length) = (self.tree.clone(), self.number, data.len());
         match self.file {
             GuestFile::In => {
-                Completion::Later(Box::pin(async move { tree.command(number)?.write_stdin(offset, &data).await }))
+                Completion::Later(Box::pin(async move { tree.command(number)?.write_stdin(offset, data).await }))
             }
             GuestFile::CommandCtl => {
                 Completion::Later(Box::pin(async move { tree.run_verb(number, text(&data)?).await.map(|()| length) }))
@@ -240,15 +272,17 @@ impl Handle for GuestFileHandle {
             GuestFile::Freeze => {
                 Completion::Later(Box::pin(async move { tree.freezer.run_verb(&text(&data)?).await.map(|()| length) }))
             }
-            GuestFile::New => Completion::Now(text(&data).and_then(|line| tree.start(&line)).map(|number| {
-                self.set_reply(number);
-                length
-            })),
-            GuestFile::NewSession => Completion::Now(tree.start_session(&data).map(|number| {
-                tree.release_session(self.session.swap(number, Ordering::Relaxed));
-                self.set_reply(number);
-                length
-            })),
+            file @ (GuestFile::New | GuestFile::NewSession) => {
+                let starter = self.starter.clone();
+                let started = offload::run(move || starter.start(file, &data));
+                Completion::Later(Box::pin(async { started.await.map_err(|error| Refusal::fault(error.to_string()))? }))
+            }
+            GuestFile::Ctl if data == MOUNT_VERB => {
+                Completion::Later(Box::pin(tree_mount::mount())).map(move |()| length)
+            }
+            GuestFile::Ctl if data == UNMOUNT_VERB => {
+                Completion::Later(Box::pin(tree_mount::unmount().map(move |()| Ok(length))))
+            }
             GuestFile::Ctl => {
                 Completion::Now(text(&data).and_then(|verb| super::power::run_verb(&verb)).map(|()| length))
             }
@@ -330,14 +364,13 @@ impl Tree for GuestTree {
         if row.3 == GuestFile::Service {
             return Ok(OpenedFile { handle: Arc::new(Relay::default()), stream: false, commands: false });
         }
-        let (reply, status_read) = (Arc::default(), AtomicBool::new(false));
+        let starter = Arc::new(Starter { tree: self.clone(), reply: Mutex::default(), session: AtomicU64::new(0) });
         let handle = Arc::new(GuestFileHandle {
             tree: self.clone(),
             file: row.3,
             number,
-            reply,
-            status_read,
-            session: AtomicU64::new(0),
+            starter,
+            status_read: AtomicBool::new(false),
         });
         Ok(OpenedFile { handle, stream: false, commands: false })
     }

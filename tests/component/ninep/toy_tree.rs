@@ -125,7 +125,9 @@ impl Tree for ToyTree {
             Credential::Uid(uid) => (Some(*uid), format!("u{uid}")),
             Credential::Certificate { name, .. } => (None, name.clone()),
             Credential::Node { user, .. } => (None, user.clone()),
-            Credential::Token { .. } | Credential::Browser { .. } | Credential::Unknown => (None, "none".to_owned()),
+            Credential::Token { .. } | Credential::Browser { .. } | Credential::Guest { .. } | Credential::Unknown => {
+                (None, "none".to_owned())
+            }
         };
         Caller { uid, user, authenticated_by, dialect, ..Caller::default() }
     }

@@ -5,6 +5,7 @@ mod conformance;
 mod directories;
 mod evicted;
 mod exec;
+mod guests;
 mod harness;
 mod health;
 mod history;

@@ -77,7 +77,12 @@ async fn fork(client: &SimClient) {
     };
     if state.vms.iter().len() < VMS_MAX {
         let line = format!("fork={vm}/{} expires=15s expire-volumes=yes", snapshot.name);
-        let _refused = client.tree.request("vms/new", &line).await;
+        if snapshot.id.0.is_multiple_of(2) {
+            let _refused = client.tree.request("vms/new", &line).await;
+        } else if client.tree.write(&format!("vms/{vm}/ctl"), "set tree=children").await.is_ok() {
+            let line = format!("fork=self/{} expires=15s", snapshot.name);
+            let _refused = client.tree.as_guest(vm.0).request("vms/new", &line).await;
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod backups;
 mod failover;
+mod families;
 mod missing;
 mod table;
 mod volumes;

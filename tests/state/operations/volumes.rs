@@ -74,7 +74,7 @@ fn next_report(vm: &Vm) -> Option<VmReport> {
 }
 
 /// Plays the agents until they have nothing to do. A backup of any state on the way must be usable.
-fn settle(cluster: &mut Cluster) {
+pub(super) fn settle(cluster: &mut Cluster) {
     for _ in 0..100 {
         let state = cluster.state.clone();
         assert_eq!(State::decode(&state.encode()).unwrap().check(), Ok(()));
@@ -96,7 +96,7 @@ fn run(cluster: &mut Cluster, vm: u64, verb: VmVerb) -> bool {
 }
 
 /// VM 1 runs with the volume `a`, and has the snapshot `warm`. The plan 1 saves everything.
-fn forkable() -> Cluster {
+pub(super) fn forkable() -> Cluster {
     let mut cluster = running();
     let plan = PlanChanges { dir: Some("/backups".to_owned()), ..PlanChanges::default() };
     cluster.submit_ok(user("root"), Command::Plan { name: "all".to_owned(), verb: PlanVerb::New(plan.into()) });

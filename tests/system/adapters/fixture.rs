@@ -129,6 +129,7 @@ impl Fixture {
             input: false,
             boot: self.boot.clone(),
             container: None,
+            has_tree: false,
             shared_vm_dir: None,
             run_dir,
         }

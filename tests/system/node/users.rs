@@ -216,7 +216,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     };
     // Root reads first, to check that the kernel's cache reveals nothing to other users.
     std::fs::read_to_string(secure.node.mount().join("vms/2/status")).unwrap();
-    assert_eq!(by_mount("ls"), "README err events login me schema sync version vms ");
+    assert_eq!(by_mount("ls"), "README err events login me schema sync tokens version vms ");
     assert_eq!(by_mount("ls vms"), "1 events json list web ");
     for path in ["vms/2/status", "vms/hidden/status", "export", "log", "vms/new", "users/list", "nodes"] {
         assert!(

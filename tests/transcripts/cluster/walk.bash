@@ -40,7 +40,7 @@ create_volume() { volume=data && blixard volume create data size=1M storage=loca
 # With restart=never, nothing hides the death of a QEMU.
 launch_g() {
     blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
-        nic=back,pool=back && blixard vm attach g "volume=$volume" serial=data || return
+        nic=back,pool=back tree=children && blixard vm attach g "volume=$volume" serial=data || return
     if [ "$image" = container ]; then set_up_service || return; fi
     blixard start g --ready || return
     # This copies the file out of the image, whose file system has no direct I/O.
@@ -87,6 +87,22 @@ discard() {
             dd if=/dev/zero of=\$disk bs=64k seek=$1 count=1 conv=fsync,notrunc; fstrim /.blixard/private/changes
         fi
     done"
+}
+
+# use_share TEXT: has the guest copy a file of this host.
+use_share() {
+    mkdir -p "$SCRATCH/share" && echo "$1" >"$SCRATCH/share/in" &&
+        (cd "$SCRATCH/share" && blixard cpu -n g -- sh -c 'cat in >out' && cmp in out)
+}
+
+# tell_self LINE
+tell_self() { inside "cd /n/blixard/self; echo $1 >ctl; cat wait" && cat sync vms/g/wait; }
+
+stop_from_inside() { later 'echo stop >/n/blixard/self/ctl' && eventually has vms/g state stopped; }
+
+fork_from_inside() {
+    inside 'cd /n/blixard/vms; echo fork=self/warm name=g-child >new; cat g-child/ready' && cat sync || return
+    guest g-child 'grep -x "name g-child" /n/blixard/self/status' && blixard delete --force g-child
 }
 
 later() { inside "setsid sh -c 'sleep 0.3; $1' >/dev/null 2>&1 &"; }
@@ -150,5 +166,6 @@ look_inside() {
         for address in $(awk '$2 == "nic" { printf "%s ", $5 }' vms/g/devices); do
             ping -c 1 -W 10 -I \$address \${address%.*.*}.0.1 >/dev/null || echo \$address does not work
         done
+        grep -qx 'id $(value vms/g id)' /n/blixard/self/status || echo its tree does not work
         set -- /sys/class/net/eth*; echo cards \$#"
 }

@@ -106,6 +106,7 @@ impl ProcessAdapter {
             input: false,
             boot: None,
             container: None,
+            has_tree: false,
             shared_vm_dir: None,
             run_dir: self.dir.join(format!("{PROBE_PREFIX}{attempt}")),
         }

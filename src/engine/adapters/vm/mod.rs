@@ -13,6 +13,7 @@ mod secrets;
 mod shape;
 pub mod shared;
 mod templates;
+pub mod tree;
 
 pub use pool::PoolAdapter;
 pub use shared::SharedVmAdapter;
@@ -89,6 +90,7 @@ impl VmAdapter {
         let mut files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
         files.extend(spec.container.clone().map(|disk| (disk, "disk".to_owned())));
         files.extend(template.map(|template| (template.file(), "template".to_owned())));
+        files.extend(spec.has_tree.then(|| (spec.run_dir.join(tree::DIR), tree::DIR.to_owned())));
         let device = self.qemu.kvm().map(|(path, group)| (path.to_owned(), group));
         let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(spec.memory_bytes);
         VmProcessSpec { arguments, files, device, socket: None, memory_bytes }
@@ -125,6 +127,10 @@ impl Adapter for VmAdapter {
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         let boot = self.check(spec)?;
         let template = self.templates.get(spec).await;
+        if spec.has_tree {
+            tree::create_dir(&spec.run_dir)
+                .map_err(|error| AdapterError::Failed(format!("cannot prepare tree=: {error}")))?;
+        }
         let line = exec_request(spec).print() + "\n";
         std::fs::write(spec.run_dir.join(REQUEST_FILE), line)
             .map_err(|error| request_file_error(&spec.run_dir, &error))?;

@@ -174,8 +174,8 @@ impl Adapter for PoolAdapter {
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         self.vm.check(spec)?;
-        // Secrets enter a sandbox when it is created, so a warm VM cannot take them.
-        let shape = Shape::of(spec).await.filter(|_| spec.secrets.is_empty());
+        // Secrets and the tree enter a sandbox when it is created, so a warm VM cannot take them.
+        let shape = Shape::of(spec).await.filter(|_| spec.secrets.is_empty() && !spec.has_tree);
         while let Some(warm) = shape.as_ref().and_then(|shape| self.take(shape)) {
             match self.hand_over(warm, spec).await {
                 Err(error @ AdapterError::Indeterminate(_)) => return Err(error),

@@ -9,6 +9,7 @@
 //! The exec request is the first line of its input, so a VM can boot before its job is known. It runs as the job's user
 //! in the job's sandbox, which also confines any code that escapes from the guest.
 
+use super::tree;
 use super::{files, job_vm, secrets};
 use crate::AttemptOutcome;
 use crate::process::VmExitReport;
@@ -144,6 +145,7 @@ async fn run_command(
     input: BufReader<pipe::Receiver>,
     sigterm: &mut Signal,
 ) -> Result<RunnerExit, ClientError> {
+    let has_tree = tree::mount(guest).await?;
     let running = guest.start(&secrets::deliver(guest, request).await?).await?;
     let got_sigterm = AtomicBool::new(false);
     let stop_request = async {
@@ -167,6 +169,7 @@ async fn run_command(
     };
     tokio::select! {
         ended = ended => ended,
+        never = tree::relay(guest), if has_tree => match never {},
         () = stop_request => Err(ClientError::Closed("the SIGTERM listener closed".to_owned())),
     }
 }

@@ -61,6 +61,7 @@ impl Shape {
             input: true,
             boot: Some(self.boot.clone()),
             container: self.container.clone(),
+            has_tree: false,
             shared_vm_dir: None,
             run_dir,
         })

@@ -211,6 +211,7 @@ impl JobActor {
             input: spec.input != InputMode::None,
             boot: boot.transpose().map_err(|error| error.to_string())?,
             container,
+            has_tree: spec.has_tree(),
             shared_vm_dir: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
             run_dir: PathBuf::new(),
         })

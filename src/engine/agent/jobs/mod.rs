@@ -152,6 +152,10 @@ impl Drop for RunningGuard<'_> {
 pub(super) struct JobRunner(Arc<JobsShared>);
 
 impl JobRunner {
+    pub(super) fn attempt_dir(&self, job: JobId, attempt: u64) -> Option<PathBuf> {
+        self.0.adapters.run_dir(job.0, attempt)
+    }
+
     /// Probes and reports the available adapters, adopts running jobs, and starts the tasks.
     pub(super) async fn start(
         engine: &Engine,

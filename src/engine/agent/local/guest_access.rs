@@ -42,6 +42,10 @@ impl GuestAccess for Agent {
             timeout(PREPARE_TIMEOUT, until(&self.0.engine, || !is_preparing())).await.map_err(|_| {
                 Refusal::busy(format!("busy: VM {id} is preparing its image or volumes; vms/{id}/ready waits for that"))
             })?;
+            if current().is_some_and(|vm| vm.spec.has_tree()) {
+                // `set tree=` may have just returned. The VM's status has any failure.
+                let _reported = blixard_guest::tree::mount(&*self.guest(id).await?).await;
+            }
             match current() {
                 Some(vm) if !vm.is_container() => environment::for_exec(&self.0, &vm, &*self.guest(id).await?).await,
                 // Its agent has them from the supervisor.

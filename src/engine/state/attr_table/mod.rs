@@ -105,6 +105,25 @@ impl<S: Default, C: Default> Table<S, C> {
         self.0.iter().filter_map(needed).max()
     }
 
+    /// The attributes that differ from their defaults.
+    pub(crate) fn names_set_in(&self, spec: &S) -> impl Iterator<Item = &'static str> {
+        let default = S::default();
+        self.spec_fields().filter(move |(_, field)| field.differs(spec, &default)).map(|(row, _)| row.name)
+    }
+
+    /// Like [`Table::names_set_in`], for the attributes that have a field in `C`.
+    pub(crate) fn names_given_in(&self, given: &C) -> impl Iterator<Item = &'static str> {
+        let default = C::default();
+        self.given_fields().filter(move |(_, field)| field.differs(given, &default)).map(|(row, _)| row.name)
+    }
+
+    /// A copy without the fields that have no row.
+    pub(crate) fn given_attributes(&self, given: &C) -> C {
+        let mut copy = C::default();
+        self.given_fields().for_each(|(_, field)| field.copy(&mut copy, given));
+        copy
+    }
+
     /// Prints a spec in the syntax of `new`.
     pub fn print(&self, spec: &S, out: &mut dyn fmt::Write) -> fmt::Result {
         let mut line = Printer::new(out);
@@ -114,8 +133,7 @@ impl<S: Default, C: Default> Table<S, C> {
     /// Prints the changes of a `set`, each after a space.
     pub(crate) fn print_changes(&self, changes: &C, out: &mut dyn fmt::Write) -> fmt::Result {
         let mut line = Printer::continuing(out);
-        let mut fields = self.0.iter().filter_map(|row| Some((row, row.given_field()?)));
-        fields.try_for_each(|(row, field)| field.print(changes, line.named(row.name)))
+        self.given_fields().try_for_each(|(row, field)| field.print(changes, line.named(row.name)))
     }
 
     /// Prints a request in the syntax of `new`: routable attributes from `given`, and the others from `spec`.
@@ -151,6 +169,10 @@ impl<S: Default, C: Default> Table<S, C> {
         // Not `collect`, which would sort the pairs in a temporary vector.
         object.extend(self.spec_fields().filter_map(|(row, field)| Some((row.json_key?.to_owned(), field.json(spec)))));
         object
+    }
+
+    fn given_fields(&self) -> impl Iterator<Item = (&'static Attribute<S, C>, &'static dyn Field<C>)> {
+        self.0.iter().filter_map(|row| Some((row, row.given_field()?)))
     }
 
     fn spec_fields(&self) -> impl Iterator<Item = (&'static Attribute<S, C>, &'static dyn Field<S>)> {

@@ -93,6 +93,8 @@ pub(crate) struct StoredState {
     clocks: crate::clocks::Clocks,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     owner_changes: crate::backup::owners::OwnerChanges,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    families: crate::Families,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -180,6 +182,7 @@ impl From<StoredState> for State {
             storages: stored.storages,
             plans: stored.plans,
             clocks: stored.clocks,
+            families: stored.families,
             owner_changes: stored.owner_changes,
             workspaces: stored.workspaces,
             operations: stored.operations,
@@ -207,6 +210,7 @@ impl From<State> for StoredState {
             storages: state.storages,
             plans: state.plans,
             clocks: state.clocks,
+            families: state.families,
             owner_changes: state.owner_changes,
             workspaces: state.workspaces,
             operations: state.operations,

@@ -58,6 +58,9 @@ fn check_job_image(tx: &Transaction<'_>, spec: &JobSpec) -> Result<(), Refusal> 
     if !boots_vm && !spec.process.user.is_empty() {
         return Err(Refusal::invalid("invalid user=: a sandboxed process has a user of its own; use isolation=vm"));
     }
+    if !boots_vm && spec.has_tree() {
+        return Err(Refusal::invalid("invalid tree=: the job needs a VM of its own for the mount; give image="));
+    }
     match &spec.image {
         Some(image) if spec.vm.is_some() && tx.state.images.named(image).is_some_and(Image::is_container) => {
             Err(Refusal::invalid("invalid job: with vm= it runs in that VM's own image; leave out image="))

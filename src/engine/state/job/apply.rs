@@ -10,6 +10,7 @@ use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
+use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
@@ -22,9 +23,13 @@ use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
 pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Result<Reply, Refusal> {
-    let (now, user) = (tx.cx.now, tx.user());
+    let now = tx.cx.now;
+    let user = &*tx.account();
     let route = tx.state.routes.route(&request.route_query(user)).into_result()?;
-    let spec = request.routed(&route);
+    let mut spec = request.routed(&route);
+    if let Some(parent) = tx.guest() {
+        spec = inherit::job(tx.state, parent, spec)?;
+    }
     spec.check()?;
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;

@@ -39,6 +39,13 @@ pub(crate) fn store_job(tx: &mut Transaction<'_>, job: Job, event: EventKind) {
     }
 }
 
+pub(crate) fn cancel_job(tx: &mut Transaction<'_>, id: JobId) {
+    if let Ok(mut job) = tx.state.jobs.existing(id) {
+        let change = job.cancel();
+        apply_job_change(tx, job, change);
+    }
+}
+
 fn remove_job(tx: &mut Transaction<'_>, job: &Job) {
     let old = tx.state.jobs.remove(tx.cx, job.id);
     account_for_job(tx, old.as_deref(), None);

@@ -196,7 +196,7 @@ impl Jobs {
         self.iter().filter(|job| job.is_evictable()).map(|job| (job.changed_seq, job.id)).collect()
     }
 
-    pub(super) fn existing(&self, id: JobId) -> Result<Job, Refusal> {
+    pub(crate) fn existing(&self, id: JobId) -> Result<Job, Refusal> {
         match self.get(id) {
             Some(job) => Ok(Job::clone(job)),
             None if self.ever_existed(id) => {

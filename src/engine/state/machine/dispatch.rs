@@ -8,6 +8,8 @@ use crate::archive::emit::prune_history;
 use crate::backup::apply::plan_verb;
 use crate::clocks::apply::{follow_step, report_clock};
 use crate::declaration::{declare, leave_sets};
+use crate::family::rights;
+use crate::family::settle::settle_families;
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
 use crate::image::apply::{
@@ -82,11 +84,16 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         settle_volumes(tx);
     }
     tx.cx.actor = None;
-    expire_vms(tx)?;
-    remove_unused_snapshots(tx)?;
-    settle_vms(tx)?;
-    settle_volumes(tx);
-    settle_jobs(tx);
+    loop {
+        expire_vms(tx)?;
+        remove_unused_snapshots(tx)?;
+        settle_vms(tx)?;
+        settle_volumes(tx);
+        settle_jobs(tx);
+        if !settle_families(tx) {
+            break;
+        }
+    }
     leave_sets(tx);
     if tx.state.jobs.stored_input_count() < stored_inputs {
         resume_drains(tx);
@@ -206,6 +213,14 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
 }
 
 fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal> {
+    let Some(guest) = tx.guest() else { return handle(tx, command) };
+    rights::authorize(tx.state, guest, command)?;
+    let reply = handle(tx, command)?;
+    rights::record(tx, guest, command, &reply);
+    Ok(reply)
+}
+
+fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal> {
     authorize(tx, command)?;
     let (user, State { users, vms, nodes, ipam, routes, .. }) = (tx.user(), &mut *tx.state);
     match command {
@@ -216,7 +231,7 @@ fn dispatch(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusa
         Command::Declare(declaration) => declare(tx, declaration),
         Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
 
-        Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, user),
+        Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, &tx.account()),
         Command::Vm { vm, verb, conditions } => vm_verb(tx, *vm, verb, conditions),
         Command::VmSession { vm, session } => Ok(archive_session(tx, *vm, session)),
         Command::VmReport { vm, generation, report } => vm_report(tx, *vm, *generation, report),

@@ -1,5 +1,6 @@
 //! Checks the invariants of all sub-states. Tests, debug builds and simulators call [`State::check`].
 
+use crate::family::settle::check_families;
 use crate::hook::invariants::check_hooks;
 use crate::image::invariants::check_images;
 use crate::job::invariants::{check_job_indexes, check_jobs};
@@ -53,6 +54,7 @@ impl State {
         check_vm_indexes(&self.vms)?;
         check_secrets(&self.secrets)?;
         check_hooks(self)?;
+        check_families(self)?;
         check_volumes(self)?;
         check_operations(self)?;
         check_workspaces(self)?;

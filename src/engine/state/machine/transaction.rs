@@ -1,11 +1,13 @@
 //! The argument of handlers that touch several entities, and their permission checks.
 
+use crate::Guest;
 use crate::machine::context::Context;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::{ANONYMOUS_USER, AccessTarget, Permission, Principal, State};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use blixard_util::clock::HybridTime;
+use std::borrow::Cow;
 use std::fmt::Display;
 
 /// The application of one entry to a working copy of the state.
@@ -43,6 +45,16 @@ impl<'t> Transaction<'t> {
         }
     }
 
+    /// The guest that submitted the entry.
+    pub(crate) fn guest(&self) -> Option<Guest> {
+        Guest::named(self.user())
+    }
+
+    /// The user who will own what the entry creates.
+    pub(crate) fn account(&self) -> Cow<'t, str> {
+        if self.guest().is_some() { self.state.account_of(self.user()).to_owned().into() } else { self.user().into() }
+    }
+
     pub(crate) fn is_by_admin(&self) -> bool {
         self.state.may(self.user(), AccessTarget::Cluster, Permission::Administer)
     }
@@ -57,7 +69,7 @@ impl<'t> Transaction<'t> {
         if self.state.may(user, target, permission) {
             return Ok(());
         }
-        if !self.state.users.confinement_allows(user, target) {
+        if !self.state.is_visible_to(user, target) {
             return Err(Refusal::denied(format!("no permission for {object}: user '{}' is confined", shown(user))));
         }
         if self.state.is_shared_with(user, target) {
@@ -73,7 +85,7 @@ impl<'t> Transaction<'t> {
 
     /// Replaces a refusal that names other objects, if they are hidden from the user.
     pub(crate) fn for_confined(&self, checked: Result<(), Refusal>, message: &str) -> Result<(), Refusal> {
-        let is_confined = self.state.users.confined_vms(self.user()).is_some();
+        let is_confined = self.state.is_confined(self.user());
         checked.map_err(|refusal| if is_confined { Refusal::new(refusal.code, message) } else { refusal })
     }
 

@@ -11,6 +11,7 @@ pub mod token;
 pub(super) mod usage;
 
 use super::{AccessTarget, State, UserId, Users};
+use crate::Guest;
 use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -70,8 +71,29 @@ impl State {
     /// True if the user may perform the operation on the object. File modes are derived from this, and `apply` checks
     /// it again.
     pub fn may(&self, user: &str, target: AccessTarget, permission: Permission) -> bool {
+        if let Some(guest) = Guest::named(user) {
+            return guest.may(self, target, permission);
+        }
         self.users.allows(user, target, self.owner_of(target), permission)
             || permission == Permission::Use && self.is_shared_with(user, target)
+    }
+
+    /// True for a confined user, and for a guest.
+    pub fn is_confined(&self, user: &str) -> bool {
+        Guest::named(user).is_some() || self.users.confined_vms(user).is_some()
+    }
+
+    /// False if a confinement hides the object.
+    pub fn is_visible_to(&self, user: &str, target: AccessTarget) -> bool {
+        match Guest::named(user) {
+            Some(guest) => guest.sees(self, target),
+            None => self.users.confinement_allows(user, target),
+        }
+    }
+
+    /// The owner of a guest, or else the user.
+    pub fn account_of<'a>(&'a self, user: &'a str) -> &'a str {
+        Guest::named(user).and_then(|guest| self.owner_of(guest.target())).unwrap_or(user)
     }
 
     /// Whether the target is a VM whose `users=` names the user.

@@ -34,11 +34,16 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn check_may_enter(&self, pool: &str) -> Result<(), Refusal> {
+        if self.acting_vm().is_some_and(|vm| vm.nics().any(|(_, nic)| nic.spec.pool == pool)) {
+            return Ok(());
+        }
         self.state.ipam.pool(pool).map_or(Ok(()), |found| self.check_named(found.settings().users(), "pool", pool))
     }
 
     pub(crate) fn check_may_boot(&self, image: &str) -> Result<(), Refusal> {
         match self.state.images.named(image) {
+            // An ejected image's name may have passed to another.
+            _ if self.acting_vm().is_some_and(|vm| vm.spec.image == image && !vm.spec.is_ejected()) => Ok(()),
             Some(image) if !self.state.may(self.user(), AccessTarget::Image(image.id), Permission::Control) => {
                 self.check_named(&image.users, "image", &image.name)
             }
@@ -46,8 +51,13 @@ impl Transaction<'_> {
         }
     }
 
+    /// The VM that submitted the entry. Its children may have what an admin has given to it.
+    fn acting_vm(&self) -> Option<&Vm> {
+        self.guest()?.vm(self.state)
+    }
+
     fn check_named(&self, users: &[String], kind: &str, name: &str) -> Result<(), Refusal> {
-        let user = self.user();
+        let user = self.state.account_of(self.user());
         if users.is_empty() || users.iter().any(|named| named == user) || self.is_by_admin() {
             return Ok(());
         }

@@ -6,7 +6,9 @@ use super::device::nic::set_nics;
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
+use crate::TreeAccess;
 use crate::backup::owners::record_new_owner;
+use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
@@ -89,6 +91,8 @@ pub(crate) fn redefine(
         hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
         ejected: given.ejected.or(kept.ejected),
         mac: given.mac.or(kept.mac),
+        // Unlike no value, `none` unmounts the tree in a running guest.
+        tree: given.tree.or(kept.tree.and(Some(TreeAccess::None))),
         protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
         volumes: Vec::new(),
         ..given.clone()
@@ -141,6 +145,7 @@ fn prepare_spec(
     check_boot(tx.state, spec, vm.boot.as_deref())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
+    inherit::check_change(tx.state, vm.id, spec)?;
     check_secrets(tx, &vm.owner, Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
         vm.check_not_active("its MAC address can be changed")?;

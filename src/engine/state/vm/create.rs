@@ -6,6 +6,7 @@ use super::device::{LAYOUT_LATEST, Mac, layout_since};
 use super::lifecycle::store_vm;
 use super::service::{attach_mounts, check_secrets};
 use super::start_order::check_no_cycle;
+use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::{check_low_ports, check_service_ports};
@@ -22,6 +23,10 @@ pub(crate) fn create_vm(
     spec: &VmSpec,
     owner: &str,
 ) -> Result<Reply, Refusal> {
+    let spec = match tx.guest() {
+        Some(parent) => inherit::new_vm(tx.state, parent, spec)?,
+        None => spec.clone(),
+    };
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
     let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.state.rules());
     let hardware = spec.hardware.or(latest);
@@ -46,6 +51,8 @@ pub(crate) fn admit_vm(
     }
     let shared_storage = tx.state.storage_id(spec.storage.as_deref())?;
     check_storage(spec, shared_storage.as_ref())?;
+    let child_name = tx.guest().map(|parent| inherit::child_name(tx.state, parent, vm_name)).transpose()?;
+    let vm_name = child_name.as_deref().or(vm_name);
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
     }

@@ -167,7 +167,7 @@ pub(super) fn check_secrets(
 ) -> Result<(), Refusal> {
     for secret in &new.service.secrets {
         if old.is_none_or(|old| !old.service.secrets.contains(secret)) {
-            tx.state.secret_for(tx.user(), &secret.name)?;
+            tx.state.secret_for(&tx.account(), &secret.name)?;
             tx.state.secret_for(owner, &secret.name)?;
         }
     }

@@ -13,6 +13,7 @@ pub enum Session {
     Exec { program: String },
     Dial { port: u16 },
     Files,
+    Share,
 }
 
 impl Session {
@@ -31,6 +32,7 @@ impl fmt::Display for Session {
             Session::Exec { program } => write!(f, "exec program={}", quote(program)),
             Session::Dial { port } => write!(f, "dial port={port}"),
             Session::Files => f.write_str("exportfs"),
+            Session::Share => f.write_str("share"),
         }
     }
 }

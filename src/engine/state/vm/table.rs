@@ -327,7 +327,7 @@ impl Vms {
     }
 
     /// The ID of the next new VM. Fails with ENOSPC at [`VMS_MAX`].
-    pub(super) fn next_id(&self) -> Result<VmId, Refusal> {
+    pub(crate) fn next_id(&self) -> Result<VmId, Refusal> {
         if self.all.len() >= VMS_MAX {
             return Err(Refusal::no_space(format!("no capacity: the limit of {VMS_MAX} VMs is reached")));
         }

@@ -4,6 +4,7 @@ use super::request::{ExecRequest, InputMode, LINGER_DEFAULT, parse_input_mode, p
 use crate::core::verbs::Attributes;
 use blixard_engine_state::Vm;
 use blixard_engine_state::vm::session::Session;
+use blixard_guest::session::SHARE_SERVICE;
 use blixard_guest::session::{DIAL_SERVICE, EXPORTFS_SERVICE, SessionSpec};
 use blixard_text::{Refusal, attrs};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +14,8 @@ pub(crate) const USAGE: &str = "\
 # Write one line, then read a session's number N from the same open file.
 # Send through exec/N/in, and receive from exec/N/out. The end of either is a half-close.
 port=NUMBER       # a TCP port on the guest's loopback or on its own address; or:
-dir=DIRECTORY     # a 9P2000.L server for this directory of the guest
+dir=DIRECTORY     # a 9P2000.L server for this directory of the guest; or:
+share=1           # the guest mounts a directory that you serve, with this version of `blixard share`
 in=open           # open: sending ends when N/in is closed; held: when `eof` is written to N/ctl
 linger=1m         # disconnect when none of the session's files has been open this long
 ";
@@ -21,18 +23,20 @@ linger=1m         # disconnect when none of the session's files has been open th
 pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
     let words = parse_line(data)?;
     attrs::check_no_duplicates(&words)?;
-    let attributes = Attributes::new(&words, &["port", "dir", "in", "linger"], "dial")?;
+    let attributes = Attributes::new(&words, &["port", "dir", "share", "in", "linger"], "dial")?;
     let parse_port =
         |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
-    let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir")) {
-        (Some(port), None) => {
+    let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir"), attributes.text("share"))
+    {
+        (Some(port), None, None) => {
             let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
             let hosts = [loopback, Ipv6Addr::LOCALHOST.into()].into_iter().chain(vm.ip);
             let addresses = hosts.map(|host| SocketAddr::new(host, port.get()).to_string());
             (Session::Dial { port: port.get() }, [DIAL_SERVICE.to_owned()].into_iter().chain(addresses).collect())
         }
-        (None, Some(dir)) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
-        _ => return Err(Refusal::invalid("invalid dial: give either port= or dir=")),
+        (None, Some(dir), None) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
+        (None, None, Some("1")) => (Session::Share, vec![SHARE_SERVICE.to_owned()]),
+        _ => return Err(Refusal::invalid("invalid dial: give either port= or dir= or share=1")),
     };
     Ok(ExecRequest {
         kind,

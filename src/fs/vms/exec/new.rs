@@ -10,6 +10,7 @@ use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::forward;
 use crate::vms::session_log;
+use blixard_engine_state::vm::session::Session;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_guest::Feature;
@@ -117,6 +118,13 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
     let guest = open.server.host().guest(vm).await?;
+    if request.kind == Session::Share && !guest.has(Feature::Mounts).await.map_err(|error| guest_failure(&error))? {
+        return Err(agent_too_old(vm));
+    }
+    if let Some(number) = &mut spec.share {
+        let share = open.server.extension::<ExecSessions>()?.get(vm, *number, &open.caller.user);
+        *number = share.ok_or_else(|| Refusal::not_found("the session of share= was not found"))?.command.number();
+    }
     let class = if !request.is_connection() {
         Class::Command
     } else if guest.has(Feature::Connections).await.map_err(|error| guest_failure(&error))? {
@@ -151,8 +159,8 @@ async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Star
 
 fn agent_too_old(vm: VmId) -> Refusal {
     let message = format!(
-        "the guest agent in VM {vm} is too old for this; restart the VM (for a kernel image, rebuild the image \
-         first)"
+        "the guest agent in VM {vm} is too old for this; restart the VM (for a kernel or container image, rebuild \
+         the image with 'blixard image import tiny' first)"
     );
     Refusal::new(Code::Unsupported, message)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 pub(super) const LINGER_DEFAULT: Duration = Duration::from_secs(60);
 const LINGER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "user", "tty", "in", "linger"];
+const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "user", "share", "tty", "in", "linger"];
 const REPEATABLE: &[&str] = &["arg", "env"];
 
 /// The text that a read of `new` returns before the first write.
@@ -20,6 +20,7 @@ arg=WORD          # the program, then each argument (repeatable)
 env=NAME=VALUE    # an environment variable (repeatable)
 cwd=DIRECTORY     # default: the user's home directory
 user=USER[:GROUP] # by name or number; default: root
+share=N           # run in the mount namespace of your session N, which is a share from `dial`
 tty=COLUMNSxROWS  # run on a pseudo-terminal; all output then arrives in N/out
 in=none           # none: no input; open: until N/in is closed; held: until `eof` is written to N/ctl
 linger=1m         # hang up and remove the session when none of its files has been open this long (at most 1d)

@@ -43,13 +43,14 @@ pub(super) fn exec(program: &OsString, arguments: &[OsString]) -> io::Result<Exi
     Ok(exec_failed(program, &Command::new(program).args(arguments).exec()))
 }
 
+/// None if the entry point has no namespaces of its own, or has ended.
+pub(crate) fn namespace(kind: &str) -> Option<File> {
+    File::open(format!("/proc/{}/ns/{kind}", fs::read_to_string(PID_FILE).ok()?)).ok()
+}
+
 /// Makes this process's children see the entry point's processes. False if those have no namespace.
 pub(crate) fn join() -> io::Result<bool> {
-    let Ok(pid) = fs::read_to_string(PID_FILE) else { return Ok(false) };
-    let [Ok(pids), Ok(mounts)] = ["pid", "mnt"].map(|kind| File::open(format!("/proc/{pid}/ns/{kind}"))) else {
-        // The entry point has ended.
-        return Ok(false);
-    };
+    let [Some(pids), Some(mounts)] = ["pid", "mnt"].map(namespace) else { return Ok(false) };
     let dir = std::env::current_dir()?;
     setns(pids, CloneFlags::CLONE_NEWPID)?;
     setns(mounts, CloneFlags::CLONE_NEWNS)?;

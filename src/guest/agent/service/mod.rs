@@ -4,19 +4,24 @@
 
 mod directory;
 mod exportfs;
+mod share;
 
 use blixard_guest::session::EXPORTFS_SERVICE;
+use blixard_guest::session::SHARE_SERVICE;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::process::ExitCode;
-use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 
 pub(super) fn run_if_requested() -> Option<ExitCode> {
     let args = Vec::from_iter(std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()));
     let served = match args.as_slice() {
         [name, path] if name == EXPORTFS_SERVICE => block_on(export(path)),
+        [name] if name == SHARE_SERVICE => {
+            started().and_then(|(input, output)| share::run(input.into(), output.into()))
+        }
         _ => return None,
     };
     // The exit status reports the failure even if this write fails.
@@ -29,9 +34,9 @@ fn block_on(service: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 }
 
 /// Reports the start, and takes the only descriptors of the other two streams.
-fn started() -> io::Result<(pipe::Receiver, pipe::Sender)> {
-    let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
-    let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
+fn started() -> io::Result<(OwnedFd, OwnedFd)> {
+    let input = io::stdin().as_fd().try_clone_to_owned()?;
+    let output = io::stdout().as_fd().try_clone_to_owned()?;
     let null = File::options().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
     rustix::stdio::dup2_stdout(&null)?;
@@ -42,5 +47,5 @@ fn started() -> io::Result<(pipe::Receiver, pipe::Sender)> {
 async fn export(path: &str) -> io::Result<()> {
     let server = exportfs::start(path).await?;
     let (input, output) = started()?;
-    exportfs::relay(input, output, server).await
+    exportfs::relay(pipe::Receiver::from_owned_fd(input)?, pipe::Sender::from_owned_fd(output)?, server).await
 }

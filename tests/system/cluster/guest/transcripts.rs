@@ -118,6 +118,16 @@ fn forks_share_a_past_and_nothing_else() {
 }
 
 #[test]
+fn a_command_runs_in_the_clients_directory() {
+    run(local, 2, "cpu");
+}
+
+#[test]
+fn a_guest_forks_itself_and_controls_its_children() {
+    run(local, 2, "guest-tree");
+}
+
+#[test]
 fn jobs_start_from_a_template() {
     run(local, 1, "job-templates");
 }
@@ -195,6 +205,11 @@ mod soak {
         #[test]
         fn faults_are_reported_and_lose_nothing() {
             run(local, 1, "services service-faults");
+        }
+
+        #[test]
+        fn git_gcc_and_sqlite_work_in_a_shared_directory() {
+            run(local, 1, "cpu-tools");
         }
 
         #[test]

@@ -239,7 +239,11 @@ fn add_image(machine: &VmProcessSpec) -> io::Result<()> {
     make_dir("image")?;
     for (host, name) in &machine.files {
         let at = format!("image/{name}");
-        write(&at, b"")?;
+        if host.is_dir() {
+            make_dir(&at)?
+        } else {
+            write(&at, b"")?
+        }
         bind_read_only(host, &at)?;
     }
     if let Some(host) = &machine.socket {

@@ -6,6 +6,7 @@ use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::{Vm, VmReport};
 use std::time::Duration;
 
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VmActor {
@@ -36,6 +37,11 @@ impl VmActor {
             }
         } else {
             self.configure_devices(vm, true).await;
+            if vm.spec.has_tree() && !needs_resend && instance.host_pid().is_some() {
+                // An entry point must find the mount. The task that serves it tries again, and reports a failure.
+                let mount = async { blixard_guest::tree::mount(&*instance.guest().await.ok()?).await.ok() };
+                let _retried = tokio::time::timeout(MOUNT_TIMEOUT, mount).await;
+            }
         }
         self.report(generation, VmReport::GuestReady).await?;
         if !needs_resend {

@@ -11,6 +11,7 @@ pub use process::ProcessSpec;
 pub use secrets::JobSecret;
 
 use super::schedule::JobSchedule;
+use crate::TreeAccess;
 use crate::attr_table::{Table, spec_struct};
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
 use crate::support::keyword_enum::words;
@@ -92,6 +93,8 @@ spec_struct! {
         pub secrets: ThinVec<JobSecret> = ThinVec::new(),
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub process: Rare<ProcessSpec> = Rare::default(),
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub tree: Option<TreeAccess> = None,
     }
 }
 
@@ -102,6 +105,10 @@ const _: () = assert!(size_of::<JobSpec>() <= 240);
 impl JobSpec {
     /// The attributes of `jobs/new`.
     pub const ATTRIBUTES: Table<JobSpec, JobRequest> = Table(table::ROWS);
+
+    pub fn has_tree(&self) -> bool {
+        self.tree > Some(TreeAccess::None)
+    }
 
     /// The value of `cmd=`.
     pub fn shell_line(&self) -> Option<&str> {

@@ -5,6 +5,7 @@ use super::secrets::SecretList;
 use super::syntax::{Argv, Dependencies, Environment, ShellLine};
 use super::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
 use crate::Isolation;
+use crate::TreeAccess;
 use crate::attr_table::syntax::{Duration, Keyword, Name, Number, Printer, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row};
 use crate::job::BACKOFF_MAX_MS;
@@ -164,6 +165,13 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row("user", fixed!(process.user, USER), "replaces a container image's user").since(RULES_VOLUME_LIFECYCLE),
     row("workdir", fixed!(process.dir, DIRECTORY), "replaces a container image's working directory")
         .since(RULES_VOLUME_LIFECYCLE),
+    row(
+        "tree",
+        fixed!(tree, Optional(Keyword(TreeAccess::WORDS))),
+        "what its guest may do in /n/blixard: manage itself, or also create VMs and jobs",
+    )
+    .since(RULES_VOLUME_LIFECYCLE)
+    .default_text("none"),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

@@ -10,6 +10,7 @@ pub use service::{Mount, ServiceChanges, ServiceSpec};
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_since};
+use crate::TreeAccess;
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::network::EgressRule;
@@ -175,6 +176,8 @@ spec_and_changes! {
         pub volumes: Vec<String> = Vec::new(),
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub service: Rare<ServiceSpec> = Rare::default() => Rare<ServiceChanges>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub tree: Option<TreeAccess> = None => Option<TreeAccess>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -232,6 +235,10 @@ impl VmSpec {
 
     pub fn has_display(&self) -> bool {
         self.display == Some(Display::Vnc)
+    }
+
+    pub fn has_tree(&self) -> bool {
+        self.tree > Some(TreeAccess::None)
     }
 
     pub fn has_tpm(&self) -> bool {

@@ -8,6 +8,7 @@ use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
     IOPS, MEMORY_BYTES, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
+use crate::TreeAccess;
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
 use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
@@ -343,6 +344,13 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .json_key("mounts"),
     row("after", settable!(service.after, NameList(AFTER_MAX)), "VMs that a start waits for, up to five minutes")
         .since(RULES_VOLUME_LIFECYCLE),
+    row(
+        "tree",
+        settable!(tree, Optional(Keyword(TreeAccess::WORDS))),
+        "what its guest may do in /n/blixard: manage itself, or also create VMs and jobs",
+    )
+    .since(RULES_VOLUME_LIFECYCLE)
+    .default_text("none"),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -92,7 +92,7 @@ pub(super) fn draft(
     spec: &VmSpec,
     from: Option<(NodeId, SnapshotId)>,
 ) -> Result<Vm, Refusal> {
-    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, tx.user())? };
+    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, &tx.account())? };
     let Some((node, snapshot)) = from else { return Ok(clone) };
     check_storage(spec, source.volume.shared_storage.as_ref())?;
     if source.first_image.is_some() {

@@ -2,6 +2,7 @@
 
 use super::clone::{draft, spec_of_copy};
 use super::{Resume, ResumeCause, SavedMemory};
+use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::{place, spare_memory};
 use crate::vm::lifecycle::store_vm;
@@ -37,7 +38,10 @@ pub(crate) fn fork(
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let (node, id) = source.snapshot_to_copy(tx.state, snapshot)?;
     let memory = forkable_memory(source.snapshot_named(snapshot)?)?;
-    let spec = inherited_spec(&source.spec, &memory.spec).with_changes(changes);
+    let mut spec = inherited_spec(&source.spec, &memory.spec).with_changes(changes);
+    if let Some(parent) = tx.guest() {
+        spec = inherit::fork(tx.state, parent, source, id, spec)?;
+    }
     if let Some(bytes) = memory.spec.disk_bytes.filter(|bytes| spec.disk_bytes < Some(*bytes)) {
         let size = blixard_text::size::print(bytes);
         return Err(Refusal::invalid(format!("invalid disk: a fork of '{snapshot}' needs at least {size}")));

@@ -216,6 +216,12 @@ impl Model {
         self.snapshot("warm").is_some_and(|warm| warm.devices.has_volume == warm.volume.is_some())
     }
 
+    /// A child may not have a card or a volume that its parent has lost.
+    pub fn can_fork_itself(&self) -> bool {
+        let Some(Snapshot { devices: saved, .. }) = self.snapshot("warm") else { return false };
+        self.can_fork() && self.devices.has_card >= saved.has_card && self.devices.has_volume >= saved.has_volume
+    }
+
     /// The fork takes the place of its source.
     pub fn fork(&mut self) -> bool {
         let Some(warm) = self.snapshot("warm").filter(|_| self.can_fork()) else { return false };

@@ -144,6 +144,11 @@ pub const STEPS: &[Step] = &[
         vm.token = None;
         true
     }),
+    step("guest share", "use_share NUMBER", |_| true),
+    step("guest snapshot", "tell_self 'snapshot name=warm memory=yes'", |vm| vm.take("warm"))
+        .when(|vm| vm.snapshot("warm").is_none()),
+    step("guest fork", "fork_from_inside", |vm| vm.can_fork_itself()).when(Model::can_fork_itself),
+    step("guest stop", "stop_from_inside", |vm| vm.enter(Power::Stopped)),
     step("guest driver", "reload_driver", |_| true),
     step("guest power-off", "power_off_from_inside", |vm| vm.enter(Power::Stopped)),
     step("qemu killed", "crash_and_start", |vm| vm.enter(Power::Stopped) && vm.start()),

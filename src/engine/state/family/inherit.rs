@@ -1,0 +1,163 @@
+//! A child never gets more than its parent.
+
+use super::{Guest, TreeAccess};
+use crate::network::EgressRule;
+use crate::{Constraints, Isolation, JobSpec, SnapshotId, State, Vm, VmId, VmSpec};
+use blixard_text::{Refusal, size};
+
+/// What the guest has, as the spec of a VM.
+fn limits(state: &State, guest: Guest) -> Result<VmSpec, Refusal> {
+    let job = match guest {
+        Guest::Vm(id) => return Ok(VmSpec::clone(&state.vms.existing(id)?.spec)),
+        Guest::Job(id) => state.jobs.existing(id)?.spec,
+    };
+    let inherited = state
+        .families
+        .parent(guest)
+        .filter(|parent| !parent.has_ended(state))
+        .map(|parent| limits(state, parent))
+        .transpose()?;
+    let node = job.node.as_ref().map(ToString::to_string);
+    Ok(VmSpec {
+        cpus: job.cpus,
+        memory_bytes: job.memory_bytes,
+        disk_bytes: inherited.as_ref().map_or(Some(job.disk_bytes), |parent| parent.disk_bytes),
+        priority: job.priority,
+        egress: if job.network { Vec::new() } else { vec![EgressRule::None] },
+        tree: job.tree,
+        constraints: Constraints { node, labels: job.need.as_slice().into(), ..Constraints::default() },
+        ..inherited.unwrap_or_default()
+    })
+}
+
+pub(crate) fn child_name(state: &State, parent: Guest, given: Option<&str>) -> Result<String, Refusal> {
+    let prefix = match (parent, parent.vm(state).and_then(|vm| vm.name.as_ref())) {
+        (_, Some(name)) => format!("{name}-"),
+        (Guest::Vm(id), None) => format!("vm-{id}-"),
+        (Guest::Job(id), None) => format!("job-{id}-"),
+    };
+    match given {
+        Some(name) if name.starts_with(&prefix) => Ok(name.to_owned()),
+        Some(_) => Err(Refusal::denied(format!("no permission for that name: a child's must start with '{prefix}'"))),
+        None => {
+            let mut names = (state.vms.next_id()?.0..).map(|number| format!("{prefix}{number}"));
+            Ok(names.find(|name| state.vms.named(name).is_none()).unwrap_or(prefix))
+        }
+    }
+}
+
+/// A new VM gets its parent's network, limits and placement.
+pub(crate) fn new_vm(state: &State, parent: Guest, given: &VmSpec) -> Result<VmSpec, Refusal> {
+    let own = limits(state, parent)?;
+    let spec = VmSpec {
+        pool: own.pool.clone(),
+        allow: own.allow.clone(),
+        egress: if given.egress.is_empty() { own.egress.clone() } else { given.egress.clone() },
+        iops: own.iops,
+        bandwidth: own.bandwidth,
+        nic_bandwidth: own.nic_bandwidth,
+        storage: own.storage.clone(),
+        priority: own.priority,
+        constraints: Constraints { affinity: None, anti_affinity: None, ..own.constraints.clone() },
+        ..given.clone()
+    };
+    check_vm(&own, &spec, own.disk_bytes)?;
+    Ok(spec)
+}
+
+/// The snapshot may be older than a change that took something from its VM.
+pub(crate) fn fork(
+    state: &State,
+    parent: Guest,
+    source: &Vm,
+    snapshot: SnapshotId,
+    spec: VmSpec,
+) -> Result<VmSpec, Refusal> {
+    let own = limits(state, parent)?;
+    check_vm(&own, &spec, own.disk_bytes.max(source.spec.disk_bytes))?;
+    let lost = if !spec.service.secrets.iter().all(|secret| source.spec.service.secrets.contains(secret)) {
+        "a secret"
+    } else if !spec.nics.iter().all(|nic| source.spec.nics.iter().any(|kept| kept.pool == nic.pool)) {
+        "a NIC"
+    } else if state.volumes.in_snapshot(source, snapshot).any(|(volume, _)| volume.vm != Some(source.id)) {
+        "a volume"
+    } else {
+        return Ok(VmSpec { tags: Vec::new(), expire_volumes: Some(true), ..spec });
+    };
+    Err(Refusal::denied(format!("no permission: the snapshot has {lost} that its VM has lost; take a new one")))
+}
+
+/// It takes the spec after routing, which may have changed it.
+pub(crate) fn job(state: &State, parent: Guest, mut spec: JobSpec) -> Result<JobSpec, Refusal> {
+    if !matches!(spec.isolation, Isolation::Vm | Isolation::Pool) {
+        return Err(Refusal::denied("no permission: a guest's job must run in a VM of its own; give image="));
+    }
+    let own = limits(state, parent)?;
+    check_size(&own, spec.cpus, spec.memory_bytes)?;
+    if spec.disk_bytes > JobSpec::default().disk_bytes {
+        check_disk(Some(spec.disk_bytes), own.disk_bytes)?;
+    }
+    spec.priority = own.priority;
+    spec.node = own.constraints.node.map(Into::into);
+    spec.need.extend_from_slice(&own.constraints.labels);
+    spec.need.sort_unstable();
+    spec.need.dedup();
+    Ok(spec)
+}
+
+/// Not even its owner can give a child more reach, because its parent can run commands in it.
+pub(crate) fn check_change(state: &State, child: VmId, spec: &VmSpec) -> Result<(), Refusal> {
+    match state.families.parent(Guest::Vm(child)).filter(|parent| !parent.has_ended(state)) {
+        Some(parent) => check_reach(&limits(state, parent)?, spec),
+        None => Ok(()),
+    }
+}
+
+/// The child's spec without the reach that its parent lacks.
+pub(super) fn narrowed(parent: &VmSpec, child: &VmSpec) -> VmSpec {
+    let mut spec = VmSpec { tree: child.tree.min(parent.tree.or(Some(TreeAccess::None))), ..child.clone() };
+    if child.egress.is_empty() {
+        spec.egress.clone_from(&parent.egress);
+    } else if !parent.egress.is_empty() {
+        spec.egress.retain(|rule| *rule == EgressRule::None || parent.egress.contains(rule));
+        // Without a rule it would reach everything.
+        if spec.egress.is_empty() {
+            spec.egress.push(EgressRule::None);
+        }
+    }
+    spec
+}
+
+fn check_vm(parent: &VmSpec, child: &VmSpec, disk_bytes_max: Option<u64>) -> Result<(), Refusal> {
+    check_disk(child.disk_bytes, disk_bytes_max)?;
+    check_size(parent, child.cpus, child.memory_bytes)?;
+    check_reach(parent, child)
+}
+
+fn check_disk(disk_bytes: Option<u64>, disk_bytes_max: Option<u64>) -> Result<(), Refusal> {
+    if disk_bytes > disk_bytes_max {
+        return Err(exceeds(
+            &disk_bytes_max.map_or("no disk".to_owned(), |bytes| format!("disk={}", size::print(bytes))),
+        ));
+    }
+    Ok(())
+}
+
+fn check_size(parent: &VmSpec, cpus: u32, memory_bytes: u64) -> Result<(), Refusal> {
+    if cpus > parent.cpus || memory_bytes > parent.memory_bytes {
+        return Err(exceeds(&format!("cpus={} memory={}", parent.cpus, size::print(parent.memory_bytes))));
+    }
+    Ok(())
+}
+
+fn check_reach(parent: &VmSpec, child: &VmSpec) -> Result<(), Refusal> {
+    if narrowed(parent, child) != *child {
+        let rules = String::from_iter(parent.egress.iter().map(|rule| format!(" egress={rule}")));
+        return Err(exceeds(&format!("tree={}{rules}", parent.tree.unwrap_or(TreeAccess::None))));
+    }
+    Ok(())
+}
+
+fn exceeds(limit: &str) -> Refusal {
+    Refusal::denied(format!("no permission: a child may not have more than its parent, which has {limit}"))
+}

@@ -1,0 +1,248 @@
+//! The operations on a share's files. Each asks the server only for what the replica cannot answer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
+
+use fuser::Errno;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use super::link::{Link, Recipient};
+use super::prefetch::is_small_file;
+use super::replica::{Contents, Inode, Open};
+use crate::protocol::{FileId, Handle, NewFile, Place, Reply, Request, Target};
+
+/// Most readers are done by then, and cost the server nothing.
+const HOLD_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) struct Files {
+    pub(super) link: Arc<Link>,
+    last_handle: AtomicU64,
+    /// The readers of small files that the server does not know of.
+    unheld: Mutex<BTreeMap<Handle, FileId>>,
+    on_unheld: SyncSender<()>,
+}
+
+/// No request may be sent while it exists.
+pub(super) type LockedInode<'a> = MappedMutexGuard<'a, Inode>;
+
+impl Files {
+    /// Also returns the work of a thread. It has the server hold the files that stay open, which the user may delete.
+    pub(super) fn new(link: Arc<Link>) -> (Arc<Files>, impl FnOnce()) {
+        let (on_unheld, wakeups) = sync_channel(1);
+        let files = Arc::new(Files { link, last_handle: AtomicU64::new(0), unheld: Mutex::default(), on_unheld });
+        let weak = Arc::downgrade(&files);
+        let hold_slow_readers = move || {
+            for files in wakeups.iter().map_while(|()| weak.upgrade()) {
+                let next = files.new_handle();
+                std::thread::sleep(HOLD_DELAY);
+                files.hold_readers(|handle, _| handle < next);
+            }
+        };
+        (files, hold_slow_readers)
+    }
+
+    pub(super) fn new_handle(&self) -> Handle {
+        self.last_handle.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(super) fn inode(&self, id: FileId) -> Result<LockedInode<'_>, Errno> {
+        MutexGuard::try_map(self.link.state(), |state| state.replica.get_mut(id).ok()).map_err(|_| Errno::ESTALE)
+    }
+
+    pub(super) fn target(&self, id: FileId, handle: Option<Handle>) -> Result<Target, Errno> {
+        self.inode(id)?.target(handle)
+    }
+
+    /// The inode after the writes that are under way.
+    fn written(&self, id: FileId) -> Result<LockedInode<'_>, Errno> {
+        let last_write = self.inode(id)?.last_write;
+        drop(self.link.wait_for(last_write)?);
+        self.inode(id)
+    }
+
+    /// The inode with attributes that the kernel may cache.
+    pub(super) fn stat(&self, id: FileId) -> Result<LockedInode<'_>, Errno> {
+        let mut inode = self.inode(id)?;
+        inode.is_known = true;
+        if !inode.needs_stat && inode.last_write == 0 {
+            return Ok(inode);
+        }
+        let needs_stat = std::mem::take(&mut inode.needs_stat);
+        drop(inode);
+        if needs_stat {
+            match self.target(id, None) {
+                // If its other name is gone too, an event says so.
+                Ok(target) => drop(self.link.call(Request::Stat(target))),
+                Err(_) => self.inode(id)?.attributes.links = 0,
+            }
+        }
+        self.written(id)
+    }
+
+    pub(super) fn list(&self, dir: FileId) -> Result<(), Errno> {
+        if self.inode(dir)?.entries.is_none() {
+            self.link.call(Request::List(self.target(dir, None)?))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn find(&self, place: &Place) -> Result<Option<FileId>, Errno> {
+        self.list(place.dir)?;
+        Ok(self.link.state().replica.find(place))
+    }
+
+    pub(super) fn create(&self, place: Place, new: NewFile) -> Result<FileId, Errno> {
+        self.list(place.dir)?;
+        self.link.call(Request::Create(place.clone(), new))?;
+        self.find(&place)?.ok_or(Errno::ESTALE)
+    }
+
+    pub(super) fn create_and_open(&self, place: Place, mode: u32) -> Result<(FileId, Handle), Errno> {
+        let handle = self.new_handle();
+        let created = self.create(place, NewFile::Open { mode, handle }).and_then(|id| self.inode(id));
+        let mut inode = created.inspect_err(|_| self.let_go(handle))?;
+        inode.opens.insert(handle, Open { is_held: true, writes: true, ..Open::default() });
+        inode.keeps_pages = true;
+        Ok((inode.attributes.id, handle))
+    }
+
+    /// Makes a request that takes this name from its file. Those who have the file open can go on reading it.
+    pub(super) fn unlink(&self, place: &Place, request: Request) -> Result<(), Errno> {
+        let unlinked = self.find(place)?;
+        self.hold_readers(|_, id| Some(id) == unlinked);
+        self.link.call(request).map(drop)
+    }
+
+    pub(super) fn open(&self, id: FileId, writes: bool) -> Result<Handle, Errno> {
+        let handle = self.new_handle();
+        self.inode(id)?.opens.insert(handle, Open { writes, ..Open::default() });
+        if writes || !self.fetch(id).unwrap_or(false) {
+            self.hold(id, handle, writes).inspect_err(|_| self.close(id, handle))?;
+        } else {
+            self.unheld.lock().insert(handle, id);
+            let _awake_already = self.on_unheld.try_send(());
+        }
+        Ok(handle)
+    }
+
+    /// True if the file is small, and its data has reached the guest.
+    fn fetch(&self, id: FileId) -> Result<bool, Errno> {
+        let inode = self.inode(id)?;
+        let request = match inode.contents {
+            // The open has found it through a name that the kernel is about to forget.
+            _ if inode.names.is_empty() || !is_small_file(&inode) => return Ok(false),
+            Contents::Used => return Ok(true),
+            Contents::Here { .. } => Some(0),
+            Contents::Requested(number) => Some(number),
+            Contents::Unfetched => None,
+        };
+        drop(inode);
+        let mut state = self.link.wait_for(request.map_or_else(|| self.fetch_batch(id), Ok)?)?;
+        let Contents::Here { data, .. } = &state.replica.get(id)?.contents else { return Ok(false) };
+        let bytes = data.len() as u64;
+        state.prefetcher.count_use(bytes);
+        Ok(true)
+    }
+
+    /// Returns the number of the request for the needed file.
+    fn fetch_batch(&self, needed: FileId) -> Result<u64, Errno> {
+        let batch = {
+            let state = &mut *self.link.state();
+            state.prefetcher.batch(&state.replica, needed)
+        };
+        let requests: Result<Vec<Request>, Errno> =
+            batch.iter().map(|id| self.target(*id, None).map(Request::Fetch)).collect();
+        let first = self.link.send(&requests?, Recipient::Nobody)?;
+        for (id, number) in batch.into_iter().zip(first..) {
+            if let Ok(mut inode) = self.inode(id)
+                && matches!(inode.contents, Contents::Unfetched)
+            {
+                inode.contents = Contents::Requested(number);
+            }
+        }
+        Ok(first)
+    }
+
+    fn hold_readers(&self, is_due: impl Fn(Handle, FileId) -> bool) {
+        let readers = self.unheld.lock().clone();
+        for (handle, id) in readers {
+            if is_due(handle, id) {
+                let _reported_to_its_reader = self.hold(id, handle, false);
+                self.unheld.lock().remove(&handle);
+            }
+        }
+    }
+
+    fn hold(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
+        self.link.call(Request::Open { target: self.target(id, None)?, handle, writes })?;
+        if let Ok(mut inode) = self.inode(id)
+            && let Some(open) = inode.opens.get_mut(&handle)
+        {
+            open.is_held = true;
+            return Ok(());
+        }
+        // It was closed meanwhile.
+        self.let_go(handle);
+        Ok(())
+    }
+
+    pub(super) fn close(&self, id: FileId, handle: Handle) {
+        self.unheld.lock().remove(&handle);
+        let open = self.link.state().replica.close(id, handle);
+        if open.is_some_and(|open| open.is_held) {
+            self.let_go(handle);
+        }
+    }
+
+    fn let_go(&self, handle: Handle) {
+        let _closed_with_the_link = self.link.send(&[Request::Close(handle)], Recipient::Nobody);
+    }
+
+    pub(super) fn read(&self, id: FileId, handle: Handle, offset: u64, count: u32) -> Result<Vec<u8>, Errno> {
+        if let Contents::Here { data, read_bytes } = &mut self.written(id)?.contents {
+            let start = data.len().min(offset as usize);
+            let end = data.len().min(start + count as usize);
+            if (start..end).contains(read_bytes) {
+                *read_bytes = end;
+            }
+            return Ok(data.get(start..end).unwrap_or_default().to_vec());
+        }
+        match self.link.call(Request::Read { target: self.target(id, Some(handle))?, offset, count })? {
+            Reply::Data(data) => Ok(data.into_vec()),
+            _ => Err(Errno::EIO),
+        }
+    }
+
+    /// Write-behind. Only the first write waits, because a shell ignores errors at the close.
+    pub(super) fn write(&self, id: FileId, handle: Handle, request: Request, must_wait: bool) -> Result<(), Errno> {
+        let mut inode = self.inode(id)?;
+        let open = inode.opens.get_mut(&handle).ok_or(Errno::EBADF)?;
+        let has_written = std::mem::replace(&mut open.has_written, true);
+        let has_failed = open.error.is_some();
+        drop(inode);
+        if !has_failed {
+            self.link.send(&[request], Recipient::Writers(id))?;
+        }
+        if has_failed || must_wait || !has_written { self.take_error(id, handle) } else { Ok(()) }
+    }
+
+    /// The error stays, because the descriptor that is closed may be a copy whose owner ignores it.
+    pub(super) fn flush(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
+        self.written(id)?.opens.get(&handle).and_then(|open| open.error).map_or(Ok(()), Err)
+    }
+
+    pub(super) fn sync(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
+        self.link.call(Request::Sync(self.target(id, Some(handle))?))?;
+        self.take_error(id, handle)
+    }
+
+    fn take_error(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
+        let mut inode = self.written(id)?;
+        let Some(open) = inode.opens.get_mut(&handle) else { return Ok(()) };
+        open.has_written &= open.error.is_none();
+        open.error.take().map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,264 @@
+//! The guest's copy of the directories that it has listed. Only the server's messages change names and attributes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsString;
+
+use fuser::Errno;
+
+use crate::protocol::{Attributes, Cause, Change, FileId, Handle, Place, ROOT, Target};
+
+pub(super) struct Inode {
+    pub(super) attributes: Attributes,
+    /// Tells the kernel that an id has passed to another file.
+    pub(super) generation: u64,
+    pub(super) names: Vec<Place>,
+    /// None unless it is a directory that has been listed.
+    pub(super) entries: Option<BTreeMap<OsString, FileId>>,
+    pub(super) opens: BTreeMap<Handle, Open>,
+    pub(super) contents: Contents,
+    /// The kernel may have cached it.
+    pub(super) is_known: bool,
+    /// The pages that the kernel has of it are current.
+    pub(super) keeps_pages: bool,
+    /// It has lost a name, and no event says how many are left.
+    pub(super) needs_stat: bool,
+    /// The number of the last request that wrote to it.
+    pub(super) last_write: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Open {
+    /// The server has the file open too. Readers of small files do without that at first.
+    pub(super) is_held: bool,
+    pub(super) writes: bool,
+    pub(super) has_written: bool,
+    /// That of a write to the file which had already been acknowledged.
+    pub(super) error: Option<Errno>,
+}
+
+/// The data of a small file.
+pub(super) enum Contents {
+    Unfetched,
+    /// With the number of the request, once that is sent.
+    Requested(u64),
+    Here {
+        data: Vec<u8>,
+        read_bytes: usize,
+    },
+    /// The kernel has read all of it, and probably still has it.
+    Used,
+}
+
+/// What the kernel has to forget. Names come first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Invalidation {
+    Name(Place),
+    /// A lookup in this directory may be about to cache old attributes.
+    AwaitLookups(FileId),
+    Attributes(FileId),
+    Data(FileId),
+}
+
+pub(super) struct Replica {
+    inodes: HashMap<FileId, Box<Inode>>,
+    pub(super) invalidations: BTreeSet<Invalidation>,
+    /// The directory whose listing is arriving, and its names so far.
+    listing: (FileId, BTreeMap<OsString, Attributes>),
+    /// The files that have lost a name. The same message may give them another.
+    unlinked: Vec<FileId>,
+    last_generation: u64,
+}
+
+impl Replica {
+    pub(super) fn new(root: Attributes) -> Replica {
+        let root = Inode { is_known: true, ..Inode::new(root, 0) };
+        Replica {
+            inodes: HashMap::from([(ROOT, Box::new(root))]),
+            invalidations: BTreeSet::new(),
+            listing: (ROOT, BTreeMap::new()),
+            unlinked: Vec::new(),
+            last_generation: 0,
+        }
+    }
+
+    pub(super) fn get(&self, id: FileId) -> Result<&Inode, Errno> {
+        self.inodes.get(&id).map(Box::as_ref).ok_or(Errno::ESTALE)
+    }
+
+    pub(super) fn get_mut(&mut self, id: FileId) -> Result<&mut Inode, Errno> {
+        self.inodes.get_mut(&id).map(Box::as_mut).ok_or(Errno::ESTALE)
+    }
+
+    pub(super) fn find(&self, place: &Place) -> Option<FileId> {
+        self.inodes.get(&place.dir)?.entries.as_ref()?.get(&place.name).copied()
+    }
+
+    pub(super) fn has_writers(&self) -> bool {
+        self.inodes.values().flat_map(|inode| inode.opens.values()).any(|open| open.writes)
+    }
+
+    pub(super) fn apply(&mut self, changes: Vec<(Change, Cause)>) {
+        for (change, cause) in changes {
+            match change {
+                Change::Entry(place, attributes) => self.set_entry(place, attributes, cause),
+                Change::File(attributes) => self.set_attributes(attributes, cause),
+            }
+        }
+        self.remove_unlinked();
+    }
+
+    pub(super) fn add_listing(&mut self, dir: FileId, entries: Vec<(OsString, Attributes)>, is_last: bool) {
+        if self.listing.0 != dir {
+            self.listing = (dir, BTreeMap::new());
+        }
+        self.listing.1.extend(entries);
+        if !is_last {
+            return;
+        }
+        let listed = std::mem::take(&mut self.listing.1);
+        let Some(inode) = self.inodes.get_mut(&dir) else { return };
+        let is_first = inode.entries.is_none();
+        let old = inode.entries.get_or_insert_default();
+        let gone = Vec::from_iter(old.keys().filter(|name| !listed.contains_key(*name)).cloned());
+        for name in gone {
+            self.set_entry(Place { dir, name }, None, Cause::Host);
+        }
+        for (name, attributes) in listed {
+            let is_new_to_kernel = is_first && !self.inodes.contains_key(&attributes.id);
+            self.set_entry(
+                Place { dir, name },
+                Some(attributes),
+                if is_new_to_kernel { Cause::Guest } else { Cause::Host },
+            );
+        }
+        self.remove_unlinked();
+    }
+
+    pub(super) fn close(&mut self, id: FileId, handle: Handle) -> Option<Open> {
+        let inode = self.inodes.get_mut(&id)?;
+        let open = inode.opens.remove(&handle);
+        if inode.opens.is_empty() {
+            // An emptied map keeps its memory.
+            inode.opens = BTreeMap::new();
+            if matches!(&inode.contents, Contents::Here { data, read_bytes } if *read_bytes == data.len()) {
+                inode.contents = Contents::Used;
+            }
+        }
+        self.unlinked.push(id);
+        self.remove_unlinked();
+        open
+    }
+
+    fn set_entry(&mut self, place: Place, attributes: Option<Attributes>, cause: Cause) {
+        let Ok(Inode { entries: Some(entries), is_known, .. }) = self.get_mut(place.dir) else { return };
+        let new = attributes.as_ref().map(|attributes| attributes.id);
+        let old = match new {
+            Some(id) => entries.insert(place.name.clone(), id),
+            None => entries.remove(&place.name),
+        };
+        if old != new && *is_known && cause != Cause::Guest {
+            self.invalidations.insert(Invalidation::Name(place.clone()));
+        }
+        if old != new
+            && let Some(id) = old
+        {
+            self.unlink(id, &place, cause);
+        }
+        let Some(attributes) = attributes else { return };
+        if old != new {
+            self.last_generation += 1;
+            let entry = self.inodes.entry(attributes.id);
+            let inode = entry.or_insert_with(|| Box::new(Inode::new(attributes.clone(), self.last_generation)));
+            inode.names.reserve_exact(1);
+            inode.names.push(place);
+            // An editor renames a file before it deletes it. Its readers could then not fetch it again.
+            let has_same_data =
+                (inode.attributes.size, inode.attributes.modified) == (attributes.size, attributes.modified);
+            if has_same_data && inode.opens.values().any(|open| !open.is_held) {
+                self.invalidations.insert(Invalidation::Attributes(attributes.id));
+                inode.attributes = attributes;
+                inode.needs_stat = false;
+                return;
+            }
+        }
+        self.set_attributes(attributes, cause);
+    }
+
+    fn unlink(&mut self, id: FileId, place: &Place, cause: Cause) {
+        let Some(inode) = self.inodes.get_mut(&id) else { return };
+        inode.names.retain(|name| name != place);
+        inode.needs_stat = true;
+        if inode.is_known && cause != Cause::Guest {
+            self.invalidations.insert(Invalidation::Attributes(id));
+        }
+        self.unlinked.push(id);
+    }
+
+    fn set_attributes(&mut self, new: Attributes, cause: Cause) {
+        let id = new.id;
+        let Some(inode) = self.inodes.get_mut(&id) else { return };
+        // A read changes only the time of access.
+        inode.attributes.accessed = new.accessed;
+        let is_changed = inode.attributes != new || cause == Cause::HostWrite;
+        inode.attributes = new;
+        inode.needs_stat = false;
+        if cause == Cause::Guest {
+            inode.contents = Contents::Unfetched;
+        } else if is_changed {
+            inode.contents = Contents::Unfetched;
+            inode.keeps_pages = false;
+            if inode.is_known {
+                self.invalidations.extend(inode.names.iter().map(|name| Invalidation::AwaitLookups(name.dir)));
+                self.invalidations.insert(Invalidation::Data(id));
+            }
+        }
+    }
+
+    fn remove_unlinked(&mut self) {
+        while let Some(id) = self.unlinked.pop() {
+            let is_unused = self.get(id).is_ok_and(|inode| inode.names.is_empty() && inode.opens.is_empty());
+            if is_unused
+                && id != ROOT
+                && let Some(inode) = self.inodes.remove(&id)
+            {
+                for (name, child) in inode.entries.into_iter().flatten() {
+                    self.unlink(child, &Place { dir: id, name }, Cause::Host);
+                }
+            }
+        }
+    }
+}
+
+impl Inode {
+    fn new(attributes: Attributes, generation: u64) -> Inode {
+        Inode {
+            attributes,
+            generation,
+            names: Vec::new(),
+            entries: None,
+            opens: BTreeMap::new(),
+            contents: Contents::Unfetched,
+            is_known: false,
+            keeps_pages: false,
+            needs_stat: false,
+            last_write: 0,
+        }
+    }
+
+    /// How a request refers to it, if possible through this open file.
+    pub(super) fn target(&self, handle: Option<Handle>) -> Result<Target, Errno> {
+        if let Some(handle) = handle
+            && self.opens.get(&handle).is_some_and(|open| open.is_held)
+        {
+            return Ok(Target::Open(handle));
+        }
+        if self.attributes.id == ROOT {
+            return Ok(Target::Root);
+        }
+        if let Some(name) = self.names.last() {
+            return Ok(Target::Named(name.clone(), self.attributes.id));
+        }
+        let held = self.opens.iter().filter(|(_, open)| open.is_held).max_by_key(|(_, open)| open.writes);
+        held.map(|(handle, _)| Target::Open(*handle)).ok_or(Errno::ESTALE)
+    }
+}

@@ -1,0 +1,180 @@
+//! Keeps the guest's replica current: sends listings, and then the changes to them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::File;
+use std::io::{self, BufWriter};
+use std::os::unix::net::UnixStream;
+
+use super::scope::{Directory, Scope, hashed_id};
+use super::watch::Watches;
+use crate::protocol::{self, BATCH_MAX, Cause, Change, FileId, Message, Place};
+
+/// A request for a listing also gets those of subdirectories, until this many entries are sent.
+const LIST_AHEAD_ENTRIES: usize = 2_048;
+/// A larger directory is listed only on request.
+const LIST_AHEAD_DIRECTORY_BYTES: u64 = 64 << 10;
+
+pub(super) struct Feed {
+    pub(super) scope: Scope,
+    pub(super) watches: Watches,
+    pub(super) output: BufWriter<UnixStream>,
+    /// The directories without events, each with the digest of its last listing.
+    scanned: BTreeMap<FileId, u64>,
+    /// The directories that have missed an event, most often because they had just been moved.
+    outdated: BTreeSet<FileId>,
+    /// An outdated directory may have become reachable.
+    may_catch_up: bool,
+    /// The files that the current request has changed. Their events are most likely its echo.
+    own: Vec<FileId>,
+}
+
+impl Feed {
+    pub(super) fn new(scope: Scope, watches: Watches, output: BufWriter<UnixStream>) -> Feed {
+        Feed {
+            scope,
+            watches,
+            output,
+            scanned: BTreeMap::new(),
+            outdated: BTreeSet::new(),
+            may_catch_up: false,
+            own: Vec::new(),
+        }
+    }
+
+    pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
+        protocol::send(&mut self.output, message)
+    }
+
+    /// Lists a directory, and some of those below it.
+    pub(super) fn list_ahead(&mut self, id: FileId) -> io::Result<()> {
+        let mut unlisted = VecDeque::new();
+        let mut count = self.list(id, &mut unlisted)?;
+        while count < LIST_AHEAD_ENTRIES
+            && let Some((id, place)) = unlisted.pop_front()
+        {
+            // The guest gets the error if it asks for that directory.
+            count += self.scope.add_directory(id, place).and_then(|()| self.list(id, &mut unlisted)).unwrap_or(0);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of entries.
+    fn list(&mut self, id: FileId, unlisted: &mut VecDeque<(FileId, Place)>) -> io::Result<usize> {
+        let dir = self.scope.directory(id)?;
+        // First, so that no change is missed.
+        if self.watches.add(id, &dir.file) {
+            self.scanned.remove(&id);
+        } else {
+            self.scanned.insert(id, self.digest(&dir)?);
+        }
+        let mut entries = Vec::new();
+        let mut count = 0;
+        for name in self.scope.names(&dir)? {
+            let place = Place { dir: id, name: name? };
+            let Some(found) = self.scope.entry(&dir, &place.name) else { continue };
+            self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+            let is_small_directory = found.kind().is_dir() && found.size <= LIST_AHEAD_DIRECTORY_BYTES;
+            if is_small_directory && count < LIST_AHEAD_ENTRIES && !self.scope.has_directory(found.id) {
+                unlisted.push_back((found.id, place.clone()));
+            }
+            count += 1;
+            entries.push((place.name, found));
+            if entries.len() == BATCH_MAX {
+                self.send(&Message::Listing { dir: id, entries: std::mem::take(&mut entries), is_last: false })?;
+            }
+        }
+        self.send(&Message::Listing { dir: id, entries, is_last: true })?;
+        self.outdated.remove(&id);
+        self.report_file(&dir.file, Cause::Host)?;
+        Ok(count)
+    }
+
+    pub(super) fn report_file(&mut self, file: &File, cause: Cause) -> io::Result<()> {
+        let attributes = self.scope.attributes(file)?;
+        if cause == Cause::Guest {
+            self.own.push(attributes.id);
+        }
+        self.send(&Message::Changes(vec![(Change::File(attributes), cause)]))
+    }
+
+    /// Sends what these names and their directories are now.
+    pub(super) fn report(&mut self, places: impl IntoIterator<Item = (Place, Cause)>) -> io::Result<()> {
+        let mut changes = Vec::new();
+        for (place, mut cause) in places {
+            let Ok(dir) = self.scope.directory(place.dir) else {
+                self.outdated.insert(place.dir);
+                continue;
+            };
+            if self.scope.is_hidden(&dir.path.join(&place.name)) {
+                continue;
+            }
+            let found = self.scope.entry(&dir, &place.name);
+            if let Some(found) = &found {
+                self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+                if cause == Cause::Guest {
+                    self.own.push(found.id);
+                } else if self.own.contains(&found.id) {
+                    cause = Cause::Host;
+                }
+            }
+            changes.extend(self.scope.attributes(&dir.file).map(|dir| (Change::File(dir), cause.min(Cause::Host))));
+            changes.push((Change::Entry(place, found), cause));
+            if changes.len() >= BATCH_MAX {
+                self.send(&Message::Changes(std::mem::take(&mut changes)))?;
+            }
+        }
+        if changes.is_empty() { Ok(()) } else { self.send(&Message::Changes(changes)) }
+    }
+
+    pub(super) fn report_events(&mut self) -> io::Result<()> {
+        let events = self.watches.take_events();
+        self.may_catch_up |= !events.overflowed.is_empty();
+        self.outdated.extend(events.overflowed);
+        self.report(events.places)?;
+        self.own.clear();
+        for id in events.deleted {
+            // A new directory may have its inode already.
+            if self.list(id, &mut VecDeque::new()).is_err() {
+                self.forget(id);
+            }
+        }
+        while std::mem::take(&mut self.may_catch_up) {
+            let outdated = self.outdated.clone();
+            for id in &outdated {
+                let _still_unreachable = self.list(*id, &mut VecDeque::new());
+            }
+            self.may_catch_up &= self.outdated != outdated;
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget(&mut self, id: FileId) {
+        self.scope.remove_directory(id);
+        self.outdated.remove(&id);
+        self.scanned.remove(&id);
+    }
+
+    pub(super) fn needs_scans(&self) -> bool {
+        !self.scanned.is_empty()
+    }
+
+    /// Lists those of the directories without events that have changed.
+    pub(super) fn scan(&mut self) {
+        for (id, known) in self.scanned.clone() {
+            if self.scope.directory(id).and_then(|dir| self.digest(&dir)).ok() != Some(known) {
+                self.outdated.insert(id);
+                self.may_catch_up = true;
+            }
+        }
+    }
+
+    fn digest(&self, dir: &Directory) -> io::Result<u64> {
+        let mut digest = hashed_id(self.scope.attributes(&dir.file)?.changed);
+        for name in self.scope.names(dir)? {
+            let name = name?;
+            let found = self.scope.entry(dir, &name);
+            digest ^= hashed_id((name, found.map(|found| (found.id, found.size, found.modified, found.changed))));
+        }
+        Ok(digest)
+    }
+}

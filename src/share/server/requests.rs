@@ -1,0 +1,213 @@
+//! Carries out a guest's requests.
+
+use std::fs::File;
+use std::io::{self, IoSlice, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
+use rustix::io::{Errno, ReadWriteFlags};
+
+use super::feed::Feed;
+use super::scope::path_of;
+use crate::protocol::{
+    ByteBuf, Cause, DATA_BYTES_MAX, Message, NewFile, NewTime, Place, ROOT, Reply, Request, SMALL_FILE_BYTES, Target,
+};
+
+/// There is no wildcard arm, so that a new request cannot pass `--read-only` by mistake.
+pub(super) fn is_write(request: &Request) -> bool {
+    match request {
+        Request::Open { writes, .. } => *writes,
+        Request::Write { .. }
+        | Request::Set { .. }
+        | Request::Create(..)
+        | Request::Remove { .. }
+        | Request::Rename { .. } => true,
+        Request::Mounted(_)
+        | Request::List(_)
+        | Request::Stat(_)
+        | Request::Fetch(_)
+        | Request::Close(_)
+        | Request::Read { .. }
+        | Request::Sync(_)
+        | Request::Space => false,
+    }
+}
+
+pub(super) fn handle(feed: &mut Feed, request: &Request) -> io::Result<Reply> {
+    match request {
+        Request::Mounted(_) => {}
+        Request::List(target) => list(feed, target)?,
+        Request::Stat(target) => feed.report_file(&feed.scope.find(target)?, Cause::Host)?,
+        Request::Fetch(target) => fetch(feed, target)?,
+        Request::Open { target, handle, writes } => {
+            feed.scope.check_room_for_file()?;
+            let file = feed.scope.open(target, *writes)?;
+            feed.report_file(&file, Cause::Host)?;
+            feed.scope.hold(*handle, file);
+        }
+        Request::Close(handle) => feed.scope.close(*handle),
+        Request::Read { count, .. } if *count > DATA_BYTES_MAX => return Err(Errno::INVAL.into()),
+        Request::Read { target, offset, count } => {
+            return read(&feed.scope.open(target, false)?, *offset, (*count).into()).map(Reply::Data);
+        }
+        Request::Write { handle, offset, appends, data } => {
+            let file = feed.scope.find(&Target::Open(*handle))?;
+            let is_elsewhere = *appends && file.metadata()?.len() != *offset;
+            let written = if *appends { append(&file, data) } else { file.write_all_at(data, *offset) };
+            // The guest's cache has the data already.
+            feed.report_file(&file, if is_elsewhere || written.is_err() { Cause::HostWrite } else { Cause::Guest })?;
+            written?;
+        }
+        Request::Sync(target) => feed.scope.open(target, false)?.sync_all()?,
+        Request::Set { target, mode, size, accessed, modified } => {
+            let file = feed.scope.find(target)?;
+            if let Some(size) = size {
+                feed.scope.open(target, true)?.set_len(*size)?;
+            }
+            if let Some(mode) = mode {
+                set_mode(&file, *mode)?;
+            }
+            let times = Timestamps { last_access: timespec(*accessed), last_modification: timespec(*modified) };
+            rustix::fs::utimensat(CWD, path_of(&file), &times, AtFlags::empty())?;
+            feed.report_file(&file, Cause::Guest)?;
+        }
+        Request::Create(place, new) => create(feed, place, new)?,
+        Request::Remove { place, is_directory } => remove(feed, place, *is_directory)?,
+        Request::Rename { from, to, flags } => rename(feed, from, to, RenameFlags::from_bits_retain(*flags))?,
+        Request::Space => return space(&feed.scope.find(&Target::Root)?),
+    }
+    Ok(Reply::Done)
+}
+
+/// A request may have failed because of a change that no scan has found yet. The guest's kernel then repeats it once.
+pub(super) fn correct_replica(feed: &mut Feed, failed: Request) -> io::Result<()> {
+    match failed {
+        Request::Create(place, _)
+        | Request::List(Target::Named(place, _))
+        | Request::Open { target: Target::Named(place, _), .. }
+        | Request::Set { target: Target::Named(place, _), .. }
+            if feed.scope.parent(&place).is_ok() =>
+        {
+            feed.report([(place, Cause::Host)])
+        }
+        _ => Ok(()),
+    }
+}
+
+fn list(feed: &mut Feed, target: &Target) -> io::Result<()> {
+    match target {
+        Target::Root => feed.list_ahead(ROOT),
+        Target::Named(place, id) if feed.scope.find(target)?.metadata()?.is_dir() => {
+            feed.scope.add_directory(*id, place.clone())?;
+            feed.list_ahead(*id)
+        }
+        _ => Err(Errno::NOTDIR.into()),
+    }
+}
+
+fn fetch(feed: &mut Feed, target: &Target) -> io::Result<()> {
+    let file = feed.scope.open(target, false)?;
+    let data = read(&file, 0, SMALL_FILE_BYTES + 1)?;
+    if data.len() as u64 > SMALL_FILE_BYTES {
+        return Err(Errno::FBIG.into());
+    }
+    feed.send(&Message::Contents(feed.scope.attributes(&file)?.id, data))
+}
+
+fn read(mut file: &File, offset: u64, count: u64) -> io::Result<ByteBuf> {
+    let mut data = Vec::with_capacity(count as usize);
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(count).read_to_end(&mut data)?;
+    Ok(data.into())
+}
+
+/// Programs on both sides may append to one log.
+fn append(file: &File, mut data: &[u8]) -> io::Result<()> {
+    while !data.is_empty() {
+        let written = rustix::io::pwritev2(file, &[IoSlice::new(data)], 0, ReadWriteFlags::APPEND)?;
+        data = data.get(written..).unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// No file becomes setuid or setgid.
+fn set_mode(file: &File, mode: u32) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.is_symlink() {
+        return Err(Errno::OPNOTSUPP.into());
+    }
+    let allowed = if metadata.is_dir() { 0o3777 } else { 0o777 };
+    Ok(rustix::fs::chmod(path_of(file), Mode::from_raw_mode(mode & allowed))?)
+}
+
+fn timespec(time: NewTime) -> Timespec {
+    match time {
+        NewTime::Unchanged => Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT },
+        NewTime::Now => Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW },
+        NewTime::At(time) => Timespec { tv_sec: time.seconds, tv_nsec: time.nanoseconds.into() },
+    }
+}
+
+fn create(feed: &mut Feed, place: &Place, new: &NewFile) -> io::Result<()> {
+    let dir = feed.scope.parent(place)?.file;
+    let name = &place.name;
+    match new {
+        NewFile::Open { handle, .. } => {
+            feed.scope.check_room_for_file()?;
+            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+            feed.scope.hold(*handle, rustix::fs::openat(&dir, name, flags, Mode::RUSR | Mode::WUSR)?.into());
+        }
+        NewFile::Directory { .. } => rustix::fs::mkdirat(&dir, name, Mode::RWXU)?,
+        NewFile::Node { mode } => match FileType::from_raw_mode(*mode) {
+            kind @ (FileType::RegularFile | FileType::Fifo | FileType::Socket) => {
+                rustix::fs::mknodat(&dir, name, kind, Mode::RUSR | Mode::WUSR, 0)?;
+            }
+            _ => return Err(Errno::PERM.into()),
+        },
+        NewFile::SymbolicLink(target) => rustix::fs::symlinkat(target, &dir, name)?,
+        NewFile::HardLink(target) => {
+            let source = feed.scope.find(target)?;
+            rustix::fs::linkat(CWD, path_of(&source), &dir, name, AtFlags::SYMLINK_FOLLOW)?;
+        }
+    }
+    let file = feed.scope.step(&dir, name)?;
+    if let NewFile::Open { mode, .. } | NewFile::Directory { mode } | NewFile::Node { mode } = new {
+        // The guest has applied its own umask. Some file systems have no modes.
+        let inherited = file.metadata()?.mode() & Mode::SGID.bits();
+        let _unsupported = set_mode(&file, mode | inherited);
+    }
+    feed.report([(place.clone(), Cause::Guest)])?;
+    if let NewFile::Directory { .. } = new {
+        let _only_saves_a_round_trip = list(feed, &Target::Named(place.clone(), feed.scope.attributes(&file)?.id));
+    }
+    Ok(())
+}
+
+fn remove(feed: &mut Feed, place: &Place, is_directory: bool) -> io::Result<()> {
+    let dir = feed.scope.parent(place)?;
+    let removed = feed.scope.entry(&dir, &place.name).ok_or(Errno::NOENT)?;
+    rustix::fs::unlinkat(&dir.file, &place.name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?;
+    feed.forget(removed.id);
+    feed.report([(place.clone(), Cause::Guest)])
+}
+
+fn rename(feed: &mut Feed, from: &Place, to: &Place, flags: RenameFlags) -> io::Result<()> {
+    // A whiteout is a device.
+    if !(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE).contains(flags) {
+        return Err(Errno::INVAL.into());
+    }
+    let [source, target] = feed.scope.parents(from, to)?;
+    rustix::fs::renameat_with(&source.file, &from.name, &target.file, &to.name, flags)?;
+    feed.report([(from.clone(), Cause::Guest), (to.clone(), Cause::Guest)])
+}
+
+fn space(root: &File) -> io::Result<Reply> {
+    let found = rustix::fs::fstatvfs(root)?;
+    Ok(Reply::Space {
+        block_bytes: found.f_frsize.try_into().map_err(io::Error::other)?,
+        blocks: found.f_blocks,
+        free_blocks: found.f_bavail,
+        files: found.f_files,
+        free_files: found.f_favail,
+    })
+}

@@ -1,0 +1,323 @@
+//! What a guest can reach. Every file that the server touches is found here.
+//!
+//! Each request is resolved anew from the root, one name at a time and without following links. It then acts on the
+//! descriptor that was checked, so neither a swapped link nor a directory that was moved out leads outside.
+
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata};
+use std::hash::{Hash, Hasher};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, FsWord, Mode, OFlags};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::hiding::Pattern;
+use crate::protocol::{Attributes, FileId, Handle, Place, ROOT, Target, Time};
+
+/// With the longest names, this many listed directories take about 80 MiB.
+const DIRECTORIES_MAX: usize = 200_000;
+const OPEN_FILES_MAX: usize = 4_096;
+const DEPTH_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 255;
+
+pub(super) const FUSE: FsWord = 0x6573_5546;
+pub(super) const NINEP: FsWord = 0x0102_1997;
+const OVERLAY: FsWord = 0x794c_7630;
+const SYSFS: FsWord = 0x6265_6572;
+/// Mounts that are not entered. They may offer the client's memory, or the cluster's tree with the user's rights.
+const CLOSED_FILE_SYSTEMS: [FsWord; 4] = [rustix::fs::PROC_SUPER_MAGIC, SYSFS, FUSE, NINEP];
+
+pub(super) struct Scope {
+    root: File,
+    root_inode: (u64, u64),
+    /// False on overlayfs, which copies a file at its first change.
+    has_stable_births: bool,
+    hidden: Vec<Pattern>,
+    /// Devices and inodes that are hidden under every name.
+    private: Vec<(u64, u64)>,
+    local: Vec<PathBuf>,
+    directories: HashMap<FileId, Place>,
+    open_files: HashMap<Handle, File>,
+}
+
+/// A directory that was just found below the root.
+pub(super) struct Directory {
+    pub(super) file: File,
+    pub(super) path: PathBuf,
+}
+
+/// A path that leads to exactly this file, even if it is a symbolic link or has no name.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+impl Scope {
+    pub(super) fn new(
+        root: &Path,
+        mut hidden: Vec<Pattern>,
+        private: &[PathBuf],
+        local: &[PathBuf],
+    ) -> io::Result<Scope> {
+        let path = root.canonicalize()?;
+        let root = File::from(rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?);
+        for file in private {
+            // It may be replaced or created later, as another inode.
+            let file = file.canonicalize().or_else(|_| std::path::absolute(file))?;
+            if path.starts_with(&file) {
+                return Err(io::Error::other("it holds your Blixard identity"));
+            }
+            if let Ok(inside) = file.strip_prefix(&path) {
+                hidden.push(Pattern::literal(inside).map_err(io::Error::other)?);
+            }
+        }
+        Ok(Scope {
+            root_inode: inode(&root.metadata()?),
+            has_stable_births: rustix::fs::fstatfs(&root)?.f_type != OVERLAY,
+            root,
+            hidden,
+            private: private.iter().flat_map(fs::metadata).map(|found| inode(&found)).collect(),
+            local: local.to_vec(),
+            directories: HashMap::new(),
+            open_files: HashMap::new(),
+        })
+    }
+
+    pub(super) fn directory(&self, id: FileId) -> io::Result<Directory> {
+        let mut names = Vec::new();
+        let mut ancestor = id;
+        while ancestor != ROOT {
+            if names.len() == DEPTH_MAX {
+                return Err(Errno::NAMETOOLONG.into());
+            }
+            let place = self.directories.get(&ancestor).ok_or(Errno::STALE)?;
+            names.push(&place.name);
+            ancestor = place.dir;
+        }
+        let path = PathBuf::from_iter(names.into_iter().rev());
+        let mut file = self.root.try_clone()?;
+        for name in &path {
+            file = self.step(&file, name).map_err(stale_if_gone)?;
+        }
+        if self.is_hidden(&path) || self.id(&file.metadata()?) != id {
+            return Err(Errno::STALE.into());
+        }
+        Ok(Directory { file, path })
+    }
+
+    /// The directory of a name that the guest may use, whether or not that exists.
+    pub(super) fn parent(&self, place: &Place) -> io::Result<Directory> {
+        let name = place.name.as_encoded_bytes();
+        if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
+            return Err(Errno::INVAL.into());
+        }
+        if name.len() > NAME_BYTES_MAX {
+            return Err(Errno::NAMETOOLONG.into());
+        }
+        let dir = self.directory(place.dir)?;
+        if self.is_hidden(&dir.path.join(&place.name)) {
+            return Err(Errno::ACCESS.into());
+        }
+        match self.step(&dir.file, &place.name) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(dir),
+        }
+    }
+
+    /// The directories of both names of a rename.
+    pub(super) fn parents(&self, from: &Place, to: &Place) -> io::Result<[Directory; 2]> {
+        let source = self.parent(from)?;
+        let target = self.parent(to)?;
+        let old = source.path.join(&from.name);
+        let new = target.path.join(&to.name);
+        let is_alike = self.hidden.iter().all(|pattern| pattern.treats_alike(&old, &new));
+        let kinds = [self.entry(&source, &from.name), self.entry(&target, &to.name)];
+        if !is_alike && kinds.iter().flatten().any(|found| found.kind().is_dir()) {
+            // mv(1) then copies what it can see.
+            return Err(Errno::XDEV.into());
+        }
+        Ok([source, target])
+    }
+
+    /// Unless the target is an open file, the descriptor is O_PATH.
+    pub(super) fn find(&self, target: &Target) -> io::Result<File> {
+        match target {
+            Target::Root => self.root.try_clone(),
+            Target::Named(place, id) => {
+                let file = self.step(&self.parent(place)?.file, &place.name).map_err(stale_if_gone)?;
+                if self.id(&file.metadata()?) != *id {
+                    return Err(Errno::STALE.into());
+                }
+                Ok(file)
+            }
+            Target::Open(handle) => {
+                let file = self.open_files.get(handle).ok_or(Errno::BADF)?;
+                // The user may have moved it out. A file that was deleted keeps its last path.
+                match fs::read_link(path_of(file))?.strip_prefix(fs::read_link(path_of(&self.root))?) {
+                    Ok(inside) if !self.is_hidden(inside) => file.try_clone(),
+                    _ => Err(Errno::STALE.into()),
+                }
+            }
+        }
+    }
+
+    /// Opens a regular file or a directory. Opening anything else could block or have effects.
+    pub(super) fn open(&self, target: &Target, writes: bool) -> io::Result<File> {
+        let found = self.find(target)?;
+        if let Target::Open(_) = target {
+            return Ok(found);
+        }
+        let metadata = found.metadata()?;
+        if !metadata.is_file() && !metadata.is_dir() {
+            return Err(Errno::INVAL.into());
+        }
+        let file = File::options().read(true).write(writes).open(path_of(&found))?;
+        // The kernel does not clear these bits when root writes.
+        if writes && Mode::from_raw_mode(metadata.mode()).intersects(Mode::SUID | Mode::SGID) {
+            rustix::fs::fchmod(&file, Mode::from_raw_mode(metadata.mode() & 0o777))?;
+        }
+        Ok(file)
+    }
+
+    pub(super) fn step(&self, dir: &File, name: &OsStr) -> io::Result<File> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::openat(dir, name, flags, Mode::empty())?);
+        let metadata = file.metadata()?;
+        let is_device = metadata.file_type().is_block_device() || metadata.file_type().is_char_device();
+        let is_closed_mount =
+            metadata.dev() != self.root_inode.0 && CLOSED_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(&file)?.f_type);
+        if is_device || is_closed_mount || self.private.contains(&inode(&metadata)) {
+            return Err(Errno::ACCESS.into());
+        }
+        Ok(file)
+    }
+
+    /// The names in a directory, including hidden ones.
+    pub(super) fn names(&self, dir: &Directory) -> io::Result<impl Iterator<Item = io::Result<OsString>> + use<>> {
+        let local = self.local.iter().filter(|path| path.parent() == Some(&dir.path));
+        let local = Vec::from_iter(local.filter_map(|path| path.file_name()).map(|name| Ok(name.to_owned())));
+        Ok(fs::read_dir(path_of(&dir.file))?.map(|entry| Ok(entry?.file_name())).chain(local))
+    }
+
+    /// What the guest sees under a name.
+    pub(super) fn entry(&self, dir: &Directory, name: &OsStr) -> Option<Attributes> {
+        let path = dir.path.join(name);
+        if self.local.contains(&path) {
+            return Some(mount_point(&path));
+        }
+        if self.is_hidden(&path) {
+            return None;
+        }
+        self.attributes(&self.step(&dir.file, name).ok()?).ok()
+    }
+
+    pub(super) fn attributes(&self, file: &File) -> io::Result<Attributes> {
+        let metadata = file.metadata()?;
+        let mut link_target = Vec::new();
+        if metadata.is_symlink() {
+            link_target = rustix::fs::readlinkat(file, "", link_target)?.into_bytes();
+        }
+        Ok(Attributes {
+            id: self.id(&metadata),
+            mode: metadata.mode(),
+            links: metadata.nlink().try_into().unwrap_or(u32::MAX),
+            size: metadata.len(),
+            accessed: time(metadata.atime(), metadata.atime_nsec()),
+            modified: time(metadata.mtime(), metadata.mtime_nsec()),
+            changed: time(metadata.ctime(), metadata.ctime_nsec()),
+            link_target: std::os::unix::ffi::OsStringExt::from_vec(link_target),
+        })
+    }
+
+    pub(super) fn add_directory(&mut self, id: FileId, place: Place) -> io::Result<()> {
+        if self.directories.len() >= DIRECTORIES_MAX && !self.directories.contains_key(&id) {
+            return Err(Errno::NFILE.into());
+        }
+        self.directories.insert(id, place);
+        Ok(())
+    }
+
+    pub(super) fn has_directory(&self, id: FileId) -> bool {
+        self.directories.contains_key(&id)
+    }
+
+    /// Records where a file was seen. True if it is a listed directory.
+    pub(super) fn follow_directory(&mut self, id: FileId, place: &Place) -> bool {
+        self.directories.get_mut(&id).map(|known| known.clone_from(place)).is_some()
+    }
+
+    pub(super) fn remove_directory(&mut self, id: FileId) {
+        self.directories.remove(&id);
+    }
+
+    /// It leaves half of this process's descriptors for listings, which would otherwise lack entries.
+    pub(super) fn check_room_for_file(&self) -> io::Result<()> {
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+        if self.open_files.len() >= OPEN_FILES_MAX || self.open_files.len() as u64 >= descriptors / 2 {
+            return Err(Errno::NFILE.into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn hold(&mut self, handle: Handle, file: File) {
+        self.open_files.insert(handle, file);
+    }
+
+    pub(super) fn close(&mut self, handle: Handle) {
+        self.open_files.remove(&handle);
+    }
+
+    pub(super) fn is_hidden(&self, path: &Path) -> bool {
+        self.hidden.iter().any(|pattern| pattern.hides(path)) || self.local.iter().any(|dir| path.starts_with(dir))
+    }
+
+    /// The time of birth tells a reused inode from its predecessor.
+    fn id(&self, metadata: &Metadata) -> FileId {
+        if inode(metadata) == self.root_inode {
+            return ROOT;
+        }
+        let birth = metadata.created().ok().filter(|_| self.has_stable_births);
+        hashed_id((inode(metadata), birth, FileType::from_raw_mode(metadata.mode()).as_raw_mode()))
+    }
+}
+
+fn inode(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+/// It is positive as a signed number too.
+pub(super) fn hashed_id(value: impl Hash) -> FileId {
+    let mut hasher = Xxh3Default::new();
+    value.hash(&mut hasher);
+    (hasher.finish() >> 1).max(ROOT + 1)
+}
+
+fn time(seconds: i64, nanoseconds: i64) -> Time {
+    Time { seconds, nanoseconds: nanoseconds.try_into().unwrap_or(0) }
+}
+
+/// A directory on which the guest mounts one of its own.
+fn mount_point(path: &Path) -> Attributes {
+    Attributes {
+        id: hashed_id(path),
+        mode: FileType::Directory.as_raw_mode() | 0o755,
+        links: 2,
+        size: 0,
+        accessed: time(0, 0),
+        modified: time(0, 0),
+        changed: time(0, 0),
+        link_target: OsString::new(),
+    }
+}
+
+/// ESTALE makes the guest's kernel look the path up again.
+fn stale_if_gone(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Errno::STALE.into(),
+        _ => error,
+    }
+}

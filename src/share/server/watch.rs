@@ -1,0 +1,89 @@
+//! inotify watches on the directories that the guest has listed.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::FsWord;
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+
+use super::scope::{FUSE, NINEP, path_of};
+use crate::protocol::{Cause, FileId, Place};
+
+/// The kernel's default for the length of the queue. A flood of events must not starve the guest's requests.
+const EVENTS_MAX: usize = 16_384;
+const CEPH: FsWord = 0x00c3_6400;
+const SMB2: FsWord = 0xfe53_4d42;
+/// They have no events for the changes of other machines.
+const NETWORK_FILE_SYSTEMS: [FsWord; 5] = [rustix::fs::NFS_SUPER_MAGIC, CEPH, SMB2, FUSE, NINEP];
+
+pub(super) struct Watches {
+    /// None if the user has no instance left.
+    pub(super) inotify: Option<OwnedFd>,
+    directories: HashMap<i32, FileId>,
+    limit: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Events {
+    /// An empty name stands for the directory itself.
+    pub(super) places: BTreeMap<Place, Cause>,
+    pub(super) deleted: Vec<FileId>,
+    /// The directories whose events may have been dropped.
+    pub(super) overflowed: Vec<FileId>,
+}
+
+impl Watches {
+    /// By default it leaves half of the user's watches to other programs.
+    pub(super) fn new(limit: Option<usize>) -> Watches {
+        let allowed = std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").unwrap_or_default();
+        Watches {
+            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok(),
+            directories: HashMap::new(),
+            limit: limit.unwrap_or(allowed.trim().parse().unwrap_or(8_192) / 2),
+        }
+    }
+
+    /// False if the directory has to be scanned instead.
+    pub(super) fn add(&mut self, id: FileId, dir: &File) -> bool {
+        let Some(inotify) = &self.inotify else { return false };
+        if self.directories.len() >= self.limit {
+            return false;
+        }
+        let reads = WatchFlags::ACCESS | WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE;
+        let changes = (WatchFlags::ALL_EVENTS - reads) | WatchFlags::EXCL_UNLINK;
+        let Ok(watch) = inotify::add_watch(inotify, path_of(dir), changes) else { return false };
+        self.directories.insert(watch, id);
+        rustix::fs::fstatfs(dir).is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
+    }
+
+    /// Does not wait.
+    pub(super) fn take_events(&mut self) -> Events {
+        let mut events = Events::default();
+        let Some(inotify) = &self.inotify else { return events };
+        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
+        let mut reader = inotify::Reader::new(inotify, &mut buffer);
+        for count in 0.. {
+            if count >= EVENTS_MAX && reader.is_buffer_empty() {
+                break;
+            }
+            let Ok(event) = reader.next() else { break };
+            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                events.overflowed = self.directories.values().copied().collect();
+            } else if event.events().contains(ReadFlags::IGNORED) {
+                events.deleted.extend(self.directories.remove(&event.wd()));
+            } else if let Some(&dir) = self.directories.get(&event.wd()) {
+                let name = OsStr::from_bytes(event.file_name().unwrap_or_default().to_bytes()).to_owned();
+                let cause = events.places.entry(Place { dir, name }).or_insert(Cause::Host);
+                // A file may have been written under the name that it had before.
+                if event.events().intersects(ReadFlags::MODIFY | ReadFlags::CREATE | ReadFlags::MOVED_TO) {
+                    *cause = Cause::HostWrite;
+                }
+            }
+        }
+        events
+    }
+}

@@ -1,0 +1,39 @@
+//! Both halves of a share on this host, without a guest.
+
+mod hostile;
+mod mounted;
+
+use blixard::share::server::{Options, Server};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, PipeWriter};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+
+/// Returns the guest's end, what keeps the server from asking for the end, and its thread.
+fn serve(dir: &Path, options: Options) -> (UnixStream, PipeWriter, JoinHandle<io::Result<()>>) {
+    let server = Server::new(dir, options).unwrap();
+    let (near, far) = UnixStream::pair().unwrap();
+    let (stop, keep) = io::pipe().unwrap();
+    (near, keep, std::thread::spawn(move || server.run(far, stop, |_| ())))
+}
+
+/// The mode, the number of links and the contents of everything below a directory.
+fn contents(root: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
+    let mut all = BTreeMap::new();
+    let mut dirs = vec![root.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            let found = path.symlink_metadata()?;
+            let data = if found.is_file() { fs::read(&path)? } else { Vec::new() };
+            let runs = Vec::from_iter(data.chunk_by(u8::eq).map(|run| (run[0], run.len())));
+            let text = format!("{:o} {} {:?} {runs:?}", found.mode(), found.nlink(), fs::read_link(&path).ok());
+            all.insert(path.strip_prefix(root).unwrap().to_owned(), text);
+            dirs.extend(found.is_dir().then_some(path));
+        }
+    }
+    Ok(all)
+}
