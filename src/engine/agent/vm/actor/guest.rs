@@ -37,6 +37,10 @@ impl VmActor {
             }
         } else {
             self.configure_devices(vm, true).await;
+            if !needs_resend && instance.host_pid().is_some() {
+                // A kernel reads only whole seconds at its boot, so make would find shared files in the future.
+                self.set_clock(&*instance).await;
+            }
             if vm.spec.has_tree() && !needs_resend && instance.host_pid().is_some() {
                 // An entry point must find the mount. The task that serves it tries again, and reports a failure.
                 let mount = async { blixard_guest::tree::mount(&*instance.guest().await.ok()?).await.ok() };
@@ -59,7 +63,7 @@ impl VmActor {
         Ok(())
     }
 
-    /// Sets the guest's clock, which did not advance while the VM was paused.
+    /// Sets the guest's clock, which does not advance while the VM is paused.
     pub(super) async fn set_clock(&self, instance: &dyn Instance) {
         let Ok(now) = self.shared.engine.clock().skew() else { return };
         let request = async {
