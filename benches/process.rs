@@ -42,6 +42,7 @@ fn attempt_spec(dir: &Path, job: u64, command: &[&str]) -> AttemptSpec {
         boot: None,
         container: None,
         has_tree: false,
+        egress: None,
         shared_vm_dir: None,
         run_dir,
     }

@@ -15,13 +15,13 @@ RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificat
 BUILD_PACKAGES="gcc libc6-dev make"
 STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic"
 TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod faketime openssh-client git msmtp
-    python3-aiosmtpd"
+    python3-aiosmtpd nginx-light openssl"
 SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe systemd ansible-core $STORAGE_PACKAGES
     python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
-    docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb"
+    docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb python3-pip"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler
-    git openssh-sftp-server socat sshfs time vde2"
+    git openssh-sftp-server socat sshfs time vde2 curl nginx-light openssl squid wrk"
 
 SUPPORTED_SYSTEMS="Debian 12 and 13, on x86-64"
 

@@ -9,6 +9,7 @@
 pub use blixard_cli as cli;
 pub use blixard_cluster as cluster;
 pub use blixard_config as config;
+pub use blixard_gateway as gateway;
 pub use blixard_ipam as ipam;
 pub use blixard_ninep as ninep;
 pub use blixard_peers as peers;

@@ -10,7 +10,7 @@ use syn::visit::Visit;
 /// Modules that may import less than their crate could, with what they may import besides themselves, `text` and
 /// `util`. The longest match applies.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("engine::adapters", &["engine::host", "guest::container"]),
+    ("engine::adapters", &["engine::host", "guest::container", "guest::trust"]),
     ("engine::adapters::vm", &["engine::adapters", "engine::host", "engine::hypervisor", "guest", "ninep"]),
     ("engine::commit", &["engine::failure", "engine::log", "engine::state", "engine::storage"]),
     (
@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Client commands use nothing but the tree.
     ("cli", &["backup", "client", "ninep", "userdata"]),
     ("cli::args", &["backup", "cli", "client", "cluster", "config", "engine::host::fence"]),
-    ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "ninep", "oci", "serve"]),
+    ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "gateway", "ninep", "oci", "serve"]),
     ("cli::doctor", &["cli", "client", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
     ("cli::guest_access::cpu", &["cli", "client", "ninep", "share"]),
     ("cli::guest_access::share", &["cli", "client", "ninep", "share"]),
@@ -47,11 +47,11 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("croner", &["engine::state::job::cron"]),
     ("hiqlite", &["engine::storage::archive::sqlite"]),
-    ("nix", &["engine::adapters::process", "guest::agent"]),
+    ("nix", &["engine::adapters::process", "engine::host::net::job_network", "guest::agent"]),
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
-    ("rcgen", &["cluster::ca"]),
+    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),

@@ -105,6 +105,13 @@ pub(super) enum Internal {
     PowerOffGuests(NodeFlags),
     /// Fork a shim for each job that the node requests on stdin
     Shim,
+    /// Relay the connections that the node hands over on stdin
+    Gateway {
+        /// The user to run as
+        uid: u32,
+        /// The certificate authorities to trust
+        roots: PathBuf,
+    },
     /// Run the query of the history that the node sends on stdin
     RunQuery,
     /// Do the job of a backup plan that the node sends on stdin

@@ -87,6 +87,9 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
     match command {
         Internal::Fence(arguments) => fence::run(&arguments.into()),
         Internal::Shim => shim::run(),
+        Internal::Gateway { uid, roots } => {
+            exit_code(blixard_gateway::process::main(uid, &roots).map_err(|error| error.to_string()))
+        }
         Internal::RunBackup => exit_code(client::block_on(async {
             blixard_backup::plan::main().await.map_err(|failure| failure.to_string())
         })),

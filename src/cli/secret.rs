@@ -27,11 +27,17 @@ pub enum SecretCommand {
     Create {
         /// The secret's name
         name: String,
+        /// Guests then get a placeholder, and only their requests to these hosts get the value
+        #[arg(value_name = "hosts=NAME,...")]
+        hosts: Option<String>,
     },
     /// Create a secret or replace its value, with the exact bytes of standard input: at most 1 MiB
     Set {
         /// The secret's name; a job gets it with secret=VARIABLE:NAME
         name: String,
+        /// Guests then get a placeholder, and only their requests to these hosts get the value
+        #[arg(value_name = "hosts=NAME,...")]
+        hosts: Option<String>,
         /// For admins: replace the value of another user's secret, which that user's jobs then receive
         #[arg(long)]
         any_owner: bool,
@@ -40,11 +46,11 @@ pub enum SecretCommand {
 
 pub(super) async fn run(client: &Client, command: &SecretCommand) -> Result<(), Failure> {
     match command {
-        SecretCommand::Create { name } => match Object::read_if_exists(client, &directory(name)?).await? {
+        SecretCommand::Create { name, hosts } => match Object::read_if_exists(client, &directory(name)?).await? {
             Some(_) => Err(Failure::Secret(format!("secret '{name}' exists; 'blixard secret set' replaces its value"))),
-            None => set(client, name, false).await,
+            None => set(client, name, hosts.as_deref(), false).await,
         },
-        SecretCommand::Set { name, any_owner } => set(client, name, *any_owner).await,
+        SecretCommand::Set { name, hosts, any_owner } => set(client, name, hosts.as_deref(), *any_owner).await,
     }
 }
 
@@ -52,12 +58,17 @@ fn directory(name: &str) -> Result<String, Failure> {
     name::check(name).map(|()| format!("secrets/{name}")).map_err(|refusal| Failure::Secret(refusal.message))
 }
 
-async fn set(client: &Client, name: &str, any_owner: bool) -> Result<(), Failure> {
+async fn set(client: &Client, name: &str, hosts: Option<&str>, any_owner: bool) -> Result<(), Failure> {
     let path = format!("{}/value", directory(name)?);
+    if hosts.is_some_and(|word| !word.starts_with("hosts=")) {
+        // The word may be the value, so the message does not repeat it.
+        return Err(Failure::Secret(format!("only hosts= may follow the name; use: blixard secret set {name} < FILE")));
+    }
+    let hosts = hosts.map(quote_attribute);
     let value = read_value(name)?;
     let file = match client.open(&path, open::WRITE_ONLY).await {
         Err(error) if error.is_refused_with(Code::NotFound) => {
-            create(client, name).await?;
+            create(client, name, hosts.as_deref().unwrap_or_default()).await?;
             client.open(&path, open::WRITE_ONLY).await
         }
         opened => opened,
@@ -65,6 +76,10 @@ async fn set(client: &Client, name: &str, any_owner: bool) -> Result<(), Failure
     let (file, mut offset) = (file.map_err(at(&path))?, 0);
     if !any_owner {
         check_is_own(client, name).await?;
+    }
+    if let Some(hosts) = hosts {
+        // This comes first, so that no guest can get the new value.
+        write_line(client, &format!("secrets/{name}/ctl"), &format!("set {hosts}")).await?;
     }
     // Between two empty writes, the value is committed whole or not at all, and the outcome is reported.
     let empty: [&[u8]; 1] = [&[]];
@@ -88,9 +103,9 @@ async fn check_is_own(client: &Client, name: &str) -> Result<(), Failure> {
     )))
 }
 
-async fn create(client: &Client, name: &str) -> Result<(), Failure> {
+async fn create(client: &Client, name: &str, hosts: &str) -> Result<(), Failure> {
     let file = client.open("secrets/new", open::WRITE_ONLY).await.map_err(at("secrets/new"))?;
-    match file.write(0, quote_attribute(&format!("name={name}")).as_bytes()).await {
+    match file.write(0, format!("name={name} {hosts}").as_bytes()).await {
         Err(error) if error.is_refused_with(Code::Exists) => Ok(()),
         written => written.map_err(at("secrets/new")),
     }

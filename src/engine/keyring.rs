@@ -4,6 +4,7 @@
 //! fingerprint of the key, which also detects damage. An export has the same format.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use blixard_text::{Refusal, hex};
@@ -55,6 +56,13 @@ impl Key {
     pub fn id(&self) -> String {
         let hash = Sha256::new().chain_update(LINE_PREFIX).chain_update(self.0.as_slice()).finalize();
         hex(hash).chars().take(2 * ID_BYTES).collect()
+    }
+
+    /// Bytes that depend only on this key and the purpose (HMAC-SHA-256).
+    pub fn derive(&self, purpose: &str) -> Plaintext {
+        Zeroizing::new(
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.0.as_slice()), purpose.as_bytes()).as_ref().to_vec(),
+        )
     }
 
     fn cipher(&self) -> Result<LessSafeKey, CryptoError> {

@@ -113,6 +113,7 @@ const SETTINGS: &[&str] = &[
     "anti-spoofing",
     "isolate-pools",
     "isolate-host",
+    "egress-names",
     "overlay",
     "bridge",
     "mtu",
@@ -144,6 +145,7 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
         anti_spoofing: attributes.parsed("anti-spoofing", yes_no::parse)?,
         isolate_pools: attributes.parsed("isolate-pools", yes_no::parse)?,
         isolate_host: attributes.parsed("isolate-host", yes_no::parse)?,
+        egress_names: attributes.parsed("egress-names", yes_no::parse)?,
         overlay: attributes.parsed("overlay", yes_no::parse)?,
         bridge: attributes.parsed("bridge", |text| Ok(text.to_owned()))?,
         vlan: attributes.number("vlan")?,
@@ -197,6 +199,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("anti-spoofing", yes_no::print(services.anti_spoofing))
         .line("isolate-pools", yes_no::print(services.isolate_pools))
         .line("isolate-host", yes_no::print(services.isolate_host))
+        .line("egress-names", yes_no::print(services.egress_names))
         .line("overlay", yes_no::print(pool.attachment() == Attachment::Overlay))
         .optional_line("bridge", pool.settings().bridge())
         .optional_line("vlan", pool.settings().vlan)
@@ -263,6 +266,7 @@ fn usage(_state: &State) -> String {
      # anti-spoofing=yes|no  restrict each guest to its own MAC and address; same default\n\
      # isolate-pools=yes|no  route nothing to or from other pools, except to published ports; default: no\n\
      # isolate-host=yes|no   close the host's services to guests, except DHCP and DNS; default: no\n\
+     # egress-names=yes|no   let guests reach the names in their egress=; default: as nat=\n\
      # users=USER,...     only they and admins may put VMs into it; none: only admins; default: everyone\n"
         .to_owned()
 }
@@ -323,7 +327,7 @@ fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let types = json::Types {
         strings: "gateway bridge",
         numbers: "id size used quarantined mtu vlan",
-        flags: "dhcp dns nat anti-spoofing isolate-pools isolate-host overlay",
+        flags: "dhcp dns nat anti-spoofing isolate-pools isolate-host egress-names overlay",
         lists: "reserved nameservers node-addresses users",
         ..json::Types::default()
     };

@@ -10,6 +10,7 @@
 mod access;
 mod backup;
 mod core;
+mod denied;
 mod forward;
 mod history;
 mod hooks;

@@ -11,10 +11,13 @@ use super::{
 };
 use crate::core::json;
 use blixard_engine_log::Role;
+use blixard_engine_state::network::parse_network;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
 };
+use blixard_text::comma_list;
 use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
+use ipnetwork::IpNetwork;
 
 pub(super) static LAYOUT: Layout = Layout {
     files: FILES,
@@ -191,15 +194,21 @@ static VERBS: &[Verb] = &[
             "history-keep",
             "history-size",
             "resident-jobs",
+            "egress-private",
         ],
         help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool; \
                private=yes|no keeps the data of jobs and VMs to their owners and admins; \
                restrict-low-ports=yes|no lets only admins publish host ports below 1024; \
                history-keep=DURATION and history-size=SIZE limit the history, and history-keep=0 deletes it and \
-               records no more; resident-jobs=N is how many ended jobs stay in memory",
+               records no more; resident-jobs=N is how many ended jobs stay in memory; \
+               egress-private=NETWORK,... lists the private networks that names in egress= may lead to",
         action: VerbAction::Command(set),
     },
 ];
+
+fn parse_private_network(text: &str) -> Result<IpNetwork, Refusal> {
+    parse_network(text).map_err(|reason| Refusal::invalid(format!("invalid network: {reason}")))
+}
 
 fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = SettingsChanges {
@@ -210,11 +219,12 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
             .parsed("history-keep", |text| if text == "0" { Ok(0) } else { duration::parse(text) })?,
         history_size_bytes: attributes.parsed("history-size", size::parse)?,
         resident_jobs: attributes.number("resident-jobs")?,
+        egress_private: attributes.parsed("egress-private", |text| comma_list::parse(text, parse_private_network))?,
     };
     if changes == SettingsChanges::default() {
         return Err(Refusal::invalid(
             "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no, or \
-             history-keep=, history-size= or resident-jobs=",
+             history-keep=, history-size=, resident-jobs= or egress-private=",
         ));
     }
     Ok(Command::SettingsSet { changes })
@@ -316,7 +326,8 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("restrict-low-ports", yes_no::print(state.settings().restrict_low_ports))
         .line("history-keep", duration::print(state.settings().history_keep_ms()))
         .line("history-size", size::print(state.settings().history_size_bytes()))
-        .line("resident-jobs", state.settings().resident_jobs());
+        .line("resident-jobs", state.settings().resident_jobs())
+        .optional_line("egress-private", comma_list::print_any(&state.settings().egress_private));
     Ok(text.print())
 }
 

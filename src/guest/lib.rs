@@ -40,6 +40,7 @@ pub mod service;
 pub mod session;
 pub mod ssh_keys;
 pub mod tree;
+pub mod trust;
 
 /// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
 /// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.

@@ -51,6 +51,9 @@ pub struct PoolSettings {
     /// The VLAN of the guests on `bridge`. 0 means none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vlan: Option<u16>,
+    /// See [`PoolServices::egress_names`]. None follows `nat`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_names: Option<bool>,
 }
 
 /// The services in effect for one pool.
@@ -68,6 +71,8 @@ pub struct PoolServices {
     pub isolate_pools: bool,
     /// Guests reach no service of their host except DHCP and DNS.
     pub isolate_host: bool,
+    /// Guests may reach the names in their `egress=`.
+    pub egress_names: bool,
 }
 
 /// The attributes that are set, each after a space.
@@ -82,6 +87,7 @@ impl fmt::Display for PoolSettings {
             ("anti-spoofing", flag(self.anti_spoofing)),
             ("isolate-pools", flag(self.isolate_pools)),
             ("isolate-host", flag(self.isolate_host)),
+            ("egress-names", flag(self.egress_names)),
             ("overlay", flag(self.overlay)),
             ("bridge", self.bridge().map(|bridge| quote(bridge).into_owned())),
             ("vlan", self.vlan.map(|vlan| vlan.to_string())),
@@ -104,6 +110,7 @@ impl PoolSettings {
             anti_spoofing: changes.anti_spoofing.or(self.anti_spoofing),
             isolate_pools: changes.isolate_pools.or(self.isolate_pools),
             isolate_host: changes.isolate_host.or(self.isolate_host),
+            egress_names: changes.egress_names.or(self.egress_names),
             overlay: changes.overlay.or(self.overlay),
             bridge: changes.bridge.as_ref().or(self.bridge.as_ref()).filter(|name| !name.is_empty()).cloned(),
             vlan: changes.vlan.or(self.vlan).filter(|vlan| *vlan != 0),
@@ -164,6 +171,7 @@ impl PoolSettings {
             ("nat", self.nat),
             ("isolate-pools", self.isolate_pools),
             ("isolate-host", self.isolate_host),
+            ("egress-names", self.egress_names),
         ];
         match routed.into_iter().find(|(_, value)| *value == Some(true)) {
             Some((key, _)) => Err(format!(
@@ -194,6 +202,7 @@ impl PoolSettings {
             anti_spoofing: self.anti_spoofing.unwrap_or(default),
             isolate_pools: self.isolate_pools.unwrap_or(false),
             isolate_host: self.isolate_host.unwrap_or(false),
+            egress_names: self.egress_names.or(self.nat).unwrap_or(routed_default),
         }
     }
 }

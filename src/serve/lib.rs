@@ -20,6 +20,7 @@ mod drivers;
 mod enrollment;
 mod error;
 mod forward_policy;
+mod gateway;
 mod guest_trees;
 mod health;
 mod http;

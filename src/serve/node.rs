@@ -191,6 +191,7 @@ impl NodeRuntime<'_> {
         supervisor.start("history-retention", RestartPolicy::VITAL, prune_history).map_err(ServeError::Failed)?;
         let reconcile_keys = move |stop| keys.clone().run(stop);
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
+        super::gateway::start(supervisor, agent.clone(), config).map_err(ServeError::Failed)?;
         let tree: Arc<dyn Tree> = Arc::new(server.clone());
         start_session_revocation(supervisor, &server)?;
         super::guest_trees::start(supervisor, agent.clone(), server.clone()).map_err(ServeError::Failed)?;

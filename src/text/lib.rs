@@ -5,12 +5,14 @@
 pub mod attrs;
 pub mod chunk_request;
 pub mod columns;
+pub mod comma_list;
 mod decimal;
 pub mod dial;
 pub mod duration;
 pub mod env_file;
 mod escape;
 mod hex;
+pub mod host;
 pub mod kv;
 pub mod log_filter;
 pub mod name;

@@ -9,6 +9,7 @@ extern crate blixard_madsim_tokio as tokio;
 extern crate blixard_madsim_tokio as tokio_util;
 
 pub mod added;
+pub mod address;
 pub mod atomic_file;
 pub mod backoff;
 pub mod blocking;

@@ -231,6 +231,6 @@ fn only_agents_prune_and_only_admins_set_the_limits() {
     let (code, message) = cluster.submit_err(user("root"), size(0));
     assert!(code == Code::Invalid && message.contains("the minimum is 1M"), "{message}");
     cluster.submit_ok(user("root"), size(1 << 20));
-    let settings = State::decode(&cluster.state.encode()).unwrap().settings();
+    let settings = State::decode(&cluster.state.encode()).unwrap().settings().clone();
     assert_eq!((settings.history_size_bytes(), settings.history_keep_ms()), (1 << 20, 90 * 86_400_000));
 }

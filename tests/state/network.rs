@@ -122,7 +122,7 @@ fn only_admins_publish_low_ports_in_a_new_cluster() {
     cluster.submit_ok(user("ann"), verb(vm, set_publish("80:80 8080:80")));
 
     let changes = SettingsChanges { restrict_low_ports: Some(false), ..SettingsChanges::default() };
-    assert_eq!(Command::SettingsSet { changes }.since(), RULES_SHARING);
+    assert_eq!(Command::SettingsSet { changes: changes.clone() }.since(), RULES_SHARING);
     cluster.submit_ok(user("root"), Command::SettingsSet { changes });
     cluster.submit_ok(user("ann"), verb(vm, set_publish("443:443")));
 }

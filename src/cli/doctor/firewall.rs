@@ -138,7 +138,8 @@ impl Table {
         None
     }
 
-    /// The commands that let guests' traffic through, for the program that manages the table.
+    /// The commands that let guests' traffic through, for the program that manages the table. The high ports and
+    /// the mark are those of the gateway.
     pub(super) fn remedy(&self, chain: &str, hook: Hook) -> String {
         let Table { family, name, .. } = self;
         let has_chain = |name: &str| self.chains.contains_key(name);
@@ -146,7 +147,8 @@ impl Table {
             if hook == Hook::Input { input } else { forward }.iter().map(command).collect::<Vec<_>>().join("; ")
         };
         if has_chain("ufw-user-forward") || has_chain("ufw6-user-forward") {
-            let input = ["53", "67 proto udp", "547 proto udp"].map(|to| format!("allow in on bx+ to any port {to}"));
+            let ports = ["53", "67 proto udp", "547 proto udp", "61000:65095 proto tcp", "61000:65095 proto udp"];
+            let input = ports.map(|to| format!("allow in on bx+ to any port {to}"));
             format!("ufw route allow in on bx+; ufw route allow out on bx+; ufw {}", input.join("; ufw "))
         } else if name == "firewalld" {
             "firewall-cmd --permanent --zone=trusted --add-interface=bx+; firewall-cmd --reload".to_owned()
@@ -154,11 +156,20 @@ impl Table {
             let iptables = self.legacy_program.unwrap_or(if family == "ip6" { "ip6tables" } else { "iptables" });
             let chain = if hook == Hook::Forward && has_chain("DOCKER-USER") { "DOCKER-USER" } else { chain };
             let dhcp = if family == "ip6" { "-i bx+ -p udp --dport 547" } else { "-i bx+ -p udp --dport 67" };
-            let input = [dhcp, "-i bx+ -p udp --dport 53", "-i bx+ -p tcp --dport 53"];
+            let input = [
+                dhcp,
+                "-i bx+ -p udp --dport 53",
+                "-i bx+ -p tcp --dport 53",
+                "-i bx+ -m mark --mark 0x42000000/0xfffff000",
+            ];
             rules(&["-i bx+", "-o bx+"], &input, &|rule| format!("{iptables} -I {chain} {rule} -j ACCEPT"))
         } else {
             let forward = [r#"iifname "bx*""#, r#"oifname "bx*""#];
-            let input = [r#"iifname "bx*" udp dport { 53, 67, 547 }"#, r#"iifname "bx*" tcp dport 53"#];
+            let input = [
+                r#"iifname "bx*" udp dport { 53, 67, 547 }"#,
+                r#"iifname "bx*" tcp dport 53"#,
+                r#"iifname "bx*" meta mark & 0xfffff000 == 0x42000000"#,
+            ];
             rules(&forward, &input, &|rule| format!("nft 'insert rule {family} {name} {chain} {rule} accept'"))
         }
     }

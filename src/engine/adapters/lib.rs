@@ -42,6 +42,17 @@ pub struct JobBootImage {
     pub cmdline: String,
 }
 
+/// The way out of a job with `egress=`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobEgress {
+    /// The path and the inode of its network namespace. They are valid until it has started.
+    pub namespace: (PathBuf, u64),
+    /// The PEM of its secrets' certificate authorities.
+    pub authorities: String,
+    /// The file with the host's own.
+    pub roots: PathBuf,
+}
+
 /// The specification of one attempt of one job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptSpec {
@@ -87,6 +98,8 @@ pub struct AttemptSpec {
     /// Whether its VM mounts the tree; see [`vm::tree`].
     #[serde(default)]
     pub has_tree: bool,
+    #[serde(default)]
+    pub egress: Option<JobEgress>,
     /// The run directory of the VM, if the job runs in one that it shares with other jobs.
     #[serde(rename = "visits")]
     pub shared_vm_dir: Option<PathBuf>,
@@ -95,6 +108,14 @@ pub struct AttemptSpec {
 }
 
 impl AttemptSpec {
+    fn needs_network_card(&self) -> bool {
+        self.network || self.egress.is_some()
+    }
+
+    fn has_authorities(&self) -> bool {
+        self.egress.as_ref().is_some_and(|egress| !egress.authorities.is_empty())
+    }
+
     /// The job's environment: the standard `BLIXARD_*` variables, then its own.
     pub fn variables(&self) -> Vec<(String, String)> {
         let own = [("BLIXARD_JOB", self.job), ("BLIXARD_ATTEMPT", self.attempt)];

@@ -384,6 +384,7 @@ mod tests {
             boot: None,
             container: None,
             has_tree: false,
+            egress: None,
             shared_vm_dir: None,
             run_dir: PathBuf::new(),
         }

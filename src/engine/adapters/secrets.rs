@@ -10,6 +10,10 @@ pub(super) use blixard_guest::container::SECRETS_DIR;
 /// In the sandbox of a VM's runner: all the job's secrets, as [`write_secrets`] encodes them.
 pub(super) const GUEST_SECRETS_FILE: &str = "/run/guest-secrets";
 
+/// In a sandbox: the authorities of the secrets that have hosts, and a bundle that has the usual ones too.
+pub(super) const AUTHORITIES_FILE: &str = "/etc/job/authorities.crt";
+pub(super) const BUNDLE_FILE: &str = "/etc/job/ca-bundle.crt";
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptSecret {
     pub variable: String,

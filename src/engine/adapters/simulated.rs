@@ -368,6 +368,7 @@ mod tests {
             boot: None,
             container: None,
             has_tree: false,
+            egress: None,
             shared_vm_dir: None,
             run_dir: run_dir.to_owned(),
         }

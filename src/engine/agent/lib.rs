@@ -15,6 +15,7 @@
 //! - Images: imports, fetches and registers the images of this host.
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
+//! - Gateway: runs the process through which guests reach named hosts, and answers its questions.
 //! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
 //! - Health: runs the checks of this host's VMs, and judges the host.
 //! - Monitoring: VM and host stats, their last hour, and the offset of the wall clock from the leader's.
@@ -31,6 +32,7 @@ mod copy_detection;
 mod decommission;
 mod error;
 mod follow;
+mod gateway;
 mod guest_trees;
 mod health;
 mod hooks;
@@ -97,6 +99,7 @@ use parking_lot::Mutex;
 use record::VmRecords;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -104,6 +107,8 @@ use std::time::Duration;
 use vm::reconciler::ActorSlot;
 use vm::seed::GuestAgent;
 use volumes::Volumes;
+
+use self::gateway::Gateway;
 
 /// The delay before a failed host operation is retried. The host gives no notification when a busy resource is freed.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -142,6 +147,7 @@ struct AgentShared {
     options: AgentOptions,
     jobs: JobRunner,
     network: Arc<GuestNetwork>,
+    gateway: Arc<Gateway>,
     /// The VMs that have, or had, an actor.
     actors: Mutex<HashMap<VmId, ActorSlot>>,
     actors_created: AtomicU64,
@@ -218,10 +224,26 @@ impl Agent {
             .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
             .await
             .map_err(AgentError::Refused)?;
-        let jobs =
-            JobRunner::start(&engine, &options, &images, &volumes.images, &supervisor, host.guest_ids(0)).await?;
+        let gateway = Arc::new(Gateway::new(&engine, &options));
+        let jobs = JobRunner::start(
+            &engine,
+            &options,
+            &images,
+            &volumes.images,
+            &supervisor,
+            host.guest_ids(0),
+            gateway.clone(),
+        )
+        .await?;
         let instances = Instances::default();
-        let network = GuestNetwork::new(engine.clone(), host.clone(), instances.clone(), records.clone(), &options);
+        let network = GuestNetwork::new(
+            engine.clone(),
+            host.clone(),
+            instances.clone(),
+            records.clone(),
+            gateway.clone(),
+            &options,
+        );
         let meters = Meters {
             instances: instances.clone(),
             records: records.clone(),
@@ -237,6 +259,7 @@ impl Agent {
         });
         let agent = Agent(Arc::new(AgentShared {
             network: Arc::new(network),
+            gateway,
             engine,
             hypervisor,
             host,
@@ -285,6 +308,14 @@ impl Agent {
                 stop.run_until_cancelled(tasks).await.transpose().map(drop)
             }
         })
+    }
+
+    /// Runs the gateway whenever it is needed, until the engine stops. This process must be `blixard`.
+    pub async fn run_gateway(&self, dns_upstream: &[SocketAddr]) -> Result<(), String> {
+        tokio::select! {
+            () = self.0.gateway.run(dns_upstream) => Ok(()),
+            ended = gateway::trust::follow(&self.0) => ended,
+        }
     }
 
     /// Keeps the log in line with the images directory until `stop`. Problems appear in the node's `status`.

@@ -7,6 +7,7 @@ use super::{AgentShared, HOST_RETRY_DELAY};
 use blixard_engine_host::net::probe;
 use blixard_engine_host::{HostParts, ServiceMode};
 use blixard_engine_hypervisor::{Capabilities, CpuSpec};
+use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{Command, Feature, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
@@ -28,19 +29,25 @@ pub(super) async fn command(
         cpu_models: capabilities.cpu_models.iter().filter(is_offered).cloned().collect(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
         shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
-        lacks: if rules >= RULES_VOLUMES { lacks(capabilities, host).await } else { Vec::new() },
+        lacks: if rules >= RULES_VOLUMES { lacks(capabilities, host, rules).await } else { Vec::new() },
         cpu_features: if rules >= RULES_VOLUMES { capabilities.cpu_features.clone() } else { Default::default() },
     };
     (rules >= RULES_MIGRATION).then_some(Command::NodePlatform(platform))
 }
 
-async fn lacks(capabilities: &Capabilities, host: &HostParts) -> Vec<Feature> {
+async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: u8) -> Vec<Feature> {
     let lacks_nftables = lacks_nftables(host).await;
+    let lacks_gateway = match &host.services {
+        ServiceMode::Off => false,
+        ServiceMode::UserMode => true,
+        ServiceMode::Bridged(options) => lacks_nftables || probe::diversion(&options.names.table()).await.is_err(),
+    };
     let features = [
         (Feature::Tpm, capabilities.lacks_tpm),
         (Feature::SecureBoot, capabilities.lacks_secure_boot),
         (Feature::PortFilter, lacks_nftables),
         (Feature::Firewall, lacks_nftables || host.services == ServiceMode::UserMode),
+        (Feature::Gateway, lacks_gateway && rules >= RULES_VOLUME_LIFECYCLE),
     ];
     features.into_iter().filter_map(|(feature, is_lacking)| is_lacking.then_some(feature)).collect()
 }
@@ -89,7 +96,7 @@ async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
         };
         tokio::select! {
             biased;
-            raised = raised, if rules < RULES_VOLUMES => raised?,
+            raised = raised, if rules < RULES_VOLUME_LIFECYCLE => raised?,
             () = probe_after_change(shared) => {}
             () = nftables_repaired(shared) => {}
         }

@@ -47,8 +47,9 @@ async fn run(engine: &Engine, archive: &Archive) -> Result<(), String> {
             changes.changed().await?;
             continue;
         }
-        let (settings, position, started) = (engine.state().settings(), archive.status().position, Instant::now());
-        let next = step(engine, archive, settings).await.unwrap_or_else(|refusal| {
+        let (settings, position, started) =
+            (engine.state().settings().clone(), archive.status().position, Instant::now());
+        let next = step(engine, archive, &settings).await.unwrap_or_else(|refusal| {
             blixard_util::debug!(%refusal, "cannot prune the history");
             Next::Retry
         });
@@ -63,7 +64,7 @@ async fn run(engine: &Engine, archive: &Archive) -> Result<(), String> {
         let has_news = || {
             let status = archive.status();
             let may_be_due = wait == Duration::MAX || status.bytes > settings.history_size_bytes();
-            engine.state().settings() != settings || (status.position != position && may_be_due)
+            *engine.state().settings() != settings || (status.position != position && may_be_due)
         };
         let news = async {
             loop {
@@ -86,7 +87,7 @@ enum Next {
     Retry,
 }
 
-async fn step(engine: &Engine, archive: &Archive, settings: ClusterSettings) -> Result<Next, Refusal> {
+async fn step(engine: &Engine, archive: &Archive, settings: &ClusterSettings) -> Result<Next, Refusal> {
     let (keep_ms, limit_bytes) = (settings.history_keep_ms(), settings.history_size_bytes());
     let rows = (limit_bytes / LIMIT_BYTES_PER_STEP_ROW).min(STEP_ROWS_MAX);
     let Some(oldest) = archive.oldest_rows(rows).await? else { return Ok(Next::After(Duration::MAX)) };

@@ -65,6 +65,8 @@ pub struct HostParts {
 /// The first guest uid, far above those of users, services and containers. Each VM gets its own, so that one VM's
 /// process cannot interfere with another's.
 pub const GUEST_UID_BASE: u32 = 2_000_000_000;
+/// That of the gateway, below the one of dnsmasq.
+pub const GATEWAY_UID: u32 = GUEST_UID_BASE - 2;
 /// The size of the guest uid range. VM numbers beyond it wrap around.
 pub const GUEST_UIDS: u32 = 100_000_000;
 /// The first uid for process jobs. Like a guest, each job gets its own.

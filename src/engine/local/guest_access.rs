@@ -1,5 +1,6 @@
 //! Access to the agents in the guests of this host.
 
+use blixard_engine_state::Guest;
 use blixard_engine_state::VmId;
 use blixard_guest::client::GuestClient;
 use blixard_text::Refusal;
@@ -8,6 +9,11 @@ use std::sync::Arc;
 
 /// Connects the tree to guest agents.
 pub trait GuestAccess {
+    /// The text of its file `denied`.
+    fn denied(&self, _guest: Guest) -> BoxFuture<'static, String> {
+        Box::pin(async { String::new() })
+    }
+
     /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
     /// result: that would keep the connection open after the guest has reset.
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>>;

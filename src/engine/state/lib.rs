@@ -150,6 +150,8 @@ pub use volume::snapshot::{
 };
 pub use volume::{Contents, DeletedVolumes, Disk, DiskId, DiskKey, FoundVolume, PendingWrite, Volume};
 
+use std::sync::Arc;
+
 use blixard_ipam::Ipam;
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -253,7 +255,7 @@ pub struct State {
     now: HybridTime,
     /// None until the rules are first raised.
     rules: Option<u8>,
-    settings: ClusterSettings,
+    settings: Arc<ClusterSettings>,
     /// The set of each object that a spec file has created.
     sets: OrdMap<Subject, std::sync::Arc<str>>,
     idempotency_keys: IdempotencyKeys,

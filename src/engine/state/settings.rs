@@ -4,8 +4,11 @@ use super::archive::emit::switch_history;
 use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
 use super::{EventKind, ObjectKind, Reply, State, Subject};
 use crate::machine::transaction::Transaction;
+use crate::network::ALLOW_RULES_MAX;
+use crate::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_text::{Refusal, size};
 use blixard_util::added;
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 const HISTORY_KEEP_MS_DEFAULT: u64 = 90 * 86_400_000;
@@ -14,7 +17,7 @@ const HISTORY_SIZE_BYTES_DEFAULT: u64 = 2 << 30;
 const HISTORY_SIZE_BYTES_MIN: u64 = 1 << 20;
 const RESIDENT_JOBS_DEFAULT: u64 = 10_000;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterSettings {
     /// Whether DHCP, DNS, NAT and anti-spoofing are on in pools that do not override them.
@@ -34,6 +37,9 @@ pub struct ClusterSettings {
     /// Whether new pools span the cluster by default.
     #[serde(skip_serializing_if = "added::is_default")]
     pub(super) overlay_pools: bool,
+    /// The private networks that names in `egress=` may lead to.
+    #[serde(skip_serializing_if = "added::is_default")]
+    pub egress_private: Vec<IpNetwork>,
 }
 
 impl ClusterSettings {
@@ -65,7 +71,7 @@ impl ClusterSettings {
 }
 
 /// Changes made by `set` in the root's `ctl`. None keeps a setting.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChanges {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,16 +86,22 @@ pub struct SettingsChanges {
     pub history_size_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident_jobs: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_private: Option<Vec<IpNetwork>>,
 }
 
 impl SettingsChanges {
     /// Whether they change nothing but how much history is kept.
     pub(super) fn is_retention_only(&self) -> bool {
-        SettingsChanges { history_keep_ms: None, history_size_bytes: None, ..*self } == SettingsChanges::default()
+        SettingsChanges { history_keep_ms: None, history_size_bytes: None, ..self.clone() }
+            == SettingsChanges::default()
     }
 
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
+        if self.egress_private.is_some() {
+            return RULES_VOLUME_LIFECYCLE;
+        }
         if self.history_keep_ms.or(self.history_size_bytes).or(self.resident_jobs).is_some() {
             return RULES_HISTORY;
         }
@@ -98,8 +110,8 @@ impl SettingsChanges {
 }
 
 impl State {
-    pub fn settings(&self) -> ClusterSettings {
-        self.settings
+    pub fn settings(&self) -> &ClusterSettings {
+        &self.settings
     }
 
     /// Whether entries emit the archive's public rows.
@@ -115,7 +127,10 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
             "invalid history-size={given}: the minimum is {least}; history-keep=0 turns the history off"
         )));
     }
-    let old = tx.state.settings;
+    if changes.egress_private.as_ref().is_some_and(|networks| networks.len() > ALLOW_RULES_MAX) {
+        return Err(Refusal::invalid(format!("invalid egress-private=: the limit is {ALLOW_RULES_MAX} networks")));
+    }
+    let old = ClusterSettings::clone(&tx.state.settings);
     let new = ClusterSettings {
         network_services: changes.network_services.unwrap_or(old.network_services),
         private: changes.private.unwrap_or(old.private),
@@ -123,12 +138,13 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         history_keep_ms: changes.history_keep_ms.or(old.history_keep_ms),
         history_size_bytes: changes.history_size_bytes.or(old.history_size_bytes),
         resident_jobs: changes.resident_jobs.or(old.resident_jobs),
+        egress_private: changes.egress_private.unwrap_or(old.egress_private),
         ..old
     };
-    if new == old {
+    if new == *tx.state.settings {
         return Ok(Reply::Unchanged);
     }
-    tx.state.settings = new;
+    tx.state.settings = new.into();
     switch_history(tx);
     // A pool's status shows the services that result from the default.
     tx.state.ipam.touch_pools(tx.cx.now, tx.cx.seq);

@@ -29,6 +29,7 @@ const OWN_FILES: &[&str] = &[
     "ip",
     "health",
     "stats",
+    "denied",
     "usage",
     "devices",
     "snapshots",

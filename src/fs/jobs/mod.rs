@@ -20,6 +20,7 @@ use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
+use crate::denied;
 use blixard_engine_adapters::OutputStream;
 use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Permission};
 use blixard_engine_state::{JobSpec, JobState};
@@ -177,6 +178,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Stream(files::get, None),
         readers: Readers::OWNER,
         help: "a tar archive of its working directory, once it has ended",
+    },
+    FileDef {
+        number: 14,
+        name: "denied",
+        content: FileContent::Stream(denied::open_job, None),
+        readers: Readers::OWNER,
+        help: denied::HELP,
     },
 ];
 

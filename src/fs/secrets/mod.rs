@@ -12,6 +12,8 @@ use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, SecretVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
+use blixard_text::comma_list;
+use blixard_text::host::HostPattern;
 use blixard_text::{Attr, Refusal};
 
 static FILES: &[FileDef] = &[
@@ -119,12 +121,20 @@ pub(super) static KIND: KindTable = KindTable {
     delete,
 };
 
-static VERBS: &[Verb] = &[Verb {
-    name: "delete",
-    attributes: &[],
-    help: "delete the secret; running jobs keep its value, and jobs that start later fail",
-    action: VerbAction::Command(|request, _| delete(request.state, request.object).ok_or_else(gone)),
-}];
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "set",
+        attributes: &["hosts"],
+        help: "with hosts=NAME,... guests get a placeholder, and only their requests to these hosts get the value",
+        action: VerbAction::Command(set),
+    },
+    Verb {
+        name: "delete",
+        attributes: &[],
+        help: "delete the secret; running jobs keep its value, and jobs that start later fail",
+        action: VerbAction::Command(|request, _| delete(request.state, request.object).ok_or_else(gone)),
+    },
+];
 
 static KEY_VERBS: &[Verb] = &[Verb {
     name: "rotate",
@@ -133,21 +143,33 @@ static KEY_VERBS: &[Verb] = &[Verb {
     action: VerbAction::Command(|_, _| Ok(Command::ClusterKey { verb: KeyVerb::Rotate })),
 }];
 
+fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let name = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?.name.clone();
+    let hosts = hosts(attributes)?.ok_or_else(|| Refusal::invalid("invalid set: give hosts=NAME,..."))?;
+    Ok(Command::Secret { name, verb: SecretVerb::SetHosts { hosts } })
+}
+
+fn hosts(attributes: &Attributes<'_>) -> Result<Option<Vec<HostPattern>>, Refusal> {
+    attributes.parsed("hosts", |text| comma_list::parse(text, str::parse))
+}
+
 fn delete(state: &State, id: u64) -> Option<Command> {
     Some(Command::Secret { name: state.secrets.get(SecretId(id))?.name.clone(), verb: SecretVerb::Delete })
 }
 
 fn usage(_state: &State) -> String {
     "# Write attr=value here, one secret per line; then write its value to secrets/NAME/value.\n\
-     # name=NAME    letters a-z, digits, '.' and '-'; required\n"
+     # name=NAME    letters a-z, digits, '.' and '-'; required\n\
+     # hosts=NAME,...  guests get a placeholder, and only their requests to these hosts get the value\n"
         .to_owned()
 }
 
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &["name"], "secrets/new")?;
+    let attributes = Attributes::new(attrs, &["name", "hosts"], "secrets/new")?;
     let missing = || Refusal::invalid("invalid secret: name= is missing; read secrets/new for its usage");
     let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
-    Ok(Command::Secret { name: name.ok_or_else(missing)?, verb: SecretVerb::Create })
+    let verb = hosts(&attributes)?.map_or(SecretVerb::Create, |hosts| SecretVerb::CreateFor { hosts });
+    Ok(Command::Secret { name: name.ok_or_else(missing)?, verb })
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -4,6 +4,7 @@ use crate::core::table::RequestContext;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{SecretId, State};
 use blixard_fs_tree::gone;
+use blixard_text::comma_list;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
 
 fn key_id(secret: &Secret) -> Option<&str> {
@@ -27,6 +28,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("owner", &secret.owner)
         .line("state", state_name(request.state, secret))
         .line("version", secret.version)
+        .optional_line("hosts", comma_list::print_any(&secret.hosts))
         .optional_line("key", key_id(secret))
         .optional_line("writing", secret.staged.as_ref().map(|_| "yes"))
         .optional_line("error", lost.map(|id| format!("no node has the cluster key {id}")))

@@ -288,7 +288,9 @@ impl Sizing {
             "log" | "out" | "err" => Some(Sizing::Growing),
             "backup" | "disk" | "data" => Some(Sizing::Generated),
             "export" | "tokens" | "efivars" | "tpm" => Some(Sizing::Short),
-            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" => Some(Sizing::Sample),
+            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" => {
+                Some(Sizing::Sample)
+            }
             "list" | "json" | "get" | "leaks" => Some(Sizing::Long),
             _ => None,
         }

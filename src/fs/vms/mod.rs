@@ -30,6 +30,7 @@ use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
 use crate::core::facts::KindFacts;
+use crate::denied;
 use blixard_engine::local::vm_disks::FirmwareState;
 use blixard_engine_state::{ActualState, DesiredState, HealthState, VmSpec};
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VmId, VmVerb};
@@ -252,6 +253,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Export(lost::open_vm),
         readers: Readers::OWNER,
         help: "looks for the files of its first disk; empty unless they are gone",
+    },
+    FileDef {
+        number: 38,
+        name: "denied",
+        content: FileContent::Stream(denied::open_vm, None),
+        readers: Readers::OWNER,
+        help: denied::HELP,
     },
 ];
 

@@ -13,6 +13,8 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
         detached_mount(vm),
         small_disk(state, vm),
         unknown_predecessor(state, vm),
+        state.check_pool_has_gateway(&vm.spec).err().map(|refusal| refusal.message),
+        unusable_secret(state, vm),
     ];
     let warnings = Vec::from_iter(all.into_iter().flatten());
     (!warnings.is_empty()).then(|| warnings.join("; "))
@@ -24,7 +26,11 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
     let names_others = vm.spec.constraints.anti_affinity.is_some() || !vm.spec.service.after.is_empty();
     let vms_changed = names_others.then(|| state.directory(ObjectKind::Vm).objects.seq);
-    vm.changed_seq.max(nodes_changed.max(users_changed).max(vms_changed).unwrap_or(0))
+    let pools_changed = vm.spec.has_named_hosts().then(|| state.directory(ObjectKind::Pool).objects.seq);
+    let secrets_changed =
+        (!vm.spec.service.secrets.is_empty()).then(|| state.directory(ObjectKind::Secret).objects.seq);
+    vm.changed_seq
+        .max(nodes_changed.max(users_changed).max(vms_changed).max(pools_changed).max(secrets_changed).unwrap_or(0))
 }
 
 fn is_constrained(vm: &Vm) -> bool {
@@ -89,6 +95,12 @@ fn unmounted_volumes(state: &State, vm: &Vm) -> Option<String> {
 fn detached_mount(vm: &Vm) -> Option<String> {
     let mount = vm.spec.service.mounts.iter().find(|mount| !vm.has_serial(&mount.volume))?;
     Some(format!("the volume of mount={mount} is not attached, so the service cannot start; set mount= again"))
+}
+
+fn unusable_secret(state: &State, vm: &Vm) -> Option<String> {
+    let mut secrets = vm.spec.service.secrets.iter().filter_map(|secret| state.secrets.named(&secret.name));
+    let secret = secrets.find(|secret| secret.check_reachable(vm.spec.named_hosts()).is_err())?;
+    Some(format!("no host of secret '{}' is in egress=, so the guest cannot use it", secret.name))
 }
 
 fn unknown_predecessor(state: &State, vm: &Vm) -> Option<String> {

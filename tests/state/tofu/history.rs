@@ -122,6 +122,6 @@ fn only_retention_can_be_set_on_a_full_disk() {
     assert!(tofu(TofuVerb::Set(keep.clone())).frees_resources());
     assert!(!tofu(TofuVerb::Set(WorkspaceChanges { require_lock: Some(true), ..keep })).frees_resources());
     let changes = SettingsChanges { history_keep_ms: Some(0), history_size_bytes: Some(1 << 20), ..Default::default() };
-    assert!(Command::SettingsSet { changes }.frees_resources());
+    assert!(Command::SettingsSet { changes: changes.clone() }.frees_resources());
     assert!(!Command::SettingsSet { changes: SettingsChanges { private: Some(true), ..changes } }.frees_resources());
 }

@@ -68,6 +68,7 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
             ("anti-spoofing", "yes"),
             ("isolate-pools", "no"),
             ("isolate-host", "no"),
+            ("egress-names", "yes"),
             ("overlay", "yes"),
             ("mtu", "1450"),
         ],

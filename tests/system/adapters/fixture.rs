@@ -130,6 +130,7 @@ impl Fixture {
             boot: self.boot.clone(),
             container: None,
             has_tree: false,
+            egress: None,
             shared_vm_dir: None,
             run_dir,
         }

@@ -240,6 +240,9 @@ impl Node {
             &["serve", "--hypervisor", self.hypervisor, "--images", images.to_str().unwrap()],
         );
         command.args(["--data", self.data.to_str().unwrap(), "--mount", self.mount.to_str().unwrap()]);
+        // A test may give its nodes other certificate authorities.
+        let roots = self.data.ancestors().nth(2).map(|lab| lab.join("roots.pem")).filter(|roots| roots.exists());
+        command.envs(roots.map(|roots| ("SSL_CERT_FILE", roots)));
         command.args(&self.flags).args(arguments);
         command
     }

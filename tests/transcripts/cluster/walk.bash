@@ -1,6 +1,9 @@
 # The steps of a random walk (tests/system/cluster/guest/walk). Its VM is g, and its volume is $volume.
 # shellcheck shell=bash disable=SC2016,SC2034 # the guest expands its own variables, and the steps use ours
 
+# shellcheck source=tests/transcripts/cluster/outside.bash
+. "$REPOSITORY/tests/transcripts/cluster/outside.bash"
+
 DATA=/dev/disk/by-id/virtio-data
 
 # A command that hangs fails its step.
@@ -11,6 +14,7 @@ inside() { guest g "PATH=\$PATH:/.blixard; $1"; }
 # begin_walk tiny|container
 begin_walk() {
     image=$1 root=/dev/vda size=2M
+    start_outside && open_outside && copy_curl "$SCRATCH/curl" && echo none | blixard secret set key hosts=api.example || return
     if [ "$image" = container ]; then import_container || return; fi
     echo name=back network=10.71.0.0/24 >ipam/new && blixard image import disc /usr/lib/ipxe/ipxe.iso &&
         eventually grep -q 'alpha.*beta' images/disc/status && create_volume && launch_g || return
@@ -32,7 +36,7 @@ import_container() {
 
 set_up_service() {
     blixard vm attach g "volume=$store" serial=store && blixard set g image=second mount=store:/store env=A=1 \
-        secret=WORD:word entrypoint=sleep argv=1d user=app workdir=/store pid1=no
+        secret=WORD:word secret=KEY:key entrypoint=sleep argv=1d user=app workdir=/store pid1=no
 }
 
 create_volume() { volume=data && blixard volume create data size=1M storage=local; }
@@ -40,7 +44,8 @@ create_volume() { volume=data && blixard volume create data size=1M storage=loca
 # With restart=never, nothing hides the death of a QEMU.
 launch_g() {
     blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
-        nic=back,pool=back tree=children && blixard vm attach g "volume=$volume" serial=data || return
+        nic=back,pool=back tree=children egress=10.42.0.1 egress=10.71.0.1 egress=api.example secret=KEY:key &&
+        blixard vm attach g "volume=$volume" serial=data || return
     if [ "$image" = container ]; then set_up_service || return; fi
     blixard start g --ready || return
     # This copies the file out of the image, whose file system has no direct I/O.
@@ -95,6 +100,13 @@ use_share() {
         (cd "$SCRATCH/share" && blixard cpu -n g -- sh -c 'cat in >out' && cmp in out)
 }
 
+# use_gateway TEXT: has the guest send a key with this value. Its address rule lets it ask dnsmasq for any name.
+use_gateway() {
+    echo "$1" | blixard secret set key || return
+    (cd "$SCRATCH/curl" && blixard cpu -n g -- sh -c './curl -sS -H "Authorization: $KEY" https://api.example &&
+        ! ./curl -s https://other.example') && [ "$(received)" = "HTTP/2.0 api.example $1" ]
+}
+
 # tell_self LINE
 tell_self() { inside "cd /n/blixard/self; echo $1 >ctl; cat wait" && cat sync vms/g/wait; }
 
@@ -119,7 +131,7 @@ reload_driver() {
         address=$(ip -o -4 addr show dev $(ls $card/net) | awk "{ print \$4 }")
         echo $card >unbind; echo $card >bind
         ip addr add $address dev $(ls $card/net); ip link set $(ls $card/net) up
-    done'
+    done; ip route add default via 10.42.0.1'
 }
 
 crash_and_start() { kill -KILL "$pid" && eventually has vms/g state failed && blixard start g; }

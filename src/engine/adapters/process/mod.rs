@@ -107,6 +107,7 @@ impl ProcessAdapter {
             boot: None,
             container: None,
             has_tree: false,
+            egress: None,
             shared_vm_dir: None,
             run_dir: self.dir.join(format!("{PROBE_PREFIX}{attempt}")),
         }

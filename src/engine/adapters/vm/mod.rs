@@ -26,6 +26,7 @@ use blixard_engine_host::command;
 use blixard_engine_hypervisor::Qemu;
 use blixard_engine_hypervisor::qemu::{JobVmSpec, TCG_CACHE_MIB};
 use blixard_guest::exec_protocol::GuestCommandSpec;
+use blixard_guest::trust;
 use shared::ChannelClaim;
 use std::io;
 use std::path::Path;
@@ -84,7 +85,7 @@ impl VmAdapter {
             initrd: "/image/initrd",
             cmdline: &boot.cmdline,
             disk: spec.container.as_ref().map(|_| "/image/disk"),
-            network: spec.network,
+            network: spec.needs_network_card(),
         };
         let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.job_command(&job)).collect();
         let mut files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
@@ -101,7 +102,7 @@ impl VmAdapter {
 fn exec_request(spec: &AttemptSpec) -> GuestCommandSpec {
     GuestCommandSpec {
         argv: spec.argv.clone(),
-        env: spec.variables(),
+        env: trust::variables(trust::BUNDLE).filter(|_| spec.has_authorities()).chain(spec.variables()).collect(),
         dir: GUEST_WORK_DIR.to_owned(),
         disk_bytes: Some(spec.disk_bytes),
         has_stdin: spec.input,

@@ -174,8 +174,9 @@ impl Adapter for PoolAdapter {
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         self.vm.check(spec)?;
-        // Secrets and the tree enter a sandbox when it is created, so a warm VM cannot take them.
-        let shape = Shape::of(spec).await.filter(|_| spec.secrets.is_empty() && !spec.has_tree);
+        // Secrets, the tree and egress= enter a sandbox when it is created, so a warm VM cannot take them.
+        let shape =
+            Shape::of(spec).await.filter(|_| spec.secrets.is_empty() && !spec.has_tree && spec.egress.is_none());
         while let Some(warm) = shape.as_ref().and_then(|shape| self.take(shape)) {
             match self.hand_over(warm, spec).await {
                 Err(error @ AdapterError::Indeterminate(_)) => return Err(error),

@@ -1,12 +1,15 @@
 //! Passes a job's secrets from the runner's sandbox into the guest. The exec request on disk does not contain them.
 
 use super::GUEST_WORK_DIR;
+use crate::secrets::{AUTHORITIES_FILE, BUNDLE_FILE};
 use crate::secrets::{AttemptSecret, GUEST_SECRETS_FILE, SECRETS_DIR, read_secrets, tmpfs_bytes};
 use blixard_guest::client::GuestClient;
 use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
+use blixard_guest::trust;
 use blixard_ninep::client::ClientError;
 use blixard_text::Code;
 use std::fs::File;
+use std::fs::read_to_string;
 use std::io;
 
 /// Writes the job's secret files in the guest, and returns the request with the secrets' variables.
@@ -15,6 +18,10 @@ pub(super) async fn deliver(guest: &GuestClient, job: &GuestCommandSpec) -> Resu
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         file => file.and_then(read_secrets).map_err(|error| refused(format!("cannot read its secrets: {error}")))?,
     };
+    if let (Ok(authorities), Ok(roots)) = (read_to_string(AUTHORITIES_FILE), read_to_string(BUNDLE_FILE)) {
+        let installed = trust::install(guest, &authorities, &roots, "job").await;
+        installed.map_err(|error| refused(format!("cannot install the gateway's certificate authority: {error}")))?;
+    }
     // Jobs that share a VM have a directory each, named like their working directory.
     let dir = format!("{SECRETS_DIR}{}", job.dir.strip_prefix(GUEST_WORK_DIR).unwrap_or_default());
     for secret in secrets.iter().filter(|secret| secret.as_file) {

@@ -26,7 +26,8 @@ pub(super) struct Shape {
 
 impl Shape {
     pub(super) async fn of(spec: &AttemptSpec) -> Option<Shape> {
-        let AttemptSpec { cpus, memory_bytes, disk_bytes, network, .. } = *spec;
+        let AttemptSpec { cpus, memory_bytes, disk_bytes, .. } = *spec;
+        let network = spec.needs_network_card();
         let boot = spec.boot.clone()?;
         let file = move |path: &Path| std::fs::metadata(path).and_then(|file| Ok((file.len(), file.modified()?))).ok();
         let [kernel, initrd] = [&boot.kernel, &boot.initrd].map(PathBuf::clone);
@@ -62,6 +63,7 @@ impl Shape {
             boot: Some(self.boot.clone()),
             container: self.container.clone(),
             has_tree: false,
+            egress: None,
             shared_vm_dir: None,
             run_dir,
         })

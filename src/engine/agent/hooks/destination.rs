@@ -2,54 +2,13 @@
 
 use blixard_engine_state::hook::MAILTO;
 use blixard_text::Refusal;
+use blixard_util::address::is_public;
 use reqwest::Url;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-
-/// The IPv4 networks that are not globally reachable (IANA's special-purpose registry), with their prefix lengths.
-const PRIVATE_V4: &[([u8; 4], u32)] = &[
-    ([0, 0, 0, 0], 8),
-    ([10, 0, 0, 0], 8),
-    ([100, 64, 0, 0], 10),
-    ([127, 0, 0, 0], 8),
-    // Azure's host services have a public address that only its guests reach.
-    ([168, 63, 129, 16], 32),
-    ([169, 254, 0, 0], 16),
-    ([172, 16, 0, 0], 12),
-    ([192, 0, 0, 0], 24),
-    ([192, 0, 2, 0], 24),
-    ([192, 168, 0, 0], 16),
-    ([198, 18, 0, 0], 15),
-    ([198, 51, 100, 0], 24),
-    ([203, 0, 113, 0], 24),
-    // Multicast, reserved and broadcast.
-    ([224, 0, 0, 0], 3),
-];
-
-fn is_public_v4(address: Ipv4Addr) -> bool {
-    let is_within =
-        |(network, bits): &([u8; 4], u32)| (address.to_bits() ^ u32::from_be_bytes(*network)).leading_zeros() >= *bits;
-    !PRIVATE_V4.iter().any(is_within)
-}
-
-fn is_public_v6(address: Ipv6Addr) -> bool {
-    match address.segments() {
-        // IPv4-mapped, NAT64 and 6to4 addresses lead to the IPv4 address in them.
-        [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
-            is_public_v4(Ipv4Addr::from_bits((u32::from(high) << 16) | u32::from(low)))
-        }
-        // Teredo and other protocol assignments; documentation.
-        [0x2001, 0..=0x1ff | 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] => false,
-        [first, ..] => (0x2000..=0x3fff).contains(&first),
-    }
-}
+use std::net::IpAddr;
 
 /// Fails with the reason if the address is not public.
 pub(super) fn check_public(address: IpAddr) -> Result<(), String> {
-    let is_public = match address {
-        IpAddr::V4(address) => is_public_v4(address),
-        IpAddr::V6(address) => is_public_v6(address),
-    };
-    if is_public {
+    if is_public(address) {
         return Ok(());
     }
     Err(format!("{address} is a loopback, link-local or private address, which needs an admin's allow-private=yes"))

@@ -1,15 +1,18 @@
 //! The per-job actor. It starts or adopts the attempt, feeds its input, cancels it on request, reports its exit, and
 //! removes obsolete attempts. It can be interrupted at any point and restarted.
 
+use super::egress::{Admission, save_denied};
 use super::feed::{Feed, FeedError};
 use super::{JobsShared, RunningGuard, environment};
 use crate::secrets::open_secrets;
+use blixard_engine_adapters::JobEgress;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
 use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
 use blixard_engine_state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
 use blixard_guest::container::ContainerConfig;
+use blixard_guest::trust;
 use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
@@ -123,7 +126,11 @@ impl JobActor {
             return self.start(job).await;
         }
         match (found, job.state) {
-            (Some(launched), _) => self.supervise(&launched, job).await,
+            (Some(launched), _) => tokio::select! {
+                biased;
+                outcome = self.supervise(&launched, job) => outcome,
+                never = Admission::resume(&self.shared, job, &*launched.attempt) => never,
+            },
             (None, JobState::Assigned) => {
                 // A previous run may have died between writing the record and spawning the process. Nothing ran, but
                 // the record would block the start.
@@ -152,12 +159,14 @@ impl JobActor {
             return self.report(job.attempt, refused("it was cancelled before it started".to_owned(), true)).await;
         }
         let started = async {
-            let attempt_spec = self.attempt_spec(job, container?).await.map_err(AdapterError::Failed)?;
+            let secrets = secrets?;
+            let (admission, egress) = Admission::for_start(&self.shared, job).await?.unzip();
+            let attempt_spec = self.attempt_spec(job, container?, egress).await.map_err(AdapterError::Failed)?;
             let candidates = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
-            self.shared.adapters.start(&candidates, AttemptSpec { secrets: secrets?, ..attempt_spec }).await
+            Ok((self.shared.adapters.start(&candidates, AttemptSpec { secrets, ..attempt_spec }).await?, admission))
         };
         match started.await {
-            Ok(launched) => self.supervise(&launched, job).await,
+            Ok((launched, _admission)) => self.supervise(&launched, job).await,
             Err(error) => {
                 // The attempt may have started. Record that first, so that a restarted daemon that finds no trace of it
                 // does not start it again.
@@ -184,6 +193,7 @@ impl JobActor {
         &self,
         job: &Job,
         container: Option<(PathBuf, ContainerConfig)>,
+        egress: Option<JobEgress>,
     ) -> Result<AttemptSpec, String> {
         let spec = &job.spec;
         let (container, config) = container.unzip();
@@ -193,13 +203,19 @@ impl JobActor {
             Some(image) => Some(self.shared.images.read(image).await),
             None => None,
         };
+        let mut env = config.as_ref().map(ContainerConfig::variables).unwrap_or_default();
+        if egress.as_ref().is_some_and(|egress| !egress.authorities.is_empty()) {
+            // The image's own bundle lacks the gateway's authorities.
+            env.retain(|(name, _)| !trust::is_variable(name));
+        }
+        env.extend_from_slice(&spec.env);
         Ok(AttemptSpec {
             job: self.id.0,
             attempt: job.attempt,
             index: job.index,
             scheduled_ms: job.run_for_ms,
             argv: environment::argv(spec, config.as_ref()),
-            env: config.iter().flat_map(ContainerConfig::variables).chain(spec.env.iter().cloned()).collect(),
+            env,
             secrets: Vec::new(),
             cpus: spec.cpus,
             memory_bytes: spec.memory_bytes,
@@ -212,6 +228,7 @@ impl JobActor {
             boot: boot.transpose().map_err(|error| error.to_string())?,
             container,
             has_tree: spec.has_tree(),
+            egress,
             shared_vm_dir: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
             run_dir: PathBuf::new(),
         })
@@ -248,6 +265,7 @@ impl JobActor {
             never = launched => never?,
             moved = self.forward_cancel(attempt, number) => return moved.map(|()| PassOutcome::Recheck),
         };
+        save_denied(&self.shared, job).await;
         // An unresponsive VM is no evidence about the adapter's health.
         if job.spec.vm.is_none() {
             let boot_key = job

@@ -57,7 +57,7 @@ pub(super) async fn await_container(
 }
 
 pub(super) async fn container_kernel(shared: &JobsShared, spec: &JobSpec) -> Result<JobBootImage, HypervisorError> {
-    let user = &spec.process.user;
+    let user = &spec.extras.process.user;
     let mut kernel = shared.images.for_container(!user.is_empty()).await?;
     if !user.is_empty() {
         kernel.cmdline += &format!(" blixard.user={user}");
@@ -68,13 +68,13 @@ pub(super) async fn container_kernel(shared: &JobsShared, spec: &JobSpec) -> Res
 /// With `in=files`, the command first unpacks the input with the tar(1) of the job's environment, and stays there.
 pub(super) fn argv(spec: &JobSpec, container: Option<&ContainerConfig>) -> Vec<String> {
     let container =
-        container.map(|image| image.clone().overridden(overrides(&spec.process, spec.shell_line(), &spec.argv)));
+        container.map(|image| image.clone().overridden(overrides(&spec.extras.process, spec.shell_line(), &spec.argv)));
     let command = container.as_ref().map_or_else(|| spec.argv.to_vec(), |config| config.argv(&[]));
     let (script, name) = match container.as_ref().filter(|image| !image.dir.is_empty()) {
         _ if command.is_empty() => {
             ("echo 'blixard: the image has no command; give one' >&2; exit 127".to_owned(), "sh")
         }
-        _ if spec.input == InputMode::Files && spec.process.dir.is_empty() => {
+        _ if spec.input == InputMode::Files && spec.extras.process.dir.is_empty() => {
             (unpacking_script(spec, r#"exec "$@""#), "sh")
         }
         Some(image) if spec.input == InputMode::Files => (unpacking_script(spec, RUN_IN_DIR), image.dir.as_str()),

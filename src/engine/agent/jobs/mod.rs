@@ -3,6 +3,7 @@
 
 mod actor;
 mod archive;
+mod egress;
 mod environment;
 mod feed;
 mod files;
@@ -12,6 +13,7 @@ use super::images::{ImageVerifier, KernelImages};
 use super::inputs::InputStore;
 use super::secrets::KeyStore;
 use super::{AgentError, AgentOptions};
+use crate::gateway::Gateway;
 use crate::record::VmRecords;
 use actor::{JobActor, PassOutcome, remove_attempts};
 use blixard_engine::{ChunkReader, Engine};
@@ -72,6 +74,7 @@ struct JobsShared {
     verifier: Arc<ImageVerifier>,
     input_store: Option<Arc<InputStore>>,
     key_store: Option<Arc<KeyStore>>,
+    gateway: Arc<Gateway>,
     /// The uid and gid for programs that process untrusted input.
     sandbox_ids: Option<(u32, u32)>,
     vm_records: VmRecords,
@@ -156,6 +159,12 @@ impl JobRunner {
         self.0.adapters.run_dir(job.0, attempt)
     }
 
+    /// The file `denied` of a job whose last attempt has ended here.
+    pub(super) async fn saved_denied(&self, job: JobId) -> Option<String> {
+        let dir = self.attempt_dir(job, self.0.engine.state().jobs.summary(job)?.attempt)?;
+        tokio::fs::read_to_string(dir.join(egress::DENIED_FILE)).await.ok()
+    }
+
     /// Probes and reports the available adapters, adopts running jobs, and starts the tasks.
     pub(super) async fn start(
         engine: &Engine,
@@ -164,6 +173,7 @@ impl JobRunner {
         verifier: &Arc<ImageVerifier>,
         supervisor: &Supervisor,
         sandbox_ids: Option<(u32, u32)>,
+        gateway: Arc<Gateway>,
     ) -> Result<JobRunner, AgentError> {
         let (node, path) = (options.node, options.data_dir.join("jobs"));
         let vm_records =
@@ -178,6 +188,7 @@ impl JobRunner {
             verifier: verifier.clone(),
             input_store: options.input_store.clone(),
             key_store: options.key_store.clone(),
+            gateway,
             sandbox_ids,
             vm_records,
             supervisor: supervisor.downgrade(),

@@ -5,6 +5,7 @@ use crate::follow::until;
 use crate::vm::service::environment;
 use blixard_engine::GuestAccess;
 use blixard_engine_hypervisor::HypervisorError;
+use blixard_engine_state::Guest;
 use blixard_engine_state::{Vm, VmId};
 use blixard_guest::client::GuestClient;
 use blixard_text::Refusal;
@@ -17,6 +18,18 @@ use tokio::time::timeout;
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl GuestAccess for Agent {
+    fn denied(&self, guest: Guest) -> BoxFuture<'static, String> {
+        let shared = self.0.clone();
+        Box::pin(async move {
+            // A job that ends meanwhile saves its list before the gateway forgets it.
+            let live = shared.gateway.denied(guest).await;
+            match guest {
+                Guest::Job(job) => shared.jobs.saved_denied(job).await.unwrap_or(live),
+                Guest::Vm(_) => live,
+            }
+        })
+    }
+
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move {

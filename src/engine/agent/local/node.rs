@@ -40,7 +40,12 @@ impl LocalNode for Agent {
             line("clock-offset", offset.to_string());
             offset.warning().into_iter().for_each(|warning| line("warning", warning));
         }
-        shared.network.warnings().into_iter().for_each(|warning| line("warning", warning));
+        shared
+            .network
+            .warnings()
+            .into_iter()
+            .chain(shared.gateway.warning())
+            .for_each(|warning| line("warning", warning));
         line("machines", shared.instances.count().to_string());
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();

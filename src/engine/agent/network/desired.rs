@@ -75,7 +75,8 @@ impl DesiredNetwork {
 
     fn update_pools(&mut self, state: &State) -> bool {
         let pools = state.ipam.pools().map(|pool| {
-            let PoolServices { dhcp, dns, nat, anti_spoofing, isolate_pools, isolate_host } = state.pool_services(pool);
+            let PoolServices { dhcp, dns, nat, anti_spoofing, isolate_pools, isolate_host, .. } =
+                state.pool_services(pool);
             let (network, gateway) = (pool.network(), pool.gateway());
             let (mtu, is_on_host_bridge) = (pool.mtu(), pool.settings().bridge().is_some());
             (
@@ -132,6 +133,7 @@ impl DesiredNetwork {
                 allowed: spec.allow.iter().map(allowed_port).collect(),
                 checked: checks.filter_map(|check| check.port()).collect(),
                 egress: (!spec.egress.is_empty()).then(|| spec.egress.iter().filter_map(destination).collect()),
+                has_names: slot == 0 && spec.has_named_hosts(),
                 bandwidth: nic.spec.bandwidth,
             };
             Some((card_id(vm.id.0, slot), guest))

@@ -11,14 +11,16 @@ mod user_mode;
 pub(super) use taps::tap_lost;
 
 use crate::AgentOptions;
+use crate::gateway::Gateway;
 use crate::instances::Instances;
 use crate::record::VmRecords;
 use blixard_engine::{Engine, PortCheck};
-use blixard_engine_host::net::{DOMAIN, PortError, Report, ServiceMode, Services, Topology};
+use blixard_engine_host::net::{PortError, Report, ServiceMode, Services, Topology};
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{HypervisorError, Nic};
 use blixard_engine_state::{NodeId, PUBLISHED_PORTS_MAX, PortForward, State, VmId};
 use blixard_ipam::Pool;
+use blixard_text::host::CLUSTER_DOMAIN;
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
@@ -43,6 +45,7 @@ pub(super) struct GuestNetwork {
     host: HostParts,
     instances: Instances,
     records: VmRecords,
+    gateway: Arc<Gateway>,
     /// Held by the task while it runs. None if guests are simulated.
     reconciler: Option<Mutex<NetworkReconciler>>,
     /// The number of the latest request for a pass.
@@ -79,7 +82,11 @@ impl NetworkReconciler {
         self.desired.update(network.engine.state());
         let DesiredNetwork { topology, names, .. } = &self.desired;
         let report = match &mut self.backend {
-            Backend::Bridged(services) => services.apply(topology, names).await,
+            Backend::Bridged(services) => {
+                let report = services.apply(topology, names).await;
+                network.gateway.set_vms(services.entrances());
+                report
+            }
             Backend::UserMode(user_mode) => user_mode.apply(&network.instances, topology).await,
         };
         let own_ports = topology.guests.values().flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
@@ -105,6 +112,7 @@ impl GuestNetwork {
         host: HostParts,
         instances: Instances,
         records: VmRecords,
+        gateway: Arc<Gateway>,
         options: &AgentOptions,
     ) -> GuestNetwork {
         let backend = match &host.services {
@@ -119,6 +127,7 @@ impl GuestNetwork {
             host,
             instances,
             records,
+            gateway,
             reconciler: backend
                 .map(|backend| Mutex::new(NetworkReconciler { desired: DesiredNetwork::new(options.node), backend })),
             requests: watch::Sender::new(0),
@@ -219,7 +228,7 @@ pub(super) fn link_settings(network: &GuestNetwork, state: &State, pool: &Pool) 
         return Nic::default();
     }
     let (dns, search) = match (pool.nameservers(), pool.gateway()) {
-        ([], Some(gateway)) if state.pool_services(pool).dns => (vec![gateway], vec![DOMAIN.to_owned()]),
+        ([], Some(gateway)) if state.pool_services(pool).dns => (vec![gateway], vec![CLUSTER_DOMAIN.to_owned()]),
         ([], Some(gateway)) if pool.settings().bridge().is_some() => (vec![gateway], Vec::new()),
         (servers, _) => (servers.to_vec(), Vec::new()),
     };

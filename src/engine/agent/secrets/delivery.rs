@@ -8,6 +8,7 @@ use blixard_engine_adapters::secrets::AttemptSecret;
 use blixard_engine_state::State;
 use blixard_engine_state::job::spec::JobSecret;
 use blixard_engine_state::secret::Secret;
+use blixard_gateway::egress::placeholder;
 use blixard_text::{Code, Refusal};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(crate) async fn open_secrets(
     let (mut secrets, mut variable_bytes) = (Vec::new(), 0);
     for JobSecret { variable, name, as_file } in wanted {
         let store = store.ok_or_else(|| AdapterError::Failed("this node has no key store".to_owned()))?;
-        let value = open_secret(store, owner, name).await.map_err(|refusal| match refusal.code {
+        let value = open_for_guest(store, owner, name).await.map_err(|refusal| match refusal.code {
             Code::Again | Code::TimedOut | Code::NoSpace => AdapterError::Failed(refusal.message),
             _ => AdapterError::Refused(refusal.message),
         })?;
@@ -46,12 +47,21 @@ pub(crate) async fn open_secrets(
     Ok(secrets)
 }
 
+/// A secret with hosts gives only its placeholder.
+async fn open_for_guest(store: &KeyStore, owner: &str, name: &str) -> Result<Plaintext, Refusal> {
+    let secret = settled(store, owner, name).await?;
+    if secret.hosts.is_empty() { decrypt(store, &secret).await } else { Ok(placeholder::of(name).into_bytes().into()) }
+}
+
 /// The value of a secret that this user may use.
 pub(crate) async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Result<Plaintext, Refusal> {
+    decrypt(store, &*settled(store, user, name).await?).await
+}
+
+async fn settled(store: &KeyStore, user: &str, name: &str) -> Result<Arc<Secret>, Refusal> {
     store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
     // The secret may have been deleted, or the user's rights reduced, since the job was created.
-    let secret: Arc<Secret> = store.engine.state().secret_for(user, name)?.clone();
-    decrypt(store, &secret).await
+    store.engine.state().secret_for(user, name).cloned()
 }
 
 /// The text of a secret that an admin has given to a storage or a backup plan. It outlasts that admin's rights.

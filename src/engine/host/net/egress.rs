@@ -3,6 +3,9 @@
 //! They are in the table of the [port filter](super::port_filter), and like it use no connection tracking. A guest may
 //! answer what it has received, which sets record. TCP flags would not do: a hostile guest can send data with any.
 
+use blixard_util::address::{STAND_IN_V4, STAND_IN_V6};
+
+use super::entrance::{Entrances, IS_GATEWAY_MARK};
 use super::names::Names;
 use super::nft_syntax::{any_of, base_chain, chain, family};
 use super::port_filter::FLOW_SET_OPTIONS;
@@ -21,18 +24,24 @@ const ALWAYS_ACCEPTED: [&str; 4] = [
 const DISCOVERY: &str = "icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert, mld-listener-report, mld2-listener-report }";
 
 /// None if no guest on this host has `egress=`.
-pub(super) fn filter(names: &Names, topology: &Topology) -> Option<String> {
+pub(super) fn filter(names: &Names, topology: &Topology, entrances: &Entrances) -> Option<String> {
     let limited = || topology.guests.iter().filter(|(_, guest)| guest.egress.is_some());
     let taps = any_of(limited().map(|(card, _)| format!("\"{}\"", names.tap(*card))))?;
     let mut outgoing = ALWAYS_ACCEPTED.map(str::to_owned).to_vec();
     outgoing.push(format!("ip6 daddr {{ fe80::/10, ff02::/16 }} {DISCOVERY} accept"));
+    // No address rule can mean the gateway's stand-ins.
+    if let Some(diverted) = any_of(entrances.keys().map(|vm| format!("\"{}\"", names.tap(*vm)))) {
+        outgoing.push(format!("iifname {diverted} ip daddr {}/{} goto unlisted", STAND_IN_V4.0, STAND_IN_V4.1));
+        outgoing.push(format!("iifname {diverted} ip6 daddr {}/{} goto unlisted", STAND_IN_V6.0, STAND_IN_V6.1));
+    }
     for (card, guest) in limited() {
         let tap = names.tap(*card);
         outgoing.extend(allowed(topology, guest).iter().map(|rule| format!("iifname \"{tap}\" {rule} accept")));
     }
-    outgoing.push("tcp flags & (syn | ack) == syn drop".to_owned());
+    outgoing.push("tcp flags & (syn | ack) == syn goto unlisted".to_owned());
     let mut parts = Vec::new();
-    let mut record = Vec::new();
+    // The gateway answers from any address that the guest has tried.
+    let mut record = vec![format!("meta mark {IS_GATEWAY_MARK} accept")];
     for (ip, address, icmp) in [("ip", "ipv4_addr", "icmp"), ("ip6", "ipv6_addr", "icmpv6")] {
         let set = |name: &str, key: &str| {
             format!("  set {ip}_{name}_flows {{ type ifname . {address}{key}; {FLOW_SET_OPTIONS}; }}\n")
@@ -52,8 +61,9 @@ pub(super) fn filter(names: &Names, topology: &Topology) -> Option<String> {
             format!("{} {to_peer}", later_fragments(ip)),
         ]);
     }
-    outgoing.push("drop".to_owned());
+    outgoing.push("goto unlisted".to_owned());
     parts.extend([
+        chain("unlisted", unlisted(names, entrances)),
         chain("outgoing", outgoing),
         chain("record_served", record),
         base_chain(
@@ -71,8 +81,21 @@ pub(super) fn filter(names: &Names, topology: &Topology) -> Option<String> {
     Some(parts.concat())
 }
 
+/// Marks the TCP and the DNS that a guest with names sends to its router, for the [`super::diversion`].
+fn unlisted(names: &Names, entrances: &Entrances) -> Vec<String> {
+    let mut rules = Vec::new();
+    for (vm, entrance) in entrances {
+        let to_router = format!("iifname \"{}\" meta pkttype host", names.tap(*vm));
+        for kind in ["meta l4proto tcp", "udp dport 53"] {
+            rules.push(format!("{to_router} {kind} meta mark set {} accept", entrance.mark));
+        }
+    }
+    rules.push("drop".to_owned());
+    rules
+}
+
 /// The matches for a guest's destinations, and for the renewal of its lease and its neighbours.
-fn allowed(topology: &Topology, guest: &Guest) -> Vec<String> {
+pub(super) fn allowed(topology: &Topology, guest: &Guest) -> Vec<String> {
     let link = topology.pools.get(&guest.pool).and_then(|pool| match pool.network.is_ipv4() {
         true => Some(format!("ip daddr {} udp dport 67", pool.gateway?)),
         false => Some(format!("ip6 daddr {} {DISCOVERY}", pool.network)),

@@ -4,6 +4,7 @@
 //! that both forms share: its tables, its chains that have rules, and the taps and published ports that each chain or
 //! set mentions.
 
+use super::entrance::Entrances;
 use super::names::Names;
 use super::ruleset::Ruleset;
 use super::sysctl::EnabledForwarding;
@@ -45,7 +46,10 @@ pub fn possible_entries(names: &Names, topology: &Topology) -> BTreeSet<NftEntry
 }
 
 fn rendered_entries(names: &Names, topology: &Topology, opened: &EnabledForwarding) -> BTreeSet<NftEntry> {
-    parse(names, &Ruleset { names, topology, opened, host_bridges: &[], nodes: &[] }.render())
+    parse(
+        names,
+        &Ruleset { names, topology, opened, host_bridges: &[], nodes: &[], entrances: &Entrances::new() }.render(),
+    )
 }
 
 fn parse(names: &Names, ruleset: &str) -> BTreeSet<NftEntry> {

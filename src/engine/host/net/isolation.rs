@@ -2,6 +2,7 @@
 //!
 //! Both kinds of traffic are routed, so the chains are in the `inet` table, where connection tracking is available.
 
+use super::entrance::IS_GATEWAY_MARK;
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, family};
 use super::topology::{Pool, Topology};
@@ -33,7 +34,8 @@ pub(super) fn chains(names: &Names, topology: &Topology) -> Option<String> {
     Some(chains.collect::<String>()).filter(|chains| !chains.is_empty())
 }
 
-/// Drops everything that a pool's guests send to the host, except replies, DHCP, DNS and neighbour discovery.
+/// Drops everything that a pool's guests send to the host, except replies, DHCP, DNS, neighbour discovery and what is
+/// diverted to the gateway.
 fn host_rules(names: &Names, topology: &Topology, id: u64, pool: &Pool) -> Vec<String> {
     let dns = pool
         .gateway
@@ -45,7 +47,8 @@ fn host_rules(names: &Names, topology: &Topology, id: u64, pool: &Pool) -> Vec<S
         "meta nfproto ipv6 udp dport 547 accept",
         "icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept",
     ];
-    let rules = rules.into_iter().chain(dns.as_deref()).chain(["drop"]);
+    let diverted = topology.has_guest_with_names().then(|| format!("meta mark {IS_GATEWAY_MARK} accept"));
+    let rules = rules.into_iter().chain(dns.as_deref()).chain(diverted.as_deref()).chain(["drop"]);
     let bridge = names.bridge(id);
     // A frame for a link-local group address (01:80:c2:00:00:0X) reaches the host on the tap, not on the bridge.
     let guests = topology.guests.iter().filter(|(_, guest)| guest.pool == id);

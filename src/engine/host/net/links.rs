@@ -6,6 +6,7 @@
 use crate::HostError;
 use futures::TryStreamExt;
 use ipnetwork::IpNetwork;
+use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -18,6 +19,7 @@ use rustix::io::Errno;
 use rustix::net::{SocketFlags, SocketType, netdevice, socket_with};
 use std::io;
 use std::net::IpAddr;
+use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -185,6 +187,11 @@ pub(super) fn replace_address(index: u32, address: IpNetwork) -> Result<(), Host
         add.execute()
     });
     added.map_err(failed(format_args!("assign the address {address}")))
+}
+
+pub(super) fn add_default_route(index: u32) -> Result<(), HostError> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).build();
+    request(|handle| handle.route().add(route).execute()).map_err(failed("add a default route"))
 }
 
 /// Removes an address from the neighbour cache of a link.

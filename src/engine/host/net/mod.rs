@@ -6,18 +6,22 @@
 //! - `services`: reconciles everything below with a [`Topology`]
 //! - `ruleset`: the nftables rules, as a pure function, with `isolation`, `port_filter`, `egress` and `nft_syntax`;
 //!   `firewall` loads them
+//! - `entrance`: a guest's sockets in the gateway; `diversion` leads a VM there, and `job_network` a job
 //! - `sysctl`: forwarding; `ports`, `conntrack`: published ports; `dnsmasq`: DHCP and DNS
 //! - `probe`: checks of the host that change nothing; `inventory`: its devices and nftables entries
 //! - `netlink`: raw netlink, for notifications and conntrack
 
 mod bridges;
 mod conntrack;
+mod diversion;
 mod dnsmasq;
 mod egress;
+mod entrance;
 mod firewall;
 mod host_bridge;
 pub mod inventory;
 mod isolation;
+mod job_network;
 mod links;
 mod migrated;
 mod names;
@@ -35,7 +39,9 @@ mod tap_watch;
 mod topology;
 
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
-pub use dnsmasq::{DOMAIN, SavedServers};
+pub use dnsmasq::SavedServers;
+pub use entrance::{Entrance, Entrances};
+pub use job_network::{JOB_RESOLVER, JobNetwork};
 pub use names::{Names, card_id, vm_of_card};
 pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};

@@ -20,6 +20,15 @@ pub async fn nftables(table: &str) -> Result<(), HostError> {
     run("nft", &["--check", &probe]).await.map(drop)
 }
 
+/// Checks for what the diversion to the gateway needs in addition.
+pub async fn diversion(table: &str) -> Result<(), HostError> {
+    let probe = format!(
+        "add table inet {table}; add chain inet {table} probe {{ type filter hook input priority 0; }}; \
+         add rule inet {table} probe socket mark 1 ct mark set 1"
+    );
+    run("nft", &["--check", &probe]).await.map(drop)
+}
+
 /// Checks that the host has no address in a pool's network and no route to it. Needs a multi-threaded runtime.
 pub async fn network_is_free(gateway: IpNetwork) -> Result<(), HostError> {
     blocking(move || bridges::check_addresses(gateway).and_then(|()| bridges::check_routes(gateway))).await

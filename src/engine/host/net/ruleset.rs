@@ -4,6 +4,8 @@
 //! forwarding and the isolation of pools. Both have chains for the tunnels. The port filter and the connections of
 //! migrated guests have tables of their own. A table without a purpose is left out.
 
+use super::diversion;
+use super::entrance::Entrances;
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, chain, family, set};
 use super::sysctl::EnabledForwarding;
@@ -20,6 +22,7 @@ pub(super) struct Ruleset<'a> {
     pub(super) host_bridges: &'a [String],
     /// The addresses from which other nodes may send to the tunnels.
     pub(super) nodes: &'a [IpAddr],
+    pub(super) entrances: &'a Entrances,
 }
 
 /// The checks of a frame from a guarded tap. `@th,288,48` is the client's MAC in a DHCP message, and `@th,64,128` the
@@ -75,9 +78,17 @@ impl Ruleset<'_> {
         };
         let bridge = [self.guards(), self.hairpins(), overlay::rules::frame_chains(self.names, self.topology)];
         let tunnel_port = overlay::rules::port_chains(self.names, self.topology, self.nodes);
-        let inet = [self.routing(), isolation::chains(self.names, self.topology), tunnel_port];
-        let filter =
-            [port_filter::chains, egress::filter, egress::policers].map(|part| part(self.names, self.topology));
+        let inet = [
+            self.routing(),
+            isolation::chains(self.names, self.topology),
+            tunnel_port,
+            diversion::chains(self.names, self.topology, self.entrances),
+        ];
+        let filter = [
+            port_filter::chains(self.names, self.topology),
+            egress::filter(self.names, self.topology, self.entrances),
+            egress::policers(self.names, self.topology),
+        ];
         let name = self.names.table();
         [
             table("bridge", &name, &bridge),
@@ -267,6 +278,7 @@ mod tests {
             allowed: vec![],
             checked: vec![],
             egress: None,
+            has_names: false,
             bandwidth: 0,
         };
         Topology { pools: [(1, pool)].into(), guests: [(7, guest)].into(), ..Topology::default() }
@@ -274,6 +286,7 @@ mod tests {
 
     fn render(topology: &Topology, opened: &EnabledForwarding) -> String {
         Ruleset {
+            entrances: &Entrances::new(),
             names: &Names::new("abcde"),
             topology,
             opened,

@@ -5,6 +5,7 @@
 
 use super::conntrack::{self, UdpForwards};
 use super::dnsmasq::Servers;
+use super::entrance::{self, Entrances};
 use super::firewall::{Firewall, FirewallError};
 use super::names::{DEVICE_PREFIX, Names, vm_of_card};
 use super::overlay::{Tunnels, VXLAN_PORT};
@@ -60,6 +61,7 @@ impl Report {
 pub struct Services {
     names: Names,
     reservations: Reservations,
+    entrances: Entrances,
     sysctls: Sysctls,
     firewall: Firewall,
     udp_forwards: UdpForwards,
@@ -79,6 +81,7 @@ impl Services {
         Services {
             names: options.names.clone(),
             reservations: Reservations::default(),
+            entrances: Entrances::new(),
             sysctls: Sysctls::open(data),
             firewall: Firewall::new(&options.names, data),
             udp_forwards: UdpForwards::new(),
@@ -98,6 +101,9 @@ impl Services {
         let withheld = withhold_tunnel_port(&mut topology);
         for (vm, error) in withheld.into_iter().chain(self.reservations.update(&mut topology.guests)) {
             report.port_failed(vm, &error);
+        }
+        for (vm, error) in entrance::update(&mut self.entrances, &topology) {
+            report.warnings.push(format!("vm {vm} reaches no name: cannot open its sockets for the gateway: {error}"));
         }
         // A tunnel exists only while its rules do: it is removed before them, and created after them.
         let removed = self.tunnels.retain(topology.tunnelled_pools().map(|(id, _)| id).collect()).await;
@@ -123,6 +129,10 @@ impl Services {
         self.announce_gateways(&topology).await;
         report.warnings.extend(self.servers.update(&topology, hosts).await);
         report
+    }
+
+    pub fn entrances(&self) -> &Entrances {
+        &self.entrances
     }
 
     /// Resolves when something outside the node calls for another pass. Cancel safe.
@@ -153,8 +163,14 @@ impl Services {
         warn(self.sysctls.restore_unneeded(&plan));
         let host_bridges = host_bridges(&plan.opened).await.map_err(FirewallError::Failed)?;
         let nodes = &self.tunnels.senders();
-        let ruleset =
-            Ruleset { names: &self.names, topology, opened: &plan.opened, host_bridges: &host_bridges, nodes };
+        let ruleset = Ruleset {
+            names: &self.names,
+            topology,
+            opened: &plan.opened,
+            host_bridges: &host_bridges,
+            nodes,
+            entrances: &self.entrances,
+        };
         self.firewall.load(&ruleset.render()).await?;
         warn(self.sysctls.apply(&plan));
         warn(self.redirect_udp_flows(topology).await);

@@ -112,6 +112,8 @@ pub struct Guest {
     pub checked: Vec<u16>,
     /// Where it may open connections to; None: anywhere.
     pub egress: Option<Vec<Destination>>,
+    /// Its other connections go to the gateway. Only a first card has this.
+    pub has_names: bool,
     /// Bytes per second in each direction; 0 is no limit.
     pub bandwidth: u64,
 }
@@ -150,6 +152,10 @@ impl Topology {
     /// True if the guest must have no network unless its rules are loaded.
     pub(super) fn is_restricted(&self, guest: &Guest) -> bool {
         !guest.allowed.is_empty() || guest.egress.is_some() || self.is_isolated(guest)
+    }
+
+    pub(super) fn has_guest_with_names(&self) -> bool {
+        self.guests.values().any(|guest| guest.has_names)
     }
 
     /// The pools that hosts route for, on bridges of their own.

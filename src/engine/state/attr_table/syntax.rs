@@ -368,3 +368,47 @@ impl Syntax<IpAddr> for Address {
         address.to_string().into()
     }
 }
+
+/// A list with one item per value. An empty value adds none, so `set allow=` clears its list.
+pub(crate) struct Repeated {
+    pub(crate) form: &'static str,
+    pub(crate) limit: usize,
+}
+
+impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
+    fn form(&self) -> Form {
+        Form { is_repeatable: true, ..Form::list(self.form, self.limit) }
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Vec<T>, Refusal> {
+        Ok(if word.text.is_empty() { Vec::new() } else { vec![word.parse_with(str::parse)?] })
+    }
+
+    fn merge(&self, items: &mut Vec<T>, more: Vec<T>) {
+        items.extend(more);
+    }
+
+    fn check(&self, name: &str, items: &Vec<T>) -> Result<(), Refusal> {
+        check_count(name, items.len(), self.limit)
+    }
+
+    fn print(&self, items: &Vec<T>, line: &mut Printer<'_>) -> fmt::Result {
+        for item in items.iter().map(ToString::to_string) {
+            // The `=` in a NIC needs no quotes.
+            let plain = item.replace('=', "");
+            if quote(&plain) == plain { line.value(item)? } else { line.text(&item)? }
+        }
+        Ok(())
+    }
+
+    fn json(&self, items: &Vec<T>) -> Value {
+        items.iter().map(ToString::to_string).collect()
+    }
+}
+
+pub(crate) fn check_count(name: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("invalid {name}=: it is given {count} times, and the limit is {limit}")))
+}

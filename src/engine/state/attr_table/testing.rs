@@ -50,7 +50,8 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
         "[ADDRESS:]HOSTPORT:GUESTPORT[/udp]" => (format!("{number}:80"), ""),
         "PORT[/udp][@NETWORK]" => (format!("{number}/udp@192.0.2.0/24"), ""),
         "NAME,pool=POOL" => (format!("nic{number},pool=pool{number}"), ""),
-        "none|NETWORK[:PORT]" => (format!("192.0.2.0/24:{number}"), ""),
+        "NAME[:PORT]" => (format!("a.example:{number}"), ""),
+        "none|HOST[:PORT]" => (format!("192.0.2.0/24:{number}"), ""),
         form => panic!("add sample values for the form {form}"),
     }
 }

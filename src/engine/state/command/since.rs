@@ -2,9 +2,11 @@
 
 use super::Command;
 use crate::ENTRY_FORMAT_MIN;
+use crate::SecretVerb;
 use crate::VolumeVerb;
 use crate::hook::HookVerb;
 use crate::image::ImportReport;
+use crate::node::platform::Feature;
 use crate::rules::{
     RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
     RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
@@ -29,7 +31,16 @@ impl Command {
             {
                 RULES_VOLUME_LIFECYCLE
             }
+            Command::PoolNew { settings, .. }
+            | Command::PoolSet { changes: settings, .. }
+            | Command::Declare(Declaration::Pool { settings, .. })
+                if settings.egress_names.is_some() =>
+            {
+                RULES_VOLUME_LIFECYCLE
+            }
+            Command::NodePlatform(platform) if platform.lacks.contains(&Feature::Gateway) => RULES_VOLUME_LIFECYCLE,
             Command::VmSession { .. }
+            | Command::Secret { verb: SecretVerb::CreateFor { .. } | SecretVerb::SetHosts { .. }, .. }
             | Command::Token { verb: TokenVerb::IssueOwn { .. } | TokenVerb::RevokeOwn { .. }, .. }
             | Command::Declare(
                 Declaration::Address { .. }

@@ -5,6 +5,7 @@ use crate::{
     AdapterVerb, Command, Conditions, DiskJobOutcome, JobReport, JobVerb, MigrationReport, NodeChanges, NodeVerb,
     OperationRequest, VmId, VmReport, VmVerb,
 };
+use blixard_text::comma_list;
 use blixard_text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
 use std::fmt;
 
@@ -90,6 +91,7 @@ impl fmt::Display for Command {
                 unquoted_attr(f, "restrict-low-ports", changes.restrict_low_ports.map(yes_no::print))?;
                 unquoted_attr(f, "history-keep", changes.history_keep_ms.map(duration::print))?;
                 unquoted_attr(f, "history-size", changes.history_size_bytes.map(size::print))?;
+                unquoted_attr(f, "egress-private", changes.egress_private.as_deref().map(comma_list::print))?;
                 unquoted_attr(f, "resident-jobs", changes.resident_jobs)
             }
             Command::HistoryPrune { before_ms } => write!(f, "history prune before={}", rfc3339(*before_ms)),

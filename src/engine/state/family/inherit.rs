@@ -18,12 +18,16 @@ fn limits(state: &State, guest: Guest) -> Result<VmSpec, Refusal> {
         .map(|parent| limits(state, parent))
         .transpose()?;
     let node = job.node.as_ref().map(ToString::to_string);
+    let mut egress = Vec::from_iter(job.extras.egress.iter().cloned().map(EgressRule::Host));
+    if egress.is_empty() && !job.network {
+        egress.push(EgressRule::None);
+    }
     Ok(VmSpec {
         cpus: job.cpus,
         memory_bytes: job.memory_bytes,
         disk_bytes: inherited.as_ref().map_or(Some(job.disk_bytes), |parent| parent.disk_bytes),
         priority: job.priority,
-        egress: if job.network { Vec::new() } else { vec![EgressRule::None] },
+        egress,
         tree: job.tree,
         constraints: Constraints { node, labels: job.need.as_slice().into(), ..Constraints::default() },
         ..inherited.unwrap_or_default()
@@ -61,7 +65,7 @@ pub(crate) fn new_vm(state: &State, parent: Guest, given: &VmSpec) -> Result<VmS
         constraints: Constraints { affinity: None, anti_affinity: None, ..own.constraints.clone() },
         ..given.clone()
     };
-    check_vm(&own, &spec, own.disk_bytes)?;
+    check_vm(state, &own, &spec, own.disk_bytes)?;
     Ok(spec)
 }
 
@@ -74,7 +78,7 @@ pub(crate) fn fork(
     spec: VmSpec,
 ) -> Result<VmSpec, Refusal> {
     let own = limits(state, parent)?;
-    check_vm(&own, &spec, own.disk_bytes.max(source.spec.disk_bytes))?;
+    check_vm(state, &own, &spec, own.disk_bytes.max(source.spec.disk_bytes))?;
     let lost = if !spec.service.secrets.iter().all(|secret| source.spec.service.secrets.contains(secret)) {
         "a secret"
     } else if !spec.nics.iter().all(|nic| source.spec.nics.iter().any(|kept| kept.pool == nic.pool)) {
@@ -116,6 +120,9 @@ pub(crate) fn check_change(state: &State, child: VmId, spec: &VmSpec) -> Result<
 /// The child's spec without the reach that its parent lacks.
 pub(super) fn narrowed(parent: &VmSpec, child: &VmSpec) -> VmSpec {
     let mut spec = VmSpec { tree: child.tree.min(parent.tree.or(Some(TreeAccess::None))), ..child.clone() };
+    if !child.service.secrets.is_empty() {
+        spec.service.secrets.retain(|secret| parent.service.secrets.iter().any(|own| own.name == secret.name));
+    }
     if child.egress.is_empty() {
         spec.egress.clone_from(&parent.egress);
     } else if !parent.egress.is_empty() {
@@ -128,7 +135,11 @@ pub(super) fn narrowed(parent: &VmSpec, child: &VmSpec) -> VmSpec {
     spec
 }
 
-fn check_vm(parent: &VmSpec, child: &VmSpec, disk_bytes_max: Option<u64>) -> Result<(), Refusal> {
+fn check_vm(state: &State, parent: &VmSpec, child: &VmSpec, disk_bytes_max: Option<u64>) -> Result<(), Refusal> {
+    let has_nat = state.ipam.pool(parent.pool()).is_some_and(|pool| state.pool_services(pool).nat);
+    if child.has_named_hosts() && parent.egress.is_empty() && !has_nat {
+        return Err(exceeds("no way out of its pool"));
+    }
     check_disk(child.disk_bytes, disk_bytes_max)?;
     check_size(parent, child.cpus, child.memory_bytes)?;
     check_reach(parent, child)
@@ -153,7 +164,8 @@ fn check_size(parent: &VmSpec, cpus: u32, memory_bytes: u64) -> Result<(), Refus
 fn check_reach(parent: &VmSpec, child: &VmSpec) -> Result<(), Refusal> {
     if narrowed(parent, child) != *child {
         let rules = String::from_iter(parent.egress.iter().map(|rule| format!(" egress={rule}")));
-        return Err(exceeds(&format!("tree={}{rules}", parent.tree.unwrap_or(TreeAccess::None))));
+        let secrets = String::from_iter(parent.service.secrets.iter().map(|secret| format!(" secret={secret}")));
+        return Err(exceeds(&format!("only tree={}{rules}{secrets}", parent.tree.unwrap_or(TreeAccess::None))));
     }
     Ok(())
 }

@@ -52,10 +52,10 @@ fn check_job_image(tx: &Transaction<'_>, spec: &JobSpec) -> Result<(), Refusal> 
             spec.isolation
         )));
     }
-    if let Some(name) = spec.process.first_given().filter(|_| tx.state.container_of(spec).is_none()) {
+    if let Some(name) = spec.extras.process.first_given().filter(|_| tx.state.container_of(spec).is_none()) {
         return Err(Refusal::invalid(format!("invalid {name}=: it needs image= with a container image")));
     }
-    if !boots_vm && !spec.process.user.is_empty() {
+    if !boots_vm && !spec.extras.process.user.is_empty() {
         return Err(Refusal::invalid("invalid user=: a sandboxed process has a user of its own; use isolation=vm"));
     }
     if !boots_vm && spec.has_tree() {

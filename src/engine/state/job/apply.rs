@@ -12,6 +12,7 @@ use super::retry::retry_job;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
+use crate::network::named_hosts;
 use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{
@@ -34,6 +35,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
+    named_hosts::check_job(tx.state, &spec)?;
     if let Some(vm) = spec.vm {
         tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}"))?;
     }

@@ -31,7 +31,7 @@ pub(crate) fn bootstrap(
     tx.state.cluster = Some(cluster.to_owned());
     let (now, seq) = (tx.cx.now, tx.cx.seq);
     if let Some(rules) = rules {
-        (tx.state.rules, tx.state.settings) = (Some(rules), ClusterSettings::of_new_cluster(rules));
+        (tx.state.rules, tx.state.settings) = (Some(rules), ClusterSettings::of_new_cluster(rules).into());
         switch_history(tx);
     }
     let first = Node { entry_format: tx.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };

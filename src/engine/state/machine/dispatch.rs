@@ -227,7 +227,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::Init { cluster, node, admin, admin_uid, rules } => {
             bootstrap(tx, cluster, node, (admin, *admin_uid), *rules)
         }
-        Command::SettingsSet { changes } => set_settings(tx, *changes),
+        Command::SettingsSet { changes } => set_settings(tx, changes.clone()),
         Command::Declare(declaration) => declare(tx, declaration),
         Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
 

@@ -52,7 +52,7 @@ impl FromStr for AllowRule {
 }
 
 /// Fails with the reason.
-pub(super) fn parse_network(text: &str) -> Result<IpNetwork, String> {
+pub fn parse_network(text: &str) -> Result<IpNetwork, String> {
     let malformed = |_| "the network must look like 192.0.2.0/24, 192.0.2.7 or 2001:db8::/32";
     let network = text.parse::<IpNetwork>().map_err(malformed)?;
     // Guessing could open a whole network where one address was meant.

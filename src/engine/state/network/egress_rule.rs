@@ -1,7 +1,8 @@
-//! `egress=none|NETWORK[:PORT[/udp]]`: a destination that a VM may still reach while all others are blocked.
+//! `egress=none|NETWORK[:PORT[/udp]]|NAME[:PORT]`: a destination that a VM may still reach while all others are blocked.
 
 use super::allow_rule::parse_network;
 use super::{Protocol, port_range};
+use blixard_text::host::HostPattern;
 use blixard_text::{Refusal, attrs::shown};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,23 @@ pub enum EgressRule {
     None,
     /// Without ports, all protocols are allowed.
     To { network: IpNetwork, ports: Option<(Protocol, RangeInclusive<u16>)> },
+    /// The gateway enforces it.
+    Host(HostPattern),
+}
+
+impl EgressRule {
+    pub fn host(&self) -> Option<&HostPattern> {
+        match self {
+            EgressRule::Host(host) => Some(host),
+            EgressRule::None | EgressRule::To { .. } => None,
+        }
+    }
+}
+
+/// True if the text is meant as an address, even a malformed one.
+fn is_numeric(text: &str) -> bool {
+    let is_ipv6 = text.starts_with('[') || text.matches(':').count() > 1 && !text.contains("://");
+    is_ipv6 || text.chars().take_while(|c| !":/".contains(*c)).all(|c| c.is_ascii_digit() || c == '.')
 }
 
 impl FromStr for EgressRule {
@@ -24,6 +42,7 @@ impl FromStr for EgressRule {
         let invalid = |reason: &str| Refusal::invalid(format!("invalid destination '{}': {reason}", shown(text)));
         let with_port = match text.strip_prefix('[') {
             _ if text == "none" => return Ok(EgressRule::None),
+            _ if !is_numeric(text) => return text.parse().map(EgressRule::Host),
             Some(rest) => rest.split_once("]:"),
             None => text.split_once(':').filter(|(_, rest)| !rest.contains(':')),
         };
@@ -41,7 +60,11 @@ impl FromStr for EgressRule {
 
 impl fmt::Display for EgressRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let EgressRule::To { network, ports } = self else { return f.write_str("none") };
+        let (network, ports) = match self {
+            EgressRule::None => return f.write_str("none"),
+            EgressRule::Host(host) => return host.fmt(f),
+            EgressRule::To { network, ports } => (network, ports),
+        };
         let text = if *network == network.ip().into() { network.ip().to_string() } else { network.to_string() };
         let Some((protocol, range)) = ports else { return f.write_str(&text) };
         if network.is_ipv6() { write!(f, "[{text}]:") } else { write!(f, "{text}:") }?;
@@ -56,8 +79,15 @@ mod tests {
 
     #[test]
     fn rules_read_back_and_ambiguous_ones_are_refused() {
-        for text in ["none", "10.0.0.0/8", "192.0.2.7:443", "0.0.0.0/0:50-53/udp", "2001:db8::1", "[2001:db8::/32]:22"]
-        {
+        for text in [
+            "none",
+            "beef.de:22",
+            "10.0.0.0/8",
+            "192.0.2.7:443",
+            "0.0.0.0/0:50-53/udp",
+            "2001:db8::1",
+            "[2001:db8::/32]:22",
+        ] {
             assert_eq!(text.parse::<EgressRule>().unwrap().to_string(), text);
         }
         for text in ["all", "10.0.0.1/8", "10.0.0.0/8:0", "10.0.0.1:", "2001:db8::/32:22", "10.0.0.1:53/icmp"] {

@@ -4,10 +4,11 @@ mod allow_rule;
 pub(super) mod apply;
 pub(super) mod attachment;
 mod egress_rule;
+pub(super) mod named_hosts;
 mod port_forward;
 mod port_range;
 
-pub use allow_rule::{ALLOW_RULES_MAX, AllowRule};
+pub use allow_rule::{ALLOW_RULES_MAX, AllowRule, parse_network};
 pub use egress_rule::EgressRule;
 pub use port_forward::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward, Protocol};
 

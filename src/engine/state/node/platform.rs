@@ -23,6 +23,8 @@ words!(
         PortFilter = "port-filter",
         /// Taps with nftables.
         Firewall = "firewall",
+        /// Names in `egress=`.
+        Gateway = "gateway",
     }
 );
 

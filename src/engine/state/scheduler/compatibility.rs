@@ -62,7 +62,7 @@ fn hardware_mismatch<'v>(node: &Node, hardware: &'v VirtualHardware) -> Option<F
 /// Refuses a spec that takes effect at once, and that a node of the running VM cannot provide.
 pub(crate) fn check_live_features(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
     let is_new = |feature: &&Feature| match feature {
-        Feature::PortFilter => needs(state, spec, **feature) && !needs(state, &vm.spec, **feature),
+        Feature::PortFilter | Feature::Gateway => needs(state, spec, **feature) && !needs(state, &vm.spec, **feature),
         Feature::Firewall => has_no_fallback(spec) && !has_no_fallback(&vm.spec),
         Feature::Tpm | Feature::SecureBoot => false,
     };
@@ -82,6 +82,7 @@ fn needs(state: &State, spec: &VmSpec, feature: Feature) -> bool {
     match feature {
         Feature::Tpm => spec.has_tpm(),
         Feature::SecureBoot => spec.has_secure_boot(),
+        Feature::Gateway => spec.has_named_hosts(),
         Feature::PortFilter => !spec.allow.is_empty(),
         Feature::Firewall => {
             let services = state.ipam.pool(spec.pool()).map(|pool| state.pool_services(pool)).unwrap_or_default();

@@ -94,6 +94,9 @@ impl FilterReason<'_> {
             FilterReason::Feature(Feature::PortFilter | Feature::Firewall) => {
                 format!("{node} cannot enforce its firewall rules or connect its NICs (that needs root and nftables)")
             }
+            FilterReason::Feature(Feature::Gateway) => {
+                format!("{node} cannot enforce names in egress= (that needs root, and nftables with nft_socket)")
+            }
             FilterReason::Image(image) => format!("{node} does not have the image {image}"),
             FilterReason::Label(label) => format!("{node} has no label {label}"),
             FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),

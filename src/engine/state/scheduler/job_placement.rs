@@ -4,6 +4,7 @@
 use super::backfill::{release_timeline, total_allocation};
 use super::capacity::free_capacity_given;
 use super::filter_reason::{FilterReason, ReservationHolder};
+use crate::node::platform::Feature;
 use crate::queue::dispatch::{QueueKey, SchedulingClass};
 use crate::{
     AccessTarget, ActualState, Allocation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Permission, State, Vm, VmId,
@@ -36,6 +37,9 @@ impl JobSpec {
         }
         for number in [self.isolation as u64, self.cpus.into(), node_memory_bytes(self), self.vm.map_or(0, |vm| vm.0)] {
             hash.update(number.to_le_bytes());
+        }
+        if !self.extras.egress.is_empty() {
+            hash.update("egress");
         }
         hash.finalize()
             .iter()
@@ -152,13 +156,16 @@ pub(super) fn suits(state: &State, node: &Node, spec: &JobSpec) -> bool {
     node_mismatch(node, spec).is_none() && is_large_enough() && missing_image_or_label(state, node, spec).is_none()
 }
 
-/// Filters by the node's name and its adapters.
+/// Filters by the node's name, its features and its adapters.
 fn node_mismatch<'s>(node: &Node, spec: &'s JobSpec) -> Option<FilterReason<'s>> {
     if let Some(wanted) = spec.node.as_ref().filter(|name| **name != node.name) {
         return Some(FilterReason::OtherNode(wanted));
     }
     if !spec.nodes.is_empty() && !spec.nodes.contains(&node.name) {
         return Some(FilterReason::Route);
+    }
+    if !spec.extras.egress.is_empty() && node.platform.lacks.contains(&Feature::Gateway) {
+        return Some(FilterReason::Feature(Feature::Gateway));
     }
     (!node.offers.has_one_for(spec)).then_some(FilterReason::Isolation(spec.isolation))
 }

@@ -5,6 +5,7 @@ use super::{
 };
 use crate::machine::transaction::Transaction;
 use crate::{AccessTarget, ActualState, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
+use blixard_text::host::{HTTP_PORT, HostPattern};
 use blixard_text::{Refusal, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -14,10 +15,16 @@ const SECRETS_MAX: usize = 8_192;
 const OWNER_SECRETS_MAX: usize = 1_024;
 const STORED_BYTES_MAX: usize = 128 << 20;
 const OWNER_BYTES_MAX: usize = 16 << 20;
+const HOSTS_MAX: usize = 16;
 
 pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVerb) -> Result<Reply, Refusal> {
     match verb {
         SecretVerb::Create => create(tx, name),
+        SecretVerb::CreateFor { hosts } => {
+            let created = create(tx, name)?;
+            set_hosts(tx, name, hosts).map(|_| created)
+        }
+        SecretVerb::SetHosts { hosts } => set_hosts(tx, name, hosts),
         SecretVerb::Begin { id, upload, data_key } => {
             let mut secret = controlled(tx, name)?;
             if secret.id != *id {
@@ -51,6 +58,31 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
             Ok(Reply::Done)
         }
     }
+}
+
+fn set_hosts(tx: &mut Transaction<'_>, name: &str, hosts: &[HostPattern]) -> Result<Reply, Refusal> {
+    let mut secret = controlled(tx, name)?;
+    // An admin could otherwise have it sent to a server of their own.
+    if secret.owner != tx.user() {
+        return Err(Refusal::denied(format!("no permission: only the owner of secret '{name}' may set its hosts")));
+    }
+    if hosts.is_empty() {
+        return Err(Refusal::invalid(
+            "invalid hosts=: without any, its guests would get the value; create another secret for that",
+        ));
+    }
+    if hosts.len() > HOSTS_MAX || hosts.iter().any(|host| host.port == Some(HTTP_PORT)) {
+        return Err(Refusal::invalid(format!("invalid hosts=: give up to {HOSTS_MAX} hosts that use HTTPS")));
+    }
+    if secret.hosts == hosts {
+        return Ok(Reply::Unchanged);
+    }
+    if secret.hosts.is_empty() {
+        // Those guests may have the value already, and depend on that.
+        check_no_vm_needs(tx, name)?;
+    }
+    secret.hosts = hosts.to_vec();
+    Ok(store(tx, secret, Some(EventKind::Set)))
 }
 
 /// Deletes the secrets of a deleted user, which a new user of that name would otherwise inherit.
@@ -107,7 +139,13 @@ fn controlled(tx: &Transaction<'_>, name: &str) -> Result<Secret, Refusal> {
     Ok(Secret::clone(secret))
 }
 
-fn store(tx: &mut Transaction<'_>, secret: Secret, event: Option<EventKind>) -> Reply {
+fn store(tx: &mut Transaction<'_>, mut secret: Secret, event: Option<EventKind>) -> Reply {
+    let has_authority =
+        secret.authority_key.as_ref().is_some_and(|id| !tx.state.secrets.is_key_lost(&tx.state.nodes, id));
+    if !secret.hosts.is_empty() && !has_authority {
+        secret.authority_key =
+            secret.staged.as_ref().or(secret.value.as_ref()).map(|value| value.data_key.key_id.clone());
+    }
     match event {
         Some(event) => emit(tx, &secret, event),
         None => tx.cx.touch(ObjectKind::Secret),
@@ -136,7 +174,18 @@ fn create(tx: &mut Transaction<'_>, name: &str) -> Result<Reply, Refusal> {
     let id = SecretId(secrets.last_id);
     secrets.names.insert(name.to_owned(), id);
     let (name, owner, changed, changed_seq) = (name.to_owned(), owner.to_owned(), tx.cx.now, tx.cx.seq);
-    let secret = Secret { id, name, owner, version: 0, value: None, staged: None, changed, changed_seq };
+    let secret = Secret {
+        id,
+        name,
+        owner,
+        version: 0,
+        value: None,
+        staged: None,
+        changed,
+        changed_seq,
+        hosts: Vec::new(),
+        authority_key: None,
+    };
     store(tx, secret, Some(EventKind::Created));
     Ok(Reply::Created(id.0))
 }

@@ -10,7 +10,10 @@ pub(super) mod keys;
 pub(super) mod table;
 
 use super::SecretId;
+use blixard_text::comma_list;
+use blixard_text::host::{HTTPS_PORT, HostPattern};
 use blixard_text::{Code, Refusal};
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -37,9 +40,31 @@ pub struct Secret {
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
+    /// With any, guests get only a placeholder, which the gateway replaces in requests to these hosts.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub hosts: Vec<HostPattern>,
+    /// The cluster key from which its certificate authority derives. It outlasts rotations and new values, because
+    /// running programs keep the authorities that they have loaded.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub authority_key: Option<String>,
 }
 
 impl Secret {
+    /// Refuses a guest with these rules if it could do nothing with the secret.
+    pub fn check_reachable<'h>(&self, mut rules: impl Iterator<Item = &'h HostPattern>) -> Result<(), Refusal> {
+        let Some(first) = self.hosts.first() else { return Ok(()) };
+        let leads_to = |rule: &HostPattern, host: &HostPattern| {
+            rule.shares_name_with(host) && rule.matches_port(host.port.unwrap_or(HTTPS_PORT))
+        };
+        if rules.any(|rule| self.hosts.iter().any(|host| leads_to(rule, host))) {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "invalid secret '{}': none of its hosts is in egress=; add egress={first}",
+            self.name
+        )))
+    }
+
     fn stored_bytes(&self) -> usize {
         self.value.iter().chain(&self.staged).map(|value| value.bytes).sum()
     }
@@ -92,6 +117,12 @@ pub enum SecretVerb {
         data_key: WrappedKey,
     },
     Delete,
+    CreateFor {
+        hosts: Vec<HostPattern>,
+    },
+    SetHosts {
+        hosts: Vec<HostPattern>,
+    },
 }
 
 /// The text for the audit trail. It omits the length of a chunk, which would reveal that of the value.
@@ -105,6 +136,8 @@ impl fmt::Display for SecretVerb {
             SecretVerb::Abort { .. } => f.write_str("value abort"),
             SecretVerb::Rewrap { data_key, .. } => write!(f, "value rewrap key={}", data_key.key_id),
             SecretVerb::Delete => f.write_str("delete"),
+            SecretVerb::CreateFor { hosts } => write!(f, "create hosts={}", comma_list::print(hosts)),
+            SecretVerb::SetHosts { hosts } => write!(f, "set hosts={}", comma_list::print(hosts)),
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::backup::owners::record_new_owner;
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
+use crate::network::named_hosts;
 use crate::network::{check_low_ports, check_service_ports};
 use crate::operation::admit::admit;
 use crate::scheduler::compatibility::check_live_features;
@@ -147,6 +148,7 @@ fn prepare_spec(
     tx.check_spec_rights(Some(&vm.spec), spec)?;
     inherit::check_change(tx.state, vm.id, spec)?;
     check_secrets(tx, &vm.owner, Some(&vm.spec), spec)?;
+    named_hosts::check_vm(tx.state, Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
         vm.check_not_active("its MAC address can be changed")?;
         tx.for_confined(tx.state.vms.check_mac_free(mac), "mac=: that address exists already")?;
@@ -219,6 +221,7 @@ pub(super) fn change_address(
     spec.check_nics()?;
     tx.check_spec_rights(Some(&vm.spec), &spec)?;
     check_publishable(tx.state, &spec)?;
+    named_hosts::check_vm(tx.state, Some(&vm.spec), &spec)?;
     // The old address is quarantined, so it is not allocated again here.
     tx.state.ipam.release(vm.spec.pool(), vm.id.0, tx.cx.now, tx.cx.seq);
     vm.ip = Some(tx.state.ipam.allocate(spec.pool(), vm.id.0, ip, tx.cx.now, tx.cx.seq)?);

@@ -9,6 +9,7 @@ use super::start_order::check_no_cycle;
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
+use crate::network::named_hosts;
 use crate::network::{check_low_ports, check_service_ports};
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::attach_missing;
@@ -31,6 +32,8 @@ pub(crate) fn create_vm(
     let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.state.rules());
     let hardware = spec.hardware.or(latest);
     let mut vm = admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner)?;
+    // A copy or a restore is not refused for this. Its status has a warning.
+    named_hosts::check_vm(tx.state, None, &spec)?;
     attach_missing(tx, &mut vm, &spec.volumes)?;
     attach_mounts(tx, &mut vm)?;
     let reply = Reply::Created(vm.id.0);

@@ -4,6 +4,7 @@ use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::backup::RESTORED_CONTAINER;
 use crate::event::truncate_message;
 use crate::image::ContainerInfo;
+use crate::job::spec::JobSecret;
 use crate::machine::transaction::Transaction;
 use crate::operation::Work;
 use crate::volume::named::attach::attach;
@@ -91,6 +92,14 @@ impl Vm {
             self.error = None;
         }
         VmTransition::Changed(EventKind::Service(state.into()))
+    }
+
+    /// Those that it was started with. One that has been removed or replaced is gone at once.
+    pub fn usable_secrets(&self) -> Vec<JobSecret> {
+        let started = &self.effective_spec().service.secrets;
+        let mut secrets = self.spec.service.secrets.to_vec();
+        secrets.retain(|secret| started.iter().any(|started| started.variable == secret.variable));
+        secrets
     }
 
     /// The name of the image that its disk was made from.

@@ -5,7 +5,7 @@ use crate::cluster::network::Namespace;
 use crate::cluster::network::guest::KillGuests;
 use crate::cluster::processes::qemu_processes;
 use crate::support::wait::wait_for;
-use blixard::engine::host::net::DOMAIN;
+use blixard::text::host::CLUSTER_DOMAIN;
 
 #[test]
 fn a_guest_keeps_its_name_server_and_is_powered_off() {
@@ -19,7 +19,7 @@ fn a_guest_keeps_its_name_server_and_is_powered_off() {
 
     let alpha = &mut nodes[0];
     alpha.spawn(&[]);
-    let lookup = format!("busybox nslookup -type=a web.{DOMAIN} 10.42.0.1 | grep -Fw {address}");
+    let lookup = format!("busybox nslookup -type=a web.{CLUSTER_DOMAIN} 10.42.0.1 | grep -Fw {address}");
     wait_for("the name server", || Namespace::of(&lab, 0).try_sh(&lookup).status.success());
     alpha.stop();
 

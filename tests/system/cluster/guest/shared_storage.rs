@@ -10,12 +10,22 @@ use std::path::{Path, PathBuf};
 
 /// The nodes, which have the image `counter`, and their shared directory.
 pub(super) fn cluster(lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {
+    cluster_with("", lab, count)
+}
+
+/// Its nodes use the DNS server and the CA of `tests/transcripts/cluster/outside.bash`.
+pub(super) fn with_outside(lab: &Lab, count: usize) -> Vec<Node> {
+    fs::write(lab.dir().join("roots.pem"), "").unwrap();
+    cluster_with("[network]\ndns_upstream = ['10.98.0.100']\n", lab, count).0
+}
+
+fn cluster_with(more: &str, lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {
     let shared = lab.dir().join("shared");
     fs::create_dir(&shared).unwrap();
     for dir in [lab.dir(), &shared] {
         fs::set_permissions(dir, PermissionsExt::from_mode(0o711)).unwrap();
     }
-    let config = format!("storage.shared = {shared:?}\n[lease]\nlength = '6s'\ndrift = '10%'\ngrace = '1s'\n");
+    let config = format!("storage.shared = {shared:?}\n[lease]\nlength = '6s'\ndrift = '10%'\ngrace = '1s'\n{more}");
     let nodes = cluster_with_config(&config, "qemu", lab, count);
     nodes[0].blixard(&["image", "import", "counter", boot_counter::build(lab.dir()).to_str().unwrap()]);
     (nodes, shared)

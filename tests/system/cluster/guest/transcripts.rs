@@ -1,6 +1,6 @@
 //! Runs the transcripts in `tests/transcripts/cluster/` on real nodes.
 
-use super::shared_storage;
+use super::shared_storage::{self, with_outside};
 use super::shell::Shell;
 use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::transcript::{check_output, load_steps, to_script};
@@ -123,6 +123,16 @@ fn a_command_runs_in_the_clients_directory() {
 }
 
 #[test]
+fn a_job_reaches_only_its_names_with_a_key_that_it_cannot_read() {
+    run(with_outside, 1, "egress-jobs");
+}
+
+#[test]
+fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
+    run(with_outside, 3, "egress-vms");
+}
+
+#[test]
 fn a_guest_forks_itself_and_controls_its_children() {
     run(local, 2, "guest-tree");
 }
@@ -205,6 +215,11 @@ mod soak {
         #[test]
         fn faults_are_reported_and_lose_nothing() {
             run(local, 1, "services service-faults");
+        }
+
+        #[test]
+        fn pip_git_and_node_trust_the_gateway_in_a_container_and_in_debian() {
+            run(with_outside, 1, "egress-tools");
         }
 
         #[test]

@@ -7,7 +7,9 @@ use super::rootfs::with_context;
 use super::seccomp::{SyscallFilter, forbid_other_architectures};
 use crate::process::limits;
 use crate::process::plan::ShimPlan;
+use crate::secrets::BUNDLE_FILE;
 use crate::secrets::{AttemptSecret, SECRETS_DIR};
+use blixard_guest::trust;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::SigSet;
 use rustix::process::{Rlimit, getrlimit, setrlimit};
@@ -57,6 +59,9 @@ pub(crate) fn program(plan: &ShimPlan, secrets: &[AttemptSecret]) -> io::Result<
         // This path works whichever host files are visible in the sandbox (proc(5)).
         let argv = [&["/proc/self/exe".to_owned()], machine.arguments.as_slice()].concat();
         return Program::new(&argv, &variables);
+    }
+    if plan.order.has_authorities() {
+        variables.extend(trust::variables(BUNDLE_FILE));
     }
     variables.extend(plan.order.variables());
     variables.extend(secrets.iter().map(|secret| secret.env_entry(SECRETS_DIR)));

@@ -15,6 +15,8 @@ pub(super) mod secrets;
 
 use super::limits;
 use super::plan::ShimPlan;
+use crate::secrets::{AUTHORITIES_FILE, BUNDLE_FILE};
+use blixard_engine_host::net::JOB_RESOLVER;
 use nix::sched::{CloneFlags, setns, unshare};
 use prebuilt::Prebuilt;
 use rootfs::{BASE_MOUNT_FLAGS, JOB_ETC_DIR, mount_tmpfs, read_small_file, remount_read_only, with_context, write};
@@ -34,7 +36,12 @@ pub(super) const WORK_DIR: &str = "/work";
 pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> {
     // Read these while the host's files are still reachable.
     let etc = etc_files(plan);
+    let egress = plan.order.egress.as_ref().filter(|_| plan.order.has_authorities());
+    let trust = egress.map(|egress| (egress.authorities.as_bytes(), std::fs::read(&egress.roots).unwrap_or_default()));
     match prebuilt.network {
+        _ if let Some(egress) = &plan.order.egress => {
+            network::enter(&egress.namespace).map_err(with_context("the network namespace"))?
+        }
         _ if plan.order.network => {}
         Some(network) => setns(network, CloneFlags::CLONE_NEWNET).map_err(with_context("the network namespace"))?,
         None => network::enter_new().map_err(with_context("the network namespace"))?,
@@ -56,6 +63,11 @@ pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> 
     }
     rustix::system::sethostname(host_name(plan).as_bytes()).map_err(with_context("the host name"))?;
     mount_job_dirs(plan, &etc)?;
+    if let Some((authorities, roots)) = trust {
+        write(AUTHORITIES_FILE, authorities)?;
+        write(BUNDLE_FILE, &[authorities, &roots].concat())?;
+    }
+    remount_read_only(JOB_ETC_DIR)?;
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     rustix::fs::open(WORK_DIR, flags, Mode::empty()).map_err(with_context(WORK_DIR))
 }
@@ -79,6 +91,9 @@ fn etc_files(plan: &ShimPlan) -> Vec<(&'static str, Vec<u8>)> {
     } else {
         files.push(("hosts", format!("127.0.0.1 localhost {name}\n::1 localhost\n").into()));
     }
+    if plan.order.egress.is_some() {
+        files.push(("resolv.conf", format!("nameserver {JOB_RESOLVER}\n").into()));
+    }
     files
 }
 
@@ -87,7 +102,6 @@ fn mount_job_dirs(plan: &ShimPlan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
     for (name, text) in etc {
         write(&format!("{JOB_ETC_DIR}/{name}"), text)?;
     }
-    remount_read_only(JOB_ETC_DIR)?;
     mount("proc", "/proc", "proc", BASE_MOUNT_FLAGS | MountFlags::NOEXEC, None).map_err(with_context("/proc"))?;
     let (order, uid) = (&plan.order, plan.uid);
     mount_tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;

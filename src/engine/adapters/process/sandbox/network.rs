@@ -1,14 +1,26 @@
 //! A job's private network namespace, which has only a loopback device.
 
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 /// Moves this process into a new network namespace.
 pub(super) fn enter_new() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     start_loopback()
+}
+
+/// Moves it into the one that the daemon has prepared.
+pub(super) fn enter((path, inode): &(PathBuf, u64)) -> io::Result<()> {
+    let namespace = File::open(path)?;
+    if namespace.metadata()?.ino() != *inode {
+        return Err(io::Error::other("the daemon has closed it"));
+    }
+    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// True if this process's network namespace has never carried traffic. False if that cannot be determined.

@@ -10,6 +10,7 @@ use blixard_guest::script;
 use blixard_text::Refusal;
 
 use crate::AgentShared;
+use crate::gateway::trust;
 use crate::secrets::open_secrets;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,11 +27,8 @@ pub(super) struct Environment {
 impl Environment {
     pub(super) async fn of(shared: &AgentShared, vm: &Vm) -> Result<Environment, AdapterError> {
         let service = &vm.effective_spec().service;
-        // One that has been removed or replaced is not given out again, even before the next start.
-        let mut wanted = vm.spec.service.secrets.clone();
-        wanted.retain(|secret| service.secrets.iter().any(|started| started.variable == secret.variable));
         let mut environment = Environment { variables: service.env.to_vec(), files: Vec::new() };
-        for secret in open_secrets(shared.options.key_store.as_deref(), &vm.owner, &wanted).await? {
+        for secret in open_secrets(shared.options.key_store.as_deref(), &vm.owner, &vm.usable_secrets()).await? {
             environment.variables.push(secret.env_entry(SECRETS_DIR));
             if secret.as_file {
                 environment.files.push((secret.variable, secret.value.to_vec()));
@@ -54,5 +52,7 @@ pub(crate) async fn for_exec(
             script::run(guest, &["/bin/sh", "-c", WRITE_SECRET, SECRETS_DIR, name], contents, WRITE_TIMEOUT).await;
         written.map_err(|error| Refusal::fault(format!("cannot write {SECRETS_DIR}/{name}: {error}")))?;
     }
-    Ok(environment.variables)
+    // A guest with a full disk must stay open for repairs. Its status has the failure.
+    let trust = trust::install(shared, vm.id, guest).await.unwrap_or_default();
+    Ok([trust, environment.variables].concat())
 }

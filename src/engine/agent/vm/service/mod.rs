@@ -13,12 +13,14 @@ use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::vm::ServiceStatus;
 use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
 use blixard_guest::client::{ClientError, GuestClient, is_unsupported};
+use blixard_guest::script::ScriptError;
 use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, Settings, Supervisor};
 use blixard_text::Refusal;
 use blixard_util::backoff::Backoff;
 
 use crate::AgentShared;
 use crate::container::overrides;
+use crate::gateway::trust::{self, TrustError};
 use environment::Environment;
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
@@ -35,6 +37,8 @@ enum ServiceError {
     Secret(#[from] AdapterError),
     #[error("{0}")]
     Refused(#[from] Refusal),
+    #[error("{0}")]
+    Trust(#[from] TrustError),
     #[error("cannot create a file system: {0}")]
     Format(#[from] HostError),
     #[error("cannot prepare a file for the guest: {0}")]
@@ -91,7 +95,7 @@ impl ServiceFollower {
         let mut messages = 0_usize;
         loop {
             let message = supervisor.next().await?;
-            self.handle(&supervisor, message).await?;
+            self.handle(&guest, &supervisor, message).await?;
             messages = messages.saturating_add(1);
             if messages > PROMPT_MESSAGES_MAX {
                 tokio::time::sleep(THROTTLE_DELAY).await;
@@ -99,7 +103,7 @@ impl ServiceFollower {
         }
     }
 
-    async fn handle(&self, supervisor: &Supervisor, message: Message) -> Result<(), ServiceError> {
+    async fn handle(&self, guest: &GuestClient, supervisor: &Supervisor, message: Message) -> Result<(), ServiceError> {
         let vm = self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.generation == self.generation).cloned();
         // The actor is stopping this process.
         let Some(vm) = vm else { return Ok(()) };
@@ -109,7 +113,12 @@ impl ServiceFollower {
                 if !vm.is_preparing_service() {
                     self.report(ServiceStatus::Preparing).await;
                 }
-                let environment = Environment::of(&self.shared, &vm).await?;
+                let mut environment = Environment::of(&self.shared, &vm).await?;
+                let trust = match trust::install(&self.shared, vm.id, guest).await {
+                    Err(TrustError::Guest(ScriptError::Agent(lost))) => return Err(lost.into()),
+                    installed => installed?,
+                };
+                environment.variables.splice(..0, trust);
                 let text = settings(&self.shared.engine.state(), &vm, environment).encode();
                 let text = text.ok_or_else(|| Refusal::invalid("invalid settings: one has a NUL byte"))?;
                 supervisor.send_extent(0, text.as_bytes()).await?;

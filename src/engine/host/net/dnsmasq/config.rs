@@ -2,12 +2,11 @@
 
 use crate::net::vm_of_card;
 use crate::net::{Guest, HostNames, Names, Pool};
+use blixard_text::host::CLUSTER_DOMAIN;
 use ipnetwork::{IpNetwork, Ipv6Network};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// The DNS domain of VM names.
-pub const DOMAIN: &str = "blixard";
 /// Clients renew at half of this, so a guest keeps its address through half a day without the daemon.
 const LEASE_TIME: &str = "24h";
 /// The enterprise number in the DHCPv6 server's DUID: the one reserved for examples (RFC 5612).
@@ -51,7 +50,7 @@ pub(super) fn hosts(names: &HostNames, pool: &Pool) -> String {
     for (name, addresses) in &names.addresses {
         let in_pool = addresses.iter().find(|address| pool.network.contains(**address));
         if let Some(address) = in_pool.or(addresses.first()) {
-            text += &format!("{address} {name}.{DOMAIN}\n");
+            text += &format!("{address} {name}.{CLUSTER_DOMAIN}\n");
         }
     }
     text
@@ -81,7 +80,7 @@ pub(super) fn arguments(names: &Names, id: u64, pool: &Pool, upstream: &[SocketA
     arguments.push(format!("--interface={}", names.bridge(id)));
     if pool.dns {
         arguments.push(format!("--addn-hosts={}", hosts_file(names, id).display()));
-        arguments.extend([format!("--local=/{DOMAIN}/"), "--domain-needed".to_owned()]);
+        arguments.extend([format!("--local=/{CLUSTER_DOMAIN}/"), "--domain-needed".to_owned()]);
         arguments.extend((!upstream.is_empty()).then(|| "--no-resolv".to_owned()));
         arguments.extend(upstream.iter().map(|server| format!("--server={}#{}", server.ip(), server.port())));
     } else {
@@ -96,10 +95,10 @@ pub(super) fn arguments(names: &Names, id: u64, pool: &Pool, upstream: &[SocketA
 }
 
 fn dhcp_range(names: &Names, id: u64, pool: &Pool) -> Vec<String> {
-    let search = |option: &str| pool.dns.then(|| format!("--dhcp-option={option}:domain-search,{DOMAIN}"));
+    let search = |option: &str| pool.dns.then(|| format!("--dhcp-option={option}:domain-search,{CLUSTER_DOMAIN}"));
     let Some(IpAddr::V6(gateway)) = pool.gateway else {
         let range = format!("--dhcp-range={},static,{},{LEASE_TIME}", pool.network.network(), pool.network.mask());
-        let domain = pool.dns.then(|| format!("--domain={DOMAIN}"));
+        let domain = pool.dns.then(|| format!("--domain={CLUSTER_DOMAIN}"));
         let mtu = pool.mtu.map(|mtu| format!("--dhcp-option=option:mtu,{mtu}"));
         return [Some(range), domain, search("option"), mtu].into_iter().flatten().collect();
     };

@@ -6,7 +6,6 @@ mod config;
 mod process;
 mod saved;
 
-pub use config::DOMAIN;
 pub use saved::SavedServers;
 
 use super::links;

@@ -16,9 +16,11 @@ use crate::attr_table::{Table, spec_struct};
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
 use crate::support::keyword_enum::words;
 use crate::support::rare::Rare;
+use crate::support::rare::shared_default;
 use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
 use arcstr::ArcStr;
 use blixard_text::Refusal;
+use blixard_text::host::HostPattern;
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -92,11 +94,20 @@ spec_struct! {
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub secrets: ThinVec<JobSecret> = ThinVec::new(),
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-        pub process: Rare<ProcessSpec> = Rare::default(),
+        pub extras: Rare<JobExtras> = Rare::default(),
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub tree: Option<TreeAccess> = None,
     }
 }
+
+/// The attributes that most jobs leave unset.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobExtras {
+    pub process: ProcessSpec,
+    pub egress: Vec<HostPattern>,
+}
+
+shared_default!(JobExtras);
 
 // Every job has one spec in an `Arc`. The allocator's next size class after 256 bytes is 320, which would take a
 // waiting job over 1 KiB.
@@ -130,9 +141,11 @@ impl JobSpec {
         let variables = self.env.iter().flat_map(|(name, value)| [name, value]);
         let variables = variables.chain(self.secrets.iter().flat_map(|secret| [&secret.variable, &secret.name]));
         let labels = self.labels.iter().chain(&self.need);
-        let process = self.process.entry_point.iter().chain([&self.process.user, &self.process.dir]);
+        let JobExtras { process, egress } = &*self.extras;
+        let extras = process.entry_point.iter().chain([&process.user, &process.dir]);
+        let extras = extras.chain(egress.iter().map(|host| &host.name));
         let texts: u64 =
-            self.argv.iter().chain(process).chain(variables).chain(labels).map(|text| text.len() as u64).sum();
+            self.argv.iter().chain(extras).chain(variables).chain(labels).map(|text| text.len() as u64).sum();
         texts.saturating_add(DEPENDENCY_BYTES.saturating_mul(self.after.len() as u64))
     }
 

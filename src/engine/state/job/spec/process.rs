@@ -3,7 +3,6 @@
 use super::syntax::{Argv, shell_argv};
 use crate::attr_table::spec_and_changes;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Text, Word};
-use crate::support::rare::shared_default;
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -27,8 +26,6 @@ spec_and_changes! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     pub struct ProcessChanges { .. }
 }
-
-shared_default!(ProcessSpec);
 
 impl ProcessSpec {
     /// The name of the first attribute that is set.

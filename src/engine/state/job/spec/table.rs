@@ -6,10 +6,12 @@ use super::syntax::{Argv, Dependencies, Environment, ShellLine};
 use super::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
 use crate::Isolation;
 use crate::TreeAccess;
+use crate::attr_table::syntax::Repeated;
 use crate::attr_table::syntax::{Duration, Keyword, Name, Number, Printer, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row};
 use crate::job::BACKOFF_MAX_MS;
 use crate::job::arrays::ARRAY_SIZE_RANGE;
+use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{RULES_SHARING, RULES_VOLUME_LIFECYCLE};
 use crate::vm::constraints::{Labels, PRIORITY_MAX};
 use blixard_text::time::rfc3339;
@@ -160,10 +162,14 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     )
     .json_key("secrets")
     .since(RULES_SHARING),
-    row("entrypoint", fixed!(process.entry_point, Words), "replaces a container image's entry point and command")
-        .since(RULES_VOLUME_LIFECYCLE),
-    row("user", fixed!(process.user, USER), "replaces a container image's user").since(RULES_VOLUME_LIFECYCLE),
-    row("workdir", fixed!(process.dir, DIRECTORY), "replaces a container image's working directory")
+    row(
+        "entrypoint",
+        fixed!(extras.process.entry_point, Words),
+        "replaces a container image's entry point and command",
+    )
+    .since(RULES_VOLUME_LIFECYCLE),
+    row("user", fixed!(extras.process.user, USER), "replaces a container image's user").since(RULES_VOLUME_LIFECYCLE),
+    row("workdir", fixed!(extras.process.dir, DIRECTORY), "replaces a container image's working directory")
         .since(RULES_VOLUME_LIFECYCLE),
     row(
         "tree",
@@ -172,6 +178,12 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     )
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("none"),
+    row(
+        "egress",
+        fixed!(extras.egress, Repeated { form: "NAME[:PORT]", limit: ALLOW_RULES_MAX }),
+        "in place of network=yes: reach only this name, or *.NAME",
+    )
+    .since(RULES_VOLUME_LIFECYCLE),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

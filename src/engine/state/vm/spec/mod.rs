@@ -217,7 +217,11 @@ impl VmSpec {
     /// The rules that this spec needs.
     pub(crate) fn since(&self) -> u8 {
         let values = values_since(&self.publish, &self.allow, &self.ssh_keys).max(layout_since(self.hardware));
-        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN).max(values).max(checks_since(&self.checks))
+        VmSpec::ATTRIBUTES
+            .since(self, ENTRY_FORMAT_MIN)
+            .max(values)
+            .max(checks_since(&self.checks))
+            .max(egress_since(&self.egress))
     }
 
     /// The memory and CPUs that a start needs.
@@ -325,6 +329,7 @@ impl SpecChanges {
     pub(crate) fn since(&self) -> u8 {
         let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
+        let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
         if self.force {
             return attributes.max(RULES_VOLUME_LIFECYCLE);
         }
@@ -343,6 +348,10 @@ fn values_since(publish: &[PortForward], allow: &[AllowRule], ssh_keys: &[String
         || allow.iter().any(|rule| rule.further_ports > 0)
         || !ssh_keys.iter().all(|key| ssh_key::is_plain(key));
     if is_newer { RULES_VOLUMES } else { ENTRY_FORMAT_MIN }
+}
+
+fn egress_since(rules: &[EgressRule]) -> u8 {
+    if rules.iter().any(|rule| rule.host().is_some()) { RULES_VOLUME_LIFECYCLE } else { ENTRY_FORMAT_MIN }
 }
 
 fn checks_since(checks: &[HealthCheck]) -> u8 {

@@ -1,13 +1,13 @@
 //! The kinds of value that only VM attributes have.
 
+use crate::attr_table::syntax::check_count;
 use crate::attr_table::syntax::{Duration, Form, Number, Printer, Syntax, Word};
 use crate::network::{PORT_FORWARDS_MAX, PUBLISHED_PORTS_MAX, PortForward};
 use crate::vm::device::{LAYOUT_LATEST, Mac};
 use crate::vm::health_check::{CHECKS_MAX, HealthCheck};
-use blixard_text::{Refusal, attrs::quote, attrs::shown, ssh_key};
+use blixard_text::{Refusal, attrs::shown, ssh_key};
 use serde_json::Value;
 use std::fmt;
-use std::str::FromStr;
 
 /// The most SSH keys of one VM.
 const SSH_KEYS_MAX: usize = 32;
@@ -201,43 +201,6 @@ impl Syntax<Vec<PortForward>> for PortForwards {
     }
 }
 
-/// A list with one item per value. An empty value adds none, so `set allow=` clears its list.
-pub(super) struct Repeated {
-    pub(super) form: &'static str,
-    pub(super) limit: usize,
-}
-
-impl<T: FromStr<Err = Refusal> + fmt::Display> Syntax<Vec<T>> for Repeated {
-    fn form(&self) -> Form {
-        Form { is_repeatable: true, ..Form::list(self.form, self.limit) }
-    }
-
-    fn parse(&self, word: Word<'_>) -> Result<Vec<T>, Refusal> {
-        Ok(if word.text.is_empty() { Vec::new() } else { vec![word.parse_with(str::parse)?] })
-    }
-
-    fn merge(&self, items: &mut Vec<T>, more: Vec<T>) {
-        items.extend(more);
-    }
-
-    fn check(&self, name: &str, items: &Vec<T>) -> Result<(), Refusal> {
-        check_count(name, items.len(), self.limit)
-    }
-
-    fn print(&self, items: &Vec<T>, line: &mut Printer<'_>) -> fmt::Result {
-        for item in items.iter().map(ToString::to_string) {
-            // The `=` in a NIC needs no quotes.
-            let plain = item.replace('=', "");
-            if quote(&plain) == plain { line.value(item)? } else { line.text(&item)? }
-        }
-        Ok(())
-    }
-
-    fn json(&self, items: &Vec<T>) -> Value {
-        items.iter().map(ToString::to_string).collect()
-    }
-}
-
 /// A duration that a plain `0` turns off.
 pub(super) struct ZeroIsOff(pub(super) Duration);
 
@@ -317,11 +280,4 @@ impl Syntax<Vec<HealthCheck>> for HealthChecks {
     fn json(&self, checks: &Vec<HealthCheck>) -> Value {
         checks.iter().map(ToString::to_string).collect()
     }
-}
-
-fn check_count(name: &str, count: usize, limit: usize) -> Result<(), Refusal> {
-    if count <= limit {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!("invalid {name}=: it is given {count} times, and the limit is {limit}")))
 }

@@ -2,13 +2,14 @@
 
 use super::service::AFTER_MAX;
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, Repeated, SshKeys, ZeroIsOff,
+    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
     IOPS, MEMORY_BYTES, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
 use crate::TreeAccess;
+use crate::attr_table::syntax::Repeated;
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
 use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
@@ -243,8 +244,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .json_key("nics"),
     row(
         "egress",
-        settable!(egress, Repeated { form: "none|NETWORK[:PORT]", limit: ALLOW_RULES_MAX }),
-        "allow outgoing traffic to a network, and block all that is not listed",
+        settable!(egress, Repeated { form: "none|HOST[:PORT]", limit: ALLOW_RULES_MAX }),
+        "allow outgoing traffic to a name, *.NAME, an address or a network, and block all that is not listed",
     )
     .since(RULES_VOLUMES),
     row("display", settable!(display, Optional(Keyword(Display::WORDS))), "a screen, keyboard and pointer")

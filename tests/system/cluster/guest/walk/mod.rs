@@ -121,7 +121,7 @@ impl Walk<'_> {
 /// Returns the pairs that it has tried.
 fn play(image: &str, steps: Vec<&'static Step>) -> Pairs {
     let lab = Lab::new(2);
-    let shell = Shell::start(&lab, shared_storage::cluster(&lab, 2).0, SCRIPT);
+    let shell = Shell::start(&lab, shared_storage::with_outside(&lab, 2), SCRIPT);
     let mut walk = Walk { shell, commands: Vec::new(), names: Vec::new() };
     let mut model = Model::launched();
     let mut tried = Pairs::new();
@@ -167,7 +167,8 @@ fn every_verb_of_a_vm_or_a_volume_is_a_step() {
 fn a_short_walk() {
     let fixed = "guest write,guest snapshot,fork,guest share,guest write,vms remove-nic,vms detach,vms pause,vms add-nic,\
         vms attach,daemon killed,vms resume,vms set defaults,vms remove-snapshot newest,vms suspend,vms migrate,\
-        vms resume,guest driver,vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot";
+        vms resume,guest driver,guest gateway,\
+        vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot";
     play("tiny", std::env::var("BLIXARD_WALK").as_deref().unwrap_or(fixed).split(',').map(named).collect());
 }
 

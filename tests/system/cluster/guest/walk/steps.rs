@@ -145,6 +145,7 @@ pub const STEPS: &[Step] = &[
         true
     }),
     step("guest share", "use_share NUMBER", |_| true),
+    step("guest gateway", "use_gateway NUMBER", |_| true),
     step("guest snapshot", "tell_self 'snapshot name=warm memory=yes'", |vm| vm.take("warm"))
         .when(|vm| vm.snapshot("warm").is_none()),
     step("guest fork", "fork_from_inside", |vm| vm.can_fork_itself()).when(Model::can_fork_itself),

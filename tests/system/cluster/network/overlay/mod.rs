@@ -118,6 +118,7 @@ impl Fixture {
         guest.sh(&format!("ip route add default via {gateway}"));
         let card = Guest {
             egress: None,
+            has_names: false,
             bandwidth: 0,
             pool: POOL,
             mac,

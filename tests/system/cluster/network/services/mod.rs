@@ -108,6 +108,7 @@ impl Fixture {
             vm,
             Guest {
                 egress: None,
+                has_names: false,
                 bandwidth: 0,
                 pool: id,
                 mac,

@@ -1,0 +1,72 @@
+//! Which guests may have names in `egress=`, and secrets with `hosts=`.
+
+use super::EgressRule;
+use crate::node::platform::Feature;
+use crate::{JobSpec, State, VmSpec};
+use blixard_text::Refusal;
+use blixard_text::host::HostPattern;
+
+impl VmSpec {
+    pub fn named_hosts(&self) -> impl Iterator<Item = &HostPattern> + Clone {
+        self.egress.iter().filter_map(EgressRule::host)
+    }
+
+    pub fn has_named_hosts(&self) -> bool {
+        self.named_hosts().next().is_some()
+    }
+}
+
+impl State {
+    /// Checks that the VM's pool lets it use the gateway. Otherwise its names allow nothing.
+    pub fn check_pool_has_gateway(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        let Some((host, pool)) = spec.named_hosts().next().zip(self.ipam.pool(spec.pool())) else { return Ok(()) };
+        let name = pool.name();
+        if pool.gateway().is_none() || pool.settings().bridge().is_some() {
+            return Err(Refusal::invalid(format!(
+                "invalid egress={host}: its node is not the router of the pool '{name}'; use addresses or another pool"
+            )));
+        }
+        if !self.pool_services(pool).egress_names {
+            return Err(Refusal::denied(format!(
+                "no permission for egress={host}: the pool '{name}' has no way out; ask an admin to set its \
+                 egress-names=yes"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Only what is added is checked, so that access can always be taken away.
+pub(crate) fn check_vm(state: &State, old: Option<&VmSpec>, new: &VmSpec) -> Result<(), Refusal> {
+    let is_known = |host| old.is_some_and(|old| old.pool == new.pool && old.named_hosts().any(|known| known == host));
+    if !new.named_hosts().all(is_known) {
+        state.check_pool_has_gateway(new)?;
+    }
+    for wanted in &new.service.secrets {
+        if let Some(secret) = state.secrets.named(&wanted.name)
+            && old.is_none_or(|old| !old.service.secrets.contains(wanted))
+        {
+            secret.check_reachable(new.named_hosts())?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn check_job(state: &State, spec: &JobSpec) -> Result<(), Refusal> {
+    for secret in spec.secrets.iter().filter_map(|wanted| state.secrets.named(&wanted.name)) {
+        secret.check_reachable(spec.extras.egress.iter())?;
+    }
+    if spec.extras.egress.is_empty() {
+        return Ok(());
+    }
+    if spec.network {
+        return Err(Refusal::invalid("invalid egress=: network=yes allows everything; give only one of them"));
+    }
+    if spec.vm.is_some() {
+        return Err(Refusal::invalid("invalid egress=: with vm= a job has that VM's network; set it on the VM"));
+    }
+    if state.nodes.iter().all(|node| node.platform.lacks.contains(&Feature::Gateway)) {
+        return Err(Refusal::no_space("no capacity: no node can enforce egress=, which needs root and nftables"));
+    }
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! Finds the name that a guest's TCP connection is for, and serves it accordingly.
+
+use super::dialer::{Dialer, in_time};
+use super::guest::{Guest, NOT_LISTED};
+use super::{dns, hello, http};
+use crate::socket::{Socket, relay};
+use blixard_text::host::{self, HTTP_PORT, HTTPS_PORT};
+use socket2::SockRef;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio_rustls::server::StartHandshake;
+
+pub(super) async fn serve(guest: Arc<Guest>, stream: TcpStream) -> io::Result<()> {
+    let options = SockRef::from(&stream);
+    let original = if stream.local_addr()?.is_ipv4() { options.original_dst_v4() } else { options.original_dst_v6() };
+    let target = original?.as_socket().ok_or(io::ErrorKind::InvalidData)?;
+    let dialer = Arc::new(Dialer::new(guest, target.port()));
+    tokio::select! {
+        served = route(&dialer, Socket::new(stream)?, target) => served,
+        () = dialer.revoked() => Ok(()),
+    }
+}
+
+async fn route(dialer: &Arc<Dialer>, client: Socket, target: SocketAddr) -> io::Result<()> {
+    match target.port() {
+        dns::PORT => dns::serve_tcp(&dialer.guest, client, target.is_ipv4()).await,
+        HTTP_PORT => http::serve_plain(dialer.clone(), client, target).await,
+        HTTPS_PORT => serve_tls(dialer, client, target).await,
+        port => {
+            let name = name_at(&dialer.guest, target).await?;
+            if !dialer.guest.policy().secrets_for(&name, port).is_empty() {
+                return serve_tls(dialer, client, target).await;
+            }
+            relay(client, dialer.dial(&name).await?).await
+        }
+    }
+}
+
+async fn serve_tls(dialer: &Arc<Dialer>, mut client: Socket, target: SocketAddr) -> io::Result<()> {
+    let guest = &dialer.guest;
+    let (accepted, bytes) = match in_time(hello::read(&mut client)).await {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Err(guest.deny(target, "this port takes only TLS 1.2 or later"));
+        }
+        read => read?,
+    };
+    let Some(name) = accepted.client_hello().server_name().and_then(host::normalize) else {
+        return Err(guest.deny(target, NOT_LISTED));
+    };
+    if !guest.policy().secrets_for(&name, target.port()).is_empty() {
+        // Its state is large, and most connections need none of it.
+        return Box::pin(http::intercept(dialer.clone(), StartHandshake::from_parts(accepted, client), name)).await;
+    }
+    let mut server = dialer.dial(&name).await?;
+    server.write_all(&bytes).await?;
+    relay(client, server).await
+}
+
+/// The exact name that the guest means by this address.
+async fn name_at(guest: &Guest, target: SocketAddr) -> io::Result<String> {
+    let policy = guest.policy();
+    let exact = BTreeSet::from_iter(policy.hosts.iter().filter(|host| !host.is_wildcard).map(|host| host.name.clone()));
+    let mut names = Vec::from_iter(exact.iter().filter(|name| dns::stand_in(name, target.is_ipv4()) == target.ip()));
+    if names.len() > 1 {
+        names.retain(|name| policy.allows(name, target.port()));
+    }
+    match *names {
+        [] => {}
+        [name] => return Ok(name.clone()),
+        _ => return Err(guest.deny(target, "two names with this port have the same stand-in; allow one by address")),
+    }
+    // The guest knows real addresses if a rule lets it reach another DNS server, or from before it had rules.
+    for name in exact {
+        if policy.allows(&name, target.port())
+            && let Ok(addresses) = in_time(guest.resolver.resolve(&name, &policy.resolvers)).await
+            && addresses.contains(&target.ip())
+        {
+            return Ok(name);
+        }
+    }
+    Err(guest.deny(target, NOT_LISTED))
+}

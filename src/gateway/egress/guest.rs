@@ -1,0 +1,80 @@
+//! What the connections of one guest share.
+
+use super::denials::Denials;
+use super::policy::Policy;
+use super::resolver::Resolver;
+use crate::link::Link;
+use crate::protocol::Question;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use serde::de::DeserializeOwned;
+use std::fmt::Display;
+use std::io;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+use tokio::sync::{Semaphore, watch};
+
+pub(super) const NOT_LISTED: &str = "it is not in egress=";
+
+/// An HTTP request in progress takes up to three.
+const TASKS_MAX: usize = 2_048;
+/// Its questions that the daemon works on at a time.
+const QUESTIONS_MAX: usize = 2;
+
+pub(super) struct Guest {
+    pub(super) id: String,
+    pub(super) policy: watch::Sender<Arc<Policy>>,
+    pub(super) resolver: Resolver,
+    pub(super) tls: ClientConfig,
+    pub(super) tasks: Arc<Semaphore>,
+    link: Arc<Link>,
+    questions: Semaphore,
+    denials: Mutex<Denials>,
+}
+
+impl Guest {
+    pub(super) fn new(id: String, policy: Policy, link: Arc<Link>, mut tls: ClientConfig) -> Guest {
+        // Each connection that may carry a secret verifies its server, and none continues another guest's session.
+        tls.resumption = Resumption::disabled();
+        Guest {
+            id,
+            policy: watch::Sender::new(Arc::new(policy)),
+            resolver: Resolver::new(),
+            tls,
+            tasks: Arc::new(Semaphore::new(TASKS_MAX)),
+            link,
+            questions: Semaphore::new(QUESTIONS_MAX),
+            denials: Mutex::default(),
+        }
+    }
+
+    pub(super) fn policy(&self) -> Arc<Policy> {
+        self.policy.borrow().clone()
+    }
+
+    pub(super) fn set_policy(&self, policy: Policy) {
+        self.policy.send_replace(Arc::new(policy));
+    }
+
+    pub(super) async fn ask<T: DeserializeOwned>(&self, question: Question) -> io::Result<T> {
+        let _turn = self.questions.acquire().await;
+        self.link.call(&question, &[]).await
+    }
+
+    /// Records a refusal, and returns it as an error.
+    pub(super) fn deny(&self, destination: impl Display, reason: impl Display) -> io::Error {
+        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or_default());
+        self.denials.lock().record(&destination.to_string(), &reason.to_string(), now_ms);
+        io::Error::new(io::ErrorKind::PermissionDenied, format!("{destination}: {reason}"))
+    }
+
+    /// Likewise for a listed host that cannot be used. The guest may see no more than a reset.
+    pub(super) fn fail(&self, destination: impl Display, reason: impl Display) -> io::Error {
+        io::Error::other(self.deny(destination, reason))
+    }
+
+    pub(super) fn take_denials(&self) -> Denials {
+        std::mem::take(&mut self.denials.lock())
+    }
+}

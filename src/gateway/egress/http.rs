@@ -1,0 +1,144 @@
+//! The requests that the gateway sees: those without TLS, and those to the hosts of a guest's secrets.
+
+use super::dialer::{Dialer, in_time};
+use super::guest::NOT_LISTED;
+use super::placeholder::{self, Substitutions};
+use crate::protocol::{Credentials, Question};
+use crate::proxy::{self, HTTP1, HTTP2, Request, Response, Scope, Session, Upstream};
+use crate::socket::{Socket, Stream};
+use hyper::{Method, StatusCode};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use tokio_rustls::server::StartHandshake;
+
+struct Forwarder {
+    dialer: Arc<Dialer>,
+    scope: Scope,
+    transport: Transport,
+    /// With the name of its host.
+    upstream: Mutex<Option<(String, Upstream)>>,
+}
+
+enum Transport {
+    Plain {
+        target: SocketAddr,
+    },
+    /// Both sides use the same protocol, so no request is translated.
+    Tls {
+        name: String,
+        protocol: &'static [u8],
+    },
+}
+
+pub(super) async fn serve_plain(dialer: Arc<Dialer>, client: Socket, target: SocketAddr) -> io::Result<()> {
+    let session = Session::new(dialer.guest.tasks.clone());
+    let transport = Transport::Plain { target };
+    let forwarder = Forwarder { dialer, scope: session.scope(), transport, upstream: Mutex::default() };
+    forwarder.serve(&session, Box::new(client)).await
+}
+
+/// Ends the guest's TLS with a certificate from its secret's authority.
+pub(super) async fn intercept(dialer: Arc<Dialer>, client: StartHandshake<Socket>, name: String) -> io::Result<()> {
+    let Dialer { guest, port, .. } = &*dialer;
+    let offered = Vec::from_iter(client.client_hello().alpn().into_iter().flatten().map(<[u8]>::to_vec));
+    let protocols = Vec::from_iter([HTTP2, HTTP1].into_iter().filter(|known| offered.iter().any(|one| one == known)));
+    let question = Question::Certificate { guest: guest.id.clone(), host: name.clone(), port: *port };
+    let (credentials, server) = tokio::join!(guest.ask::<Credentials>(question), dialer.dial_tls(&name, &protocols));
+    let key = Arc::new(credentials.map_err(|error| guest.fail(format!("{name}:{port}"), error))?.load()?);
+    let is_http2 = match &server {
+        Ok(server) => server.get_ref().1.alpn_protocol() == Some(HTTP2),
+        Err(_) => protocols == [HTTP2],
+    };
+    let protocol = if is_http2 { HTTP2 } else { HTTP1 };
+    let client = Box::new(in_time(client.into_stream(proxy::server_config(key, &[protocol])?)).await?);
+    let session = Session::new(guest.tasks.clone());
+    let scope = session.scope();
+    let upstream = match server {
+        Ok(server) => Some((name.clone(), Upstream::new(&scope, Box::new(server), is_http2).await?)),
+        // The first request tries again, and is answered with the reason.
+        Err(_) => None,
+    };
+    let transport = Transport::Tls { name, protocol };
+    Forwarder { dialer, scope, transport, upstream: Mutex::new(upstream) }.serve(&session, client).await
+}
+
+impl Forwarder {
+    async fn serve(self, session: &Arc<Session>, client: Box<dyn Stream>) -> io::Result<()> {
+        let is_http2 = matches!(self.transport, Transport::Tls { protocol: HTTP2, .. });
+        let forwarder = Arc::new(self);
+        session.serve(client, is_http2, move |request| forwarder.clone().handle(request)).await
+    }
+
+    async fn handle(self: Arc<Forwarder>, mut request: Request) -> io::Result<Response> {
+        let sent = async {
+            let name = self.host_of(&request)?;
+            let substitutions = self.insert_secrets(&name, &mut request).await?;
+            let mut slot = self.upstream.lock().await;
+            let upstream = self.upstream_for(&name, slot.take()).await?;
+            let (_, upstream) = slot.insert((name, upstream));
+            io::Result::Ok((upstream.send(self.scope.clone(), request), substitutions))
+        };
+        match sent.await {
+            Ok((response, substitutions)) => {
+                // If the server closes an idle connection just now, the client sees that too, and retries.
+                let mut response = response.await?;
+                substitutions.undo(response.headers_mut());
+                Ok(response)
+            }
+            Err(error) => {
+                let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+                let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
+                Ok(proxy::plain(status, format!("blixard: {error}\n")))
+            }
+        }
+    }
+
+    fn host_of(&self, request: &Request) -> io::Result<String> {
+        let Dialer { guest, port, .. } = &*self.dialer;
+        match (&self.transport, proxy::host_of(request)) {
+            (Transport::Plain { .. }, Some(host)) => Ok(host),
+            (Transport::Plain { target }, None) => Err(guest.deny(target, NOT_LISTED)),
+            (Transport::Tls { name, .. }, Some(host)) if host == *name => Ok(host),
+            (Transport::Tls { name, .. }, host) => {
+                let destination = format!("{}:{port}", host.as_ref().unwrap_or(name));
+                Err(guest.deny(destination, format!("its Host differs from the TLS name {name}")))
+            }
+        }
+    }
+
+    /// The daemon is asked for each request, so the gateway keeps no value, and a new one applies at once.
+    async fn insert_secrets(&self, name: &str, request: &mut Request) -> io::Result<Substitutions> {
+        let Dialer { guest, port, .. } = &*self.dialer;
+        let mut substitutions = Substitutions::default();
+        for secret in guest.policy().secrets_for(name, *port) {
+            // The reply to TRACE is a copy of the request.
+            if request.method() == Method::TRACE || !placeholder::occurs(&secret, request.headers()) {
+                continue;
+            }
+            let question =
+                Question::Value { guest: guest.id.clone(), secret: secret.clone(), host: name.to_owned(), port: *port };
+            let value = guest.ask::<Vec<u8>>(question).await;
+            let inserted = value.and_then(|value| substitutions.insert(&secret, &value, request.headers_mut()));
+            inserted.map_err(|error| guest.fail(format!("{name}:{port}"), error))?;
+        }
+        Ok(substitutions)
+    }
+
+    async fn upstream_for(&self, name: &str, last: Option<(String, Upstream)>) -> io::Result<Upstream> {
+        if let Some((last_name, mut upstream)) = last
+            && last_name == name
+            && upstream.ready().await
+        {
+            return Ok(upstream);
+        }
+        match self.transport {
+            Transport::Plain { .. } => Upstream::new(&self.scope, Box::new(self.dialer.dial(name).await?), false).await,
+            Transport::Tls { protocol, .. } => {
+                let server = Box::pin(self.dialer.dial_tls(name, &[protocol])).await?;
+                Upstream::new(&self.scope, Box::new(server), protocol == HTTP2).await
+            }
+        }
+    }
+}

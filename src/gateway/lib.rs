@@ -1,0 +1,13 @@
+//! The gateway (`blixard gateway`): an unprivileged child of the daemon that parses what guests send.
+//!
+//! It has no key of the cluster and no access to the data directory. Over their [`link`], the daemon hands it sockets
+//! and rules, and answers the few questions of the [`protocol`].
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod egress;
+pub mod link;
+pub mod process;
+pub mod protocol;
+mod proxy;
+mod socket;

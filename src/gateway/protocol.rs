@@ -1,0 +1,45 @@
+//! The requests between the daemon and its gateway. Both are the same executable, so there are no versions.
+
+use crate::egress::policy::Policy;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use serde::{Deserialize, Serialize};
+use std::io;
+
+/// From the daemon. A guest is `vms/ID` or `jobs/ID`.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Order {
+    /// Changes a guest's policy. A new guest comes with its TCP listener and its UDP socket.
+    Serve { guest: String, policy: Policy },
+    /// The answer has the guest's `Denials` since the last such order.
+    Collect { guest: String },
+    /// Ends all its connections.
+    Dismiss { guest: String },
+}
+
+/// From the gateway. The daemon checks each against the current state.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Question {
+    /// The `Option<IpAddr>` of the VM with this name.
+    Address { guest: String, vm: String },
+    /// [`Credentials`] for a host of one of the guest's secrets.
+    Certificate { guest: String, host: String, port: u16 },
+    /// The `Vec<u8>` that replaces a placeholder in a request to this host.
+    Value { guest: String, secret: String, host: String, port: u16 },
+}
+
+/// A server's certificate chain and private key, as PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credentials(pub String);
+
+impl Credentials {
+    /// Fails unless the key belongs to the first certificate.
+    pub fn load(&self) -> io::Result<CertifiedKey> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.0.as_bytes()).collect();
+        let key = PrivateKeyDer::from_pem_slice(self.0.as_bytes())
+            .map_err(|_| io::Error::other("there is no unencrypted private key in PEM format"))?;
+        CertifiedKey::from_der(chain.map_err(io::Error::other)?, key, &default_provider()).map_err(io::Error::other)
+    }
+}
