@@ -4,7 +4,7 @@ import { connect } from "./live/connection.js";
 import { useStore } from "./live/store.js";
 import { Frame } from "./pages/frame.js";
 import { LoginPage } from "./pages/login.js";
-import { isLoggedOut, logIn, messageOf, read } from "./tree/client.js";
+import { execute, isLoggedOut, logIn, messageOf, read } from "./tree/client.js";
 import { restoreTheme } from "./ui/theme.js";
 import { h, render } from "./vendor/preact.js";
 
@@ -22,7 +22,24 @@ async function redeemLoginCode() {
   return logIn(code).then(() => undefined, messageOf);
 }
 
+/** Sends a browser that has come from a VM's private name back there, with a pass. @param {URLSearchParams} given */
+async function returnToName(given) {
+  // Anyone can make such a link, so its values must stay single words.
+  const [host, port, browser, back] = ["visit", "port", "browser", "back"].map((key) =>
+    (given.get(key) ?? "").replace(/[^\w.-]/g, ""));
+  try {
+    const url = await execute({ path: "login", line: `visit host=${host} port=${port} browser=${browser}` });
+    location.replace(`${url.trim()}&back=${back}`);
+    return null;
+  } catch (error) {
+    // The link from `blixard dashboard` opens another tab.
+    addEventListener("focus", () => returnToName(given), { once: true });
+    return h(LoginPage, { reason: isLoggedOut.value ? `Log in to open ${host}.` : messageOf(error) });
+  }
+}
+
 async function start() {
+  if (location.hash.startsWith("#visit=")) return returnToName(new URLSearchParams(location.hash.slice(1)));
   const loginError = await redeemLoginCode();
   try {
     await Promise.all([read("me"), connect()]);

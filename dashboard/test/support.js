@@ -3,10 +3,13 @@
 import { execFileSync } from "node:child_process";
 import { chromium } from "playwright-core";
 
-/** $CHROMIUM overrides the browser on the PATH. Playwright's own flags turn off its background networking. */
-export function launchBrowser() {
+/**
+ * $CHROMIUM overrides the browser on the PATH. Playwright's own flags turn off its background networking.
+ * @param {string[]} flags
+ */
+export function launchBrowser(...flags) {
   const executablePath = process.env.CHROMIUM ?? execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
-  const args = ["--disable-gpu", "--disable-quic", "--no-proxy-server", "--font-render-hinting=none"];
+  const args = ["--disable-gpu", "--disable-quic", "--no-proxy-server", "--font-render-hinting=none", ...flags];
   return chromium.launch({ executablePath, args });
 }
 

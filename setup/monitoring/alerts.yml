@@ -230,3 +230,11 @@ groups:
         annotations:
           summary: "Storage {{ $labels.storage }} is not healthy."
           description: "Its status gives the reason."
+
+      - alert: BlixardCertificateNotRenewed
+        expr: blixard_node_health{part="certificate", health="degraded"}
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate that {{ $labels.instance }} uses is not being renewed."
+          description: "The node's health file says which."

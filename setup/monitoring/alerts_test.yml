@@ -407,3 +407,16 @@ tests:
             exp_annotations:
               summary: "Storage one is not healthy."
               description: "Its status gives the reason."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_node_health{instance="a", part="certificate", health="degraded"}', values: '1x60'}
+      - {series: 'blixard_node_health{instance="c", part="clock", health="degraded"}', values: '1x60'}
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: BlixardCertificateNotRenewed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, part: certificate, health: degraded}
+            exp_annotations:
+              summary: "A certificate that a uses is not being renewed."
+              description: "The node's health file says which."

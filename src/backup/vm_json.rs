@@ -126,7 +126,7 @@ impl VmJson {
     }
 
     pub(super) fn is_off(&self) -> bool {
-        matches!(&*self.state, "stopped" | "suspended" | "failed")
+        matches!(&*self.state, "stopped" | "suspended" | "asleep" | "failed")
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -7,8 +7,21 @@ use blixard_text::attrs;
 use std::collections::BTreeSet;
 
 /// The attributes that can cause a `warning` in a VM's status.
-const VM_ATTRIBUTES: [&str; 9] =
-    ["image", "mount", "after", "anti-affinity", "node", "arch", "labels", "publish", "users"];
+const VM_ATTRIBUTES: [&str; 13] = [
+    "image",
+    "mount",
+    "after",
+    "anti-affinity",
+    "node",
+    "arch",
+    "labels",
+    "publish",
+    "users",
+    "http",
+    "public",
+    "host",
+    "idle",
+];
 
 /// `numbers` is the reply of `KIND/new` to `text`.
 pub async fn after_new(client: &Client, kind: &str, text: &str, numbers: &[u8]) {

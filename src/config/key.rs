@@ -279,6 +279,51 @@ pub(super) const KEYS: &[ConfigKey] = &[
         get: |config| config.http.key.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
     },
     ConfigKey {
+        name: "http.name",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a DNS name, such as \"admin.example.org\"",
+        set: |config, texts| set_scalar(&mut config.http.name, texts, |text| parse_dns_name(text).map(Some)),
+        get: |config| config.http.name.clone().unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "ingress.listen",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "an address and a port, such as \"[::]:443\"",
+        set: |config, texts| set_scalar(&mut config.ingress.listen, texts, |text| parse_http_address(text).map(Some)),
+        get: |config| config.ingress.listen.map(|address| address.to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "ingress.redirect",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "an address and a port, such as \"[::]:80\"",
+        set: |config, texts| set_scalar(&mut config.ingress.redirect, texts, |text| parse_http_address(text).map(Some)),
+        get: |config| config.ingress.redirect.map(|address| address.to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "ingress.certificate",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a PEM file, such as \"/etc/blixard/wildcard.pem\"",
+        set: |config, texts| set_scalar(&mut config.ingress.certificate, texts, |text| parse_path(text).map(Some)),
+        get: |config| config.ingress.certificate.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "ingress.key",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a PEM file, such as \"/etc/blixard/wildcard.key\"",
+        set: |config, texts| set_scalar(&mut config.ingress.key, texts, |text| parse_path(text).map(Some)),
+        get: |config| config.ingress.key.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
         name: "storage.shared",
         flag: None,
         kind: ValueKind::Text,
@@ -409,6 +454,11 @@ fn parse_name_server(text: &RawValue) -> Result<SocketAddr, String> {
     server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()).ok_or_else(|| {
         format!("invalid name server '{}': use an IP address with an optional port", text.text.escape_debug())
     })
+}
+
+fn parse_dns_name(text: &RawValue) -> Result<String, String> {
+    let invalid = || format!("invalid name '{}': give a DNS name without scheme or port", text.text.escape_debug());
+    blixard_text::host::normalize(&text.text).ok_or_else(invalid)
 }
 
 fn parse_http_address(text: &RawValue) -> Result<SocketAddr, String> {

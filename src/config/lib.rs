@@ -114,6 +114,20 @@ pub struct HttpConfig {
     pub certificate: Option<PathBuf>,
     /// A PEM file with the private key of `certificate`, absolute.
     pub key: Option<PathBuf>,
+    /// A DNS name of this node, for logins. Without `certificate`, the cluster gets one for it.
+    pub name: Option<String>,
+}
+
+/// The `[ingress]` section.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IngressConfig {
+    /// `None` if the node does not serve the names of VMs.
+    pub listen: Option<std::net::SocketAddr>,
+    /// A further address, for clients that come with plain HTTP.
+    pub redirect: Option<std::net::SocketAddr>,
+    /// PEM files with the chain and the private key for the cluster's domain, absolute.
+    pub certificate: Option<PathBuf>,
+    pub key: Option<PathBuf>,
 }
 
 /// The validated configuration of a node.
@@ -140,6 +154,7 @@ pub struct Config {
     pub dns_upstream: Vec<std::net::SocketAddr>,
 
     pub http: HttpConfig,
+    pub ingress: IngressConfig,
     /// The directory for disks that this node shares with others, absolute.
     pub shared_dir: Option<PathBuf>,
     /// The source of each key that was set.
@@ -254,6 +269,7 @@ impl Config {
             dns_upstream: Vec::new(),
 
             http: HttpConfig::default(),
+            ingress: IngressConfig::default(),
             shared_dir: None,
             sources: BTreeMap::new(),
         }
@@ -327,7 +343,15 @@ impl Config {
             );
             errors.push(self.error_for("lease.length", message));
         }
-        for (key, other) in [("http.certificate", "http.key"), ("http.key", "http.certificate")] {
+        for (key, other) in [
+            ("http.certificate", "http.key"),
+            ("http.key", "http.certificate"),
+            ("http.name", "http.listen"),
+            ("ingress.certificate", "ingress.key"),
+            ("ingress.key", "ingress.certificate"),
+            ("ingress.key", "ingress.listen"),
+            ("ingress.redirect", "ingress.listen"),
+        ] {
             if self.sources.contains_key(key) && !self.sources.contains_key(other) {
                 errors.push(self.error_for(key, format!("invalid setting: it needs {other}; set both or neither")));
             }

@@ -88,6 +88,12 @@ fn a_file_can_set_every_key() {
          listen = 'localhost:5680'\n\
          certificate = '/c'\n\
          key = '/k'\n\
+         name = 'a.example'\n\
+         [ingress]\n\
+         listen = '[::]:443'\n\
+         redirect = '[::]:80'\n\
+         certificate = '/c'\n\
+         key = '/k'\n\
          [storage]\n\
          shared = '/srv/b'\n";
     let dir = tempfile::tempdir().unwrap();

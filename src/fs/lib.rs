@@ -9,6 +9,7 @@
 
 mod access;
 mod backup;
+mod certificates;
 mod core;
 mod denied;
 mod forward;
@@ -35,6 +36,7 @@ mod vms;
 mod volumes;
 
 pub use access::guest_view::GuestView;
+pub use access::visitors::Admission;
 pub use core::server::Server;
 
 use blixard_engine::{Engine, LocalHost};

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::core::json;
 use blixard_engine_log::Role;
+use blixard_engine_state::ingress::parse_host;
 use blixard_engine_state::network::parse_network;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
@@ -169,6 +170,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "your own tokens for HTTP; write `issue` or `revoke token=ID`",
     },
+    FileDef {
+        number: 19,
+        name: "certificates",
+        content: FileContent::Live(crate::certificates::list),
+        readers: Readers::USERS,
+        help: "the certificates for the names of VMs, and why an order has failed",
+    },
 ];
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
@@ -195,19 +203,33 @@ static VERBS: &[Verb] = &[
             "history-size",
             "resident-jobs",
             "egress-private",
+            "domain",
+            "acme",
         ],
         help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool; \
                private=yes|no keeps the data of jobs and VMs to their owners and admins; \
                restrict-low-ports=yes|no lets only admins publish host ports below 1024; \
                history-keep=DURATION and history-size=SIZE limit the history, and history-keep=0 deletes it and \
                records no more; resident-jobs=N is how many ended jobs stay in memory; \
-               egress-private=NETWORK,... lists the private networks that names in egress= may lead to",
+               egress-private=NETWORK,... lists the private networks that names in egress= may lead to; \
+               domain=NAME gives each VM with http= a name in it; \
+               acme=URL or acme=letsencrypt orders their certificates there, and accepts its terms",
         action: VerbAction::Command(set),
     },
 ];
 
 fn parse_private_network(text: &str) -> Result<IpNetwork, Refusal> {
     parse_network(text).map_err(|reason| Refusal::invalid(format!("invalid network: {reason}")))
+}
+
+fn parse_directory(text: &str) -> Result<String, Refusal> {
+    const URL_BYTES_MAX: usize = 256;
+    let is_plain = text.len() <= URL_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'@');
+    match text {
+        "letsencrypt" => Ok("https://acme-v02.api.letsencrypt.org/directory".to_owned()),
+        _ if text.is_empty() || text.starts_with("https://") && is_plain => Ok(text.to_owned()),
+        _ => Err(Refusal::invalid("invalid directory: give letsencrypt, or the https:// URL of an ACME directory")),
+    }
 }
 
 fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
@@ -220,11 +242,14 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         history_size_bytes: attributes.parsed("history-size", size::parse)?,
         resident_jobs: attributes.number("resident-jobs")?,
         egress_private: attributes.parsed("egress-private", |text| comma_list::parse(text, parse_private_network))?,
+        domain: attributes
+            .parsed("domain", |text| if text.is_empty() { Ok(String::new()) } else { parse_host(text) })?,
+        acme: attributes.parsed("acme", parse_directory)?,
     };
     if changes == SettingsChanges::default() {
         return Err(Refusal::invalid(
             "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no, or \
-             history-keep=, history-size=, resident-jobs= or egress-private=",
+             history-keep=, history-size=, resident-jobs=, egress-private=, domain= or acme=",
         ));
     }
     Ok(Command::SettingsSet { changes })
@@ -327,7 +352,9 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("history-keep", duration::print(state.settings().history_keep_ms()))
         .line("history-size", size::print(state.settings().history_size_bytes()))
         .line("resident-jobs", state.settings().resident_jobs())
-        .optional_line("egress-private", comma_list::print_any(&state.settings().egress_private));
+        .optional_line("egress-private", comma_list::print_any(&state.settings().egress_private))
+        .optional_line("domain", state.settings().domain.as_deref())
+        .optional_line("acme", state.settings().acme.as_deref());
     Ok(text.print())
 }
 

@@ -1,4 +1,4 @@
-//! The gateway (`blixard gateway`): an unprivileged child of the daemon that parses what guests send.
+//! The gateway (`blixard gateway`): an unprivileged child of the daemon that parses what guests and their visitors send.
 //!
 //! It has no key of the cluster and no access to the data directory. Over their [`link`], the daemon hands it sockets
 //! and rules, and answers the few questions of the [`protocol`].
@@ -6,6 +6,8 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod egress;
+pub mod fair_share;
+pub mod ingress;
 pub mod link;
 pub mod process;
 pub mod protocol;

@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// The call's own socket, and a guest's two.
-const DESCRIPTORS_MAX: usize = 3;
+/// The call's own socket, and those of the largest order.
+const DESCRIPTORS_MAX: usize = 4;
 const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 /// Longer than the daemon's wait for a secret that is being written.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,6 +84,15 @@ impl Call {
 
     pub async fn answer<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         self.receive::<Result<T, String>>().await?.map_err(io::Error::other)
+    }
+
+    /// Whether the other side has hung up. Only for a call in which it has no more to say.
+    pub fn has_ended(&self) -> bool {
+        !self.0.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    pub async fn ended(&self) {
+        while self.0.readable().await.is_ok() && !self.has_ended() {}
     }
 
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {

@@ -1,8 +1,10 @@
 //! The gateway's process: it gives up its privileges, and follows the daemon's orders until their link closes.
 
 use crate::egress::Guests;
+use crate::ingress;
 use crate::link::Link;
 use crate::protocol::Order;
+use blixard_util::task::{TaskKind, TaskSet};
 use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use rustls::RootCertStore;
@@ -12,6 +14,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
+
+static INGRESS: TaskKind = TaskKind::new("ingress");
 
 /// The rest of a large host's CPUs are for its guests.
 const THREADS_MAX: usize = 4;
@@ -51,11 +55,13 @@ fn drop_privileges(uid: u32) -> io::Result<()> {
 async fn serve(link: Link, roots: RootCertStore) -> io::Result<()> {
     let link = Arc::new(link);
     let mut guests = Guests::new(link.clone(), roots)?;
+    let mut listeners = TaskSet::new(&INGRESS);
     loop {
         let accepted = tokio::select! {
             accepted = link.accept() => accepted,
             // The daemon starts another process.
             failure = guests.failed() => return Err(io::Error::other(failure)),
+            Some(_panicked) = listeners.join_next() => return Err(io::Error::other("a listener has failed")),
         };
         let Ok((mut call, sockets)) = accepted else { return Ok(()) };
         let _cancelled = match call.request().await {
@@ -65,6 +71,7 @@ async fn serve(link: Link, roots: RootCertStore) -> io::Result<()> {
                 guests.dismiss(&guest);
                 call.reply(io::Result::Ok(())).await
             }
+            Ok(Order::Listen) => call.reply(ingress::start(sockets, &mut listeners)).await,
             Err(error) => Err(error),
         };
     }

@@ -17,6 +17,8 @@ pub enum Order {
     Collect { guest: String },
     /// Ends all its connections.
     Dismiss { guest: String },
+    /// Serves the names of VMs. It comes with a link for the questions about those, and one or two listeners.
+    Listen,
 }
 
 /// From the gateway. The daemon checks each against the current state.
@@ -37,9 +39,16 @@ pub struct Credentials(pub String);
 impl Credentials {
     /// Fails unless the key belongs to the first certificate.
     pub fn load(&self) -> io::Result<CertifiedKey> {
+        let loaded = self.load_unchecked()?;
+        loaded.keys_match().map_err(io::Error::other)?;
+        Ok(loaded)
+    }
+
+    pub(crate) fn load_unchecked(&self) -> io::Result<CertifiedKey> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.0.as_bytes()).collect();
         let key = PrivateKeyDer::from_pem_slice(self.0.as_bytes())
             .map_err(|_| io::Error::other("there is no unencrypted private key in PEM format"))?;
-        CertifiedKey::from_der(chain.map_err(io::Error::other)?, key, &default_provider()).map_err(io::Error::other)
+        let key = default_provider().key_provider.load_private_key(key).map_err(io::Error::other)?;
+        Ok(CertifiedKey::new(chain.map_err(io::Error::other)?, key))
     }
 }

@@ -5,7 +5,7 @@ use blixard_text::host;
 use blixard_util::task::{TaskKind, TaskSet};
 use bytes::Bytes;
 use futures::FutureExt;
-use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -18,9 +18,11 @@ use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::sync::watch;
 
 static TASK: TaskKind = TaskKind::new("proxy");
 
@@ -34,12 +36,24 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// The requests in progress on one HTTP/2 connection.
-const STREAMS_MAX: u32 = 100;
-/// What the other side may send ahead on one HTTP/2 connection.
-const WINDOW_BYTES: u32 = 1 << 20;
+pub(crate) const STREAMS_MAX: u32 = 100;
+/// What a server may send ahead on one HTTP/2 connection.
+const SERVER_WINDOW_BYTES: u32 = 1 << 20;
 
-pub(crate) type Request = hyper::Request<Incoming>;
-pub(crate) type Response = hyper::Response<UnsyncBoxBody<Bytes, hyper::Error>>;
+pub(crate) type Body = BoxBody<Bytes, hyper::Error>;
+pub(crate) type Request = hyper::Request<Body>;
+pub(crate) type Response = hyper::Response<Body>;
+
+/// What a client speaks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// The end of its input cancels its request.
+    Http1,
+    /// It may end its input after a request, as nc does.
+    Http1WithHalfClose,
+    /// With what it may send ahead on the connection.
+    Http2 { window_bytes: u32 },
+}
 
 /// Owns all that serves the connection. Dropping it ends that.
 pub(crate) struct Session {
@@ -63,22 +77,33 @@ impl Session {
     pub(crate) async fn serve<F: Future<Output = io::Result<Response>> + Send + 'static>(
         self: &Arc<Session>,
         client: Box<dyn Stream>,
-        is_http2: bool,
+        dialect: Dialect,
         handle: impl Fn(Request) -> F + Send,
     ) -> io::Result<()> {
-        let service = hyper::service::service_fn(handle);
-        if is_http2 {
-            let connection = server::conn::http2::Builder::new(self.scope())
+        let service =
+            hyper::service::service_fn(move |request: hyper::Request<Incoming>| handle(request.map(BodyExt::boxed)));
+        if let Dialect::Http2 { window_bytes } = dialect {
+            let streams = Streams { scope: self.scope(), begun: watch::Sender::default() };
+            let connection = server::conn::http2::Builder::new(streams.clone())
                 .max_concurrent_streams(STREAMS_MAX)
                 .max_header_list_size(HEAD_BYTES_MAX)
                 .max_send_buf_size(BUFFER_BYTES)
-                .initial_connection_window_size(WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES / 2)
+                .initial_connection_window_size(window_bytes)
+                .initial_stream_window_size(window_bytes / 4 * 3)
                 .serve_connection(TokioIo::new(client), service);
-            return connection.await.map_err(io::Error::other);
+            let mut connection = pin!(connection);
+            // The second round is for a client that ignores the request to close.
+            for limit in [HEAD_TIMEOUT, HANDSHAKE_TIMEOUT] {
+                tokio::select! {
+                    ended = connection.as_mut() => return ended.map_err(io::Error::other),
+                    () = streams.idle_for(limit) => connection.as_mut().graceful_shutdown(),
+                }
+            }
+            return Err(io::ErrorKind::TimedOut.into());
         }
         let connection = server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
+            .half_close(dialect == Dialect::Http1WithHalfClose)
             .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX as usize)
             .preserve_header_case(true)
@@ -104,10 +129,39 @@ impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Scope {
     }
 }
 
+/// Runs the requests of an HTTP/2 connection, for which hyper has no idle timeout.
+#[derive(Clone)]
+struct Streams {
+    scope: Scope,
+    /// Their number so far. Each that is in progress has a receiver.
+    begun: watch::Sender<u64>,
+}
+
+impl Streams {
+    async fn idle_for(&self, limit: Duration) {
+        loop {
+            self.begun.closed().await;
+            let before = *self.begun.borrow();
+            tokio::time::sleep(limit).await;
+            if *self.begun.borrow() == before {
+                return;
+            }
+        }
+    }
+}
+
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Streams {
+    fn execute(&self, work: F) {
+        self.begun.send_modify(|count| *count += 1);
+        let in_progress = self.begun.subscribe();
+        self.scope.execute(work.map(|_| drop(in_progress)));
+    }
+}
+
 /// A connection to a server.
 pub(crate) enum Upstream {
-    Http1(client::conn::http1::SendRequest<Incoming>),
-    Http2(client::conn::http2::SendRequest<Incoming>),
+    Http1(client::conn::http1::SendRequest<Body>),
+    Http2(client::conn::http2::SendRequest<Body>),
 }
 
 impl Upstream {
@@ -118,8 +172,8 @@ impl Upstream {
             builder
                 .max_header_list_size(HEAD_BYTES_MAX)
                 .max_send_buf_size(BUFFER_BYTES)
-                .initial_connection_window_size(WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES / 2);
+                .initial_connection_window_size(SERVER_WINDOW_BYTES)
+                .initial_stream_window_size(SERVER_WINDOW_BYTES / 2);
             let (sender, connection) = builder.handshake(TokioIo::new(server)).await.map_err(io::Error::other)?;
             scope.execute(connection);
             return Ok(Upstream::Http2(sender));
@@ -149,10 +203,7 @@ impl Upstream {
             // A server that prefers the length would find a second, unchecked request in the body.
             headers.remove(header::CONTENT_LENGTH);
         }
-        let is_websocket = matches!(
-            *Vec::from_iter(headers.get_all(header::UPGRADE)),
-            [protocol] if protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
-        );
+        let is_websocket = is_websocket(headers);
         if !is_websocket {
             // An upgrade to h2c would carry unchecked requests too.
             headers.remove(header::UPGRADE);
@@ -168,9 +219,16 @@ impl Upstream {
                 let (client, session) = client.zip(scope.0.upgrade()).ok_or(io::ErrorKind::InvalidData)?;
                 *session.websocket.lock() = Some((client, hyper::upgrade::on(&mut response)));
             }
-            Ok(response.map(BodyExt::boxed_unsync))
+            Ok(response.map(BodyExt::boxed))
         }
     }
+}
+
+pub(crate) fn is_websocket(headers: &hyper::HeaderMap) -> bool {
+    matches!(
+        *Vec::from_iter(headers.get_all(header::UPGRADE)),
+        [protocol] if protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
+    )
 }
 
 /// The one name that a request is for. None if it has none or several, or asks for a tunnel.
@@ -191,7 +249,7 @@ fn name_in(authority: &[u8]) -> Option<String> {
 
 /// An answer of the gateway itself.
 pub(crate) fn plain(status: StatusCode, text: String) -> Response {
-    let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed_unsync());
+    let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed());
     *response.status_mut() = status;
     response.headers_mut().extend([
         (header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8")),

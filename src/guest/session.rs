@@ -3,6 +3,7 @@
 use blixard_text::attrs::{self, quote, shown};
 use blixard_text::{Attr, Code, Refusal};
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 /// The longest specification, in bytes. It must fit into one message to the agent.
@@ -14,6 +15,12 @@ pub const DIAL_SERVICE: &str = "dial";
 pub const EXPORTFS_SERVICE: &str = "exportfs";
 /// `share`: mounts the directory that is served on the standard streams.
 pub const SHARE_SERVICE: &str = "share";
+
+/// The service that connects to a port on the guest's loopback, or else on its own address.
+pub fn dial_argv(port: u16, own: Option<IpAddr>) -> Vec<String> {
+    let hosts = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own);
+    [DIAL_SERVICE.to_owned()].into_iter().chain(hosts.map(|host| SocketAddr::new(host, port).to_string())).collect()
+}
 /// `tree RUN`: the standard streams become the connection of the tree's mount. RUN names this start of the guest.
 pub const TREE_SERVICE: &str = "tree";
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// In a guest: those authorities and the usual ones.
 pub const BUNDLE: &str = "/etc/blixard/ca-bundle.crt";
 /// Those of Debian and Alpine, of Red Hat, and of SUSE.
-const SYSTEM_BUNDLES: [&str; 3] =
+pub const SYSTEM_BUNDLES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 /// Python, Node and many others bring authorities of their own.
 const VARIABLES: [&str; 9] = [

@@ -15,9 +15,14 @@ pub async fn connect(identity: &Identity, address: &str, service: Service) -> Re
     timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_elapsed| timeout_message(address))?
 }
 
-/// Opens a migration channel to the node with this id. It will run what it receives, so no other node will do.
-pub async fn connect_for_migration(identity: &Identity, address: &str, node: u64) -> Result<ClientStream, String> {
-    let stream = connect(identity, address, Service::Migration).await?;
+/// Opens a channel for a guest's data to the node with this id. No other node will do.
+pub async fn open_channel(
+    identity: &Identity,
+    address: &str,
+    node: u64,
+    service: Service,
+) -> Result<ClientStream, String> {
+    let stream = connect(identity, address, service).await?;
     let (socket, session) = stream.get_ref();
     let certificate = session.peer_certificates().and_then(<[_]>::first);
     let server = CertInfo::from_der(certificate.ok_or("the server presented no certificate")?)?;

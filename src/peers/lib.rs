@@ -43,10 +43,12 @@ pub enum Service {
     Archive,
     /// One channel of a live migration, from its target to its source. The agents define its contents.
     Migration,
+    /// One connection to a web server in a guest, from the node that has its client.
+    Guest,
 }
 
 impl Service {
-    pub const ALL: [Service; 7] = [
+    pub const ALL: [Service; 8] = [
         Service::Ninep,
         Service::Raft,
         Service::Leader,
@@ -54,6 +56,7 @@ impl Service {
         Service::Join,
         Service::Archive,
         Service::Migration,
+        Service::Guest,
     ];
 
     /// The ALPN protocol name.
@@ -66,6 +69,7 @@ impl Service {
             Service::Join => b"blixard-join",
             Service::Archive => b"blixard-archive",
             Service::Migration => b"blixard-migration",
+            Service::Guest => b"blixard-guest",
         }
     }
 

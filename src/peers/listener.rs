@@ -48,6 +48,10 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn handle_rpc(&self, request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse>;
     /// Handles a request about the history database.
     fn handle_archive(&self, request: ArchiveRequest) -> BoxFuture<'static, Result<ArchiveOffer, Refusal>>;
+    /// Relays a node's connection to a guest until it ends.
+    fn serve_guest(&self, _stream: ServerStream) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
     /// Takes over a migration channel that a node has opened.
     fn accept_migration(&self, stream: ServerStream, cert_info: CertInfo) -> BoxFuture<'static, Result<(), String>>;
 }
@@ -109,7 +113,7 @@ async fn serve_connection(
     // Close a member's connections when it is removed. The 9P server revokes its own sessions, and an RPC caller must
     // be able to learn of its removal.
     let removal = match (&cert_info, service) {
-        (Some(cert_info), Some(Service::Raft | Service::Leader | Service::Archive)) => {
+        (Some(cert_info), Some(Service::Raft | Service::Leader | Service::Archive | Service::Guest)) => {
             handler.wait_for_removal(cert_info.clone())
         }
         _ => Box::pin(std::future::pending()),
@@ -149,6 +153,10 @@ async fn dispatch(
                 Service::Raft => serve_raft(stream, handler).await,
                 Service::Archive => archive::serve(stream, |request| handler.handle_archive(request)).await,
                 Service::Migration => handler.accept_migration(stream, cert_info).await,
+                Service::Guest => {
+                    handler.serve_guest(stream).await;
+                    Ok(())
+                }
                 Service::Ninep | Service::Join => Ok(()),
             }
         }

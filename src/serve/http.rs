@@ -18,17 +18,18 @@ pub(super) async fn start(
     tree: &blixard_fs::Server,
     identity: &Identity,
     supervisor: &Supervisor,
-) -> Result<(), ServeError> {
-    let Some(address) = config.listen else { return Ok(()) };
+) -> Result<Option<HttpsAcceptor>, ServeError> {
+    let Some(address) = config.listen else { return Ok(None) };
     let failed = |reason: String| ServeError::Http { address, reason };
-    let tls = match (&config.certificate, &config.key) {
-        (Some(certificate), Some(key)) => Some(HttpsAcceptor::from_files(certificate, key).map_err(failed)?),
+    let tls = match (&config.certificate, &config.key, &config.name) {
+        (None, _, Some(name)) => Some(HttpsAcceptor::for_name(identity, name).map_err(failed)?),
+        (Some(certificate), Some(key), _) => Some(HttpsAcceptor::from_files(certificate, key).map_err(failed)?),
         _ if address.ip().to_canonical().is_loopback() => None,
         _ => Some(HttpsAcceptor::for_node(identity).map_err(failed)?),
     };
     tree.sessions().logins().load(data_dir.join(LOGINS_FILE), identity.authority_fingerprint().unwrap_or_default());
     let options = blixard_fs_http::ServerOptions {
-        tls,
+        tls: tls.clone(),
         sessions: tree.sessions().clone(),
         limits: blixard_fs_http::Limits::default(),
     };
@@ -43,5 +44,6 @@ pub(super) async fn start(
             Ok(())
         }
     };
-    supervisor.start("http", RestartPolicy::VITAL, run).map_err(ServeError::Failed)
+    supervisor.start("http", RestartPolicy::VITAL, run).map_err(ServeError::Failed)?;
+    Ok(tls)
 }

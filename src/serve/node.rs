@@ -6,8 +6,10 @@ use super::decommission::decommission_node;
 use super::drivers::HostDrivers;
 use super::enrollment::has_peers;
 use super::error::NodeExitReason;
+use super::ingress::Certificates;
 use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
+use super::tasks::start_vital;
 use super::tasks::{NO_RESTART, start_once};
 use super::{ServeError, cluster_keys, connectivity, disk_fetch, disk_space, rejoin, shutdown};
 use blixard_cluster::member_file::Member;
@@ -167,7 +169,8 @@ impl NodeRuntime<'_> {
         let sandbox_ids = host.guest_ids(0);
         let agent = Agent::start(engine.clone(), hypervisor, host, supervisor.clone(), options).await?;
         peer_service.serve_migrations(&agent);
-        let health = super::health::options(peer_service.identity.clone());
+        let certificates = Arc::new(Certificates::new(engine, &keys, &config.ingress).map_err(ServeError::Failed)?);
+        let health = super::health::options(peer_service.identity.clone(), certificates.clone());
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
         agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;
         agent.start_usage_sampler(supervisor).map_err(ServeError::Failed)?;
@@ -191,7 +194,7 @@ impl NodeRuntime<'_> {
         supervisor.start("history-retention", RestartPolicy::VITAL, prune_history).map_err(ServeError::Failed)?;
         let reconcile_keys = move |stop| keys.clone().run(stop);
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
-        super::gateway::start(supervisor, agent.clone(), config).map_err(ServeError::Failed)?;
+        start_vital(supervisor, "sleep", &agent, |agent| async move { agent.manage_sleep().await })?;
         let tree: Arc<dyn Tree> = Arc::new(server.clone());
         start_session_revocation(supervisor, &server)?;
         super::guest_trees::start(supervisor, agent.clone(), server.clone()).map_err(ServeError::Failed)?;
@@ -217,7 +220,9 @@ impl NodeRuntime<'_> {
         let sockets = blixard_fs_ninep::Server::bind(tree.clone(), &listen, options).await?;
         peer_service.enable_ninep(sockets.dispatcher());
         let stop_sockets = start_sockets(supervisor, sockets)?;
-        super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
+        let https =
+            super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
+        super::ingress::start(self, peer_service, &agent, &server, certificates, https)?;
         let fuse_options =
             blixard_fs_fuse::FuseOptions { all_users: true, write_bytes_max: blixard_fs_fuse::WRITE_BYTES_MAX };
         let local = Arc::new(blixard_fs_fuse::LocalTree(tree));

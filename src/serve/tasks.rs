@@ -28,3 +28,18 @@ where
     };
     supervisor.start(name, NO_RESTART, start).map_err(ServeError::Failed)
 }
+
+/// Supervises work that is dropped at a stop.
+pub(super) fn start_vital<T: Clone + Send + Sync + 'static, R: Future<Output = Result<(), String>> + Send + 'static>(
+    supervisor: &Supervisor,
+    name: &str,
+    context: &T,
+    run: fn(T) -> R,
+) -> Result<(), ServeError> {
+    let context = context.clone();
+    let start = move |stop: CancellationToken| {
+        let running = run(context.clone());
+        async move { stop.run_until_cancelled(running).await.unwrap_or(Ok(())) }
+    };
+    supervisor.start(name, RestartPolicy::VITAL, start).map_err(ServeError::Failed)
+}

@@ -363,7 +363,7 @@ impl Migratable for VmHandle {
         transfer::bounded(&self.process, self.host.call("saving", None, save)).await
     }
 
-    async fn load_memory(&self, from: OwnedFd) -> Result<(), HypervisorError> {
+    async fn load_memory(&self, from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
         let load = async { volumes::load_memory(&self.host.world, &self.process, from).map_err(|_| failed("loading")) };
         transfer::bounded(&self.process, self.host.call("loading", None, load)).await
     }

@@ -324,6 +324,10 @@ async fn run_daemon(
     if world.config.migration.is_some() {
         tokio::spawn(connections::listen(world.clone(), index, agent.clone()));
     }
+    if world.has_volumes() {
+        let agent = agent.clone();
+        tokio::spawn(async move { agent.manage_sleep().await });
+    }
     if !world.config.is_large && world.config.migration.is_none_or(|config| config.has_jobs) {
         tokio::spawn(QueueClient { world: world.clone(), tree: tree.clone() }.run());
         tokio::spawn(JobClient { world: world.clone(), node: index, tree, seen: BTreeMap::new() }.run());

@@ -56,6 +56,7 @@ pub struct Counts {
     /// Volumes that were attached, and processes that have loaded saved memory.
     pub attachments: u64,
     pub resumes: u64,
+    pub wakes: u64,
     pub migrations: MigrationCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
@@ -105,6 +106,7 @@ impl Counts {
         self.disk_jobs += more.disk_jobs;
         self.attachments += more.attachments;
         self.resumes += more.resumes;
+        self.wakes += more.wakes;
         self.migrations.add(more.migrations);
         self.fenced += more.fenced;
         self.joined += more.joined;
@@ -584,6 +586,7 @@ pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
             disk_jobs: reference.snapshots.checked,
             attachments: reference.snapshots.attachments,
             resumes: reference.snapshots.resumes,
+            wakes: reference.snapshots.wakes,
             migrations: reference.placements.migrations,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),

@@ -71,8 +71,8 @@ struct Arguments {
     /// Migrate VMs live, with faults at each step. A seed then qualifies with 5 completed migrations and 3 faults.
     #[arg(long, conflicts_with_all = ["raft", "tofu"])]
     migration: bool,
-    /// Add named volumes, backup plans, suspends and forks to that. A seed then qualifies with an attachment, a resume
-    /// and 3 faults.
+    /// Add named volumes, backup plans, suspends, sleep and forks to that. A seed then qualifies with an attachment, a
+    /// resume and 3 faults.
     #[arg(long, conflicts_with_all = ["raft", "tofu", "migration"])]
     volumes: bool,
     /// The first seed.
@@ -282,6 +282,7 @@ fn print_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
     );
     if scenario == Scenario::Volumes {
         println!("attachments: {}, starts from saved memory: {}", summary.counts.attachments, summary.counts.resumes);
+        println!("wakes: {}", summary.counts.wakes);
     }
     if scenario != Scenario::Cluster {
         println!("migrations: {}", summary.counts.migrations);

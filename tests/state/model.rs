@@ -189,6 +189,7 @@ impl Model {
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own model")
             }
+            Command::Ingress(_) => panic!("names have their own tests"),
             Command::VmSession { .. } => panic!("sessions have their own tests"),
             Command::Token { .. } => panic!("tokens have their own tests"),
             Command::JobNew { .. }
@@ -596,6 +597,7 @@ impl Model {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }
+            VmReport::Idle | VmReport::Wake => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
             VmReport::Hardware(_)
             | VmReport::Irreversible { .. }

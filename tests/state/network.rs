@@ -34,7 +34,14 @@ fn set_publish(text: &str) -> VmVerb {
 fn a_pool_follows_the_clusters_default_where_it_has_no_setting() {
     let mut cluster = Cluster::new();
     let (all, none) = (
-        PoolServices { dhcp: true, dns: true, nat: true, anti_spoofing: true, ..Default::default() },
+        PoolServices {
+            dhcp: true,
+            dns: true,
+            nat: true,
+            anti_spoofing: true,
+            egress_names: true,
+            ..Default::default()
+        },
         PoolServices::default(),
     );
     assert_eq!(services(&cluster, "default"), all);
@@ -47,7 +54,10 @@ fn a_pool_follows_the_clusters_default_where_it_has_no_setting() {
 
     assert_eq!(cluster.submit_ok(user("root"), set_nat("lan", true)), Reply::Done);
     assert_eq!(cluster.submit_ok(user("root"), set_default(false)), Reply::Done);
-    assert_eq!((services(&cluster, "default"), services(&cluster, "lan")), (none, PoolServices { nat: true, ..none }));
+    assert_eq!(
+        (services(&cluster, "default"), services(&cluster, "lan")),
+        (none, PoolServices { nat: true, egress_names: true, ..none })
+    );
     for repeated in [set_nat("lan", true), set_default(false)] {
         assert_eq!(cluster.submit_ok(user("root"), repeated), Reply::Unchanged);
     }

@@ -228,6 +228,8 @@ fn table_is_complete_and_closed() {
         VmReport::DiskLate { .. } | VmReport::DiskHere { .. } => {}
         // They affect only VMs with checks; see health.rs.
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
+        // They affect only VMs with idle=; see sleep.rs.
+        VmReport::Idle | VmReport::Wake => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}

@@ -59,7 +59,9 @@ export const execute = ({ path, line }) => request("POST", `/tree/${encodePath(p
 /** @param {string} secret a login code or a token */
 export const logIn = (secret) => request("POST", "/session", secret);
 
-export const logOut = () => request("DELETE", "/session");
+/** Without a quorum, the visits of private names cannot be ended, but the session must. */
+export const logOut = () =>
+  execute({ path: "login", line: "leave" }).catch(() => {}).then(() => request("DELETE", "/session"));
 
 /** @param {string} path @param {"r" | "w" | "rw"} mode */
 export const socketUrl = (path, mode) =>

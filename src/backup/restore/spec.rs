@@ -64,6 +64,11 @@ impl RestoreSpec {
             note(format!("users={users} is left out; give it to share the VM again"));
             self.saved.retain(|(key, _)| key != "users");
         }
+        // Like every copy, it is private and takes no name from its source.
+        for (key, value) in self.saved.extract_if(.., |(key, value)| key == "host" || key == "public" && value == "yes")
+        {
+            note(format!("{key}={value} is left out; give it to have it again"));
+        }
         for (key, directory) in OPTIONAL_OBJECTS {
             let Some(value) = self.saved(key) else { continue };
             if Object::read_if_exists(client, &format!("{directory}/{value}")).await?.is_none() {

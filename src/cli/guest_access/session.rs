@@ -2,6 +2,7 @@
 
 use super::{Sink, code_of, vm_directory};
 use blixard_client::failure::{Failure, at};
+use blixard_client::json::Object;
 use blixard_client::output::warn;
 use blixard_ninep::client::{Client, ClientError, ClientFile};
 use blixard_ninep::linux::open;
@@ -80,6 +81,13 @@ pub(super) struct Session {
     wait: SessionFile,
 }
 
+/// True also during the save that a wake has to wait for.
+async fn is_waking(client: &Client, directory: &str) -> bool {
+    Object::read(client, directory)
+        .await
+        .is_ok_and(|vm| vm.value("waking") == true || vm.value("falling_asleep") == true)
+}
+
 impl Session {
     pub(super) async fn start(client: &Client, vm: &str, attributes: &[String]) -> Result<Session, Failure> {
         Session::start_with(client, vm, "exec/new", attributes).await
@@ -94,7 +102,13 @@ impl Session {
         let directory = vm_directory(client, vm).await?;
         let new = SessionFile::open(client, format!("{directory}/{file}"), open::READ_WRITE).await?;
         let line = format!("{} linger=0s\n", attributes.join(" "));
-        let number = new.file.write_and_read(line.as_bytes()).await.map_err(at(&new.path))?;
+        let number = loop {
+            match new.file.write_and_read(line.as_bytes()).await {
+                // A write waits only so long.
+                Err(error) if error.is_refused_with(Code::Again) && is_waking(client, &directory).await => {}
+                started => break started.map_err(at(&new.path))?,
+            }
+        };
         let number = String::from_utf8_lossy(&number);
         let file =
             |name: &str, flags| SessionFile::open(client, format!("{directory}/exec/{}/{name}", number.trim()), flags);

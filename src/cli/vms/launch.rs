@@ -59,10 +59,10 @@ pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure>
         return Ok(());
     }
     wait::until(client, &id, Goal::Ready, Some(launch.timeout)).await?;
-    if io::stderr().is_terminal() {
-        let status = Object::of_vm(client, &id).await?;
+    let status = Object::of_vm(client, &id).await.unwrap_or_default();
+    if let Some(place) = status.text("url").or(status.text("ip").filter(|_| io::stderr().is_terminal())) {
         // The VM is ready whether or not this can be printed.
-        let _ = writeln!(io::stderr(), "{} is ready at {}", launch.name, status.get("ip"));
+        let _ = writeln!(io::stderr(), "{} is ready at {place}", launch.name);
     }
     Ok(())
 }

@@ -65,7 +65,12 @@ impl Set {
         }
         let has_keys = attrs.iter().any(|word| word.starts_with("ssh-key="));
         let set = async |vm: &Found| {
-            write_verb(client, vm, "set", &attrs, None).await?;
+            let mut written = write_verb(client, vm, "set", &attrs, None).await;
+            // Saved memory needs the same hardware, whereas a running VM takes a change for its next start.
+            if written.is_err() && super::power::wake(client, &vm.object.id()).await {
+                written = write_verb(client, vm, "set", &attrs, None).await;
+            }
+            written?;
             describe::after_set(client, &vm.object.id(), has_keys).await?;
             until_devices_are_set(client, &vm.object.id(), &attrs, vm.object.get("device_error")).await
         };

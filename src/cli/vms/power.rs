@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 /// The VMs of a node that is down do not stop.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Args)]
 pub struct Targets {
@@ -75,6 +76,7 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
     };
     // A group may have VMs in any state, and these verbs are for the running ones.
     let applies = |vm: &Object| match (line, vm.get("state")) {
+        (_, "asleep") => true,
         ("suspend", state) => state == "running",
         ("resume", "suspended") => true,
         ("restart" | "pause" | "resume", state) => matches!(state, "starting" | "running" | "paused"),
@@ -83,6 +85,10 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
     let selected = targets.group.select(client, applies).await?;
     let mut accepted = Vec::new();
     for vm in targets.vms.iter().chain(&selected) {
+        if matches!(line.split(' ').next(), Some("stop" | "restart" | "pause")) {
+            // One that cannot wake can still be stopped, and keeps its memory.
+            wake(client, vm).await;
+        }
         match write(client, vm, "ctl", &format!("{line}\n")).await {
             Ok(()) => accepted.push(vm),
             Err(failure) => fail(failure),
@@ -106,6 +112,21 @@ pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Go
     Ok(exit_code)
 }
 
+/// Lets a sleeping VM take a verb as a running one does. Returns whether it has woken one.
+pub(super) async fn wake(client: &Client, vm: &str) -> bool {
+    let Ok(status) = Object::of_vm(client, vm).await else { return false };
+    if status.get("state") != "asleep" && status.value("falling_asleep") != true {
+        return false;
+    }
+    let directory = format!("vms/{vm}");
+    let resume = async {
+        settle(client, &directory).await?;
+        write(client, vm, "ctl", "resume\n").await?;
+        wait::until(client, vm, Goal::Running, None).await
+    };
+    matches!(tokio::time::timeout(WAKE_TIMEOUT, resume).await, Ok(Ok(_)))
+}
+
 /// `delete --force`. The deletion then reports any VM that has not stopped.
 pub(crate) async fn kill_for_deletion(client: &Client, vms: impl Iterator<Item = &Object>) {
     let mut killed = Vec::new();
@@ -114,7 +135,8 @@ pub(crate) async fn kill_for_deletion(client: &Client, vms: impl Iterator<Item =
         let is_permitted =
             write(client, &vm.id(), "ctl", &format!("set priority={}\n", vm.value("spec/priority"))).await.is_ok();
         // Its volumes may stay, so the guest gets a moment to flush them.
-        let has_cache = vm.get("state") == "running" && volume_names(vm).next().is_some();
+        let has_cache =
+            volume_names(vm).next().is_some() && (vm.get("state") == "running" || wake(client, &vm.id()).await);
         let line = if has_cache { "stop grace=10s\n" } else { "kill\n" };
         if is_permitted && write(client, &vm.id(), "ctl", line).await.is_ok() {
             killed.push(vm.id());

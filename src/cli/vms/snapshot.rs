@@ -125,6 +125,7 @@ async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bo
 }
 
 async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
+    super::power::wake(client, &target.vm).await;
     let vm = Object::of_vm(client, &target.vm).await?;
     let had_failed = vm.get("state") == "failed";
     if vm.text("first_image").is_some() {

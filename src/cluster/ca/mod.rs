@@ -251,6 +251,21 @@ pub fn issue_user_identity(data_dir: &Path, user: &str, days: Option<u64>) -> Re
     Authority::load(data_dir)?.issue(Subject::User(user), &[], days.unwrap_or(USER_CERT_DAYS))
 }
 
+/// Issues a key and a certificate for a web server, in PEM. Without a common name, it identifies no user and no node.
+pub fn issue_for_host(data_dir: &Path, host: &str) -> Result<String, CaError> {
+    const DAYS: u64 = 90;
+    let authority = Authority::load(data_dir)?;
+    let mut params = CertificateParams::new([host.to_owned()])?;
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, "Blixard ingress");
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.use_authority_key_identifier_extension = true;
+    set_validity(&mut params, CLOCK_SKEW_MARGIN, DAYS)?;
+    let key = KeyPair::generate()?;
+    Ok(params.signed_by(&key, &authority.issuer)?.pem() + &key.serialize_pem())
+}
+
 /// True if this node has the CA key and can therefore admit other nodes.
 pub fn has_authority_key(data_dir: &Path) -> bool {
     Authority::dir(data_dir).0.join("ca.key").exists()

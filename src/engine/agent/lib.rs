@@ -16,6 +16,7 @@
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
 //! - Gateway: runs the process through which guests reach named hosts, and answers its questions.
+//! - Sleep: suspends idle VMs, and wakes them for their clients.
 //! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
 //! - Health: runs the checks of this host's VMs, and judges the host.
 //! - Monitoring: VM and host stats, their last hour, and the offset of the wall clock from the leader's.
@@ -33,6 +34,7 @@ mod decommission;
 mod error;
 mod follow;
 mod gateway;
+mod guest_port;
 mod guest_trees;
 mod health;
 mod hooks;
@@ -53,6 +55,7 @@ mod record;
 mod report;
 mod retention;
 mod secrets;
+mod sleep;
 mod stats;
 mod timers;
 mod usage;
@@ -66,6 +69,7 @@ pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;
 pub use follow::{for_each_key, until};
+pub use gateway::authority::derive_key_pair;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
@@ -100,6 +104,7 @@ use record::VmRecords;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -158,6 +163,7 @@ struct AgentShared {
     usage: usage::UsageHistory,
     migrations: vm::migration::Migrations,
     templates: Locks<(VmId, SnapshotId), vm::resume::SharedTemplate>,
+    gates: Locks<VmId, sleep::Gate>,
 }
 
 /// The pools that may have a bridge of their own.
@@ -283,6 +289,7 @@ impl Agent {
             usage: usage::UsageHistory::default(),
             migrations: vm::migration::Migrations::default(),
             templates: Locks::default(),
+            gates: Locks::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0.network, &supervisor).map_err(AgentError::Task)?;
@@ -310,10 +317,11 @@ impl Agent {
         })
     }
 
-    /// Runs the gateway whenever it is needed, until the engine stops. This process must be `blixard`.
-    pub async fn run_gateway(&self, dns_upstream: &[SocketAddr]) -> Result<(), String> {
+    /// Runs the gateway whenever it is needed, until the engine stops. This process must be `blixard`. `ingress`
+    /// has the sockets for `Order::Listen`, if this node serves names.
+    pub async fn run_gateway(&self, dns_upstream: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> Result<(), String> {
         tokio::select! {
-            () = self.0.gateway.run(dns_upstream) => Ok(()),
+            () = self.0.gateway.run(dns_upstream, ingress) => Ok(()),
             ended = gateway::trust::follow(&self.0) => ended,
         }
     }

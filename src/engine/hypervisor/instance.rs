@@ -174,7 +174,7 @@ pub trait Migratable: Send + Sync {
         Err(migration_unsupported())
     }
     /// Reads that state from a file into a process that was launched with `is_resumed`. The guest stays paused.
-    async fn load_memory(&self, _from: OwnedFd) -> Result<(), HypervisorError> {
+    async fn load_memory(&self, _from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
         Err(migration_unsupported())
     }
     /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a

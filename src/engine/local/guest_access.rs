@@ -14,6 +14,12 @@ pub trait GuestAccess {
         Box::pin(async { String::new() })
     }
 
+    /// Wakes a VM of any node if it sleeps, and waits for that. It does nothing in any other state. The caller sets the
+    /// deadline.
+    fn keep_awake(&self, _vm: VmId) -> BoxFuture<'_, Result<Awake, Refusal>> {
+        Box::pin(async { Ok(Box::new(()) as Awake) })
+    }
+
     /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
     /// result: that would keep the connection open after the guest has reset.
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>>;
@@ -21,3 +27,6 @@ pub trait GuestAccess {
     /// Makes the guest ready for a user's command, and returns the variables to add. The caller sets the deadline.
     fn prepare_exec(&self, vm: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>>;
 }
+
+/// Until it is dropped, this node does not put the VM to sleep.
+pub type Awake = Box<dyn Send + Sync>;

@@ -13,7 +13,7 @@ pub mod usage;
 pub mod vm_disks;
 mod vms;
 
-pub use guest_access::GuestAccess;
+pub use guest_access::{Awake, GuestAccess};
 pub use jobs::LocalJobs;
 pub use node::LocalNode;
 pub use port_check::PortCheck;

@@ -61,6 +61,7 @@ mod format;
 mod health;
 pub mod hook;
 pub mod image;
+pub mod ingress;
 pub mod job;
 mod machine;
 pub mod network;
@@ -245,6 +246,7 @@ pub struct State {
     pub images: Images,
     pub users: Users,
     pub families: Families,
+    pub ingress: ingress::Ingress,
     pub secrets: Secrets,
     pub hooks: Hooks,
     pub workspaces: Workspaces,

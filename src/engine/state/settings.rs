@@ -40,6 +40,12 @@ pub struct ClusterSettings {
     /// The private networks that names in `egress=` may lead to.
     #[serde(skip_serializing_if = "added::is_default")]
     pub egress_private: Vec<IpNetwork>,
+    /// The DNS domain in which VMs with `http=` have names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    /// The URL of the ACME directory that certificates for those names come from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme: Option<String>,
 }
 
 impl ClusterSettings {
@@ -70,7 +76,7 @@ impl ClusterSettings {
     }
 }
 
-/// Changes made by `set` in the root's `ctl`. None keeps a setting.
+/// Changes made by `set` in the root's `ctl`. None keeps a setting, and an empty string removes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChanges {
@@ -88,6 +94,10 @@ pub struct SettingsChanges {
     pub resident_jobs: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_private: Option<Vec<IpNetwork>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme: Option<String>,
 }
 
 impl SettingsChanges {
@@ -99,7 +109,7 @@ impl SettingsChanges {
 
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
-        if self.egress_private.is_some() {
+        if self.egress_private.is_some() || self.domain.is_some() || self.acme.is_some() {
             return RULES_VOLUME_LIFECYCLE;
         }
         if self.history_keep_ms.or(self.history_size_bytes).or(self.resident_jobs).is_some() {
@@ -130,6 +140,14 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
     if changes.egress_private.as_ref().is_some_and(|networks| networks.len() > ALLOW_RULES_MAX) {
         return Err(Refusal::invalid(format!("invalid egress-private=: the limit is {ALLOW_RULES_MAX} networks")));
     }
+    if let Some(domain) = &changes.domain {
+        crate::ingress::check_domain(tx.state, domain)?;
+    }
+    // Even the same value repeats the failed orders at once.
+    let repeats_orders = changes.acme.is_some();
+    if repeats_orders {
+        tx.state.ingress.forget_failures();
+    }
     let old = ClusterSettings::clone(&tx.state.settings);
     let new = ClusterSettings {
         network_services: changes.network_services.unwrap_or(old.network_services),
@@ -139,9 +157,11 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         history_size_bytes: changes.history_size_bytes.or(old.history_size_bytes),
         resident_jobs: changes.resident_jobs.or(old.resident_jobs),
         egress_private: changes.egress_private.unwrap_or(old.egress_private),
+        domain: changes.domain.or(old.domain).filter(|domain| !domain.is_empty()),
+        acme: changes.acme.or(old.acme).filter(|url| !url.is_empty()),
         ..old
     };
-    if new == *tx.state.settings {
+    if new == *tx.state.settings && !repeats_orders {
         return Ok(Reply::Unchanged);
     }
     tx.state.settings = new.into();

@@ -30,6 +30,7 @@ const OWN_FILES: &[&str] = &[
     "health",
     "stats",
     "denied",
+    "awake",
     "usage",
     "devices",
     "snapshots",

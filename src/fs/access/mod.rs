@@ -6,3 +6,4 @@ pub(super) mod open_quota;
 pub(super) mod per_user;
 pub(super) mod privacy;
 mod revocation;
+pub(crate) mod visitors;

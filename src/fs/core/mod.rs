@@ -17,7 +17,7 @@ pub(super) mod listing;
 pub(super) mod log_index;
 mod on_close;
 mod open;
-pub(super) mod permissions;
+pub(crate) mod permissions;
 pub(super) mod qid;
 mod readdir;
 mod recent_errors;

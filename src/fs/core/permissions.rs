@@ -36,6 +36,10 @@ pub(super) fn admit(server: &Server, credential: &Credential) -> Result<(), Refu
 /// The user of a browser login. It is valid only while its issuer's credential could issue it again.
 fn check_login<'s>(server: &Server, state: &'s State, sha256: &[u8; 32]) -> Result<&'s User, Refusal> {
     let (grant, _left) = server.sessions().logins().find(sha256)?;
+    check_grant(server, state, &grant)
+}
+
+pub(crate) fn check_grant<'s>(server: &Server, state: &'s State, grant: &logins::Grant) -> Result<&'s User, Refusal> {
     admit(server, &grant.credential)?;
     let issuer = caller(server, &grant.credential, "", "").user;
     let is_same_issuer = state.users.named(&issuer).is_some_and(|user| user.id.0 == grant.issuer_id);

@@ -131,7 +131,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "delete",
         attributes: &[],
-        help: "delete the secret; running jobs keep its value, and jobs that start later fail",
+        help: "delete the secret; running jobs keep a value that they were given, and jobs that start later fail",
         action: VerbAction::Command(|request, _| delete(request.state, request.object).ok_or_else(gone)),
     },
 ];
@@ -173,6 +173,12 @@ fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types { strings: "key", numbers: "id version", flags: "writing", ..json::Types::default() };
+    let types = json::Types {
+        strings: "key",
+        numbers: "id version",
+        flags: "writing",
+        lists: "hosts",
+        ..json::Types::default()
+    };
     Ok(types.print(&render::status(request)?))
 }

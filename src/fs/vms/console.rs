@@ -6,6 +6,7 @@ use crate::core::exclusive::Checkout;
 use crate::core::handles::{OpenContext, slice};
 use crate::core::table::RequestContext;
 use crate::forward;
+use blixard_engine::local::Awake;
 use blixard_engine_hypervisor::Console;
 use blixard_engine_state::VmId;
 use blixard_engine_state::vm::session::Session;
@@ -39,6 +40,7 @@ struct ConsoleConnection {
     input: mpsc::Sender<Bytes>,
     /// `None` while a read is in progress.
     output: Mutex<Option<ConsoleOutput>>,
+    _awake: Option<Awake>,
 }
 
 struct ConsoleOutput {
@@ -64,12 +66,19 @@ impl ConsoleShared {
 
     async fn connection(&self) -> Result<&ConsoleConnection, Refusal> {
         let connect = || async {
-            let Console { output: chunks, input } = self.open.server.host().console(VmId(self.open.object)).await?;
+            let (host, vm) = (self.open.server.host(), VmId(self.open.object));
             // A program such as `grep -r` only passes by.
-            if self.mode.write || !self.mode.nonblock {
+            let is_session = self.mode.write || !self.mode.nonblock;
+            let awake = if is_session { Some(host.keep_awake(vm).await?) } else { None };
+            let Console { output: chunks, input } = host.console(vm).await?;
+            if is_session {
                 session_log::record(&self.open, Session::Console)?;
             }
-            Ok(ConsoleConnection { input, output: Mutex::new(Some(ConsoleOutput { chunks, rest: Bytes::new() })) })
+            Ok(ConsoleConnection {
+                input,
+                _awake: awake,
+                output: Mutex::new(Some(ConsoleOutput { chunks, rest: Bytes::new() })),
+            })
         };
         self.connection.get_or_try_init(connect).await
     }

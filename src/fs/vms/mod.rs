@@ -261,6 +261,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: denied::HELP,
     },
+    FileDef {
+        number: 39,
+        name: "awake",
+        content: FileContent::Text(|_| Ok(String::new())),
+        readers: Readers::ANYONE,
+        help: "with idle= and tree=, the VM does not sleep while a program in its guest has this file open",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -270,7 +277,7 @@ pub(super) static KIND: KindTable = KindTable {
         attributes: Some(|| VmSpec::ATTRIBUTES.docs()),
         keywords: &[
             ("state", ActualState::WORDS),
-            ("state", &["suspended"]),
+            ("state", &["suspended", "asleep"]),
             ("desired", DesiredState::WORDS),
             ("health", HealthState::WORDS),
             ("service", &["preparing", "starting", "running", "restarting", "failed"]),

@@ -205,7 +205,10 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("pool", vm.spec.pool())
         .optional_line("publish", word_list(&vm.spec.publish))
         .optional_line("allow", word_list(&vm.spec.allow))
-        .optional_line("egress", word_list(&vm.spec.egress));
+        .optional_line("egress", word_list(&vm.spec.egress))
+        .optional_line("url", request.state.url(vm))
+        .optional_line("public", vm.spec.serving.is_public().then_some("yes"))
+        .optional_line("idle", vm.spec.serving.sleeps_after_ms().map(duration::print));
     let text = devices::add_status_lines(text, request.state, vm)
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
@@ -263,6 +266,9 @@ fn json_of(state: &State, vm: &Vm, sees_commands: bool) -> Value {
         "why": vm.placement_reason.as_deref(),
         "pid": vm.run.pid,
         "ip": vm.ip,
+        "url": state.url(vm),
+        "falling_asleep": vm.is_falling_asleep(),
+        "waking": vm.is_waking(),
         "mac": vm.mac().to_string(),
         "started": vm.run.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.run.guest_ready,

@@ -1,5 +1,6 @@
 //! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
 
+use blixard_engine_state::network::{EgressRule, Protocol};
 use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm};
 use std::collections::BTreeSet;
 
@@ -15,6 +16,9 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
         unknown_predecessor(state, vm),
         state.check_pool_has_gateway(&vm.spec).err().map(|refusal| refusal.message),
         unusable_secret(state, vm),
+        other_resolver(state, vm),
+        unserved_name(state, vm).map(str::to_owned),
+        vm.sleep_obstacle(state),
     ];
     let warnings = Vec::from_iter(all.into_iter().flatten());
     (!warnings.is_empty()).then(|| warnings.join("; "))
@@ -26,7 +30,8 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
     let names_others = vm.spec.constraints.anti_affinity.is_some() || !vm.spec.service.after.is_empty();
     let vms_changed = names_others.then(|| state.directory(ObjectKind::Vm).objects.seq);
-    let pools_changed = vm.spec.has_named_hosts().then(|| state.directory(ObjectKind::Pool).objects.seq);
+    let uses_gateway = vm.spec.has_named_hosts() || !vm.spec.serving.http.is_empty();
+    let pools_changed = uses_gateway.then(|| state.directory(ObjectKind::Pool).objects.seq);
     let secrets_changed =
         (!vm.spec.service.secrets.is_empty()).then(|| state.directory(ObjectKind::Secret).objects.seq);
     vm.changed_seq
@@ -95,6 +100,30 @@ fn unmounted_volumes(state: &State, vm: &Vm) -> Option<String> {
 fn detached_mount(vm: &Vm) -> Option<String> {
     let mount = vm.spec.service.mounts.iter().find(|mount| !vm.has_serial(&mount.volume))?;
     Some(format!("the volume of mount={mount} is not attached, so the service cannot start; set mount= again"))
+}
+
+fn other_resolver(state: &State, vm: &Vm) -> Option<String> {
+    let pool = state.ipam.pool(vm.spec.pool()).filter(|_| vm.spec.has_named_hosts())?;
+    if !state.pool_services(pool).dns {
+        return Some(format!(
+            "its pool has dns=no, so set the guest's name server to {} for its names",
+            pool.gateway()?
+        ));
+    }
+    let is_dns = |rule: &&EgressRule| matches!(rule, EgressRule::To { ports: Some((Protocol::Udp, ports)), .. } if ports.contains(&53));
+    let rule = vm.spec.egress.iter().find(is_dns)?;
+    Some(format!("egress={rule} lets the guest resolve any name; names in egress= work without it"))
+}
+
+fn unserved_name(state: &State, vm: &Vm) -> Option<&'static str> {
+    let serving = &vm.spec.serving;
+    if serving.http.is_empty() {
+        return (serving.is_public() || !serving.hosts.is_empty()).then_some("public= and host= need http=PORT");
+    }
+    if state.ingress_port().is_none() {
+        return Some("no node serves http=; set listen under [ingress] in a node's blixard.toml");
+    }
+    state.url(vm).is_none().then_some("http= gives it no name until an admin writes 'set domain=NAME' to ctl")
 }
 
 fn unusable_secret(state: &State, vm: &Vm) -> Option<String> {

@@ -4,7 +4,8 @@ use super::dialer::{Dialer, in_time};
 use super::guest::{Guest, NOT_LISTED};
 use super::{dns, hello, http};
 use crate::socket::{Socket, relay};
-use blixard_text::host::{self, HTTP_PORT, HTTPS_PORT};
+use blixard_text::host::{HTTP_PORT, HTTPS_PORT, HostPattern};
+use rustls::server::{Accepted, Acceptor};
 use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::io;
@@ -42,22 +43,39 @@ async fn route(dialer: &Arc<Dialer>, client: Socket, target: SocketAddr) -> io::
 
 async fn serve_tls(dialer: &Arc<Dialer>, mut client: Socket, target: SocketAddr) -> io::Result<()> {
     let guest = &dialer.guest;
-    let (accepted, bytes) = match in_time(hello::read(&mut client)).await {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(guest.deny(target, "this port takes only TLS 1.2 or later"));
-        }
-        read => read?,
+    let hello = in_time(hello::read(&mut client)).await?;
+    let name = match &hello.name {
+        Some(name) => name.clone(),
+        None if hello.is_tls() => return Err(guest.deny(target, NOT_LISTED)),
+        None => name_for_other_protocol(guest, target).await?,
     };
-    let Some(name) = accepted.client_hello().server_name().and_then(host::normalize) else {
-        return Err(guest.deny(target, NOT_LISTED));
-    };
-    if !guest.policy().secrets_for(&name, target.port()).is_empty() {
+    if hello.is_tls() && !guest.policy().secrets_for(&name, target.port()).is_empty() {
+        let Some(accepted) = accept(&hello.bytes) else {
+            return Err(
+                guest.deny(format!("{name}:{}", target.port()), "the client's TLS is too old for a secret's host")
+            );
+        };
         // Its state is large, and most connections need none of it.
         return Box::pin(http::intercept(dialer.clone(), StartHandshake::from_parts(accepted, client), name)).await;
     }
     let mut server = dialer.dial(&name).await?;
-    server.write_all(&bytes).await?;
+    server.write_all(&hello.bytes).await?;
     relay(client, server).await
+}
+
+fn accept(mut hello: &[u8]) -> Option<Accepted> {
+    let mut acceptor = Acceptor::default();
+    while !hello.is_empty() && acceptor.read_tls(&mut hello).ok()? > 0 {}
+    acceptor.accept().ok()?
+}
+
+/// A rule with the port allows any protocol on it, such as SSH on 443.
+async fn name_for_other_protocol(guest: &Guest, target: SocketAddr) -> io::Result<String> {
+    let rule = HostPattern { name: name_at(guest, target).await?, is_wildcard: false, port: Some(target.port()) };
+    if !guest.policy().hosts.contains(&rule) {
+        return Err(guest.deny(&rule, format!("it is not TLS, which needs egress={rule}")));
+    }
+    Ok(rule.name)
 }
 
 /// The exact name that the guest means by this address.

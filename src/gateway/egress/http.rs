@@ -4,7 +4,7 @@ use super::dialer::{Dialer, in_time};
 use super::guest::NOT_LISTED;
 use super::placeholder::{self, Substitutions};
 use crate::protocol::{Credentials, Question};
-use crate::proxy::{self, HTTP1, HTTP2, Request, Response, Scope, Session, Upstream};
+use crate::proxy::{self, Dialect, HTTP1, HTTP2, Request, Response, Scope, Session, Upstream};
 use crate::socket::{Socket, Stream};
 use hyper::{Method, StatusCode};
 use std::io;
@@ -12,6 +12,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio_rustls::server::StartHandshake;
+
+/// A guest is near, so a small one does not slow it.
+const WINDOW_BYTES: u32 = 256 << 10;
 
 struct Forwarder {
     dialer: Arc<Dialer>,
@@ -66,9 +69,13 @@ pub(super) async fn intercept(dialer: Arc<Dialer>, client: StartHandshake<Socket
 
 impl Forwarder {
     async fn serve(self, session: &Arc<Session>, client: Box<dyn Stream>) -> io::Result<()> {
-        let is_http2 = matches!(self.transport, Transport::Tls { protocol: HTTP2, .. });
+        let dialect = match self.transport {
+            Transport::Tls { protocol: HTTP2, .. } => Dialect::Http2 { window_bytes: WINDOW_BYTES },
+            Transport::Tls { .. } => Dialect::Http1,
+            Transport::Plain { .. } => Dialect::Http1WithHalfClose,
+        };
         let forwarder = Arc::new(self);
-        session.serve(client, is_http2, move |request| forwarder.clone().handle(request)).await
+        session.serve(client, dialect, move |request| forwarder.clone().handle(request)).await
     }
 
     async fn handle(self: Arc<Forwarder>, mut request: Request) -> io::Result<Response> {

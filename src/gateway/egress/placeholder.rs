@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::HeaderMap;
-use hyper::header::{HOST, HeaderValue};
+use hyper::header::{HeaderName, HeaderValue};
 use std::io;
 
 /// Servers refuse longer headers.
@@ -11,7 +11,9 @@ pub const VALUE_BYTES_MAX: usize = 8 << 10;
 /// The headers of one request that get a value. A guest could otherwise inflate its request.
 const HEADERS_MAX: usize = 8;
 /// A shorter value would occur in the headers of a response by chance.
-const MASKED_BYTES_MIN: usize = 12;
+const MASKED_BYTES_MIN: usize = 8;
+/// Parts of the names of headers that carry credentials.
+const CREDENTIAL_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 const BASIC: &[u8] = b"Basic ";
 
 /// What a guest gets in place of the value. It need not be secret: the gateway knows a guest by its socket.
@@ -21,7 +23,14 @@ pub fn of(secret: &str) -> String {
 
 pub(super) fn occurs(secret: &str, headers: &HeaderMap) -> bool {
     let placeholder = of(secret);
-    headers.values().any(|header| substituted(header.as_bytes(), &placeholder, b"").is_some())
+    headers
+        .iter()
+        .any(|(name, header)| is_for_credentials(name) && substituted(header.as_bytes(), &placeholder, b"").is_some())
+}
+
+/// Servers quote other headers in their errors, such as a version that they do not know.
+fn is_for_credentials(name: &HeaderName) -> bool {
+    CREDENTIAL_WORDS.iter().any(|word| name.as_str().contains(word)) && !name.as_str().contains("idempotency")
 }
 
 /// The texts that were sent for one request, each with the placeholder that masks it.
@@ -31,7 +40,7 @@ pub(super) struct Substitutions(Vec<(Vec<u8>, String)>);
 impl Substitutions {
     pub(super) fn insert(&mut self, secret: &str, value: &[u8], headers: &mut HeaderMap) -> io::Result<()> {
         let placeholder = of(secret);
-        for (_, header) in headers.iter_mut().filter(|(name, _)| *name != HOST) {
+        for (_, header) in headers.iter_mut().filter(|(name, _)| is_for_credentials(name)) {
             let Some(text) = substituted(header.as_bytes(), &placeholder, value) else { continue };
             if self.0.len() >= HEADERS_MAX {
                 return Err(io::Error::other(format!("more than {HEADERS_MAX} headers have a placeholder")));
@@ -46,7 +55,7 @@ impl Substitutions {
         Ok(())
     }
 
-    /// Many servers repeat headers such as Origin and X-Request-Id.
+    /// A server may repeat a header in its reply.
     pub(super) fn undo(&self, headers: &mut HeaderMap) {
         for (sent, placeholder) in self.0.iter().filter(|(sent, _)| sent.len() >= MASKED_BYTES_MIN) {
             for header in headers.values_mut() {
@@ -89,6 +98,7 @@ mod tests {
     #[test]
     fn a_value_cannot_add_a_header() {
         assert!(Substitutions::default().insert("gh", b"a\r\nHost: b", &mut headers(&of("gh"))).is_err());
+        assert!(!occurs("gh", &HeaderMap::from_iter([(hyper::header::ACCEPT, of("gh").parse().unwrap())])));
         assert!(!occurs("g", &headers(&of("gh"))));
     }
 

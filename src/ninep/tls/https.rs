@@ -28,6 +28,7 @@ pub struct HttpsAcceptor {
 #[derive(Clone)]
 enum CertificateSource {
     Node(Identity),
+    Named(Arc<NamedCertificate>),
     Files(Arc<ReloadingCertificate>),
 }
 
@@ -38,6 +39,19 @@ impl HttpsAcceptor {
             CurrentCertificate { identity: identity.clone(), provider: provider(), sends_authorities: false };
         resolver.certified_key().map_err(|error| identity.unusable(&error).to_string())?;
         HttpsAcceptor::with_resolver(Arc::new(resolver), CertificateSource::Node(identity.clone()))
+    }
+
+    /// Like [`HttpsAcceptor::for_node`], except to clients that ask for `name`, once that has a certificate.
+    pub fn for_name(identity: &Identity, name: &str) -> Result<HttpsAcceptor, String> {
+        let node = CurrentCertificate { identity: identity.clone(), provider: provider(), sends_authorities: false };
+        let resolver = Arc::new(NamedCertificate { name: name.to_owned(), current: Mutex::default(), node });
+        HttpsAcceptor::with_resolver(resolver.clone(), CertificateSource::Named(resolver))
+    }
+
+    pub fn set_named_certificate(&self, certificate: CertifiedKey) {
+        if let CertificateSource::Named(named) = &self.source {
+            *named.current.lock() = Some(Arc::new(certificate));
+        }
     }
 
     /// Presents the chain and the key in these PEM files, which are read again when they change.
@@ -63,12 +77,18 @@ impl HttpsAcceptor {
 
     /// Whether the current certificate covers this host name.
     pub fn is_valid_for(&self, host: &str) -> bool {
+        if matches!(&self.source, CertificateSource::Named(named) if named.name == host) {
+            return true;
+        }
         let (Some(certificate), Ok(name)) = (self.certificate(), ServerName::try_from(host)) else { return false };
         ParsedCertificate::try_from(&certificate).is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
     }
 
-    /// The first name in the operator's certificate that is not a wildcard.
+    /// The name that was given, or else the first in the operator's certificate that is not a wildcard.
     pub fn configured_name(&self) -> Option<String> {
+        if let CertificateSource::Named(named) = &self.source {
+            return Some(named.name.clone());
+        }
         let certificate = self.certificate().filter(|_| matches!(self.source, CertificateSource::Files(_)))?;
         let (_rest, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
         parsed.subject_alternative_name().ok()??.value.general_names.iter().find_map(|name| match name {
@@ -80,6 +100,7 @@ impl HttpsAcceptor {
     fn certificate(&self) -> Option<CertificateDer<'static>> {
         match &self.source {
             CertificateSource::Node(identity) => Some(identity.credentials().certificate.clone()),
+            CertificateSource::Named(named) => Some(named.node.identity.credentials().certificate.clone()),
             CertificateSource::Files(files) => files.loaded.lock().1.cert.first().cloned(),
         }
     }
@@ -87,6 +108,20 @@ impl HttpsAcceptor {
     /// Performs the handshake. The caller must apply a timeout.
     pub async fn accept(&self, stream: TcpStream) -> Result<ServerStream, String> {
         self.acceptor.accept(stream).await.map_err(|error| format!("the TLS handshake failed: {error}"))
+    }
+}
+
+#[derive(Debug)]
+struct NamedCertificate {
+    name: String,
+    current: Mutex<Option<Arc<CertifiedKey>>>,
+    node: CurrentCertificate,
+}
+
+impl ResolvesServerCert for NamedCertificate {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let named = self.current.lock().clone().filter(|_| hello.server_name() == Some(&self.name));
+        named.or_else(|| self.node.resolve(hello))
     }
 }
 

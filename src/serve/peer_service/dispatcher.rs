@@ -122,6 +122,15 @@ impl PeerHandler for PeerDispatcher {
         })
     }
 
+    fn serve_guest(&self, stream: ServerStream) -> BoxFuture<'static, ()> {
+        let relay = self.0.relay.get().cloned();
+        Box::pin(async move {
+            if let Some(relay) = relay {
+                let _ended = relay.serve_peer(Box::new(stream)).await;
+            }
+        })
+    }
+
     fn handle_rpc(&self, peer_request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
         let dispatcher = self.clone();
         Box::pin(async move {

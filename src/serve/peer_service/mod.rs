@@ -10,6 +10,7 @@ use super::ServeError;
 use super::address_change::AddressOverrides;
 use super::archive_transfer::{ArchiveClient, ArchiveServer};
 use super::tasks::start_once;
+use crate::ingress::Relay;
 use blixard_cluster::ca;
 use blixard_cluster::member_file::Member;
 use blixard_engine::Engine;
@@ -24,7 +25,7 @@ use blixard_ninep::identity::Identity;
 use blixard_ninep::tls::PeerAcceptor;
 use blixard_ninep::tls::cert_info::CertInfo;
 use blixard_ninep::tls::revoked_nodes::RevokedNodes;
-use blixard_peers::connect::connect_for_migration;
+use blixard_peers::connect::open_channel;
 use blixard_peers::leader_client::LeaderClient;
 use blixard_peers::listener::{self, PeerHandler};
 use blixard_peers::raft_transport::RaftTransport;
@@ -63,6 +64,7 @@ struct ServiceState {
     archive_server: OnceLock<ArchiveServer>,
     opened: OnceLock<OpenLog>,
     agent: SetOnce<Agent>,
+    relay: OnceLock<Arc<Relay>>,
     ninep_acceptor: OnceLock<NinepDispatcher>,
 }
 
@@ -94,6 +96,7 @@ impl PeerService {
             archive_server: OnceLock::new(),
             opened: OnceLock::new(),
             agent: SetOnce::new(),
+            relay: OnceLock::new(),
             ninep_acceptor: OnceLock::new(),
         });
         let mut service = PeerService { state, identity, peers, port: 0 };
@@ -150,7 +153,7 @@ impl PeerService {
             let address = engine.state().nodes.get(node).map(|node| node.address.clone());
             Box::pin(async move {
                 let address = address.ok_or_else(|| format!("node {node} is no longer in this cluster"))?;
-                Ok(Box::new(connect_for_migration(&identity, &address, node.0).await?) as Channel)
+                Ok(Box::new(open_channel(&identity, &address, node.0, Service::Migration).await?) as Channel)
             })
         })
     }
@@ -158,6 +161,11 @@ impl PeerService {
     /// Lets other nodes open migration channels to this agent.
     pub(super) fn serve_migrations(&self, agent: &Agent) {
         let _first = self.state.agent.set(agent.clone());
+    }
+
+    /// Lets other nodes connect to the web servers of this one's guests.
+    pub(super) fn serve_guests(&self, relay: Arc<Relay>) {
+        let _first = self.state.relay.set(relay);
     }
 
     /// Enables the requests that need an open log.

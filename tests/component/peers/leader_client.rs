@@ -7,7 +7,7 @@ use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
 use blixard::ninep::tls::{self, HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
 use blixard::peers::archive::{ArchiveOffer, ArchiveRequest};
-use blixard::peers::connect::connect_for_migration;
+use blixard::peers::connect::open_channel;
 use blixard::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass, RESPONSE_TIMEOUT};
 use blixard::peers::listener;
 use blixard::peers::listener::{JOINS_MAX, PeerHandler};
@@ -221,11 +221,12 @@ async fn a_migration_channel_joins_a_node_and_the_intended_source() {
     std::fs::set_permissions(&user, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let [node, user] = [node, user].map(|path| Identity::read(&path).unwrap());
     for (identity, expected) in [(&node, "alpha"), (&user, "")] {
-        let (mut channel, mut received) = (connect_for_migration(identity, address, 1).await.unwrap(), String::new());
+        let (mut channel, mut received) =
+            (open_channel(identity, address, 1, Service::Migration).await.unwrap(), String::new());
         let _closed = with_timeout("the end of the channel", channel.read_to_string(&mut received)).await;
         assert_eq!(received, expected);
     }
-    assert!(connect_for_migration(&node, address, 2).await.unwrap_err().contains("is not node 2"));
+    assert!(open_channel(&node, address, 2, Service::Migration).await.unwrap_err().contains("is not node 2"));
 }
 
 #[tokio::test(start_paused = true)]

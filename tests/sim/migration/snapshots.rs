@@ -17,6 +17,7 @@ pub struct SnapshotOracle {
     pub checked: u64,
     pub attachments: u64,
     pub resumes: u64,
+    pub wakes: u64,
     /// The volumes that were lost with their node.
     pub lost: BTreeSet<DiskKey>,
 }
@@ -31,6 +32,7 @@ impl SnapshotOracle {
         }
         for (old, new) in after.vms.changed_since(&before.vms) {
             let Some((old, vm)) = old.zip(new) else { continue };
+            self.wakes += u64::from(old.is_asleep() && vm.is_waking());
             self.resumes += u64::from(old.resume.is_some() && old.run.pid.is_none() && vm.run.pid.is_some());
             self.follow_job(disks, before, after, old, vm);
             for snapshot in vm.volume.snapshots.iter().filter(|_| !vm.volume.is_missing()) {

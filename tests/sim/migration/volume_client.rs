@@ -26,6 +26,9 @@ pub async fn act(client: &SimClient) {
         75..76 => drop(client.tree.write("backups/nightly/ctl", "delete").await),
         76..78 => cancel(client).await,
         78..79 => send(client, "delete volumes=yes", |vm| !vm.is_active() && !vm.plugs.is_empty()).await,
+        79..83 => send(client, "set idle=10s", can_save).await,
+        83..85 => send(client, "set idle=10s reserve=no", can_save).await,
+        85..91 => wake(client).await,
         _ => {}
     }
 }
@@ -60,6 +63,13 @@ async fn detach(client: &SimClient) {
 async fn tell_volume(client: &SimClient, line: &str) {
     let Some(volume) = volume(client, |_| true) else { return };
     let _refused = client.tree.write(&format!("volumes/{}/ctl", volume.name), line).await;
+}
+
+/// The command itself fails, for lack of a guest agent.
+async fn wake(client: &SimClient) {
+    let sleepers = client.vm_ids(|vm| vm.is_asleep() || vm.is_falling_asleep());
+    let Some(id) = pick(client, sleepers.into_iter()) else { return };
+    let _refused = client.tree.request(&format!("vms/{id}/exec/new"), "arg=true").await;
 }
 
 async fn cancel(client: &SimClient) {

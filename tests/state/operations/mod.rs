@@ -4,6 +4,7 @@ mod backups;
 mod failover;
 mod families;
 mod missing;
+mod sleep;
 mod table;
 mod volumes;
 

@@ -45,7 +45,7 @@ fn report_volume(cluster: &mut Cluster, volume: &NamedVolume, report: VolumeRepo
 }
 
 /// What an agent without faults would report next.
-fn next_report(vm: &Vm) -> Option<VmReport> {
+pub(super) fn next_report(vm: &Vm) -> Option<VmReport> {
     if vm.actual == ActualState::Stopping {
         return Some(VmReport::Ended);
     }
@@ -55,9 +55,10 @@ fn next_report(vm: &Vm) -> Option<VmReport> {
             return Some(VmReport::Irreversible { operation: operation.id? });
         }
         let outcome = match vm.is_saving_memory() {
-            true => {
-                DiskJobOutcome::Saved { stored_bytes: 1, memory: Ok(MemoryFile { bytes: 1, sha256: String::new() }) }
-            }
+            true => DiskJobOutcome::Saved {
+                stored_bytes: 1,
+                memory: Ok(MemoryFile { bytes: 1, sha256: String::new(), xxh3: None }),
+            },
             false => DiskJobOutcome::Done { stored_bytes: 1, was_frozen: false },
         };
         return Some(VmReport::DiskJob { job, outcome, operation: operation.id });
@@ -89,7 +90,7 @@ pub(super) fn settle(cluster: &mut Cluster) {
     panic!("the work does not end");
 }
 
-fn run(cluster: &mut Cluster, vm: u64, verb: VmVerb) -> bool {
+pub(super) fn run(cluster: &mut Cluster, vm: u64, verb: VmVerb) -> bool {
     let is_accepted = cluster.verb(vm, verb).is_ok();
     settle(cluster);
     is_accepted

@@ -100,7 +100,7 @@ fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path
 pub fn is_measured_stream(path: &Path) -> bool {
     let is_output = path.starts_with("jobs") && (path.ends_with("out") || path.ends_with("err"));
     is_output
-        || ["disk", "tokens", "stats", "usage", "vm-usage"].iter().any(|name| path.ends_with(name))
+        || ["denied", "disk", "tokens", "stats", "usage", "vm-usage"].iter().any(|name| path.ends_with(name))
         || ["backup", "log", "export"].map(Path::new).contains(&path)
 }
 
@@ -288,7 +288,8 @@ fn every_file_follows_its_format() {
         checked += 1;
         match path.file_name().and_then(OsStr::to_str).unwrap() {
             "status" | "stats" | "health" | "version" | "clock" | "me" | "local" => check_key_values(&path, &text),
-            "list" | "devices" | "leases" | "sessions" | "tokens" | "usage" | "vm-usage" => check_table(&path, &text),
+            "certificates" | "denied" | "list" | "devices" | "leases" | "sessions" | "tokens" | "usage"
+            | "vm-usage" => check_table(&path, &text),
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "export" => assert!(text.lines().all(|line| line.starts_with("# ") || line.contains(" name=")), "{text}"),
@@ -318,7 +319,7 @@ fn every_file_follows_its_format() {
             "schema" if path == Path::new("schema") => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "screen" | "vnc" => assert_eq!(text, "", "it has no display"),
-            "leaks" | "lost" | "owners" => assert_eq!(text, ""),
+            "awake" | "leaks" | "lost" | "owners" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "no routes are configured"),
             "disk" => assert_eq!(text, "", "a simulated vm has no disk"),

@@ -1,7 +1,7 @@
 $ . $REPOSITORY/tests/transcripts/cluster/outside.bash; start_outside; add_packages; has_no_gateway alpha
 $ echo sesame-0123456789 | blixard secret set key hosts=api.example,wrong.example,api.example:8443; value secrets/key hosts
 api.example,wrong.example,api.example:8443
-$ run() { job=jobs/$(blixard new jobs "cmd=$1" in=none "${@:2}"); cat $job/out $job/err; cat $job/wait >/dev/null; }
+$ run() { job=jobs/$(blixard new jobs "cmd=$1" in=none timeout=3m "${@:2}"); cat $job/out $job/err; cat $job/wait >/dev/null; }
 $ all=(egress=api.example egress=api.example:22 egress=api.example:8443 egress=wrong.example 'egress=*.any.example' secret=KEY:key)
 
 # Bad input.
@@ -11,7 +11,7 @@ $ for bad in egress=https://pypi.org 'egress=*' egress=10.0.0.1 secret=KEY:key '
 ... invalid host '10.0.0.1': ...
 ... none of its hosts is in egress=; add egress=api.example
 ... network=yes allows everything; give only one of them
-$ ! blixard write secrets/key/ctl set hosts=
+$ ! blixard write secrets/key/ctl 'set hosts='
 ... its guests would get the value; ...
 
 # A private address needs an admin.
@@ -37,10 +37,11 @@ hello blixard_key_placeholder
 HTTP/1.1 api.example sesame-0123456789
 hello blixard_key_placeholder
 HTTP/1.1 api.example blixard_key_placeholder
-$ run 'openssl x509 -noout -ext nameConstraints <$SSL_CERT_FILE | xargs; echo ping | socat -t 60 - TCP:api.example:22' "${all[@]}"
+$ run 'openssl x509 -noout -ext nameConstraints </etc/ssl/certs/ca-certificates.crt | xargs; echo ping | socat -t 60 - TCP:api.example:22; printf "GET / HTTP/1.0\r\nHost: api.example\r\n\r\n" | socat -t 60 - TCP:api.example:80 | tail -n 1' "${all[@]}"
 ... Permitted: DNS:api.example DNS:wrong.example DNS:api.example Excluded: IP:0.0.0.0/0.0.0.0 ...
 greeting
 ping
+hello
 $ head -c 30000000 /dev/urandom >$SCRATCH/www/big; run 'for url in http://api https://api https://a.any; do curl -sS $url.example/big | md5sum; done' "${all[@]}" | uniq | cmp - <(md5sum <$SCRATCH/www/big)
 
 # Nothing else gets out.

@@ -19,7 +19,7 @@ leak.example it is not in egress=
 $ cat $SCRATCH/quic; ! grep leak.example $SCRATCH/outside.log
 
 # The gateway's replies open no way to the address that they seem to come from, and its sockets take nobody else.
-$ ! nft list ruleset bridge | grep $OUTSIDE; ss -Hltn src 10.42.0.1:61001 | wc -l; curl -s --noproxy '*' -m 1 10.42.0.1:61001 || echo $?
+$ ! nft list ruleset bridge | sed -n '/set ip_peer_flows/,/}/p' | grep $OUTSIDE; ss -Hltn src 10.42.0.1:61001 | wc -l; curl -s --noproxy '*' -m 1 10.42.0.1:61001 || echo $?
 1
 28
 
@@ -40,7 +40,10 @@ hello
 # A fork, a new cluster key, a migration and a failover. Neither memory nor disks nor logs have the key.
 $ blixard snapshot create web warm --memory >/dev/null; blixard fork web/warm name=copy >/dev/null; works copy
 hello
-$ blixard set copy secret= >/dev/null 2>&1; eventually guest copy "$SEND"; received; blixard delete -f copy
+$ blixard set copy secret= >/dev/null 2>&1; eventually guest copy "$SEND"; received; value vms/copy next-start; blixard delete -f copy
+HTTP/2.0 api.example blixard_key_placeholder
+$ blixard fork web/warm name=keyless secret= >/dev/null; guest keyless "$SEND"; received; blixard delete -f keyless
+hello
 HTTP/2.0 api.example blixard_key_placeholder
 $ blixard cluster key rotate >/dev/null; blixard migrate web >/dev/null; works web; denied vms/web; eventually has_no_gateway alpha
 hello

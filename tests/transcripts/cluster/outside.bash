@@ -21,6 +21,7 @@ start_outside() {
     nsenter -t "$outside" -n sh -c "ip link set lo up; ip link set eth0 up; ip address add $OUTSIDE/24 dev eth0"
     in_outside dnsmasq -d -q -C /dev/null --no-resolv --no-hosts --local=/example/ --address=/example/$OUTSIDE \
         --address=/node.any.example/10.98.0.1 --address=/alias.any.example/10.98.0.51 \
+        --address=/admin.example/10.98.0.1 --address=/apps.example/10.98.0.2 --address=/shop.example/10.98.0.3 \
         --address=/loop.any.example/127.0.0.1 --address=/link.any.example/169.254.7.7
     make_certificates 2>>"$SCRATCH/outside.log"
     mkdir -p "$SCRATCH/www" && echo hello >"$SCRATCH/www/index.html"

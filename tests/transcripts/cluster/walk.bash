@@ -107,6 +107,17 @@ use_gateway() {
         ! ./curl -s https://other.example') && [ "$(received)" = "HTTP/2.0 api.example $1" ]
 }
 
+# use_name TEXT: has the guest serve it, on its loopback.
+use_name() {
+    echo set domain=localhost >ctl && blixard set g http=80 public=yes || return
+    inside "echo $1 >/dev/page; pidof httpd || setsid httpd -p 127.0.0.1:80 -h /dev >/dev/null 2>&1" || return
+    [ "$(curl -sS --noproxy '*' g.localhost/page)" = "$1" ]
+}
+
+fall_asleep() { blixard set g idle=10s && eventually has vms/g state asleep && blixard set g idle=0; }
+
+wake_up() { blixard exec -n g -- sh -c : && cat sync vms/g/wait; }
+
 # tell_self LINE
 tell_self() { inside "cd /n/blixard/self; echo $1 >ctl; cat wait" && cat sync vms/g/wait; }
 

@@ -8,8 +8,10 @@ user root
 role admin
 ...
 $ ls vms/$id | cat
+awake
 console
 ctl
+denied
 devices
 dial
 disk

@@ -15,7 +15,7 @@ export function Console({ object, vm }) {
   const [error, setError] = useState("");
   const [attempt, setAttempt] = useState(0);
   const hasConnection = useStore(isConnected);
-  const isLive = ["running", "paused", "stopping"].includes(vm.state);
+  const isLive = ["running", "paused", "stopping", "asleep"].includes(vm.state);
 
   useEffect(() => {
     const parent = container.current;

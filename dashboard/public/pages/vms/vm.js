@@ -31,6 +31,7 @@ const VERBS_BY_STATE = {
   running: ["stop", "restart", "pause", "migrate"],
   paused: ["resume", "stop"],
   suspended: ["resume"],
+  asleep: ["resume", "suspend"],
   starting: ["stop"],
   waiting: ["stop"],
   stopping: ["kill"],

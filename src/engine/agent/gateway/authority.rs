@@ -7,6 +7,7 @@ use super::policy::bound_secrets;
 use crate::KeyStore;
 use aws_lc_rs::agreement::{ECDH_P256, PrivateKey};
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
+use blixard_engine::keyring::Key;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{Guest, State};
 use blixard_gateway::protocol::Credentials;
@@ -32,10 +33,7 @@ impl Authority {
                 secret.name
             )));
         };
-        // Only this type takes a bare scalar. The PKCS #8 of a signing key is the same.
-        let key =
-            PrivateKey::from_private_key(&ECDH_P256, &cluster_key.derive(&format!("gateway authority {}", secret.id)));
-        let key: Pkcs8V1Der<'_> = key.map_err(failed)?.as_der().map_err(failed)?;
+        let key = derive_key_pair(cluster_key, &format!("gateway authority {}", secret.id))?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, format!("Blixard gateway {} {key_id}", secret.id));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -45,7 +43,7 @@ impl Authority {
             permitted_subtrees: secret.hosts.iter().map(|host| GeneralSubtree::DnsName(host.name.clone())).collect(),
             excluded_subtrees: all_addresses.map(GeneralSubtree::IpAddress).into(),
         });
-        Ok(Authority { params, key: KeyPair::try_from(key.as_ref()).map_err(failed)? })
+        Ok(Authority { params, key })
     }
 
     pub(super) fn issue(self, host: &str) -> Result<Credentials, Refusal> {
@@ -60,6 +58,14 @@ impl Authority {
         let certificate = params.signed_by(&key, &Issuer::new(self.params, self.key)).map_err(failed)?;
         Ok(Credentials(certificate.pem() + &key.serialize_pem()))
     }
+}
+
+/// A P-256 key that depends only on the cluster key and the purpose.
+pub fn derive_key_pair(cluster_key: &Key, purpose: &str) -> Result<KeyPair, Refusal> {
+    // Only this type takes a bare scalar. The PKCS #8 of a signing key is the same.
+    let key = PrivateKey::from_private_key(&ECDH_P256, &cluster_key.derive(purpose)).map_err(failed)?;
+    let key: Pkcs8V1Der<'_> = key.as_der().map_err(failed)?;
+    KeyPair::try_from(key.as_ref()).map_err(failed)
 }
 
 /// The PEM of all that a guest must trust.

@@ -1,4 +1,4 @@
-//! The daemon's side of the gateway. The process runs only while a guest on this host needs it.
+//! The daemon's side of the gateway. The process runs only while this node serves names, or a guest needs it.
 
 mod answers;
 pub(crate) mod authority;
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -102,11 +103,11 @@ impl Gateway {
     }
 
     /// Runs until it is dropped. `resolvers` are the node's upstream DNS servers.
-    pub(crate) async fn run(&self, resolvers: &[SocketAddr]) {
+    pub(crate) async fn run(&self, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) {
         let mut backoff = Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
-        while self.entrances.subscribe().wait_for(|entrances| !entrances.is_empty()).await.is_ok() {
+        while self.entrances.subscribe().wait_for(|guests| !guests.is_empty() || !ingress.is_empty()).await.is_ok() {
             let started = Instant::now();
-            let Err(error) = self.run_process(resolvers).await else { continue };
+            let Err(error) = self.run_process(resolvers, ingress).await else { continue };
             blixard_util::warn!(%error, "the gateway has failed; restarting it");
             *self.warning.lock() = Some(format!("the gateway has failed: {error}"));
             if started.elapsed() > RESTART_DELAY_MAX {
@@ -117,20 +118,23 @@ impl Gateway {
         }
     }
 
-    async fn run_process(&self, resolvers: &[SocketAddr]) -> io::Result<()> {
+    async fn run_process(&self, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> io::Result<()> {
         let (mut child, link) = process::spawn()?;
         let link = Arc::new(link);
         *self.link.lock() = Arc::downgrade(&link);
         let ended = tokio::select! {
-            ended = self.give_orders(&link, resolvers) => ended,
+            ended = self.give_orders(&link, resolvers, ingress) => ended,
             ended = answers::serve(&self.engine, self.keys.as_deref(), &self.entrances, &link) => ended,
         };
         // One that has missed an order must not go on with the old rules.
         ended.and(child.kill().await)
     }
 
-    /// Returns when no guest is left.
-    async fn give_orders(&self, link: &Link, resolvers: &[SocketAddr]) -> io::Result<()> {
+    /// Returns when the process has no work left.
+    async fn give_orders(&self, link: &Link, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> io::Result<()> {
+        if !ingress.is_empty() {
+            link.call::<()>(&Order::Listen, ingress).await?;
+        }
         let versions = || POLICY_INPUTS.map(|kind| self.engine.state().directory(kind).objects.seq);
         let mut entrances = self.entrances.subscribe();
         let mut changes = self.engine.changes();
@@ -141,7 +145,7 @@ impl Gateway {
             let wanted = entrances.borrow_and_update().clone();
             surroundings.update(&self.engine.state()).await;
             self.reconcile(link, &mut served, wanted, &surroundings).await?;
-            if served.is_empty() {
+            if served.is_empty() && ingress.is_empty() {
                 return Ok(());
             }
             while versions() == seen {

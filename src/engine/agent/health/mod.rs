@@ -10,7 +10,7 @@ mod clock;
 mod machine;
 mod monitor;
 mod node;
-mod probe;
+pub(crate) mod probe;
 mod vms;
 
 use super::Agent;

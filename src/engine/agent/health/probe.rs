@@ -29,7 +29,7 @@ const SIGKILL: u8 = 9;
 
 /// Why a check did not pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum CheckError {
+pub(crate) enum CheckError {
     Failed(String),
     /// The host could not make the check.
     Unavailable(String),
@@ -40,14 +40,14 @@ fn failed(error: impl Display) -> CheckError {
 }
 
 /// The way from this host to a guest's ports.
-pub(super) struct GuestRoute {
+pub(crate) struct GuestRoute {
     device: String,
     address: IpAddr,
 }
 
 impl GuestRoute {
     /// Fails with the reason if the host cannot reach the guest.
-    pub(super) fn of(mode: &ServiceMode, on_loopback: bool, state: &State, vm: &Vm) -> Result<Self, &'static str> {
+    pub(crate) fn of(mode: &ServiceMode, on_loopback: bool, state: &State, vm: &Vm) -> Result<Self, &'static str> {
         let (pool, address) = state.ipam.pool(vm.spec.pool()).zip(vm.ip).ok_or("the VM has no address")?;
         let device = match mode {
             ServiceMode::Bridged(_) if pool.gateway().is_none() => {
@@ -64,10 +64,26 @@ impl GuestRoute {
         };
         Ok(GuestRoute { device, address })
     }
+
+    pub(crate) async fn connect(&self, port: u16) -> Result<TcpStream, CheckError> {
+        // A host that has run out of descriptors must not restart its guests.
+        let unavailable = |error| CheckError::Unavailable(format!("cannot open a socket on {}: {error}", self.device));
+        let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+        let socket = socket.map_err(unavailable)?;
+        socket.bind_device(Some(self.device.as_bytes())).map_err(unavailable)?;
+        socket.connect(SocketAddr::new(self.address, port)).await.map_err(|error| match error.kind() {
+            ErrorKind::ConnectionRefused
+            | ErrorKind::ConnectionReset
+            | ErrorKind::HostUnreachable
+            | ErrorKind::TimedOut => failed(error.kind()),
+            // The host's own fault, such as a bridge that is down.
+            _ => CheckError::Unavailable(format!("cannot connect through {}: {error}", self.device)),
+        })
+    }
 }
 
 /// The `HEALTHCHECK` of a container's image, which runs as the user of its entry point.
-pub(super) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
+pub(crate) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
     let spec = vm.effective_spec();
     let image = state.container_info(&spec.image).filter(|image| !image.health_check.is_empty())?;
     let user = [&spec.service.process.user, &image.user].into_iter().find(|user| !user.is_empty());
@@ -75,18 +91,18 @@ pub(super) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
 }
 
 /// The guest that is checked.
-pub(super) struct Target<'a> {
-    pub(super) instance: Arc<dyn Instance>,
-    pub(super) route: &'a Result<GuestRoute, &'static str>,
+pub(crate) struct Target<'a> {
+    pub(crate) instance: Arc<dyn Instance>,
+    pub(crate) route: &'a Result<GuestRoute, &'static str>,
     /// The command of `check=image`, if the image has one.
-    pub(super) image_check: Option<&'a SessionSpec>,
+    pub(crate) image_check: Option<&'a SessionSpec>,
     /// The timeout of each check.
-    pub(super) timeout_ms: u64,
+    pub(crate) timeout_ms: u64,
 }
 
 impl Target<'_> {
     /// Runs the checks in order, up to the first failure. A failure outweighs a check that could not be made.
-    pub(super) async fn run_round(&self, checks: &[HealthCheck]) -> Result<(), CheckError> {
+    pub(crate) async fn run_round(&self, checks: &[HealthCheck]) -> Result<(), CheckError> {
         let mut outcome = Ok(());
         for (number, check) in (1_u32..).zip(checks) {
             let explain = |reason: String| match check {
@@ -124,19 +140,7 @@ impl Target<'_> {
 
     async fn connect(&self, port: u16) -> Result<TcpStream, CheckError> {
         let route = self.route.as_ref().map_err(|reason| CheckError::Unavailable((*reason).to_owned()))?;
-        // A host that has run out of descriptors must not restart its guests.
-        let unavailable = |error| CheckError::Unavailable(format!("cannot open a socket on {}: {error}", route.device));
-        let socket = if route.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-        let socket = socket.map_err(unavailable)?;
-        socket.bind_device(Some(route.device.as_bytes())).map_err(unavailable)?;
-        socket.connect(SocketAddr::new(route.address, port)).await.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionRefused
-            | ErrorKind::ConnectionReset
-            | ErrorKind::HostUnreachable
-            | ErrorKind::TimedOut => failed(error.kind()),
-            // The host's own fault, such as a bridge that is down.
-            _ => CheckError::Unavailable(format!("cannot connect through {}: {error}", route.device)),
-        })
+        route.connect(port).await
     }
 
     /// A redirect passes, and is not followed.

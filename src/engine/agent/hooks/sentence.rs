@@ -72,9 +72,10 @@ fn predicate(event: &str) -> String {
             return format!("was {words}");
         }
         "failed" | "succeeded" | "stopped" | "resumed" | "migrated" | "timed-out" => return format!("has {words}"),
-        "up" | "down" | "lost" | "back" | "ready" | "healthy" | "starting-again" | "unhealthy" | "degraded"
-        | "paused" | "cordoned" | "drained" | "locked" | "unlocked" | "damaged" | "waiting" | "starting"
-        | "running" | "pausing" | "resuming" | "stopping" | "moving" | "migrating" | "draining" | "leaving" => {
+        "asleep" | "up" | "down" | "lost" | "back" | "ready" | "healthy" | "starting-again" | "unhealthy"
+        | "degraded" | "paused" | "cordoned" | "drained" | "locked" | "unlocked" | "damaged" | "waiting"
+        | "starting" | "running" | "pausing" | "resuming" | "stopping" | "moving" | "migrating" | "draining"
+        | "leaving" => {
             return format!("is {words}");
         }
         "set" => "was changed",

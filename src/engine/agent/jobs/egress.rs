@@ -75,6 +75,7 @@ fn needs_gateway(shared: &JobsShared, job: &Job) -> bool {
 pub(super) async fn save_denied(shared: &JobsShared, job: &Job) {
     if needs_gateway(shared, job)
         && let Some(dir) = shared.adapters.run_dir(job.id.0, job.attempt)
+        && !dir.join(DENIED_FILE).exists()
         && let Err(error) =
             tokio::fs::write(dir.join(DENIED_FILE), shared.gateway.denied(Guest::Job(job.id)).await).await
     {

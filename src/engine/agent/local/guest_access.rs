@@ -4,6 +4,7 @@ use crate::Agent;
 use crate::follow::until;
 use crate::vm::service::environment;
 use blixard_engine::GuestAccess;
+use blixard_engine::local::Awake;
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::Guest;
 use blixard_engine_state::{Vm, VmId};
@@ -28,6 +29,10 @@ impl GuestAccess for Agent {
                 Guest::Vm(_) => live,
             }
         })
+    }
+
+    fn keep_awake(&self, vm: VmId) -> BoxFuture<'_, Result<Awake, Refusal>> {
+        Box::pin(crate::sleep::keep_awake(&self.0, vm))
     }
 
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {

@@ -54,6 +54,10 @@ impl DesiredNetwork {
                 Some(guest) => self.topology.migrated.insert(id, guest.clone()) != Some(guest),
                 None => self.topology.migrated.remove(&id).is_some(),
             };
+            changed |= match now.and_then(|vm| self.sleeper(&state, vm)) {
+                Some(guest) => self.topology.sleepers.insert(id, guest.clone()) != Some(guest),
+                None => self.topology.sleepers.remove(&id).is_some(),
+            };
             changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
             let [old, new] = [before, now].map(|vm| vm.and_then(|vm| name_and_addresses(vm)));
             if old != new {
@@ -113,33 +117,46 @@ impl DesiredNetwork {
         (!ports.is_empty()).then_some(MigratedGuest { pool, address, ports, nodes })
     }
 
+    fn sleeper(&self, state: &State, vm: &Vm) -> Option<Guest> {
+        let is_away = vm.is_falling_asleep() || vm.is_asleep() || vm.is_waking();
+        if !is_away || vm.node != Some(self.node) || !vm.publishes_tcp() {
+            return None;
+        }
+        cards(state, vm, true).remove(&card_id(vm.id.0, 0))
+    }
+
     /// A VM counts from before its process is created until that is gone.
     fn cards(&self, state: &State, vm: &Vm) -> BTreeMap<u64, Guest> {
         let is_here = vm.node == Some(self.node) && vm.is_active();
         if !is_here && !self.is_incoming(vm) {
             return BTreeMap::new();
         }
-        let spec = &vm.spec;
-        let cards = vm.nics().filter_map(|(slot, nic)| {
-            // Published ports stay with the source of a migration until the switch-over.
-            let published = spec.publish.iter().filter(|_| is_here && slot == 0);
-            // Without a filter the checks need no rule, and changing them needs no pass.
-            let checks = spec.checks.iter().filter(|_| !spec.allow.is_empty() && slot == 0);
-            let guest = Guest {
-                pool: state.ipam.pool(&nic.spec.pool)?.id(),
-                mac: nic.mac.to_string(),
-                address: nic.ip,
-                ports: published.flat_map(|forward| ports(forward, nic.ip)).collect(),
-                allowed: spec.allow.iter().map(allowed_port).collect(),
-                checked: checks.filter_map(|check| check.port()).collect(),
-                egress: (!spec.egress.is_empty()).then(|| spec.egress.iter().filter_map(destination).collect()),
-                has_names: slot == 0 && spec.has_named_hosts(),
-                bandwidth: nic.spec.bandwidth,
-            };
-            Some((card_id(vm.id.0, slot), guest))
-        });
-        cards.collect()
+        cards(state, vm, is_here)
     }
+}
+
+fn cards(state: &State, vm: &Vm, is_here: bool) -> BTreeMap<u64, Guest> {
+    let spec = &vm.spec;
+    let cards = vm.nics().filter_map(|(slot, nic)| {
+        // Published ports stay with the source of a migration until the switch-over.
+        let published = spec.publish.iter().filter(|_| is_here && slot == 0);
+        let checked = spec.checks.iter().filter_map(|check| check.port());
+        let served = spec.serving.http.iter().map(|port| port.get());
+        let guest = Guest {
+            pool: state.ipam.pool(&nic.spec.pool)?.id(),
+            mac: nic.mac.to_string(),
+            address: nic.ip,
+            ports: published.flat_map(|forward| ports(forward, nic.ip)).collect(),
+            allowed: spec.allow.iter().map(allowed_port).collect(),
+            // Without a filter these need no rule, and changing them needs no pass.
+            checked: checked.chain(served).filter(|_| !spec.allow.is_empty() && slot == 0).collect(),
+            egress: (!spec.egress.is_empty()).then(|| spec.egress.iter().filter_map(destination).collect()),
+            has_names: slot == 0 && spec.has_named_hosts(),
+            bandwidth: nic.spec.bandwidth,
+        };
+        Some((card_id(vm.id.0, slot), guest))
+    });
+    cards.collect()
 }
 
 fn name_and_addresses(vm: &Vm) -> Option<(Arc<str>, Vec<IpAddr>)> {

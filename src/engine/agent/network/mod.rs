@@ -89,7 +89,8 @@ impl NetworkReconciler {
             }
             Backend::UserMode(user_mode) => user_mode.apply(&network.instances, topology).await,
         };
-        let own_ports = topology.guests.values().flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
+        let publishers = topology.guests.values().chain(topology.sleepers.values());
+        let own_ports = publishers.flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
         network.status.send_modify(|status| {
             for warning in report.warnings.iter().filter(|warning| !status.report.warnings.contains(warning)) {
                 blixard_util::warn!("{warning}");

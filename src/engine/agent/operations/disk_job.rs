@@ -124,11 +124,12 @@ impl JobRun<'_> {
         let Some(saved) = self.vm.volume.snapshot(id).and_then(|snapshot| snapshot.memory.as_ref()) else {
             return Ok(());
         };
-        match memory::open(self.volumes.driver(volume), volume, id, saved).await {
+        let verify = async { memory::open(self.volumes.driver(volume), volume, id, saved).await?.1.verify().await };
+        match verify.await {
             Err(error) if !error.is_unfinished() => Err(VolumeError::Missing(format!(
                 "its saved memory cannot be loaded: {error}; stop the VM to revert only its disks"
             ))),
-            opened => opened.map(drop),
+            verified => verified,
         }
     }
 
@@ -183,9 +184,10 @@ impl JobRun<'_> {
             _ => None,
         };
         let (stored_bytes, _) = self.take_snapshot(root, disks, id).await?;
+        let rules = self.volumes.engine.state().rules();
         let memory = match guest {
             Some((instance, hardware)) => self
-                .interruptible(memory::save(self.volumes.driver(root), root, id, instance, hardware))
+                .interruptible(memory::save(self.volumes.driver(root), root, id, instance, hardware, rules))
                 .await
                 .map_err(|error| error.to_string()),
             None => Err("it was interrupted before the memory was saved; try again".to_owned()),

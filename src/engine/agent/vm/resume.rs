@@ -5,13 +5,13 @@ use super::start::{self, StartPlan};
 use super::teardown::{SearchScope, kill_processes, release};
 use crate::AgentShared;
 use crate::operations::memory;
+use crate::operations::memory::MemoryStream;
 use crate::volumes::Volumes;
 use blixard_engine_hypervisor::qemu::Template;
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec};
 use blixard_engine_state::{DiskKey, Resume, ResumeCause, Vm};
 use blixard_engine_volumes::{Result, VolumeError};
 use blixard_util::{blocking, failpoint};
-use std::fs::File;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -36,7 +36,10 @@ pub(super) async fn start(
     };
     let Some((machine, instance)) = start::start(shared, plan, &mut cancelled).await? else { return Ok(None) };
     let load = async {
-        instance.load_memory(stream.into()).await?;
+        let loaded = instance.load_memory(Box::new(stream.clone())).await;
+        // Damage comes first, because it explains a failure to load.
+        stream.verify().await?;
+        loaded?;
         instance.set_tap_links(!matches!(from.cause, ResumeCause::Fork(_))).await?;
         failpoint::reach(&shared.options.data_dir, "memory-loaded").await;
         Ok(())
@@ -71,14 +74,14 @@ async fn prepare(
     from: &Resume,
     template: Option<&SharedTemplate>,
     mut plan: StartPlan,
-) -> Result<(StartPlan, File)> {
+) -> Result<(StartPlan, MemoryStream)> {
     check_disks(&shared.volumes, vm, from).await?;
     let template = match template {
         Some(cell) => cell.get_or_try_init(|| split(shared, vm, from)).await?.as_ref(),
         None => None,
     };
     let (hardware, stream) = match template {
-        Some((hardware, template)) => (hardware.clone(), template.open_rest()?),
+        Some((hardware, template)) => (hardware.clone(), MemoryStream::intact(template.open_rest()?)),
         None => open(&shared.volumes, vm, from).await?,
     };
     plan.machine.is_resumed = true;
@@ -86,7 +89,7 @@ async fn prepare(
     Ok((hardware.apply(vm, plan)?, stream))
 }
 
-async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, File)> {
+async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, MemoryStream)> {
     let owner = vm.fork_source().map_or(vm.id, |(source, _)| source);
     let volume = volumes.reach(&volumes.disk(DiskKey::Root(owner))?).await?;
     memory::open(volumes.driver(&volume), &volume, from.snapshot, &from.memory).await
@@ -103,7 +106,9 @@ async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(H
     }
     let (hardware, stream) = open(&shared.volumes, vm, from).await?;
     let bytes = hardware.ram_bytes();
-    let split = blocking::run(move || Template::split(stream, bytes)).await.map_err(io::Error::other)?;
+    let input = stream.clone();
+    let split = blocking::run(move || Template::split(input, bytes)).await.map_err(io::Error::other)?;
+    stream.verify().await?;
     let split = split.inspect_err(|error| blixard_util::warn!(vm = %vm.id, %error, "its forks cannot share memory"));
     Ok(split.ok().map(|template| (hardware, template)))
 }

@@ -3,25 +3,24 @@
 //! Such a packet goes nowhere else, so a guest reaches nothing more while the daemon is down.
 
 use super::egress;
-use super::entrance::{Entrances, IS_GATEWAY_MARK, IS_NO_GATEWAY_MARK};
+use super::entrance::{IS_GATEWAY_MARK, IS_NO_GATEWAY_MARK, Targets};
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{base_chain, family};
 use super::topology::Topology;
 
 /// The chains for the `inet` table; None if no guest on this host has names.
-pub(super) fn chains(names: &Names, topology: &Topology, entrances: &Entrances) -> Option<String> {
+pub(super) fn chains(names: &Names, topology: &Topology, entrances: &Targets) -> Option<String> {
     if !topology.has_guest_with_names() {
         return None;
     }
     let marked = format!("iifname \"{}*\" meta mark {IS_GATEWAY_MARK}", names.prefix());
     let mut translate = Vec::new();
     let mut forward = vec![format!("{marked} drop")];
-    for (vm, entrance) in entrances {
+    for (vm, (address, mark)) in entrances {
         let guest = topology.guests.get(vm)?;
-        let (bridge, ip, mark) = (names.bridge(guest.pool), family(guest.address), entrance.mark);
+        let (bridge, ip) = (names.bridge(guest.pool), family(guest.address));
         let own = format!("iifname \"{bridge}\" meta mark {mark}");
-        translate
-            .push(format!("{own} meta l4proto {{ tcp, udp }} ct mark set {mark} dnat {ip} to {}", entrance.address));
+        translate.push(format!("{own} meta l4proto {{ tcp, udp }} ct mark set {mark} dnat {ip} to {address}"));
         // The stateless filter would let a connection from before the rules go on for as long as its server sends.
         let outbound = format!(
             "{ip} saddr {} oifname != \"{DEVICE_PREFIX}*\" ct direction original ct status snat",

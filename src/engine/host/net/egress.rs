@@ -5,7 +5,7 @@
 
 use blixard_util::address::{STAND_IN_V4, STAND_IN_V6};
 
-use super::entrance::{Entrances, IS_GATEWAY_MARK};
+use super::entrance::{IS_GATEWAY_MARK, Targets};
 use super::names::Names;
 use super::nft_syntax::{any_of, base_chain, chain, family};
 use super::port_filter::FLOW_SET_OPTIONS;
@@ -24,7 +24,7 @@ const ALWAYS_ACCEPTED: [&str; 4] = [
 const DISCOVERY: &str = "icmpv6 type { nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert, mld-listener-report, mld2-listener-report }";
 
 /// None if no guest on this host has `egress=`.
-pub(super) fn filter(names: &Names, topology: &Topology, entrances: &Entrances) -> Option<String> {
+pub(super) fn filter(names: &Names, topology: &Topology, entrances: &Targets) -> Option<String> {
     let limited = || topology.guests.iter().filter(|(_, guest)| guest.egress.is_some());
     let taps = any_of(limited().map(|(card, _)| format!("\"{}\"", names.tap(*card))))?;
     let mut outgoing = ALWAYS_ACCEPTED.map(str::to_owned).to_vec();
@@ -82,12 +82,12 @@ pub(super) fn filter(names: &Names, topology: &Topology, entrances: &Entrances) 
 }
 
 /// Marks the TCP and the DNS that a guest with names sends to its router, for the [`super::diversion`].
-fn unlisted(names: &Names, entrances: &Entrances) -> Vec<String> {
+fn unlisted(names: &Names, entrances: &Targets) -> Vec<String> {
     let mut rules = Vec::new();
-    for (vm, entrance) in entrances {
+    for (vm, (_, mark)) in entrances {
         let to_router = format!("iifname \"{}\" meta pkttype host", names.tap(*vm));
         for kind in ["meta l4proto tcp", "udp dport 53"] {
-            rules.push(format!("{to_router} {kind} meta mark set {} accept", entrance.mark));
+            rules.push(format!("{to_router} {kind} meta mark set {mark} accept"));
         }
     }
     rules.push("drop".to_owned());

@@ -31,12 +31,19 @@ const PACKET_MARK: u32 = 0xffff_f014;
 /// By VM.
 pub type Entrances = BTreeMap<u64, Arc<Entrance>>;
 
+/// The address and the mark of each.
+pub(super) type Targets = BTreeMap<u64, (SocketAddr, u32)>;
+
+pub(super) fn targets(entrances: &Entrances) -> Targets {
+    entrances.iter().map(|(vm, entrance)| (*vm, (entrance.address, entrance.mark))).collect()
+}
+
 #[derive(Debug)]
 pub struct Entrance {
     tcp: Socket,
     udp: Socket,
-    pub(super) address: SocketAddr,
-    pub(super) mark: u32,
+    address: SocketAddr,
+    mark: u32,
 }
 
 impl Entrance {

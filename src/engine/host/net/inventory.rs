@@ -4,7 +4,7 @@
 //! that both forms share: its tables, its chains that have rules, and the taps and published ports that each chain or
 //! set mentions.
 
-use super::entrance::Entrances;
+use super::entrance::Targets;
 use super::names::Names;
 use super::ruleset::Ruleset;
 use super::sysctl::EnabledForwarding;
@@ -46,10 +46,10 @@ pub fn possible_entries(names: &Names, topology: &Topology) -> BTreeSet<NftEntry
 }
 
 fn rendered_entries(names: &Names, topology: &Topology, opened: &EnabledForwarding) -> BTreeSet<NftEntry> {
-    parse(
-        names,
-        &Ruleset { names, topology, opened, host_bridges: &[], nodes: &[], entrances: &Entrances::new() }.render(),
-    )
+    // No entry depends on the address or the mark.
+    let with_names = topology.guests.iter().filter(|(_, guest)| guest.has_names);
+    let entrances: &Targets = &with_names.map(|(vm, guest)| (*vm, ((guest.address, 0).into(), 0))).collect();
+    parse(names, &Ruleset { names, topology, opened, host_bridges: &[], nodes: &[], entrances }.render())
 }
 
 fn parse(names: &Names, ruleset: &str) -> BTreeSet<NftEntry> {

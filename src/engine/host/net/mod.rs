@@ -33,12 +33,14 @@ mod ports;
 pub mod probe;
 mod ruleset;
 mod services;
+mod sleepers;
 mod sysctl;
 mod tap;
 mod tap_watch;
 mod topology;
 
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
+pub use conntrack::{Connection, tcp_connections};
 pub use dnsmasq::SavedServers;
 pub use entrance::{Entrance, Entrances};
 pub use job_network::{JOB_RESOLVER, JobNetwork};
@@ -46,6 +48,7 @@ pub use names::{Names, card_id, vm_of_card};
 pub use overlay::VXLAN_PORT;
 pub use ports::{Port, PortError, Transport};
 pub use services::{Report, ServiceMode, ServiceOptions, Services};
+pub use sleepers::PortWatch;
 pub use tap_watch::{TapWatch, link_exists};
 pub use topology::{
     AllowedPort, Destination, Endpoint, Endpoints, Guest, HostNames, MigratedGuest, Overlay, Pool, Segment, Topology,

@@ -4,6 +4,7 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+use rustix::net::{SendFlags, send};
 use std::io;
 use std::os::fd::OwnedFd;
 use tokio::io::unix::AsyncFd;
@@ -17,12 +18,24 @@ const QUEUE_BYTES: usize = 16 << 20;
 /// The bits of an attribute's type that are not flags.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 
+const NLMSG_ERROR: u16 = 2;
+pub(super) const NLM_F_REQUEST: u16 = 0x001;
+/// The size of `struct nfgenmsg`, with which netfilter's messages begin.
+pub(super) const NFGENMSG_BYTES: usize = 4;
+
 /// One message of a datagram.
 pub(super) struct Message<'a> {
     pub(super) kind: u16,
     /// In a notification, the port id of the socket that made the change.
     pub(super) sender: u32,
     pub(super) payload: &'a [u8],
+}
+
+impl Message<'_> {
+    pub(super) fn error(&self) -> Option<io::Error> {
+        let code = field(self.payload, 0).map_or(0, i32::from_ne_bytes);
+        (self.kind == NLMSG_ERROR).then(|| io::Error::from_raw_os_error(code.saturating_neg()))
+    }
 }
 
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
@@ -57,6 +70,13 @@ pub(super) fn socket(protocol: Option<Protocol>) -> io::Result<OwnedFd> {
     Ok(socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?)
 }
 
+pub(super) fn request(socket: &OwnedFd, kind: u16, flags: u16, payload: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(HEADER_BYTES + payload.len()).map_err(io::Error::other)?;
+    let message = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], payload].concat();
+    send(socket, &message, SendFlags::empty())?;
+    Ok(())
+}
+
 /// A subscription to multicast groups.
 #[derive(Debug)]
 pub(super) struct Subscription(AsyncFd<OwnedFd>);
@@ -71,6 +91,10 @@ impl Subscription {
         #[expect(deprecated, reason = "deprecated for borrowed descriptors; this one is owned")]
         let socket = AsyncFd::new(socket)?;
         Ok(Subscription(socket))
+    }
+
+    pub(super) fn socket(&self) -> &OwnedFd {
+        self.0.get_ref()
     }
 
     /// Waits for notifications. The caller must then drain them.

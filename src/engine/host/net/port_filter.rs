@@ -84,7 +84,7 @@ fn open_ports(names: &Names, topology: &Topology) -> Vec<String> {
     rules.chain(ranges).chain(checked_ports(names, topology)).collect()
 }
 
-/// Lets health checks through. Only a packet from a socket on this host has a uid, and the daemon is root.
+/// Lets the daemon through. Only a packet from a socket on this host has a uid, and the daemon is root.
 fn checked_ports(names: &Names, topology: &Topology) -> Option<String> {
     let ports = topology.guests.iter().flat_map(|(vm, guest)| guest.checked.iter().map(move |port| (*vm, port)));
     let ports: BTreeSet<String> = ports.map(|(vm, port)| format!("\"{}\" . {port}", names.tap(vm))).collect();

@@ -84,6 +84,15 @@ impl Port {
         Ok(())
     }
 
+    /// Matches the packets to it, among those to this host.
+    pub(super) fn nft_match(&self) -> String {
+        let destination = match self.host.ip() {
+            any if any.is_unspecified() => format!("meta nfproto {}", if any.is_ipv4() { "ipv4" } else { "ipv6" }),
+            host => format!("{} daddr {host}", super::nft_syntax::family(host)),
+        };
+        format!("{destination} {} dport {}", self.transport, self.host.port())
+    }
+
     /// Binds a socket that keeps other programs off the port until it is closed. It never accepts a connection.
     pub fn reserve(&self) -> Result<OwnedFd, PortError> {
         self.bind().map_err(|errno| match errno {
@@ -117,8 +126,12 @@ pub(super) struct Reservations(BTreeMap<(SocketAddr, Transport), OwnedFd>);
 impl Reservations {
     /// Reserves exactly the ports of these guests. A port that cannot be reserved is removed from its guest, and
     /// reported with the VM's id.
-    pub(super) fn update(&mut self, guests: &mut BTreeMap<u64, Guest>) -> Vec<(u64, PortError)> {
-        let wanted = guests.values().flat_map(|guest| &guest.ports).map(|port| (port.host, port.transport));
+    pub(super) fn update<'g>(
+        &mut self,
+        guests: impl IntoIterator<Item = (&'g u64, &'g mut Guest)>,
+    ) -> Vec<(u64, PortError)> {
+        let guests = Vec::from_iter(guests);
+        let wanted = guests.iter().flat_map(|(_, guest)| &guest.ports).map(|port| (port.host, port.transport));
         // Release first: a new port may overlap an old one.
         self.0 = wanted.filter_map(|key| self.0.remove_entry(&key)).collect();
         let mut failures = Vec::new();

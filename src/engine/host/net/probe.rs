@@ -20,11 +20,11 @@ pub async fn nftables(table: &str) -> Result<(), HostError> {
     run("nft", &["--check", &probe]).await.map(drop)
 }
 
-/// Checks for what the diversion to the gateway needs in addition.
+/// Checks for what the diversion to the gateway and the ports of sleeping guests need in addition.
 pub async fn diversion(table: &str) -> Result<(), HostError> {
     let probe = format!(
         "add table inet {table}; add chain inet {table} probe {{ type filter hook input priority 0; }}; \
-         add rule inet {table} probe socket mark 1 ct mark set 1"
+         add rule inet {table} probe socket mark 1 ct mark set 1 log group 1"
     );
     run("nft", &["--check", &probe]).await.map(drop)
 }

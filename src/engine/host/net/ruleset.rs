@@ -5,9 +5,10 @@
 //! migrated guests have tables of their own. A table without a purpose is left out.
 
 use super::diversion;
-use super::entrance::Entrances;
+use super::entrance::Targets;
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{any_of, base_chain, chain, family, set};
+use super::sleepers;
 use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
 use super::{egress, isolation, migrated, overlay, port_filter};
@@ -22,7 +23,7 @@ pub(super) struct Ruleset<'a> {
     pub(super) host_bridges: &'a [String],
     /// The addresses from which other nodes may send to the tunnels.
     pub(super) nodes: &'a [IpAddr],
-    pub(super) entrances: &'a Entrances,
+    pub(super) entrances: &'a Targets,
 }
 
 /// The checks of a frame from a guarded tap. `@th,288,48` is the client's MAC in a DHCP message, and `@th,64,128` the
@@ -82,6 +83,7 @@ impl Ruleset<'_> {
             self.routing(),
             isolation::chains(self.names, self.topology),
             tunnel_port,
+            sleepers::chains(self.names, self.topology),
             diversion::chains(self.names, self.topology, self.entrances),
         ];
         let filter = [
@@ -175,11 +177,7 @@ impl Ruleset<'_> {
             self.topology.guests.values().flat_map(|guest| guest.ports.iter().map(|port| (guest.address, port)));
         let rules = ports.map(|(address, port)| {
             let (family, target) = (family(address), SocketAddr::new(address, port.guest_port));
-            let destination = match port.host.ip() {
-                any if any.is_unspecified() => format!("meta nfproto {}", if any.is_ipv4() { "ipv4" } else { "ipv6" }),
-                host => format!("{family} daddr {host}"),
-            };
-            format!("{destination} {} dport {} dnat {family} to {target}", port.transport, port.host.port())
+            format!("{} dnat {family} to {target}", port.nft_match())
         });
         rules.collect()
     }
@@ -286,7 +284,7 @@ mod tests {
 
     fn render(topology: &Topology, opened: &EnabledForwarding) -> String {
         Ruleset {
-            entrances: &Entrances::new(),
+            entrances: &Targets::new(),
             names: &Names::new("abcde"),
             topology,
             opened,

@@ -99,7 +99,8 @@ impl Services {
         self.tunnels.follow_vms(topology).await;
         let (mut report, mut topology) = (Report::default(), topology.clone());
         let withheld = withhold_tunnel_port(&mut topology);
-        for (vm, error) in withheld.into_iter().chain(self.reservations.update(&mut topology.guests)) {
+        let taken = self.reservations.update(topology.guests.iter_mut().chain(&mut topology.sleepers));
+        for (vm, error) in withheld.into_iter().chain(taken) {
             report.port_failed(vm, &error);
         }
         for (vm, error) in entrance::update(&mut self.entrances, &topology) {
@@ -169,7 +170,7 @@ impl Services {
             opened: &plan.opened,
             host_bridges: &host_bridges,
             nodes,
-            entrances: &self.entrances,
+            entrances: &entrance::targets(&self.entrances),
         };
         self.firewall.load(&ruleset.render()).await?;
         warn(self.sysctls.apply(&plan));

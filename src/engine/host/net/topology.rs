@@ -17,6 +17,8 @@ pub struct Topology {
     pub incoming: BTreeSet<u64>,
     /// The guests with published TCP ports that have migrated to or from this host, or are incoming, by id.
     pub migrated: BTreeMap<u64, MigratedGuest>,
+    /// The first cards of the VMs with published ports that sleep on this host, or are falling asleep or waking.
+    pub sleepers: BTreeMap<u64, Guest>,
     pub overlay: Overlay,
 }
 
@@ -108,7 +110,7 @@ pub struct Guest {
     pub ports: Vec<Port>,
     /// The open incoming ports. If there is none, nothing is filtered.
     pub allowed: Vec<AllowedPort>,
-    /// The TCP ports that the node's health checks connect to.
+    /// The TCP ports that the node connects to, for health checks and for `http=`.
     pub checked: Vec<u16>,
     /// Where it may open connections to; None: anywhere.
     pub egress: Option<Vec<Destination>>,

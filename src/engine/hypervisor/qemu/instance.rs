@@ -485,7 +485,7 @@ impl Migratable for QemuInstance {
         migration::save(&self.monitor, to).await
     }
 
-    async fn load_memory(&self, from: OwnedFd) -> Result<(), HypervisorError> {
+    async fn load_memory(&self, from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
         migration::load(&self.monitor, from).await.map_err(|error| match stderr::tail(&self.run_dir) {
             Some(output) if error == HypervisorError::Gone => HypervisorError::Permanent(output),
             Some(output) => HypervisorError::Permanent(format!("{error}; {output}")),

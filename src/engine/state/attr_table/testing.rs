@@ -41,7 +41,8 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
     match doc.form.as_str() {
         "LABEL,..." => (format!("rack:{number}"), ","),
         "USER,..." | "NAME,..." => (format!("user-{number}"), ","),
-        "JOB,..." => (number.to_string(), ","),
+        "HOST,..." => (format!("h{number}.example"), ","),
+        "JOB,..." | "PORT,..." => (number.to_string(), ","),
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),
         "VOLUME:/PATH[:ro]" => (format!("v{number}:/srv/a {number}:ro"), ""),

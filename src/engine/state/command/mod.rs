@@ -444,6 +444,7 @@ pub enum Command {
         vm: VmId,
         session: crate::vm::session::Session,
     },
+    Ingress(crate::ingress::IngressReport),
 }
 
 impl Command {

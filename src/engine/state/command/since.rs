@@ -47,6 +47,7 @@ impl Command {
                 | Declaration::Member { kind: ObjectKind::Volume | ObjectKind::Storage | ObjectKind::Plan, .. },
             )
             | Command::NodeClock(_)
+            | Command::Ingress(_)
             | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => RULES_VOLUME_LIFECYCLE,
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()

@@ -29,6 +29,7 @@ impl fmt::Display for Command {
             Command::NodeClock(report) if report.wall.catch_up_ms > 0 => f.write_str("node clock behind"),
             Command::VmSession { vm, session } => write!(f, "vms/{vm} session {session}"),
             Command::NodeClock(_) => f.write_str("node clock"),
+            Command::Ingress(report) => write!(f, "{report}"),
             Command::NodeHealth { problems } => {
                 f.write_str("node health")?;
                 problems.iter().try_for_each(|problem| write!(f, " {}={}", problem.part, problem.state))
@@ -92,6 +93,8 @@ impl fmt::Display for Command {
                 unquoted_attr(f, "history-keep", changes.history_keep_ms.map(duration::print))?;
                 unquoted_attr(f, "history-size", changes.history_size_bytes.map(size::print))?;
                 unquoted_attr(f, "egress-private", changes.egress_private.as_deref().map(comma_list::print))?;
+                unquoted_attr(f, "domain", changes.domain.as_deref())?;
+                unquoted_attr(f, "acme", changes.acme.as_deref().map(quote))?;
                 unquoted_attr(f, "resident-jobs", changes.resident_jobs)
             }
             Command::HistoryPrune { before_ms } => write!(f, "history prune before={}", rfc3339(*before_ms)),
@@ -354,6 +357,8 @@ impl fmt::Display for VmReport {
             VmReport::Service(ServiceStatus::Running { .. }) => f.write_str("service running"),
             VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
+            VmReport::Idle => f.write_str("idle"),
+            VmReport::Wake => f.write_str("wake"),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
             VmReport::DiskJob {
                 job,

@@ -251,6 +251,10 @@ pub enum VmReport {
     ExpiryDue,
     /// The entry point of a container has started or failed.
     Service(crate::vm::ServiceStatus),
+    /// It has had no use for as long as `idle=` says.
+    Idle,
+    /// Any node has a client for the sleeping VM. It holds for any generation.
+    Wake,
 }
 
 impl VmReport {
@@ -272,7 +276,12 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
-            VmReport::Service(_) => RULES_VOLUME_LIFECYCLE,
+            VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
+            VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }
+                if file.xxh3.is_some() =>
+            {
+                RULES_VOLUME_LIFECYCLE
+            }
             VmReport::Health { .. } | VmReport::RestartUnhealthy => RULES_MONITORING,
             VmReport::DiskJob { operation: Some(_), .. }
             | VmReport::Irreversible { .. }

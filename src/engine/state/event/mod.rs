@@ -167,6 +167,7 @@ pub enum EventKind {
     Plan(PlanEvent, Arc<str>),
     /// The entry point of a container has reached this state.
     Service(Arc<str>),
+    Asleep,
 }
 
 impl EventKind {
@@ -224,6 +225,7 @@ impl EventKind {
             | EventKind::Resumed
             | EventKind::Stopping
             | EventKind::Stopped
+            | EventKind::Asleep
             | EventKind::Deleting
             | EventKind::Removed
             | EventKind::Up
@@ -341,6 +343,7 @@ impl fmt::Display for EventKind {
             EventKind::Resumed => f.write_str("resumed"),
             EventKind::Stopping => f.write_str("stopping"),
             EventKind::Stopped => f.write_str("stopped"),
+            EventKind::Asleep => f.write_str("asleep"),
             EventKind::Failed(message) => write!(f, "failed {message}"),
             EventKind::Trouble(message) if message.is_empty() => f.write_str("trouble is over"),
             EventKind::Trouble(message) => write!(f, "trouble {message}"),

@@ -55,7 +55,9 @@ fn narrow_children(tx: &mut Transaction<'_>, parent: Guest) {
         let Some(vm) = child.vm(tx.state) else { continue };
         let spec = narrowed(&limits, &vm.spec);
         if spec != *vm.spec {
-            store_vm(tx, Vm { spec: spec.into(), ..vm.clone() }, EventKind::Set);
+            let mut vm = Vm { spec: spec.into(), ..vm.clone() };
+            vm.forget_revoked_secrets(tx.state);
+            store_vm(tx, vm, EventKind::Set);
             narrow_children(tx, child);
         }
     }

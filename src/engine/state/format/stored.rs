@@ -95,6 +95,8 @@ pub(crate) struct StoredState {
     owner_changes: crate::backup::owners::OwnerChanges,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     families: crate::Families,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    ingress: crate::ingress::Ingress,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -183,6 +185,7 @@ impl From<StoredState> for State {
             plans: stored.plans,
             clocks: stored.clocks,
             families: stored.families,
+            ingress: stored.ingress,
             owner_changes: stored.owner_changes,
             workspaces: stored.workspaces,
             operations: stored.operations,
@@ -211,6 +214,7 @@ impl From<State> for StoredState {
             plans: state.plans,
             clocks: state.clocks,
             families: state.families,
+            ingress: state.ingress,
             owner_changes: state.owner_changes,
             workspaces: state.workspaces,
             operations: state.operations,

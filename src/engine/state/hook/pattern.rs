@@ -14,7 +14,8 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
          pausing paused resuming resumed stopping stopped starting-again failed trouble trouble-over moving unassigned \
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed reverting \
          reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank backup-done \
-         backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown deleting removed",
+         backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown asleep \
+         deleting removed",
     ),
     (
         "job",
@@ -131,6 +132,7 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::Resumed => "resumed",
         EventKind::Stopping => "stopping",
         EventKind::Stopped => "stopped",
+        EventKind::Asleep => "asleep",
         EventKind::Failed(_) => "failed",
         EventKind::Trouble(message) if message.is_empty() => "trouble-over",
         EventKind::Trouble(_) => "trouble",

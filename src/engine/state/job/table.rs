@@ -3,6 +3,7 @@
 use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
+use crate::VmId;
 use crate::format::stored::stored_as;
 use crate::machine::context::Context;
 use crate::support::index::{Counts, differences, update_index};
@@ -50,6 +51,7 @@ pub(super) struct JobCounts {
     active_by_node: Counts<NodeId>,
     active_by_adapter: Counts<Arc<str>>,
     dead_by_queue: Counts<Arc<str>>,
+    by_vm: Counts<VmId>,
     by_owner: UsageByOwner,
     /// In the order of [`JobState::ALL`]. An array, because every transition changes it.
     by_state: [usize; JobState::ALL.len()],
@@ -69,6 +71,8 @@ impl JobCounts {
         self.active_by_adapter.update(old.and_then(adapter), new.and_then(adapter));
         let queue = |job: &Job| job.is_dead_letter().then(|| Arc::from(&*job.spec.queue));
         self.dead_by_queue.update(old.and_then(queue), new.and_then(queue));
+        let vm = |job: &Job| job.spec.vm.filter(|_| job.is_active() || job.state == JobState::Ready);
+        self.by_vm.update(old.and_then(vm), new.and_then(vm));
         self.by_owner.update(old.map(Job::charge), new.map(Job::charge));
         for (job, change) in [(old, -1), (new, 1)] {
             if let Some(count) = job.and_then(|job| self.by_state.get_mut(job.state as usize)) {
@@ -172,6 +176,11 @@ impl Jobs {
     /// The number of a queue's dead-letter jobs.
     pub fn count_dead_letters(&self, queue: &str) -> usize {
         self.counts.dead_by_queue.get(queue)
+    }
+
+    /// The jobs that run in this VM, or are ready to.
+    pub fn count_for_vm(&self, vm: VmId) -> usize {
+        self.counts.by_vm.get(&vm)
     }
 
     pub(crate) fn usage_by(&self, owner: &str) -> Usage {

@@ -196,6 +196,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeReach { .. }
         | Command::NodeHealth { .. }
         | Command::NodeClock(_)
+        | Command::Ingress(_)
         | Command::NodePlatform(_)
         | Command::NodeAdapters { .. }
         | Command::LeaseRenew { .. }
@@ -270,6 +271,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::NodeDown => node_down(tx),
         Command::NodePlatform(platform) => report_platform(tx, platform),
         Command::NodeHealth { problems } => report_node_health(tx, problems),
+        Command::Ingress(report) => Ok(crate::ingress::reported(tx, report)),
         Command::NodeClock(report) => Ok(report_clock(tx, tx.cx.node, *report)),
         Command::Node { node, verb, conditions } => node_verb(tx, *node, *verb, conditions),
         Command::NodeSet { node, changes, conditions } => set_node(tx, *node, changes, conditions),

@@ -1,4 +1,4 @@
-//! `egress=none|NETWORK[:PORT[/udp]]|NAME[:PORT]`: a destination that a VM may still reach while all others are blocked.
+//! `egress=none|NETWORK[:PORT[/udp]]|NAME[:PORT]`: a destination that a VM may reach while all others are blocked.
 
 use super::allow_rule::parse_network;
 use super::{Protocol, port_range};

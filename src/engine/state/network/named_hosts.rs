@@ -1,8 +1,11 @@
 //! Which guests may have names in `egress=`, and secrets with `hosts=`.
 
+use std::sync::Arc;
+
 use super::EgressRule;
+use crate::job::spec::JobSecret;
 use crate::node::platform::Feature;
-use crate::{JobSpec, State, VmSpec};
+use crate::{JobSpec, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use blixard_text::host::HostPattern;
 
@@ -13,6 +16,27 @@ impl VmSpec {
 
     pub fn has_named_hosts(&self) -> bool {
         self.named_hosts().next().is_some()
+    }
+}
+
+impl Vm {
+    /// A guest has only the placeholder of a secret with hosts, so losing one needs no restart, and fits saved memory.
+    pub(crate) fn forget_revoked_secrets(&mut self, state: &State) {
+        let saved = self.resume.as_mut().map(|resume| &mut Arc::make_mut(&mut resume.memory).spec);
+        for earlier in self.run.started_spec.iter_mut().chain(saved) {
+            drop_revoked_secrets(state, earlier, &self.spec);
+        }
+    }
+}
+
+/// Removes the secrets with hosts that `current` lacks.
+pub(crate) fn drop_revoked_secrets(state: &State, earlier: &mut Arc<VmSpec>, current: &VmSpec) {
+    let stays = |wanted: &JobSecret| {
+        current.service.secrets.contains(wanted)
+            || state.secrets.named(&wanted.name).is_none_or(|secret| secret.hosts.is_empty())
+    };
+    if !earlier.service.secrets.iter().all(stays) {
+        Arc::make_mut(earlier).service.secrets.retain(stays);
     }
 }
 

@@ -14,6 +14,7 @@ impl Transaction<'_> {
     /// Checks the submitter's right to everything that a VM's new spec adds to its old one.
     pub(crate) fn check_spec_rights(&self, old: Option<&VmSpec>, new: &VmSpec) -> Result<(), Refusal> {
         self.state.users.check_known(&new.users)?;
+        crate::ingress::check_hosts(self, old, new)?;
         let had_image = |name: &&String| {
             old.is_some_and(|old| old.image == **name && !old.is_ejected() || old.cdrom.as_ref() == Some(name))
         };

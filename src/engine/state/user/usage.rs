@@ -134,7 +134,7 @@ impl Vm {
             // The deletion may wait for a node that is down.
             ActualState::Deleting => Usage::default(),
             ActualState::Waiting => self.running_usage(),
-            _ if self.is_active() || self.retries.due_ms.is_some() => self.running_usage(),
+            _ if self.is_active() || self.retries.due_ms.is_some() || self.sleeps_reserved() => self.running_usage(),
             _ => Usage { cpus: 0, memory_bytes: 0, ..self.running_usage() },
         }
     }

@@ -2,6 +2,7 @@
 
 use super::change::{change_address, check_quota, set_vm};
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use super::sleep;
 use super::{FAILURES_MAX, VmTransition, device};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
@@ -36,7 +37,8 @@ pub(crate) fn vm_verb(
         };
         vm.node = tx.state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
     }
-    let change = match verb {
+    let was_sleeping = matches!(verb, VmVerb::Stop { .. } | VmVerb::Suspend) && vm.forbid_wake();
+    let mut change = match verb {
         VmVerb::Start => vm.start(),
         VmVerb::Stop { grace_ms } => {
             let grace_ms = grace_ms.unwrap_or(vm.spec.grace_ms);
@@ -44,7 +46,7 @@ pub(crate) fn vm_verb(
             vm.stop(grace_ms)
         }
         VmVerb::Kill => vm.kill(),
-        VmVerb::Suspend => snapshot::suspend(tx, &mut vm),
+        VmVerb::Suspend => snapshot::suspend(tx, &mut vm, false),
         VmVerb::SnapshotMemory { name } => snapshot::take_with_memory(tx, &mut vm, name.as_deref()),
         VmVerb::Fork { snapshot: from, name, changes } => {
             return snapshot::fork(tx, &vm, from, name.as_deref(), changes);
@@ -54,6 +56,9 @@ pub(crate) fn vm_verb(
         VmVerb::Resume => vm.resume(),
         VmVerb::Delete | VmVerb::DeleteWithVolumes => {
             vm.check_unprotected()?;
+            if vm.is_asleep() {
+                return Err(Refusal::busy(format!("{} is busy: it is asleep; stop it first", vm.display_name())));
+            }
             vm.check_not_in(OperationKind::MoveStorage)?;
             check_not_read(tx.state, &vm, None)?;
             if *verb == VmVerb::Delete {
@@ -77,6 +82,9 @@ pub(crate) fn vm_verb(
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
     }?;
+    if was_sleeping && change == VmTransition::Unchanged {
+        change = VmTransition::Changed(if vm.is_active() { EventKind::Stopping } else { EventKind::Stopped });
+    }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
         vm.check_fits_memory(tx.state.rules())?;
     }
@@ -102,6 +110,7 @@ pub(crate) fn vm_report(
     }
     match report {
         VmReport::Migration { id, report } => return migration::reported(tx, vm, *id, report),
+        VmReport::Wake => return sleep::wake(tx, vm),
         VmReport::ExpiryDue => return Ok(Reply::Unchanged),
         VmReport::Irreversible { operation } => return make_irreversible(tx, vm, *operation),
         VmReport::VolumeSearched { round, found } => return search::answered(tx, vm, *round, found.as_ref()),
@@ -135,6 +144,7 @@ pub(crate) fn vm_report(
     }
     let change = match report {
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
+        VmReport::Idle => sleep::fall_asleep(tx, &mut vm),
         VmReport::Hardware(hardware) => {
             hardware.check()?;
             vm.run.hardware = Some(hardware.clone());

@@ -46,6 +46,7 @@ pub(super) fn set_vm(
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
     check_no_cycle(tx.state, vm.id, name.as_deref(), &spec)?;
     let mut change = vm.set(name, spec)?;
+    vm.forget_revoked_secrets(tx.state);
     if changes.service.mounts.is_some() && !has_mounted_volumes(vm) {
         attach_mounts(tx, vm)?;
         change = VmTransition::Changed(EventKind::Set);
@@ -106,6 +107,7 @@ pub(crate) fn redefine(
     prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish }, false)?;
     check_no_cycle(tx.state, vm.id, old.name.as_deref(), &spec)?;
     vm.set(old.name.clone(), spec)?;
+    vm.forget_revoked_secrets(tx.state);
     vm.check_fits_memory(tx.state.rules())?;
     if vm.spec.expires_ms != old.spec.expires_ms {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
@@ -128,6 +130,7 @@ fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<()
         let mut spec = VmSpec::clone(&vm.spec);
         spec.service.secrets.clear();
         vm.set(vm.name.clone(), spec.into())?;
+        vm.forget_revoked_secrets(tx.state);
         vm.check_fits_memory(tx.state.rules())?;
     }
     vm.owner = owner.into();

@@ -100,8 +100,8 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
         ((vm.run.allocated_bytes > 0) == (vm.run.allocated_cpus > 0), "memory and CPUs are allocated together"),
         (!vm.is_active() || vm.run.allocated_bytes > 0, "an active VM has memory allocated"),
         (
-            vm.is_active() || vm.retries.due_ms.is_some() || vm.run.allocated_bytes == 0,
-            "only an active or retrying VM has memory allocated",
+            vm.is_active() || vm.retries.due_ms.is_some() || vm.sleeps_reserved() || vm.run.allocated_bytes == 0,
+            "only an active, retrying or sleeping VM has memory allocated",
         ),
         (vm.retries.due_ms.is_none() || failed, "only a failed VM is retried"),
         (!failed || (vm.retries.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),

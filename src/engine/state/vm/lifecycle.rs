@@ -68,6 +68,9 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.reserved_bytes = 0;
     }
     vm.follow_resume();
+    if vm.actual == ActualState::Stopped && !vm.sleeps_reserved() {
+        vm.release_resources();
+    }
     vm.store_devices(vm.mac());
     plug::track(tx, vm);
     operation::track::track(tx, vm);
@@ -81,6 +84,7 @@ fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
     if tx.moment().has_volumes && vm.actual == ActualState::Deleting && !vm.is_diskless() {
         tx.state.deleted_volumes.record(&vm);
     }
+    tx.state.ingress.forks.remove(&vm.id);
     let old = tx.state.vms.remove(tx.cx, vm.id);
     archive_vm_change(tx, old.as_ref(), None);
     account_for_vm(tx, old.as_deref(), None);

@@ -48,6 +48,7 @@ mod restore;
 mod run;
 pub(super) mod service;
 pub mod session;
+mod sleep;
 pub mod spec;
 pub mod ssh_keys;
 mod start_order;
@@ -406,11 +407,13 @@ impl Vm {
         }
         self.actual = ActualState::Stopped;
         self.run.forget_process();
-        self.release_resources();
+        if !self.sleeps_reserved() {
+            self.release_resources();
+        }
         self.run.unfenced_before = false;
         self.retries.due_ms = None;
         self.operations.end(OperationKind::Relocate, Err("the VM was stopped"));
-        VmTransition::Changed(EventKind::Stopped)
+        VmTransition::Changed(if self.is_asleep() { EventKind::Asleep } else { EventKind::Stopped })
     }
 
     /// True if the VM can be stopped and started elsewhere now. One that is already stopping is not moved.

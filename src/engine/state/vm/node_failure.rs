@@ -37,6 +37,11 @@ impl Vm {
     /// The node is lost. A VM that is known to be down (it was fenced, or was reported as failed) is rescheduled or
     /// ended. Any other active VM gets an error stating that its state is unknown.
     pub(crate) fn node_lost(&mut self, node_name: &str) -> VmTransition {
+        let change = self.lose_process(node_name);
+        if self.wakes_to_fail_over() { self.start().unwrap_or(change) } else { change }
+    }
+
+    fn lose_process(&mut self, node_name: &str) -> VmTransition {
         let awaits_retry = self.actual == ActualState::Failed && self.retries.due_ms.is_some();
         // The VM cannot have started on the lost node, because its disk is still on another one.
         if self.operations.has(OperationKind::MoveDisk) {

@@ -116,6 +116,8 @@ impl Vm {
                 | VmReport::DiskJob { .. }
                 | VmReport::SnapshotDue { .. }
                 | VmReport::ExpiryDue
+                | VmReport::Idle
+                | VmReport::Wake
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
                 | VmReport::StorageMove { .. }

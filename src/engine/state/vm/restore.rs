@@ -26,6 +26,8 @@ impl Vms {
                 Arc::make_mut(&mut vm.spec).expires_ms = None;
             }
             vm.resume.take_if(|resume| resume.cause != crate::ResumeCause::Suspend);
+            // It may be running in the old cluster.
+            vm.forbid_wake();
             if vm.actual == ActualState::Deleting {
                 // It has no resources in this cluster, so the deletion is complete.
                 self.all.remove(&vm.id);

@@ -37,6 +37,7 @@ impl Vm {
 
     fn is_serving(&self, state: &State) -> bool {
         let has_live_node = self.node.and_then(|id| state.nodes.get(id)).is_some_and(Node::is_live);
+
         if self.actual != ActualState::Running || !has_live_node {
             return false;
         }

@@ -45,6 +45,7 @@ pub(super) struct VmCounts {
     by_clone_source: Counts<VmId>,
     by_owner: UsageByOwner,
     by_mac: Counts<Mac>,
+    by_host: OrdMap<String, VmId>,
     with_temporary_snapshot: OrdSet<VmId>,
     migrating: OrdSet<VmId>,
     missing: OrdSet<VmId>,
@@ -74,6 +75,10 @@ impl VmCounts {
             old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
             new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
         }
+        for (host, _) in old.into_iter().flat_map(Vm::hosts) {
+            self.by_host.remove(&host);
+        }
+        self.by_host.extend(new.into_iter().flat_map(Vm::hosts));
         let temporary = |vm: &Vm| {
             vm.volume
                 .snapshots
@@ -229,6 +234,10 @@ impl Vms {
 
     pub(crate) fn usage_by(&self, owner: &str) -> Usage {
         self.counts.by_owner.get(owner)
+    }
+
+    pub(crate) fn with_host(&self, host: &str) -> Option<&Arc<Vm>> {
+        self.get(*self.counts.by_host.get(host)?)
     }
 
     /// True if a VM publishes a port that conflicts with this one.
@@ -437,6 +446,16 @@ impl Vm {
     /// Its key in the index of waiting VMs, if it is waiting.
     pub(super) fn wait_key(&self) -> Option<WaitKey> {
         (self.actual == ActualState::Waiting).then_some((u8::MAX - self.spec.priority, self.id))
+    }
+
+    /// Its entries in the index of `host=`. Like its name, they are free once its deletion has begun.
+    fn hosts(&self) -> impl Iterator<Item = (String, VmId)> {
+        self.spec
+            .serving
+            .hosts
+            .iter()
+            .filter(|_| self.actual != ActualState::Deleting)
+            .map(|host| (host.clone(), self.id))
     }
 
     /// Its keys in the index of published ports.

@@ -59,9 +59,11 @@ impl Vm {
             ActualState::Stopping => {
                 busy(format!("{} is busy: it is stopping; wait for that, then start it", self.display_name()))
             }
-            ActualState::Defined | ActualState::Stopped | ActualState::Failed => {
-                busy(format!("{} cannot be restarted (busy): it is {}; use start", self.display_name(), self.actual))
-            }
+            ActualState::Defined | ActualState::Stopped | ActualState::Failed => busy(format!(
+                "{} cannot be restarted (busy): it is {}; use start",
+                self.display_name(),
+                self.state_name()
+            )),
             ActualState::Waiting => {
                 busy(format!("{} is busy: it is waiting, and will start when there is capacity", self.display_name()))
             }
@@ -78,7 +80,11 @@ impl Vm {
                 Ok(self.set_desired(DesiredState::Paused))
             }
             ActualState::Deleting => self.being_deleted(),
-            actual => busy(format!("{} cannot be paused (busy): it is {actual}, not running", self.display_name())),
+            _ => busy(format!(
+                "{} cannot be paused (busy): it is {}, not running",
+                self.display_name(),
+                self.state_name()
+            )),
         }
     }
 

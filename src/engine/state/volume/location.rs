@@ -109,6 +109,10 @@ impl Vm {
 
     /// A stand-in for placing a stopped VM: it needs no memory or CPUs and ignores affinity.
     pub(crate) fn as_disk_only(&self) -> Vm {
+        if self.sleeps_reserved() {
+            // Its reservation moves with it.
+            return self.clone();
+        }
         let constraints = Constraints { affinity: None, anti_affinity: None, ..self.spec.constraints.clone() };
         let spec = VmSpec { memory_bytes: 0, cpus: 0, constraints, ..VmSpec::clone(&self.spec) };
         Vm { spec: Arc::new(spec), ..self.clone() }
@@ -157,6 +161,8 @@ impl Vm {
         } else if self.is_active() || self.retries.due_ms.is_some() {
             self.ended()
         } else {
+            // The source may have given away a sleeper's reservation.
+            self.release_resources();
             VmTransition::Changed(EventKind::trouble(reason))
         }
     }

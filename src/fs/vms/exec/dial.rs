@@ -5,9 +5,9 @@ use crate::core::verbs::Attributes;
 use blixard_engine_state::Vm;
 use blixard_engine_state::vm::session::Session;
 use blixard_guest::session::SHARE_SERVICE;
-use blixard_guest::session::{DIAL_SERVICE, EXPORTFS_SERVICE, SessionSpec};
+use blixard_guest::session::{EXPORTFS_SERVICE, SessionSpec, dial_argv};
 use blixard_text::{Refusal, attrs};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
 pub(crate) const USAGE: &str = "\
@@ -28,12 +28,7 @@ pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
         |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
     let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir"), attributes.text("share"))
     {
-        (Some(port), None, None) => {
-            let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-            let hosts = [loopback, Ipv6Addr::LOCALHOST.into()].into_iter().chain(vm.ip);
-            let addresses = hosts.map(|host| SocketAddr::new(host, port.get()).to_string());
-            (Session::Dial { port: port.get() }, [DIAL_SERVICE.to_owned()].into_iter().chain(addresses).collect())
-        }
+        (Some(port), None, None) => (Session::Dial { port: port.get() }, dial_argv(port.get(), vm.ip)),
         (None, Some(dir), None) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
         (None, None, Some("1")) => (Session::Share, vec![SHARE_SERVICE.to_owned()]),
         _ => return Err(Refusal::invalid("invalid dial: give either port= or dir= or share=1")),

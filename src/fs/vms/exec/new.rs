@@ -10,6 +10,7 @@ use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::forward;
 use crate::vms::session_log;
+use blixard_engine::local::Awake;
 use blixard_engine_state::vm::session::Session;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
@@ -24,6 +25,7 @@ use tokio::time::timeout;
 
 /// How long the agent may take to connect and start a command. 9P clients give up on a write after 30 s.
 const START_TIMEOUT: Duration = Duration::from_secs(25);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Enough for a session's number and a newline, in bytes.
 const NUMBER_BYTES_MAX: usize = 32;
 
@@ -86,16 +88,18 @@ impl Handle for NewFile {
 
 /// Starts a session and returns its number as a line.
 async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(String, Started), Refusal> {
-    let state = open.server.state();
     let vm = VmId(open.object);
-    let request = (starter.parse)(state.vms.get(vm).ok_or_else(gone)?, &line)?;
+    let request = (starter.parse)(open.server.state().vms.get(vm).ok_or_else(gone)?, &line)?;
+    let still_waking = |_| Refusal::again(format!("busy: VM {vm} is still waking; try again"));
+    let awake = timeout(WAKE_TIMEOUT, open.server.host().keep_awake(vm)).await.map_err(still_waking)??;
+    let state = open.server.state();
     check_ready(&state, vm)?;
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
     match forward::open_vm_file(&open.request(&state), starter.path, read_write, forward::READ_TIMEOUT)? {
         Some(new) => start_remote(new, line).await,
         None => {
             let timed_out = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
-            timeout(START_TIMEOUT, start_local(open, vm, &request)).await.map_err(timed_out)?
+            timeout(START_TIMEOUT, start_local(open, vm, &request, awake)).await.map_err(timed_out)?
         }
     }
 }
@@ -113,7 +117,12 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     }
 }
 
-async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
+async fn start_local(
+    open: &OpenContext,
+    vm: VmId,
+    request: &ExecRequest,
+    awake: Awake,
+) -> Result<(String, Started), Refusal> {
     let mut spec = request.spec.clone();
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
@@ -147,7 +156,8 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     }
     let number = slot.number();
     session_log::record(open, request.kind.clone())?;
-    let session = HostExecSession::spawn(open.clone(), request, command, lease, |session| slot.publish(session));
+    let session =
+        HostExecSession::spawn(open.clone(), request, command, lease, |session| (slot.publish(session), awake));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }
 

@@ -248,7 +248,7 @@ fn cluster_docs_example_works() {
     script.start();
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/clusters.md")).unwrap();
     let (_, section) = page.split_once("## Try it on one machine\n").unwrap();
-    let (_, part) = section.split_once("In another shell (the tests type these lines):\n").unwrap();
+    let (_, part) = section.split_once("In another shell:\n").unwrap();
     let typed: Vec<&str> = part.split("\n## ").next().unwrap().lines().filter_map(|l| l.strip_prefix("    ")).collect();
     assert!(typed.len() >= 8, "{typed:?}");
     let within = |path: &str| format!("{}/", script.dir.path().join(path).display());

@@ -15,8 +15,19 @@ pub(super) fn cluster(lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {
 
 /// Its nodes use the DNS server and the CA of `tests/transcripts/cluster/outside.bash`.
 pub(super) fn with_outside(lab: &Lab, count: usize) -> Vec<Node> {
+    outside_cluster("", lab, count)
+}
+
+/// Like [`with_outside`], and every node serves names and a dashboard.
+pub(super) fn with_ingress(lab: &Lab, count: usize) -> Vec<Node> {
+    let config = "[http]\nlisten = '0.0.0.0:5680'\nname = 'admin.example'\n\
+                  [ingress]\nlisten = '0.0.0.0:443'\nredirect = '0.0.0.0:80'\n";
+    outside_cluster(config, lab, count)
+}
+
+fn outside_cluster(more: &str, lab: &Lab, count: usize) -> Vec<Node> {
     fs::write(lab.dir().join("roots.pem"), "").unwrap();
-    cluster_with("[network]\ndns_upstream = ['10.98.0.100']\n", lab, count).0
+    cluster_with(&format!("[network]\ndns_upstream = ['10.98.0.100']\n{more}"), lab, count).0
 }
 
 fn cluster_with(more: &str, lab: &Lab, count: usize) -> (Vec<Node>, PathBuf) {

@@ -1,6 +1,6 @@
 //! Runs the transcripts in `tests/transcripts/cluster/` on real nodes.
 
-use super::shared_storage::{self, with_outside};
+use super::shared_storage::{self, with_ingress, with_outside};
 use super::shell::Shell;
 use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::transcript::{check_output, load_steps, to_script};
@@ -133,6 +133,21 @@ fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
 }
 
 #[test]
+fn a_private_name_follows_its_vm_and_admits_only_its_users() {
+    run(with_ingress, 3, "names");
+}
+
+#[test]
+fn certificates_for_names_are_ordered_renewed_and_reloaded() {
+    run(with_ingress, 3, "certificates");
+}
+
+#[test]
+fn an_idle_vm_sleeps_until_it_is_called() {
+    run(with_ingress, 3, "sleep");
+}
+
+#[test]
 fn a_guest_forks_itself_and_controls_its_children() {
     run(local, 2, "guest-tree");
 }
@@ -220,6 +235,11 @@ mod soak {
         #[test]
         fn pip_git_and_node_trust_the_gateway_in_a_container_and_in_debian() {
             run(with_outside, 1, "egress-tools");
+        }
+
+        #[test]
+        fn psql_and_ssh_wake_their_vms_and_use_keeps_them_awake() {
+            run(with_ingress, 1, "sleep-tools");
         }
 
         #[test]

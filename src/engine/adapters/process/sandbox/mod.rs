@@ -17,14 +17,18 @@ use super::limits;
 use super::plan::ShimPlan;
 use crate::secrets::{AUTHORITIES_FILE, BUNDLE_FILE};
 use blixard_engine_host::net::JOB_RESOLVER;
+use blixard_guest::trust::SYSTEM_BUNDLES;
 use nix::sched::{CloneFlags, setns, unshare};
 use prebuilt::Prebuilt;
 use rootfs::{BASE_MOUNT_FLAGS, JOB_ETC_DIR, mount_tmpfs, read_small_file, remount_read_only, with_context, write};
+use rustix::fs::{CWD, ResolveFlags, openat2};
 use rustix::fs::{Mode, OFlags};
+use rustix::mount::mount_bind;
 use rustix::mount::{MountFlags, mount};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
+use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
@@ -64,12 +68,28 @@ pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> 
     rustix::system::sethostname(host_name(plan).as_bytes()).map_err(with_context("the host name"))?;
     mount_job_dirs(plan, &etc)?;
     if let Some((authorities, roots)) = trust {
-        write(AUTHORITIES_FILE, authorities)?;
-        write(BUNDLE_FILE, &[authorities, &roots].concat())?;
+        add_authorities(authorities, roots)?;
     }
     remount_read_only(JOB_ETC_DIR)?;
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     rustix::fs::open(WORK_DIR, flags, Mode::empty()).map_err(with_context(WORK_DIR))
+}
+
+/// The job trusts them, the host's roots and its image's. Some programs read only the system's bundle.
+fn add_authorities(authorities: &[u8], mut roots: Vec<u8>) -> io::Result<()> {
+    // In an image, the path could lead into /proc, whose links this process may follow to the host.
+    let open = |path| openat2(CWD, path, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+    let system = SYSTEM_BUNDLES.into_iter().find_map(|path| Some((path, File::from(open(path).ok()?))));
+    if let Some((_, file)) = &system {
+        let mut own = Vec::new();
+        file.take(limits::ROOT_BYTES / 2).read_to_end(&mut own)?;
+        if own != roots {
+            roots = [own, roots].join(&b'\n');
+        }
+    }
+    write(AUTHORITIES_FILE, authorities)?;
+    write(BUNDLE_FILE, &[authorities, &roots].concat())?;
+    system.map_or(Ok(()), |(path, _)| mount_bind(BUNDLE_FILE, path).map_err(with_context(path)))
 }
 
 fn host_name(plan: &ShimPlan) -> String {

@@ -37,8 +37,6 @@ enum ServiceError {
     Secret(#[from] AdapterError),
     #[error("{0}")]
     Refused(#[from] Refusal),
-    #[error("{0}")]
-    Trust(#[from] TrustError),
     #[error("cannot create a file system: {0}")]
     Format(#[from] HostError),
     #[error("cannot prepare a file for the guest: {0}")]
@@ -116,7 +114,8 @@ impl ServiceFollower {
                 let mut environment = Environment::of(&self.shared, &vm).await?;
                 let trust = match trust::install(&self.shared, vm.id, guest).await {
                     Err(TrustError::Guest(ScriptError::Agent(lost))) => return Err(lost.into()),
-                    installed => installed?,
+                    // A full disk must not keep the service from starting. Its status gets the failure.
+                    installed => installed.unwrap_or_default(),
                 };
                 environment.variables.splice(..0, trust);
                 let text = settings(&self.shared.engine.state(), &vm, environment).encode();

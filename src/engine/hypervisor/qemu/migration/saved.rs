@@ -6,16 +6,16 @@ use super::target::{start_incoming, wait_until_loaded};
 use crate::HypervisorError;
 use crate::qemu::qmp::{self, MigrationStatus, Monitor};
 use crate::qemu::sockets::socket_pair;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// QEMU does not respond while it has data to load. This allows for a terabyte at 100 MB/s.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
-/// Each read is a trip to the blocking pool.
-const READ_BYTES: usize = 1 << 20;
+/// Less than the socket holds, so that QEMU loads one chunk while the next is read.
+const READ_BYTES: usize = 64 << 10;
 
 pub(in crate::qemu) async fn save(monitor: &Monitor, to: OwnedFd) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
@@ -38,7 +38,7 @@ pub(in crate::qemu) async fn save(monitor: &Monitor, to: OwnedFd) -> Result<(), 
     }
 }
 
-pub(in crate::qemu) async fn load(monitor: &Monitor, from: OwnedFd) -> Result<(), HypervisorError> {
+pub(in crate::qemu) async fn load(monitor: &Monitor, from: Box<dyn Read + Send>) -> Result<(), HypervisorError> {
     let mut control = Control::new(monitor);
     control.timeout = LOAD_TIMEOUT;
     // QEMU 11 takes only sockets and pipes, and the `file:` that it offers instead is missing from 7.2.
@@ -46,23 +46,29 @@ pub(in crate::qemu) async fn load(monitor: &Monitor, from: OwnedFd) -> Result<()
     start_incoming(&control, qemu_end).await?;
     tokio::select! {
         loaded = wait_until_loaded(&mut control) => loaded,
-        Err(error) = feed(File::from_std(from.into()), socket) => {
+        Err(error) = feed(from, socket) => {
             Err(HypervisorError::Transient(format!("cannot read the file: {error}")))
         }
     }
 }
 
 /// Copies the rest of the file to QEMU, and closes the socket.
-async fn feed(mut file: File, mut socket: UnixStream) -> std::io::Result<()> {
-    let mut buffer = Vec::with_capacity(READ_BYTES);
-    while file.read_buf(&mut buffer).await? > 0 {
-        if socket.write_all(&buffer).await.is_err() {
-            // QEMU has stopped reading, and its monitor reports why.
-            break;
+async fn feed(file: Box<dyn Read + Send>, socket: UnixStream) -> io::Result<()> {
+    let mut socket = socket.into_std()?;
+    socket.set_nonblocking(false)?;
+    socket.set_write_timeout(Some(LOAD_TIMEOUT))?;
+    let copy = move || {
+        let mut file = BufReader::with_capacity(READ_BYTES, file);
+        while let chunk @ [_, ..] = file.fill_buf()? {
+            if socket.write_all(chunk).is_err() {
+                // QEMU has stopped reading, and its monitor reports why.
+                break;
+            }
+            file.consume(READ_BYTES);
         }
-        buffer.clear();
-    }
-    Ok(())
+        Ok(())
+    };
+    blixard_util::blocking::run(copy).await.map_err(io::Error::other)?
 }
 
 /// Pauses and saves the VM of a job, whose QEMU has its monitor on this socket.
@@ -75,6 +81,6 @@ pub async fn save_job_vm(socket: UnixStream, to: OwnedFd) -> Result<(), Hypervis
 /// Loads and runs such a VM in a QEMU that was started with `-incoming defer`.
 pub async fn resume_job_vm(socket: UnixStream, from: OwnedFd) -> Result<(), HypervisorError> {
     let monitor = Monitor::connect(socket).await?;
-    load(&monitor, from).await?;
+    load(&monitor, Box::new(File::from(from))).await?;
     monitor.execute(qmp::Cont {}).await.map(drop)
 }

@@ -1,12 +1,14 @@
 //! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
 
 mod service;
+mod serving;
 mod syntax;
 mod table;
 #[cfg(test)]
 mod tests;
 
 pub use service::{Mount, ServiceChanges, ServiceSpec};
+pub use serving::{ServingChanges, ServingSpec};
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_since};
@@ -178,6 +180,8 @@ spec_and_changes! {
         pub service: Rare<ServiceSpec> = Rare::default() => Rare<ServiceChanges>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub tree: Option<TreeAccess> = None => Option<TreeAccess>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub serving: Rare<ServingSpec> = Rare::default() => Rare<ServingChanges>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -205,6 +209,7 @@ impl VmSpec {
     pub fn check(&self) -> Result<(), Refusal> {
         VmSpec::ATTRIBUTES.check(self)?;
         self.service.check()?;
+        self.serving.check()?;
         self.check_expiry()?;
         self.check_nics()
     }

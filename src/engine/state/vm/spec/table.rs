@@ -1,6 +1,7 @@
 //! The table of VM attributes.
 
 use super::service::AFTER_MAX;
+use super::serving::{Hosts, IDLE_MS, Ports};
 use super::syntax::{
     CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, ZeroIsOff,
 };
@@ -245,7 +246,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "egress",
         settable!(egress, Repeated { form: "none|HOST[:PORT]", limit: ALLOW_RULES_MAX }),
-        "allow outgoing traffic to a name, *.NAME, an address or a network, and block all that is not listed",
+        "allow traffic to a name, *.NAME, an address or a network; all that is not listed is blocked",
     )
     .since(RULES_VOLUMES),
     row("display", settable!(display, Optional(Keyword(Display::WORDS))), "a screen, keyboard and pointer")
@@ -352,6 +353,29 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("none"),
+    row(
+        "http",
+        settable!(serving.http, Ports),
+        "the ports of its web servers, which get names in the cluster's domain",
+    )
+    .since(RULES_VOLUME_LIFECYCLE),
+    row("public", settable!(serving.public, Optional(YesNo)), "whether its names are open without a login")
+        .since(RULES_VOLUME_LIFECYCLE)
+        .default_text("no"),
+    row("host", settable!(serving.hosts, Hosts), "further DNS names for the first port of http=; admins only")
+        .since(RULES_VOLUME_LIFECYCLE)
+        .json_key("hosts"),
+    row(
+        "idle",
+        settable!(serving.idle_ms, Optional(ZeroIsOff(Duration(IDLE_MS)))),
+        "sleep after this long without use: at least 10s, or 0 for never",
+    )
+    .since(RULES_VOLUME_LIFECYCLE)
+    .default_text("0")
+    .json_key("idle_ms"),
+    row("reserve", settable!(serving.reserve, Optional(YesNo)), "whether its memory stays reserved while it sleeps")
+        .since(RULES_VOLUME_LIFECYCLE)
+        .default_text("yes"),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

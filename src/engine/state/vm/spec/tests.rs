@@ -26,6 +26,7 @@ fn every_field_has_a_row() {
         spec.fields_at_default(),
         spec.constraints.fields_at_default(),
         spec.service.fields_at_default(),
+        spec.serving.fields_at_default(),
         spec.service.process.fields_at_default(),
     ]
     .concat();
@@ -34,6 +35,7 @@ fn every_field_has_a_row() {
         changes.fields_at_default(),
         changes.constraints.fields_at_default(),
         changes.service.fields_at_default(),
+        changes.serving.fields_at_default(),
         changes.service.process.fields_at_default(),
     ]
     .concat();

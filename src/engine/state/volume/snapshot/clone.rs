@@ -71,10 +71,14 @@ fn create(
 
 /// The MAC address, the UUID and the cloud-init instance derive from the new id.
 pub(super) fn spec_of_copy(spec: &VmSpec) -> VmSpec {
+    let mut serving = spec.serving.clone();
+    serving.public = None;
+    serving.hosts.clear();
     VmSpec {
         ip: None,
         mac: None,
         publish: Vec::new(),
+        serving,
         protect: None,
         expires_ms: None,
         expire_volumes: None,

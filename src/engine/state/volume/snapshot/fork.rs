@@ -4,6 +4,7 @@ use super::clone::{draft, spec_of_copy};
 use super::{Resume, ResumeCause, SavedMemory};
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
+use crate::network::named_hosts::drop_revoked_secrets;
 use crate::scheduler::vm_placement::{place, spare_memory};
 use crate::vm::lifecycle::store_vm;
 use crate::{
@@ -37,7 +38,8 @@ pub(crate) fn fork(
 ) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let (node, id) = source.snapshot_to_copy(tx.state, snapshot)?;
-    let memory = forkable_memory(source.snapshot_named(snapshot)?)?;
+    let mut memory = forkable_memory(source.snapshot_named(snapshot)?)?;
+    drop_revoked_secrets(tx.state, &mut Arc::make_mut(&mut memory).spec, &source.spec.with_changes(changes));
     let mut spec = inherited_spec(&source.spec, &memory.spec).with_changes(changes);
     if let Some(parent) = tx.guest() {
         spec = inherit::fork(tx.state, parent, source, id, spec)?;
@@ -64,6 +66,9 @@ pub(crate) fn fork(
     let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
     vm.run.template = is_shared.then_some(template.source);
     vm.track_ssh_keys(&saved_keys);
+    if !vm.spec.serving.http.is_empty() {
+        tx.state.ingress.forks.insert(vm.id);
+    }
     let reply = Reply::Created(vm.id.0);
     store_vm(tx, vm, event);
     Ok(reply)

@@ -14,6 +14,7 @@ use crate::{
     ActualState, DesiredState, DiskJob, EventKind, SnapshotId, SnapshotOrigin, VirtualHardware, Vm, VmId, VmSpec,
 };
 use blixard_text::Refusal;
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -29,12 +30,19 @@ pub struct SavedMemory {
     pub has_agent: bool,
     /// None until its node has written it.
     pub file: Option<MemoryFile>,
+    /// It was saved because of `idle=`, and a client wakes the VM.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_sleep: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryFile {
     pub bytes: u64,
+    /// Of the first line if there is `xxh3`, else of the whole file.
     pub sha256: String,
+    /// The 128-bit hash of the whole file. None under older rules.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub xxh3: Option<String>,
 }
 
 /// A start that loads a snapshot's memory instead of booting.
@@ -78,11 +86,11 @@ impl SavedMemory {
 /// The verb `snapshot memory=yes`.
 pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
     let change = take(tx, vm, name, SnapshotOrigin::User)?;
-    add_memory(vm, tx.state.rules()).map(|()| change)
+    add_memory(vm, tx.state.rules(), false).map(|()| change)
 }
 
-/// The verb `suspend`.
-pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+/// The verb `suspend`, or the beginning of a sleep.
+pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm, is_sleep: bool) -> Result<VmTransition, Refusal> {
     if vm.has_suspended_memory() {
         return vm.stop(0);
     }
@@ -90,11 +98,11 @@ pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition,
         return Ok(VmTransition::Unchanged);
     }
     let (_, change) = begin(tx, vm, None, "suspend", SnapshotOrigin::User, true)?;
-    add_memory(vm, tx.state.rules()).map(|()| change)
+    add_memory(vm, tx.state.rules(), is_sleep).map(|()| change)
 }
 
 /// Extends the snapshot that has just been begun.
-fn add_memory(vm: &mut Vm, rules: u8) -> Result<(), Refusal> {
+fn add_memory(vm: &mut Vm, rules: u8, is_sleep: bool) -> Result<(), Refusal> {
     let busy =
         |reason: &str| Refusal::busy(format!("the memory of {} cannot be saved (busy): {reason}", vm.display_name()));
     if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
@@ -114,6 +122,7 @@ fn add_memory(vm: &mut Vm, rules: u8) -> Result<(), Refusal> {
         cdrom_drives: vm.run.cdrom_drives,
         has_agent: vm.run.guest_ready,
         file: None,
+        is_sleep,
     };
     if let Some(snapshot) = vm.volume.snapshots.last_mut() {
         snapshot.memory = Some(Arc::new(memory));
@@ -124,6 +133,9 @@ fn add_memory(vm: &mut Vm, rules: u8) -> Result<(), Refusal> {
 impl Vm {
     /// Its state as the tree shows it.
     pub fn state_name(&self) -> String {
+        if self.is_asleep() {
+            return "asleep".to_owned();
+        }
         let is_suspended = self.actual == ActualState::Stopped && self.has_suspended_memory();
         if is_suspended { "suspended".to_owned() } else { self.actual.to_string() }
     }
@@ -151,6 +163,10 @@ impl Vm {
         self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some())
     }
 
+    pub(crate) fn memory_being_saved(&self) -> Option<&SavedMemory> {
+        self.snapshot_awaiting_memory()?.memory.as_deref()
+    }
+
     pub fn is_saving_memory(&self) -> bool {
         self.snapshot_awaiting_memory().is_some()
     }
@@ -161,7 +177,7 @@ impl Vm {
 
     /// Refuses a change that its saved memory would not fit.
     pub(crate) fn check_fits_memory(&self, rules: u8) -> Result<(), Refusal> {
-        let saving = self.snapshot_awaiting_memory().and_then(|snapshot| snapshot.memory.as_ref());
+        let saving = self.memory_being_saved();
         let difference = match &self.resume {
             Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self, rules),
             Some(resume) => resume.memory.difference(self, rules),

@@ -121,7 +121,7 @@ impl Walk<'_> {
 /// Returns the pairs that it has tried.
 fn play(image: &str, steps: Vec<&'static Step>) -> Pairs {
     let lab = Lab::new(2);
-    let shell = Shell::start(&lab, shared_storage::with_outside(&lab, 2), SCRIPT);
+    let shell = Shell::start(&lab, shared_storage::with_ingress(&lab, 2), SCRIPT);
     let mut walk = Walk { shell, commands: Vec::new(), names: Vec::new() };
     let mut model = Model::launched();
     let mut tried = Pairs::new();

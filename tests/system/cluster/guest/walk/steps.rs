@@ -146,6 +146,11 @@ pub const STEPS: &[Step] = &[
     }),
     step("guest share", "use_share NUMBER", |_| true),
     step("guest gateway", "use_gateway NUMBER", |_| true),
+    step("guest name", "use_name NUMBER", |_| true),
+    step("guest sleep", "fall_asleep && wake_up", |vm| vm.begin_process(Origin::Resume)),
+    step("guest sleep through faults", "fall_asleep && restart_daemon && blixard migrate g && wake_up", |vm| {
+        vm.begin_process(Origin::Resume)
+    }),
     step("guest snapshot", "tell_self 'snapshot name=warm memory=yes'", |vm| vm.take("warm"))
         .when(|vm| vm.snapshot("warm").is_none()),
     step("guest fork", "fork_from_inside", |vm| vm.can_fork_itself()).when(Model::can_fork_itself),

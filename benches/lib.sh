@@ -1,0 +1,56 @@
+# What the benchmarks in bash share. Their argument is the directory with the program, and their VM is dev.
+# shellcheck shell=bash
+PATH=$(realpath "$1"):$PATH
+work=$(mktemp -d)
+export BLIXARD="unix!$work/sock" BLIXARD_DATA=$work/data no_proxy='*'
+children=()
+
+clean_up() {
+    blixard kill dev >/dev/null 2>&1 || true
+    kill "${children[@]}" 2>/dev/null || true
+    wait
+    rm -rf --one-file-system "$work"
+}
+trap clean_up EXIT
+
+in_background() { "$@" >>"$work/log" 2>&1 & children+=($!); }
+guest() { blixard exec dev -- sh -ec "$1"; }
+
+eventually() {
+    for _ in $(seq 100); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    cat "$work/log" >&2
+    "$@"
+}
+
+seconds() {
+    local start=$EPOCHREALTIME
+    "$@" >/dev/null </dev/null
+    awk "BEGIN { printf \"%.2f\n\", $EPOCHREALTIME - $start }"
+}
+
+median() { for _ in 1 2 3; do "$@"; done | sort -n | sed -n 2p; }
+
+start_node() {
+    ip address replace 192.0.2.1/32 dev lo
+    blixard cluster init bench --advertise 192.0.2.1 >/dev/null
+    in_background blixard serve --mount "$work/tree" --listen "$BLIXARD"
+    eventually blixard cat images/tiny/status
+}
+
+# with_libraries PROGRAM: prints a tar archive of a program of this host.
+with_libraries() { { echo "$1"; ldd "$1" | grep -o '/[^ ]*'; } | tar -chT - 2>/dev/null; }
+
+# certificate NAME: makes $work/server.pem and $work/server.key.
+certificate() {
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=bench -addext "subjectAltName=DNS:$1" \
+        -keyout "$work/server.key" -out "$work/server.pem" 2>/dev/null
+}
+
+# Prints the requests per second and the 99th percentile in wrk's output, and any errors.
+summarize_wrk() {
+    awk '$1 == "99%" { p99 = $2 } /^Requests/ { rate = $2 } /Non-2xx|errors/ { errors = errors $0 }
+        END { printf "%d/s, p99 %s%s\n", rate, p99, errors }'
+}

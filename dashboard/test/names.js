@@ -1,0 +1,58 @@
+// A VM's private name in Chromium, for tests/transcripts/cluster/names.sh. $ANN and $BOB are tokens.
+
+import assert from "node:assert/strict";
+import { launchBrowser } from "./support.js";
+
+const SITE = "https://site.apps.example";
+const OTHER_VM = "https://81-2.apps.example";
+const browser = await launchBrowser("--host-resolver-rules=MAP *.apps.example 10.98.0.2, MAP admin.example 10.98.0.1");
+
+/** @param {string | undefined} token */
+async function logIn(token) {
+  const page = await browser.newPage({ ignoreHTTPSErrors: true });
+  page.setDefaultTimeout(120_000);
+  await page.goto(`${SITE}/a?b=c`);
+  await page.getByLabel("Or paste a token").fill(token ?? "");
+  await page.getByRole("button", { name: "Log in" }).click();
+  return page;
+}
+
+/** Runs in a page. @param {string} url */
+const ping = (url) => new Promise((resolve) => {
+  const socket = new WebSocket(url.replace("https", "wss"));
+  socket.onopen = () => socket.send("ping");
+  socket.onmessage = (event) => resolve(event.data);
+  socket.onerror = () => resolve("refused");
+});
+
+try {
+  const ann = await logIn(process.env.ANN);
+  await ann.waitForURL(`${SITE}/a?b=c`);
+  await ann.reload();
+  assert.match(await ann.innerText("body"), /^Cookie: own=1; X-Forwarded-For: .* X-Blixard-User: ann;$/);
+  assert.equal(await ann.evaluate(ping, SITE), "pong");
+
+  await ann.goto(OTHER_VM);
+  assert.doesNotMatch(await ann.innerText("body"), /blixard/i);
+  assert.equal(await ann.evaluate(ping, SITE), "refused");
+  const [framed] = await Promise.all([ann.waitForResponse(`${SITE}/`), ann.setContent(`<iframe src="${SITE}">`)]);
+  assert.equal(framed.status(), 403);
+
+  // A pass works for one name, and in one browser.
+  const bob = await logIn(process.env.BOB);
+  await bob.getByText("is not the name of a VM that you may use").waitFor();
+  const cookies = (await ann.context().cookies(SITE)).filter(({ name }) => name.includes("blixard"));
+  const pass = cookies.find(({ name }) => name.endsWith("pass"))?.value;
+  assert.equal((await bob.goto(`${SITE}/.blixard/login?pass=${pass}`))?.status(), 403);
+  await bob.context().addCookies(cookies.map((cookie) => ({ ...cookie, domain: "80-1.apps.example" })));
+  await bob.goto("https://80-1.apps.example");
+  await bob.getByText("is not the name of a VM that you may use").waitFor();
+
+  await ann.goto("https://admin.example:5680");
+  await ann.getByRole("button", { name: "Log out" }).click();
+  await ann.getByLabel("Or paste a token").waitFor();
+  await ann.goto(SITE);
+  await ann.getByText("Log in to open site.apps.example.").waitFor();
+} finally {
+  await browser.close();
+}

@@ -1,0 +1,50 @@
+//! Decides when one run of a VM has been unused for long enough.
+
+use super::activity::{self, Clients, Connections, SAMPLE_INTERVAL};
+use super::gate::{keep_awake, submit};
+use crate::{AgentShared, until};
+use blixard_engine_state::{VmId, VmReport};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A save that fails has paused the guest for nothing, so each failure doubles the wait, up to this multiple.
+const PATIENCE_MAX: u32 = 16;
+
+/// Returns when the run has ended.
+pub(super) async fn watch(shared: &AgentShared, connections: &Connections, id: VmId, idle_ms: u64) {
+    let current = || shared.engine.state().vms.get(id).cloned();
+    let gate = shared.gates.of(id);
+    let mut clients = Clients::default();
+    let mut last_use = Instant::now();
+    let mut patience = 1;
+    loop {
+        sleep(SAMPLE_INTERVAL).await;
+        let Some(vm) = current().filter(|vm| vm.is_active()) else { return };
+        let has_clients = clients.update(&vm, &connections.sample(shared, SAMPLE_INTERVAL / 2).await);
+        if gate.close_if_unused().is_none() || has_clients || activity::is_busy(shared, &vm) {
+            last_use = Instant::now();
+        }
+        let is_possible = {
+            let state = shared.engine.state();
+            vm.is_at_rest(&state) && vm.sleep_obstacle(&state).is_none() && shared.engine.health().quorum
+        };
+        if !is_possible || last_use.elapsed() < Duration::from_millis(idle_ms) * patience {
+            continue;
+        }
+        last_use = Instant::now();
+        if activity::holds_awake_file(shared, &vm).await {
+            continue;
+        }
+        let Some(closed) = gate.close_if_unused() else { continue };
+        // The state shows the outcome.
+        let _submitted = submit(shared, &vm, VmReport::Idle).await;
+        drop(closed);
+        until(&shared.engine, || !current().is_some_and(|vm| vm.is_falling_asleep())).await;
+        // One may have connected just before the pause, and be waiting for an answer.
+        if clients.update(&vm, &connections.sample(shared, Duration::ZERO).await) {
+            drop(keep_awake(shared, id).await);
+        }
+        last_use = Instant::now();
+        patience = PATIENCE_MAX.min(2 * patience);
+    }
+}

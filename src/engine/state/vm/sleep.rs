@@ -1,0 +1,168 @@
+//! `idle=`: a sleep is a suspend that the VM's node begins, and that any node ends for a client.
+//!
+//! ```text
+//!   running ──Idle──▶ falling asleep ──▶ asleep ──Wake──▶ waking ──GuestReady──▶ running
+//!                                          └──stop, suspend──▶ suspended
+//! ```
+
+use super::change::check_quota;
+use super::lifecycle::{OnNoCapacity, apply_vm_change, start_vm_on};
+use super::{CloudInitStatus, ERROR_BYTES_MAX, VmTransition};
+use crate::event::truncate_message;
+use crate::machine::transaction::Transaction;
+use crate::network::Protocol;
+use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
+use crate::volume::snapshot;
+use crate::{ActualState, DesiredState, EventKind, Feature, HaPolicy, Reply, State, Vm};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+impl Vm {
+    fn has_memory_of_sleep(&self) -> bool {
+        self.resume.as_ref().is_some_and(|resume| resume.memory.is_sleep)
+    }
+
+    pub fn is_falling_asleep(&self) -> bool {
+        match self.actual {
+            ActualState::Running => self.memory_being_saved().is_some_and(|memory| memory.is_sleep),
+            ActualState::Stopping => self.has_memory_of_sleep(),
+            _ => false,
+        }
+    }
+
+    pub fn is_asleep(&self) -> bool {
+        self.actual == ActualState::Stopped && self.has_memory_of_sleep()
+    }
+
+    pub fn is_waking(&self) -> bool {
+        match self.actual {
+            ActualState::Starting => self.has_memory_of_sleep(),
+            ActualState::Running => self.run.resumed.as_ref().is_some_and(|resumed| resumed.memory.is_sleep),
+            _ => false,
+        }
+    }
+
+    /// True if it keeps the memory and CPUs of its last run.
+    pub(crate) fn sleeps_reserved(&self) -> bool {
+        self.is_asleep()
+            && self.spec.serving.reserve != Some(false)
+            && self.run.allocated_bytes > 0
+            && !self.volume.is_missing()
+    }
+
+    /// True if a sleeper must not wait on a lost node for its next client: its ports or its reservation were there.
+    pub(super) fn wakes_to_fail_over(&self) -> bool {
+        let needs_node = self.spec.serving.reserve != Some(false) || self.publishes_tcp();
+        self.is_asleep() && self.spec.ha == HaPolicy::Restart && needs_node && self.operations.disk_move().is_none()
+    }
+
+    pub fn publishes_tcp(&self) -> bool {
+        self.spec.publish.iter().any(|forward| forward.protocol == Protocol::Tcp)
+    }
+
+    /// Turns a sleep into a suspend, which no client ends. Returns false if there was none.
+    pub(super) fn forbid_wake(&mut self) -> bool {
+        let saved = self.volume.snapshots.iter_mut().filter_map(|snapshot| snapshot.memory.as_mut());
+        let mut was_sleep = false;
+        for memory in saved.chain(self.resume.as_mut().map(|resume| &mut resume.memory)) {
+            if memory.is_sleep {
+                Arc::make_mut(memory).is_sleep = false;
+                was_sleep = true;
+            }
+        }
+        was_sleep
+    }
+
+    /// True if it runs, and the cluster has no work for it.
+    pub fn is_at_rest(&self, state: &State) -> bool {
+        (self.desired, self.actual) == (DesiredState::Running, ActualState::Running)
+            && self.operations.is_empty()
+            && !self.is_resuming()
+            && !self.is_preparing_service()
+            && self.run.cloud_init.as_ref().is_none_or(|report| report.status != CloudInitStatus::Running)
+            && state.jobs.count_for_vm(self.id) == 0
+    }
+
+    /// What keeps a VM with `idle=` awake until a user acts.
+    pub fn sleep_obstacle(&self, state: &State) -> Option<String> {
+        self.spec.serving.sleeps_after_ms()?;
+        let node = self.node.and_then(|id| state.nodes.get(id));
+        let reason = if self.is_diskless() {
+            "it has no disk to keep its memory with; set disk=".to_owned()
+        } else if self.expires_at_ms.is_some()
+            && state.volumes.attached_to(self).any(|volume| !volume.expires_with(self))
+        {
+            "at its expiry, it must shut down for the volumes that stay".to_owned()
+        } else if self.publishes_tcp() && node.is_some_and(|node| node.platform.lacks.contains(&Feature::Gateway)) {
+            "its node cannot watch published ports (that needs root and nftables)".to_owned()
+        } else {
+            format!("it needs a restart for {}", self.effective_spec().pending_changes(&self.spec, state.rules())?)
+        };
+        Some(format!("it cannot sleep: {reason}"))
+    }
+
+    /// Whether a wake would succeed now. The message is the one that a failed wake records.
+    pub fn check_wake(&self, state: &State) -> Result<(), Refusal> {
+        plan_wake(state, &mut self.clone()).map(drop)
+    }
+
+    fn record_trouble(&mut self, message: &str) -> VmTransition {
+        let error = truncate_message(message, ERROR_BYTES_MAX);
+        if self.error.replace(error.clone()) == Some(error) {
+            return VmTransition::Unchanged;
+        }
+        VmTransition::Changed(EventKind::trouble(message))
+    }
+}
+
+/// The report `Idle`.
+pub(super) fn fall_asleep(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
+    let state = &*tx.state;
+    if vm.spec.serving.sleeps_after_ms().is_none() || !vm.is_at_rest(state) || vm.sleep_obstacle(state).is_some() {
+        return VmTransition::Unchanged;
+    }
+    let mut saving = Vm { error: None, ..vm.clone() };
+    let begun = snapshot::suspend(tx, &mut saving, true);
+    match check_quota(state, &saving, saving.usage()).and(begun) {
+        Ok(change) => {
+            *vm = saving;
+            change
+        }
+        Err(refusal) => vm.record_trouble(&format!("it cannot sleep: {refusal}")),
+    }
+}
+
+/// The report `Wake`.
+pub(super) fn wake(tx: &mut Transaction<'_>, mut vm: Vm) -> Result<Reply, Refusal> {
+    if !vm.is_asleep() {
+        return Ok(Reply::Unchanged);
+    }
+    let mut waking = vm.clone();
+    match plan_wake(tx.state, &mut waking) {
+        Ok(None) => apply_vm_change(tx, waking, VmTransition::Start, OnNoCapacity::Refuse),
+        Ok(Some(placed)) => {
+            start_vm_on(tx, waking, &placed, false);
+            Ok(Reply::Done)
+        }
+        Err(refusal) => {
+            let change = vm.record_trouble(&refusal.message);
+            apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)
+        }
+    }
+}
+
+/// None stands for an ordinary start. Unlike that, a wake stays on its node wherever a running VM would have stayed,
+/// as after a cordon: its client may be waiting there.
+fn plan_wake(state: &State, vm: &mut Vm) -> Result<Option<VmPlacement>, Refusal> {
+    let failed = |refusal: Refusal| {
+        Refusal::new(refusal.code, &*truncate_message(&format!("it cannot wake: {refusal}"), ERROR_BYTES_MAX))
+    };
+    vm.start().map_err(failed)?;
+    check_quota(state, vm, vm.running_usage()).map_err(failed)?;
+    let ordinary = place(state, vm, None);
+    let may_stay = !vm.volume.is_missing() && (vm.sleeps_reserved() || vm.spec.constraints.anti_affinity.is_none());
+    match place_on_current_node(state, vm) {
+        Ok(here) if may_stay && !ordinary.as_ref().is_ok_and(|placed| placed.node == here.node) => Ok(Some(here)),
+        _ => ordinary.map(|_| None).map_err(failed),
+    }
+}

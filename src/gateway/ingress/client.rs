@@ -1,0 +1,117 @@
+//! The requests of one client's connection.
+
+use super::daemon::Visit;
+use super::headers::{self, Origin};
+use super::protocol::{LOGIN_PATH, Obstacle, Verdict, Visitor};
+use super::{Ingress, login, upstream};
+use crate::proxy::{Dialect, Request, Response, STREAMS_MAX, Scope, Session, plain};
+use crate::socket::Stream;
+use blixard_text::host::HTTPS_PORT;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use hyper::StatusCode;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::sync::{Semaphore, watch};
+
+/// A proxy may send the requests of several users over one connection.
+const VISITS_MAX: usize = 64;
+
+pub(super) struct Client {
+    ingress: Arc<Ingress>,
+    address: IpAddr,
+    tls_name: Option<String>,
+    scope: Scope,
+    /// The connection ends with the first of them.
+    visits: watch::Sender<Vec<Arc<Visit>>>,
+}
+
+impl Client {
+    pub(super) async fn serve(
+        ingress: Arc<Ingress>,
+        address: IpAddr,
+        tls_name: Option<String>,
+        stream: Box<dyn Stream>,
+        dialect: Dialect,
+    ) -> io::Result<()> {
+        // A stream's task may outlast it for a moment.
+        let session = Session::new(Arc::new(Semaphore::new(2 * STREAMS_MAX as usize)));
+        let client =
+            Arc::new(Client { ingress, address, tls_name, scope: session.scope(), visits: watch::Sender::default() });
+        tokio::select! {
+            served = session.serve(stream, dialect, |request| client.clone().handle(request)) => served,
+            () = client.revoked() => Ok(()),
+        }
+    }
+
+    async fn revoked(&self) {
+        let mut changes = self.visits.subscribe();
+        loop {
+            let visits = changes.borrow_and_update().clone();
+            let mut ends = FuturesUnordered::from_iter(visits.iter().map(|visit| visit.call.ended()));
+            tokio::select! {
+                Some(()) = ends.next() => return,
+                _ = changes.changed() => {}
+            }
+        }
+    }
+
+    async fn handle(self: Arc<Client>, mut request: Request) -> io::Result<Response> {
+        let Some(origin) = Origin::of(&request, self.tls_name.is_some()) else {
+            return Ok(page(StatusCode::BAD_REQUEST, "The request must name one VM's host."));
+        };
+        if self.tls_name.as_ref().is_some_and(|name| *name != origin.host) {
+            // A browser then opens another connection, so that two VMs never share one.
+            return Ok(page(StatusCode::MISDIRECTED_REQUEST, "This connection is for another name."));
+        }
+        let is_local = self.address.is_loopback() && origin.host.ends_with(".localhost");
+        if !origin.is_tls && !is_local {
+            let port = Some(self.ingress.https_port).filter(|port| *port != HTTPS_PORT);
+            let secure = Origin { is_tls: true, port, ..origin };
+            return login::redirect(StatusCode::PERMANENT_REDIRECT, &format!("{secure}{}", headers::target(&request)));
+        }
+        let daemon = &self.ingress.daemon;
+        if request.uri().path() == LOGIN_PATH {
+            return login::finish(daemon, &origin, &request).await;
+        }
+        let is_foreign =
+            headers::is_from_other_origin(&request, &origin) && !headers::has_explicit_token(request.headers());
+        let proof = headers::proof(request.headers(), &origin).filter(|_| !is_foreign);
+        let visit = daemon.visit(Visitor { host: origin.host.clone(), proof }).await?;
+        let user = match &visit.verdict {
+            Verdict::Admitted { user } => user.as_deref(),
+            Verdict::UnknownName => return Ok(page(StatusCode::NOT_FOUND, "No VM has this name.")),
+            Verdict::Forbidden { user } => return login::forbid(&origin, user),
+            Verdict::NeedsLogin if is_foreign => {
+                return Ok(page(StatusCode::FORBIDDEN, "A page of another origin may not use a private name."));
+            }
+            Verdict::NeedsLogin => return login::begin(daemon, &origin, &request, self.address).await,
+        };
+        self.follow(&visit)?;
+        headers::prepare_request(&mut request, &origin, self.address, user)?;
+        match upstream::send(&self.ingress, &visit, &self.scope, request).await {
+            Ok(mut response) => {
+                headers::prepare_response(&mut response, user.is_some());
+                Ok(response)
+            }
+            Err(obstacle @ Obstacle::NoAnswer) => Ok(page(StatusCode::BAD_GATEWAY, obstacle)),
+            Err(obstacle) => Ok(page(StatusCode::SERVICE_UNAVAILABLE, obstacle)),
+        }
+    }
+
+    fn follow(&self, visit: &Arc<Visit>) -> io::Result<()> {
+        if self.visits.borrow().iter().any(|known| Arc::ptr_eq(known, visit)) {
+            return Ok(());
+        }
+        if self.visits.borrow().len() >= VISITS_MAX {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.visits.send_modify(|visits| visits.push(visit.clone()));
+        Ok(())
+    }
+}
+
+pub(super) fn page(status: StatusCode, text: impl std::fmt::Display) -> Response {
+    plain(status, format!("{text}\n"))
+}

@@ -1,0 +1,93 @@
+//! Sends a browser through the dashboard's login, from which it returns with a pass for one name.
+//!
+//! A pass works only with a secret cookie that the browser got on its way there. So a URL with a pass logs nobody else
+//! in, whether it was stolen or planted.
+
+use super::client::page;
+use super::daemon::Daemon;
+use super::headers::{self, BROWSER_COOKIE, Origin, PASS_COOKIE};
+use super::protocol::{Verdict, Visitor};
+use crate::proxy::{Request, Response};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use blixard_text::hex;
+use hyper::StatusCode;
+use hyper::header::{self, HeaderName};
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::io;
+
+const SEND_TOKEN: &str =
+    "This name is private. Send a token as 'Authorization: Bearer TOKEN' or 'Blixard-Token: TOKEN'.";
+const NO_DASHBOARD: &str = "This name is private, and you can reach no dashboard to log in at; see [http] listen.";
+/// After a login, a browser that asked for a longer URL gets the root.
+const TARGET_BYTES_MAX: usize = 2_048;
+
+/// Answers a request that has no valid proof.
+pub(super) async fn begin(
+    daemon: &Daemon,
+    origin: &Origin,
+    request: &Request,
+    client: std::net::IpAddr,
+) -> io::Result<Response> {
+    if !headers::is_navigation(request) {
+        // git sends a password only after a challenge for Basic, at which a browser would open a dialog.
+        let is_browser =
+            request.headers().contains_key("sec-fetch-site") || request.headers().contains_key(header::ORIGIN);
+        let challenge = if is_browser { "Bearer" } else { "Basic realm=\"Blixard\"" };
+        return with_header(page(StatusCode::UNAUTHORIZED, SEND_TOKEN), header::WWW_AUTHENTICATE, challenge);
+    }
+    // One without TLS is on the loopback.
+    let reachable = daemon.dashboard().await?.filter(|url| url.starts_with("https:") || client.is_loopback());
+    let Some(dashboard) = reachable else { return Ok(page(StatusCode::UNAUTHORIZED, NO_DASHBOARD)) };
+    // Several tabs may be logging in at once.
+    let secret = match origin.cookie(request.headers(), BROWSER_COOKIE) {
+        Some(secret) => secret.to_owned(),
+        None => {
+            let mut random = [0; 32];
+            getrandom(&mut random, GetRandomFlags::empty())?;
+            hex(random)
+        }
+    };
+    let target = Some(headers::target(request)).filter(|target| target.len() <= TARGET_BYTES_MAX).unwrap_or("/");
+    let back = URL_SAFE_NO_PAD.encode(target);
+    let (host, port, browser) = (&origin.host, origin.effective_port(), headers::browser_id(&secret));
+    let location = format!("{dashboard}/#visit={host}&port={port}&browser={browser}&back={back}");
+    with_cookie(redirect(StatusCode::FOUND, &location)?, origin, BROWSER_COOKIE, &secret)
+}
+
+/// Turns the pass in the query into a cookie.
+pub(super) async fn finish(daemon: &Daemon, origin: &Origin, request: &Request) -> io::Result<Response> {
+    let parameter = |prefix: &str| request.uri().query()?.split('&').find_map(|pair| pair.strip_prefix(prefix));
+    let pass = parameter("pass=").unwrap_or_default();
+    let visitor = Visitor { host: origin.host.clone(), proof: headers::pass_proof(request.headers(), origin, pass) };
+    if !matches!(daemon.visit(visitor).await?.verdict, Verdict::Admitted { user: Some(_) }) {
+        return Ok(page(
+            StatusCode::FORBIDDEN,
+            format!("The login has failed. Allow cookies, and open {origin} again."),
+        ));
+    }
+    let back = URL_SAFE_NO_PAD.decode(parameter("back=").unwrap_or_default()).unwrap_or_default();
+    // Anything else could change the host.
+    let target = str::from_utf8(&back).ok().filter(|target| target.starts_with('/')).unwrap_or("/");
+    with_cookie(redirect(StatusCode::FOUND, &format!("{origin}{target}"))?, origin, PASS_COOKIE, pass)
+}
+
+/// It also clears the pass, so that the browser can come back as another user.
+pub(super) fn forbid(origin: &Origin, user: &str) -> io::Result<Response> {
+    with_cookie(page(StatusCode::FORBIDDEN, format!("User '{user}' may not use this VM.")), origin, PASS_COOKIE, "")
+}
+
+pub(super) fn redirect(status: StatusCode, location: &str) -> io::Result<Response> {
+    with_header(page(status, format!("See {location}")), header::LOCATION, location)
+}
+
+fn with_cookie(response: Response, origin: &Origin, name: &str, value: &str) -> io::Result<Response> {
+    let secure = if origin.is_tls { "; Secure" } else { "" };
+    let cookie = format!("{}{name}={value}; Path=/; HttpOnly; SameSite=Lax{secure}", origin.cookie_prefix());
+    with_header(response, header::SET_COOKIE, &cookie)
+}
+
+fn with_header(mut response: Response, name: HeaderName, value: &str) -> io::Result<Response> {
+    response.headers_mut().insert(name, value.parse().map_err(io::Error::other)?);
+    Ok(response)
+}

@@ -1,0 +1,71 @@
+//! The gateway's questions about the names of VMs.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The longest that the daemon takes to wake a VM and connect to it.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The path under every name to which the dashboard returns a browser.
+pub const LOGIN_PATH: &str = "/.blixard/login";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Question {
+    /// The `Credentials` for a handshake.
+    Certificate { host: String, is_challenge: bool },
+    /// A [`Verdict`]. The daemon keeps the call open for as long as that holds.
+    Visit(Visitor),
+    /// An `Option<`[`Obstacle`]`>`. Without one, the socket that came with the question leads to the guest's server.
+    /// A second answer before its end says that the server has closed it, and that it was not cut.
+    Connect(Visitor),
+    /// The `Option<String>` with the URL of a dashboard.
+    Dashboard,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Visitor {
+    pub host: String,
+    pub proof: Option<Proof>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Proof {
+    Token {
+        user_id: u64,
+        sha256: [u8; 32],
+    },
+    /// What `visit` in `/login` has issued, and the hash of the browser's own secret.
+    Pass {
+        pass: String,
+        browser: String,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    UnknownName,
+    /// The proof is missing or not valid.
+    NeedsLogin,
+    Forbidden {
+        user: String,
+    },
+    Admitted {
+        user: Option<String>,
+    },
+}
+
+/// Why a guest's server cannot be reached. Anyone may be told, so it has no details.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Obstacle {
+    #[error("The VM is not running.")]
+    NotRunning,
+    #[error("The VM is asleep, and there is no room to wake it. Its status has the reason.")]
+    NoRoom,
+    #[error("The VM is asleep, and cannot be woken now.")]
+    CannotWake,
+    #[error("The node of the VM cannot be reached.")]
+    NodeUnreachable,
+    #[error("The VM has too many connections.")]
+    TooBusy,
+    #[error("The server in the VM does not answer.")]
+    NoAnswer,
+}

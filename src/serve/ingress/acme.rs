@@ -1,0 +1,82 @@
+//! Orders a certificate with ACME's tls-alpn-01, which needs only port 443. Any node can answer the challenge.
+
+use super::Certificates;
+use super::issuance::store;
+use blixard_engine_agent::derive_key_pair;
+use blixard_engine_state::State;
+use blixard_engine_state::ingress::Certificate;
+use blixard_gateway::protocol::Credentials;
+use instant_acme::{
+    Account, AuthorizationStatus, ChallengeType, Identifier, Key, NewOrder, Order, OrderStatus, RetryPolicy,
+};
+use rcgen::{CertificateParams, CustomExtension, DistinguishedName, KeyPair};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use std::error::Error;
+use std::io;
+use std::time::Duration;
+
+/// Lets the other nodes apply the entry with the challenge.
+const SPREAD_DELAY: Duration = Duration::from_secs(1);
+const POLLING: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(90));
+
+/// Returns the PEM of the chain and of a new key.
+pub(super) async fn order(
+    certificates: &Certificates,
+    directory: &str,
+    name: &str,
+    record: &Certificate,
+) -> io::Result<String> {
+    let account = account(certificates, directory).await?;
+    let mut order = account.new_order(&NewOrder::new(&[Identifier::Dns(name.to_owned())])).await.map_err(explain)?;
+    let mut authorizations = order.authorizations();
+    while let Some(mut authorization) = authorizations.next().await.transpose().map_err(explain)? {
+        if authorization.status == AuthorizationStatus::Valid {
+            continue;
+        }
+        let unsupported = || io::Error::other("the CA does not offer tls-alpn-01");
+        let mut challenge = authorization.challenge(ChallengeType::TlsAlpn01).ok_or_else(unsupported)?;
+        let digest = challenge.key_authorization().digest().as_ref().try_into().ok();
+        store(&certificates.engine, name, Some(Certificate { challenge: digest, ..record.clone() })).await?;
+        tokio::time::sleep(SPREAD_DELAY).await;
+        challenge.set_ready().await.map_err(explain)?;
+    }
+    if order.poll_ready(&POLLING).await.map_err(explain)? != OrderStatus::Ready {
+        let reason = challenge_error(&mut order).await.unwrap_or_default();
+        return Err(io::Error::other(format!("the CA must reach a node under this name on port 443: {reason}")));
+    }
+    let key = KeyPair::generate().map_err(explain)?;
+    let mut params = CertificateParams::new([name.to_owned()]).map_err(explain)?;
+    params.distinguished_name = DistinguishedName::new();
+    order.finalize_csr(params.serialize_request(&key).map_err(explain)?.der()).await.map_err(explain)?;
+    Ok(order.poll_certificate(&POLLING).await.map_err(explain)? + "\n" + &key.serialize_pem())
+}
+
+/// Every leader derives the same key, so the account needs no record.
+async fn account(certificates: &Certificates, directory: &str) -> io::Result<Account> {
+    let cluster_key = certificates.keys.key_for_writing().await.map_err(explain)?;
+    let der = PrivatePkcs8KeyDer::from(derive_key_pair(&cluster_key, "acme account").map_err(explain)?.serialize_der());
+    let key = (Key::from_pkcs8_der(der.clone_key()).map_err(explain)?, der.into());
+    Ok(Account::builder().map_err(explain)?.create_from_key(key, directory.to_owned()).await.map_err(explain)?.0)
+}
+
+async fn challenge_error(order: &mut Order) -> Option<String> {
+    let mut authorizations = order.authorizations();
+    let mut authorization = authorizations.next().await?.ok()?;
+    authorization.refresh().await.ok()?.challenges.iter().find_map(|challenge| challenge.error.clone()?.detail)
+}
+
+/// The client's own message for a failed connection has no cause.
+fn explain(error: impl Error) -> io::Error {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    io::Error::other(causes.last().map_or(error.to_string(), |cause| format!("{error}: {cause}")))
+}
+
+/// The certificate that answers the open challenge for a name.
+pub(super) fn response(state: &State, name: &str) -> io::Result<Credentials> {
+    let digest =
+        state.ingress.certificates.get(name).and_then(|record| record.challenge).ok_or(io::ErrorKind::NotFound)?;
+    let mut params = CertificateParams::new([name.to_owned()]).map_err(explain)?;
+    params.custom_extensions.push(CustomExtension::new_acme_identifier(&digest));
+    let key = KeyPair::generate().map_err(explain)?;
+    Ok(Credentials(params.self_signed(&key).map_err(explain)?.pem() + &key.serialize_pem()))
+}

@@ -1,0 +1,182 @@
+//! Carries a connection to a web server in a guest, on this node or through the node that has it.
+//!
+//! Between nodes, a channel begins with the sender's position in the log, the VM's number and the port. The answer is
+//! one byte.
+
+use blixard_engine::Engine;
+use blixard_engine::local::{Awake, GuestAccess};
+use blixard_engine_agent::{Agent, until};
+use blixard_engine_hypervisor::Channel;
+use blixard_engine_state::{ActualState, NodeId, Vm, VmId};
+use blixard_gateway::fair_share::{FairShare, Slot};
+use blixard_gateway::ingress::protocol::{CONNECT_TIMEOUT, Obstacle};
+use blixard_ninep::identity::Identity;
+use blixard_peers::Service;
+use blixard_peers::connect::open_channel;
+use blixard_text::Code;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// Half of what the port for nodes accepts, so that Raft always finds room.
+const CONNECTIONS_MAX: usize = 2_048;
+/// For a connection to a running guest, and for another node's request.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
+const BUFFER_BYTES: usize = 32 << 10;
+/// By their bytes between nodes, which may run different releases.
+const ANSWERS: [Option<Obstacle>; 7] = [
+    None,
+    Some(Obstacle::NotRunning),
+    Some(Obstacle::NoRoom),
+    Some(Obstacle::CannotWake),
+    Some(Obstacle::NodeUnreachable),
+    Some(Obstacle::TooBusy),
+    Some(Obstacle::NoAnswer),
+];
+
+pub(crate) struct Relay {
+    engine: Engine,
+    node: NodeId,
+    agent: Agent,
+    identity: Arc<Identity>,
+    connections: FairShare<VmId>,
+}
+
+pub(super) struct Opened {
+    guest: Channel,
+    /// As it was when the connection was made.
+    vm: Arc<Vm>,
+    _held: (Slot<VmId>, Awake),
+}
+
+impl Relay {
+    pub(super) fn new(engine: Engine, node: NodeId, agent: Agent, identity: Arc<Identity>) -> Relay {
+        Relay { engine, node, agent, identity, connections: FairShare::new(CONNECTIONS_MAX) }
+    }
+
+    pub(crate) async fn serve_peer(&self, mut peer: Channel) -> io::Result<()> {
+        let request = async {
+            // With an older state, this node might send the connection back.
+            self.catch_up(peer.read_u64().await?).await;
+            io::Result::Ok((VmId(peer.read_u64().await?), peer.read_u16().await?))
+        };
+        let (vm, port) = timeout(STEP_TIMEOUT, request).await??;
+        let opened = self.open(vm, port).await;
+        let answer = (0..).zip(ANSWERS).find(|(_, answer)| answer.as_ref() == opened.as_ref().err());
+        peer.write_u8(answer.map_or(u8::MAX, |(byte, _)| byte)).await?;
+        peer.flush().await?;
+        self.copy(&mut peer, opened.map_err(io::Error::other)?).await?;
+        timeout(SILENCE_TIMEOUT, peer.shutdown()).await?
+    }
+
+    async fn catch_up(&self, seq: u64) {
+        until(&self.engine, || self.engine.state().seq() >= seq).await;
+    }
+
+    /// Wakes the VM if it sleeps.
+    pub(super) async fn open(&self, id: VmId, port: u16) -> Result<Opened, Obstacle> {
+        let slot = self.connections.take(id).ok_or(Obstacle::TooBusy)?;
+        let follow_vm = async {
+            loop {
+                let awake = self.agent.keep_awake(id).await.map_err(|refusal| self.explain(id, refusal.code))?;
+                let vm = self.engine.state().vms.get(id).cloned().ok_or(Obstacle::NotRunning)?;
+                let connected = tokio::select! {
+                    biased;
+                    connected = self.connect(&vm, port) => connected,
+                    () = until(&self.engine, || self.has_left(&vm)) => continue,
+                };
+                if !self.has_left(&vm) {
+                    return Ok(Opened { guest: connected?, vm, _held: (slot, awake) });
+                }
+            }
+        };
+        timeout(CONNECT_TIMEOUT, follow_vm).await.map_err(|_| Obstacle::NoAnswer)?
+    }
+
+    /// Why a wake has failed.
+    fn explain(&self, id: VmId, code: Code) -> Obstacle {
+        let state = self.engine.state();
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.node?));
+        match code {
+            _ if node.is_some_and(|node| !node.is_live()) => Obstacle::NodeUnreachable,
+            Code::NoSpace => Obstacle::NoRoom,
+            _ => Obstacle::CannotWake,
+        }
+    }
+
+    /// True if the VM has stopped, moved or started again. Its end of a connection is then gone without a word.
+    fn has_left(&self, before: &Vm) -> bool {
+        let place = |vm: &Vm| (vm.node, vm.generation, vm.is_active());
+        self.engine.state().vms.get(before.id).is_none_or(|vm| place(vm) != place(before))
+    }
+
+    async fn connect(&self, vm: &Vm, port: u16) -> Result<Channel, Obstacle> {
+        let is_listed = vm.spec.serving.http.iter().any(|listed| listed.get() == port);
+        let Some(node) = vm.node.filter(|_| vm.actual == ActualState::Running && is_listed) else {
+            return Err(Obstacle::NotRunning);
+        };
+        if node != self.node {
+            return self.connect_through(node, vm, port).await.map_err(|_| Obstacle::NodeUnreachable)?;
+        }
+        match timeout(STEP_TIMEOUT, self.agent.connect(vm, port)).await {
+            Ok(Ok(guest)) => Ok(guest),
+            Ok(Err(_)) | Err(_) => Err(Obstacle::NoAnswer),
+        }
+    }
+
+    async fn connect_through(&self, node: NodeId, vm: &Vm, port: u16) -> io::Result<Result<Channel, Obstacle>> {
+        let address = self.engine.state().nodes.get(node).ok_or(io::ErrorKind::NotFound)?.address.clone();
+        let mut peer =
+            open_channel(&self.identity, &address, node.0, Service::Guest).await.map_err(io::Error::other)?;
+        peer.write_all(&[&vm.changed_seq.to_be_bytes()[..], &vm.id.0.to_be_bytes(), &port.to_be_bytes()].concat())
+            .await?;
+        peer.flush().await?;
+        match ANSWERS.get(usize::from(peer.read_u8().await?)).ok_or(io::ErrorKind::InvalidData)? {
+            None => Ok(Ok(Box::new(peer))),
+            Some(obstacle) => Ok(Err(*obstacle)),
+        }
+    }
+
+    /// Succeeds only if the guest has closed the connection, which may be how it ends a response.
+    pub(super) async fn copy(&self, client: &mut Channel, opened: Opened) -> io::Result<()> {
+        let (from_client, to_client) = tokio::io::split(client);
+        let (from_guest, to_guest) = tokio::io::split(opened.guest);
+        let last_data = Mutex::new(Instant::now());
+        let silence = async {
+            let deadline = || *last_data.lock() + SILENCE_TIMEOUT;
+            while Instant::now() < deadline() {
+                sleep_until(deadline()).await;
+            }
+        };
+        tokio::select! {
+            copied = copy_one_way(from_guest, to_client, &last_data) => return copied?,
+            // A server that refuses an upload stops reading, and its answer is still to come.
+            Ok(_ended) = copy_one_way(from_client, to_guest, &last_data) => {}
+            () = until(&self.engine, || self.has_left(&opened.vm)) => {}
+            () = silence => {}
+        }
+        Err(io::ErrorKind::ConnectionAborted.into())
+    }
+}
+
+/// The outer error is from writing, and the inner from reading.
+async fn copy_one_way(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    last_data: &Mutex<Instant>,
+) -> io::Result<io::Result<()>> {
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    loop {
+        if let ended @ (Ok(0) | Err(_)) = from.read_buf(&mut buffer).await {
+            return Ok(ended.map(drop));
+        }
+        to.write_all(&buffer).await?;
+        to.flush().await?;
+        buffer.clear();
+        *last_data.lock() = Instant::now();
+    }
+}

@@ -1,0 +1,105 @@
+//! `idle=`: a model of a VM that sleeps and wakes, and what becomes of its reservation.
+
+use super::volumes::{next_report, run, settle};
+use super::*;
+use crate::cluster::VM_MEMORY_BYTES;
+use proptest::prelude::*;
+
+fn sleepy(is_reserved: bool) -> VmVerb {
+    let mut changes = SpecChanges::default();
+    changes.serving.idle_ms = Some(10_000);
+    changes.serving.reserve = Some(is_reserved);
+    set(changes)
+}
+
+fn ready(is_reserved: bool) -> Cluster {
+    let mut cluster = running();
+    assert!(run(&mut cluster, 1, sleepy(is_reserved)));
+    cluster
+}
+
+fn idle(cluster: &mut Cluster) -> String {
+    node_report(cluster, 1, VmReport::Idle).unwrap();
+    settle(cluster);
+    cluster.expect_vm(1).state_name()
+}
+
+/// The report comes from alpha, which does not have the VM.
+fn wake(cluster: &mut Cluster) -> String {
+    cluster.report(1, VmReport::Wake).unwrap();
+    settle(cluster);
+    cluster.expect_vm(1).state_name()
+}
+
+proptest! {
+    #[test]
+    fn it_follows_the_model(actions in prop::collection::vec(0..9_u8, 1..20)) {
+        let mut cluster = ready(true);
+        let (mut state, mut wants_memory, mut has_memory) = ("running", true, true);
+        for action in actions {
+            match action {
+                0 | 1 => drop(idle(&mut cluster)),
+                2 => drop(wake(&mut cluster)),
+                3 => drop(run(&mut cluster, 1, VmVerb::Start)),
+                4 => drop(run(&mut cluster, 1, VmVerb::Suspend)),
+                5 => drop(run(&mut cluster, 1, VmVerb::Stop { grace_ms: None })),
+                6 => drop(run(&mut cluster, 1, VmVerb::Kill)),
+                _ => {
+                    wants_memory = action == 7;
+                    assert!(run(&mut cluster, 1, sleepy(wants_memory)));
+                }
+            }
+            state = match (state, action) {
+                ("running", 0 | 1) => "asleep",
+                ("asleep", 2) | (_, 3) => "running",
+                ("running", 4) | ("asleep", 4 | 5) => "suspended",
+                ("running", 5) | (_, 6) => "stopped",
+                (same, _) => same,
+            };
+            has_memory = state == "running" || state == "asleep" && has_memory && wants_memory;
+            assert_eq!(cluster.expect_vm(1).state_name(), state);
+            assert_eq!(allocated(&cluster, BETA).0 > 0, has_memory);
+            assert_eq!(cluster.state.usage_of(&cluster.expect_vm(1).owner).memory_bytes > 0, has_memory);
+        }
+    }
+}
+
+#[test]
+fn a_suspend_at_any_step_of_the_save_forbids_the_wake() {
+    for steps in 0..4 {
+        let mut cluster = ready(true);
+        node_report(&mut cluster, 1, VmReport::Idle).unwrap();
+        for _ in 0..steps {
+            let report = next_report(cluster.expect_vm(1)).unwrap_or(VmReport::Idle);
+            node_report(&mut cluster, 1, report).unwrap();
+        }
+        assert!(run(&mut cluster, 1, VmVerb::Suspend));
+        assert_eq!(wake(&mut cluster), "suspended");
+    }
+}
+
+#[test]
+fn without_a_reservation_a_wake_may_find_no_room() {
+    let mut cluster = ready(false);
+    idle(&mut cluster);
+    let large = run_on_beta(&mut cluster, VmSpec { memory_bytes: VM_MEMORY_BYTES, ..with_disk() });
+    assert_eq!(wake(&mut cluster), "asleep");
+    assert!(cluster.expect_vm(1).error.as_ref().unwrap().starts_with("it cannot wake: no capacity"));
+    kill(&mut cluster, large);
+    tell_node(&mut cluster, BETA, NodeVerb::Cordon);
+    assert_eq!(wake(&mut cluster), "running");
+    assert_eq!(cluster.expect_vm(1).error, None);
+}
+
+#[test]
+fn a_drain_moves_the_reservation_and_a_lost_disk_ends_it() {
+    let mut cluster = ready(true);
+    idle(&mut cluster);
+    assert_refused(&mut cluster, 1, VmVerb::Delete, Code::Busy, "asleep");
+    let reserved = allocated(&cluster, BETA).0;
+    tell_node(&mut cluster, BETA, NodeVerb::Drain);
+    assert!(cluster.expect_vm(1).is_asleep());
+    assert_eq!([allocated(&cluster, BETA).0, allocated(&cluster, GAMMA).0], [0, reserved]);
+    lose_disk(&mut cluster);
+    assert_eq!(allocated(&cluster, GAMMA).0, 0);
+}

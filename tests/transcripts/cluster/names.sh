@@ -1,0 +1,57 @@
+$ . $REPOSITORY/tests/transcripts/cluster/names.bash; start_outside; import_web; echo cordon >nodes/alpha/ctl
+$ ! blixard write ctl 'set domain=*.apps.example'; ! blixard write ctl 'set domain=example'; echo set domain=apps.example >ctl
+... give a DNS name in ASCII, such as apps.example, ...
+... guests' pages would share it with the dashboard admin.example; choose another
+$ for user in ann bob; do as $user list >/dev/null; declare -x "${user^^}=$(blixard token issue $user 2>/dev/null)"; done; ann=(-H "Authorization: Bearer $ANN")
+$ blixard launch web site memory=160M node=gamma ha=restart http=81,80,82,83 users=ann egress=none allow=22 >/dev/null; eventually is_issued '..apps.example'
+site is ready at https://site.apps.example
+
+# Every node serves every listed port, to those who may use the VM.
+$ for via in 1 2 3; do get 80-1.apps.example "${ann[@]}" -w '%{http_version} '; get 82-1.apps.example -u ":$ANN" --http1.1; done | xargs; unset via
+hello 2 hello hello 2 hello hello 2 hello
+$ get site.apps.example -H 'X-Blixard-User: ann'; get site.apps.example -u ":$BOB"; for name in 22-1 83-1; do get $name.apps.example "${ann[@]}"; done
+This name is private. ...
+User 'bob' may not use this VM.
+No VM has this name.
+The server in the VM does not answer.
+$ get site.apps.example -H "Blixard-Token: $ANN" -H 'Authorization: own' -H 'X_Blixard_User: root' -H 'X-Forwarded-For: 192.0.2.1'
+Authorization: own; X-Forwarded-For: 10.98.0.1; X-Forwarded-Host: site.apps.example; X-Forwarded-Proto: https; X-Blixard-User: ann;...
+$ curl -s -H Host:site.apps.example 10.98.0.2/a?b; get site.apps.example -H Host:80-1.apps.example "${ann[@]}"
+See https://site.apps.example/a?b
+This connection is for another name.
+$ head -c 8M /dev/urandom >$SCRATCH/large; for version in 1.1 2; do get site.apps.example/upload "${ann[@]}" --http$version -T $SCRATCH/large | cmp - <(md5sum <$SCRATCH/large); done
+
+# A copy is private, and has no name of its source's.
+$ blixard set site public=yes host=shop.example node=; eventually is_issued shop.example; value vms/site url; get shop.example
+https://shop.example
+X-Forwarded-For: 10.98.0.1; X-Forwarded-Host: shop.example; X-Forwarded-Proto: https;...
+$ blixard snapshot create site warm --memory >/dev/null; blixard fork site/warm name=a.copy >/dev/null; value vms/a.copy url; get 81-2.apps.example
+https://81-2.apps.example
+This name is private. ...
+$ ! blixard set a.copy host=shop.example; ! as bob new vms image=tiny host=bob.example
+... host=shop.example exists already on vm 1 (site)
+... no permission...host=...
+
+# A browser, through beta.
+$ blixard set site public=no; blixard set a.copy public=yes; (cd $REPOSITORY/dashboard; nsenter -t $outside -n node test/names.js); blixard delete -f a.copy
+
+# A stream passes at once, and ends with its user.
+$ get site.apps.example/stream "${ann[@]}" -N >$SCRATCH/stream 2>/dev/null & eventually grep first $SCRATCH/stream; echo delete >users/ann/ctl; ! wait $!
+
+# One address cannot take all connections.
+$ blixard set site public=yes users=; (ulimit -n 2000; for _ in {1..1030}; do exec {fd}<>/dev/tcp/127.0.0.1/443; done; cat <&$fd; get 80-1.apps.example)
+hello
+
+# The name outlasts the gateway, a migration and a failover.
+$ kill -KILL $(gateway_of alpha); eventually get 80-1.apps.example -f
+$ (until has vms/site node beta; do get 80-1.apps.example; sleep 0.2; done; get 82-1.apps.example) | sort -u >$SCRATCH/seen & blixard migrate site >/dev/null; wait $!; cat $SCRATCH/seen
+hello
+$ lab kill beta; eventually has vms/site node gamma; eventually get 80-1.apps.example -f; lab start beta
+$ blixard set site host=; echo set domain=localhost >ctl; value vms/site url; curl -sS 80-1.localhost:443
+http://site.localhost:443
+hello
+
+# A response that is cut does not pass for whole.
+$ curl -sN site.localhost/stream >$SCRATCH/cut & eventually grep first $SCRATCH/cut
+$ blixard kill site >/dev/null; ! wait $!; curl -sS site.localhost; clean_up
+The VM is not running.
