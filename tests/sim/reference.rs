@@ -180,6 +180,9 @@ impl Reference {
             }
             // Every node answers a search.
             Command::VmReport { report: VmReport::VolumeSearched { .. }, .. } => {}
+            // Any node wakes a VM, but only a sleeping one.
+            Command::VmReport { vm, report: VmReport::Wake, .. }
+                if *reply == Reply::Unchanged || before.vms.get(*vm).is_some_and(|vm| vm.is_asleep()) => {}
             // An operation outlasts a restart, so its generation does not matter.
             Command::VmReport { vm, report: VmReport::DiskJob { .. } | VmReport::Irreversible { .. }, .. }
                 if before.vms.get(*vm).is_some_and(|vm| vm.node == Some(entry.id.node)) => {}

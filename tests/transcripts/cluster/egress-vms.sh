@@ -7,7 +7,7 @@ $ works() { local key=sesame-$((++n)); echo $key | blixard secret set key; guest
 # The entry point has the gateway from its first moment.
 $ blixard launch box web memory=160M node=alpha allow=22 egress=api.example egress=api.example:22 'egress=*.any.example' secret=KEY:key workdir=/new "cmd=$SEND; sleep 1d" >/dev/null
 $ eventually grep sesame-0 $SCRATCH/access.log; has_no_gateway beta; ctl web 'set node='
-$ guest web 'echo $KEY; wget -qO- a.any.example; wget -qO- https://a.any.example 2>/dev/null; nslookup -type=a web.blixard | grep -c "^Address: 10.42"'
+$ guest web 'echo $KEY; wget -qO- a.any.example; curl -ks https://a.any.example; nslookup -type=a web.blixard | grep -c "^Address: 10.42"'
 blixard_key_placeholder
 hello
 hello

@@ -1,6 +1,6 @@
 $ . $REPOSITORY/tests/transcripts/cluster/names.bash; blixard image import pg $BLIXARD_POSTGRES member=old >/dev/null
 $ blixard launch pg db memory=384M env=POSTGRES_PASSWORD=sesame publish=5432:5432 check=tcp:5432 check-every=2s >/dev/null 2>&1
-$ sql() { psql -qAt postgresql://postgres:sesame@127.0.0.1 -c "$1"; }; eventually sql 'select 1'; blixard set db idle=10s
+$ sql() { psql -qAt postgresql://postgres:sesame@127.0.0.1 -c "$1"; }; eventually sql 'select 1'; blixard set db idle=10s 2>/dev/null
 
 # Its health checks do not count as use, but a silent connection does.
 $ falls_asleep db; grep ^vms-unhealthy status; sql 'select 7 from pg_sleep(30)'; value vms/db generation; blixard delete -f db

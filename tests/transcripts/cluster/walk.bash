@@ -15,6 +15,8 @@ inside() { guest g "PATH=\$PATH:/.blixard; $1"; }
 begin_walk() {
     image=$1 root=/dev/vda size=2M
     start_outside && open_outside && copy_curl "$SCRATCH/curl" && echo none | blixard secret set key hosts=api.example || return
+    # The gateways have started before the outside had a CA.
+    kill "$(gateway_of alpha)" "$(gateway_of beta)" || return
     if [ "$image" = container ]; then import_container || return; fi
     echo name=back network=10.71.0.0/24 >ipam/new && blixard image import disc /usr/lib/ipxe/ipxe.iso &&
         eventually grep -q 'alpha.*beta' images/disc/status && create_volume && launch_g || return

@@ -4,7 +4,7 @@ use crate::AgentShared;
 use crate::health::probe::Target;
 use blixard_engine_host::ServiceMode;
 use blixard_engine_host::net::{Connection, tcp_connections};
-use blixard_engine_state::{ActualState, HealthCheck, Vm};
+use blixard_engine_state::{HealthCheck, Vm};
 use blixard_util::blocking;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ const FIND_AWAKE_FILE: &str = "ls -l /proc/[0-9]*/fd 2>/dev/null | grep -q ' /n/
 const FIND_TIMEOUT_MS: u64 = 30_000;
 
 pub(super) fn is_busy(shared: &AgentShared, vm: &Vm) -> bool {
-    let Some(row) = shared.usage.of_vm(vm.id).pop() else { return vm.actual != ActualState::Running };
+    let Some(row) = shared.usage.of_vm(vm.id).pop() else { return false };
     let [_resident, read, written, received, sent, _used] = row.amounts();
-    vm.actual != ActualState::Running
-        || row.cpu_permille() >= Some(BUSY_CPU_PERMILLE)
+    // The first row of a run has no rates.
+    row.cpu_permille().is_none_or(|cpu| cpu >= BUSY_CPU_PERMILLE)
         || read.max(written) >= Some(BUSY_DISK_BYTES_PER_SECOND)
         || received.max(sent) >= Some(BUSY_NETWORK_BYTES_PER_SECOND)
 }

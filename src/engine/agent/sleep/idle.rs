@@ -3,25 +3,29 @@
 use super::activity::{self, Clients, Connections, SAMPLE_INTERVAL};
 use super::gate::{keep_awake, submit};
 use crate::{AgentShared, until};
-use blixard_engine_state::{VmId, VmReport};
+use blixard_engine_state::{ActualState, VmId, VmReport};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A save that fails has paused the guest for nothing, so each failure doubles the wait, up to this multiple.
 const PATIENCE_MAX: u32 = 16;
+/// A guest without an agent never says that it has booted.
+const BOOT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Returns when the run has ended.
 pub(super) async fn watch(shared: &AgentShared, connections: &Connections, id: VmId, idle_ms: u64) {
     let current = || shared.engine.state().vms.get(id).cloned();
     let gate = shared.gates.of(id);
     let mut clients = Clients::default();
-    let mut last_use = Instant::now();
+    let began = Instant::now();
+    let mut last_use = began;
     let mut patience = 1;
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let Some(vm) = current().filter(|vm| vm.is_active()) else { return };
         let has_clients = clients.update(&vm, &connections.sample(shared, SAMPLE_INTERVAL / 2).await);
-        if gate.close_if_unused().is_none() || has_clients || activity::is_busy(shared, &vm) {
+        let is_up = vm.actual == ActualState::Running && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
+        if gate.close_if_unused().is_none() || !is_up || has_clients || activity::is_busy(shared, &vm) {
             last_use = Instant::now();
         }
         let is_possible = {
