@@ -16,6 +16,7 @@ pub mod operation;
 pub mod plan;
 mod prune;
 mod qcow2;
+mod request;
 pub mod restore;
 mod retention;
 pub mod save;

@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
 use super::catalog::Catalog;
-use super::inventory::{Inventory, check_not_lost};
+use super::inventory::{Identity, Inventory, check_not_lost};
 use super::manifest::{backup_name, now};
 use super::offsite::{Repository, parse_credentials};
 use super::restore::{RestoreVm, restore_selected};
@@ -37,6 +37,8 @@ use blixard_client::output::print;
 const VMS_AT_ONCE: usize = 3;
 /// The seconds between the attempts to save something that is busy.
 const RETRY_DELAYS: [u64; 7] = [1, 3, 10, 30, 120, 300, 900];
+/// The backups of one VM between two runs. Only a run prunes, so without a limit a user could fill the directory.
+const BETWEEN_RUNS_MAX: usize = 10;
 const OFFSITE: &str = "the off-site copy";
 
 pub async fn main() -> Result<(), Failure> {
@@ -91,12 +93,48 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
             let shows_specs = Object::read_lines(client, "me").await?.get("role") != "viewer";
             list(&store, &visible_backups(client, job, &store).await?, shows_specs)
         }
+        Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
         Action::Restore { backup, name, replace, attributes } => {
             let store = Store::open(dir);
             let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, attributes.clone());
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
     }
+}
+
+/// Saves one VM with the rights of the user who asks. The plan's next run prunes that backup like its own.
+async fn save_between_runs(client: &Client, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
+    let vm = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await?;
+    check_has_disks(client, &vm).await?;
+    let store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
+    let catalog = Catalog::read(&store, Inventory::default())?;
+    let history = catalog.history(&Identity::Vm(vm.identity.clone().unwrap_or_default()));
+    let unpruned =
+        history.iter().filter(|saved| saved.plan.as_ref() == Some(&job.key) && saved.created_ms > last_run_ms);
+    if unpruned.count() >= BETWEEN_RUNS_MAX {
+        return Err(Failure::Vm(format!(
+            "VM {id} has been saved {BETWEEN_RUNS_MAX} times since the plan's last successful run; wait for the next"
+        )));
+    }
+    let plan = ByPlan { name: None, key: &job.key, is_incremental: false };
+    let Saved { backup, .. } = save(client, &store, vm, Some(plan)).await?;
+    // Others may write to the directory while the temporary snapshot is merged.
+    drop(store);
+    let _shown_in_its_status = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await;
+    print(format!("{backup}\n").as_bytes())
+}
+
+/// The backup of a lost disk would be empty, and would make good ones expire.
+async fn check_has_disks(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+    if vm.disk_missing {
+        return Err(Failure::Vm("its disk is missing".to_owned()));
+    }
+    if vm.is_off() {
+        for directory in vm.disk_directories() {
+            check_not_lost(client, &directory).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn visible_backups(client: &Client, job: &BackupJob, store: &Store) -> Result<Catalog, Failure> {
@@ -202,7 +240,7 @@ impl Run<'_> {
     }
 
     fn plan(&self) -> ByPlan<'_> {
-        ByPlan { name: &self.job.plan, key: &self.job.key, is_incremental: self.selection.trusts_directory }
+        ByPlan { name: Some(&self.job.plan), key: &self.job.key, is_incremental: self.selection.trusts_directory }
     }
 
     async fn retrying<T, F: Future<Output = Result<T, Failure>>>(&self, attempt: impl Fn() -> F) -> Result<T, Failure> {
@@ -225,14 +263,7 @@ impl Run<'_> {
         let id = &vm.to_string();
         let attempt = || async {
             let vm = VmJson::read(client, id).await?;
-            if vm.disk_missing {
-                return Err(Failure::Vm("its disk is missing".to_owned()));
-            }
-            if vm.is_off() {
-                for directory in vm.disk_directories() {
-                    check_not_lost(client, &directory).await?;
-                }
-            }
+            check_has_disks(client, &vm).await?;
             save(client, store, vm, Some(self.plan())).await
         };
         let saved = self.retrying(attempt).await;

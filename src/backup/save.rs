@@ -5,7 +5,7 @@ use super::manifest::{Manifest, Volume, backup_name, now, now_ms, parse_ms};
 use super::operation::{self, Operation, Subject};
 use super::store::{IfLocked, Store};
 use super::vm_json::VmJson;
-use super::{interruptible, note, read};
+use super::{interruptible, note, read, request};
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::print;
@@ -28,12 +28,16 @@ pub struct Backup {
     vm: String,
     /// The directory, which is created if needed. It can hold many backups, of any VMs
     dir: PathBuf,
+    /// DIR is the name of a backup plan that covers the VM; the plan's node does the work
+    #[arg(long)]
+    plan: bool,
 }
 
 /// The plan that makes a backup.
 #[derive(Clone, Copy)]
 pub(super) struct ByPlan<'a> {
-    pub(super) name: &'a str,
+    /// The plan keeps a snapshot under its name for the next run. None for a backup between runs, which leaves none.
+    pub(super) name: Option<&'a str>,
     pub(super) key: &'a str,
     /// Whether it may build on its last backup without reading that.
     pub(super) is_incremental: bool,
@@ -47,6 +51,11 @@ pub(super) struct Saved {
 }
 
 pub async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
+    if arguments.plan {
+        let path = format!("backups/{}/save", arguments.dir.display());
+        let vm = &arguments.vm;
+        return request::send(client, &path, &format!("vm={vm}\n"), &format!("backing up {vm}")).await;
+    }
     let vm = VmJson::read(client, &arguments.vm).await?;
     let id = &vm.id.to_string();
     // This fails for a user who may not back up the VM, before the directory is created.
@@ -128,7 +137,7 @@ async fn save_disks(
     if vm.snapshot_state(&snapshot) != Some("ready") {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
     }
-    manifest.version = subject.version.filter(|_| plan.is_some());
+    manifest.version = subject.version.filter(|_| plan.is_some_and(|plan| plan.name.is_some()));
     manifest.efivars = store.add_unless_empty(&read(client, &format!("vms/{id}/efivars")).await?)?;
     if operation.is_some() {
         manifest.tpm = store.add_unless_empty(&read(client, &format!("vms/{id}/tpm")).await?)?;
@@ -161,7 +170,7 @@ async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(O
     // A plan retries instead, and so learns at once of a storage that is down.
     let vm = VmJson::within(client, id, IDLE_MINUTES_MAX, |vm| vm.is_idle() || plan.is_some()).await?;
     if operation::is_supported(client).await? {
-        let plan = [("plan", plan.map(|plan| plan.name))];
+        let plan = [("plan", plan.and_then(|plan| plan.name))];
         let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &plan).await?;
         return Ok((Some(operation), subject));
     }

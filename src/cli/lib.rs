@@ -12,7 +12,6 @@ mod dashboard;
 mod dispatch;
 mod doctor;
 mod files;
-mod filter;
 mod grammar;
 mod guest_access;
 mod history;

@@ -148,7 +148,7 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
         egress_names: attributes.parsed("egress-names", yes_no::parse)?,
         overlay: attributes.parsed("overlay", yes_no::parse)?,
         bridge: attributes.parsed("bridge", |text| Ok(text.to_owned()))?,
-        vlan: attributes.number("vlan")?,
+        vlan: if attributes.text("vlan") == Some("") { Some(0) } else { attributes.number("vlan")? },
         mtu: attributes.number("mtu")?,
         nameservers: attributes
             .parsed("nameservers", |text| text.split_terminator(',').map(parse_address).collect())?,

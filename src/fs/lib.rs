@@ -27,6 +27,7 @@ pub mod reference;
 mod root;
 mod schema;
 mod secrets;
+mod select;
 mod specs;
 mod storage;
 mod tofu;
@@ -38,6 +39,7 @@ mod volumes;
 pub use access::guest_view::GuestView;
 pub use access::visitors::Admission;
 pub use core::server::Server;
+pub use select::filter::Filter;
 
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_state::NodeId;

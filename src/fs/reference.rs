@@ -22,6 +22,8 @@ const OTHER_USAGE: &[(&str, &str)] = &[
     ("/users/NAME/tokens", super::users::tokens::USAGE),
     ("/jobs/ctl", jobs::CTL_USAGE),
     ("/backups/NAME/restore", super::plans::RESTORE_USAGE),
+    ("/backups/NAME/save", super::plans::SAVE_USAGE),
+    ("/select", super::select::USAGE),
     ("/history/query", super::history::USAGE),
 ];
 

@@ -177,6 +177,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "the certificates for the names of VMs, and why an order has failed",
     },
+    FileDef {
+        number: public_file::SELECT,
+        name: "select",
+        content: FileContent::Stream(crate::select::open, Some(Permission::Read)),
+        readers: Readers::USERS,
+        help: "write a directory and conditions, read the objects that meet them",
+    },
 ];
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
@@ -342,6 +349,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("vms-node-lost", state.count_on_lost_nodes())
         .line("storage-degraded", state.degraded_storages())
         .line("backups-failed", state.plans.failed_count())
+        .optional_line("health-reason", nodes::health::reason(request))
         .optional_line("simulated-nodes", simulated_nodes(state))
         .line("images", state.images.iter().len())
         .line("jobs", state.jobs.count())

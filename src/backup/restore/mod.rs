@@ -16,12 +16,9 @@ use crate::source::Wanted;
 use crate::store::Store;
 use crate::verify::{check, list};
 use crate::vm_json::VmJson;
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::print;
-use blixard_client::progress::with_spinner;
+use blixard_client::failure::Failure;
 use blixard_client::text::{cat, quote_attribute};
 use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
 use blixard_text::attrs::quote;
 use blixard_text::yes_no;
 use chosen::restore;
@@ -53,18 +50,7 @@ impl RestoreVm {
         let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
         let line =
             format!("backup={} spec={} replace={}{name}\n", quote(backup), quote(&spec), yes_no::print(self.replace));
-        let path = format!("backups/{plan}/restore");
-        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-        file.write(0, line.as_bytes()).await.map_err(at(&path))?;
-        let reply = with_spinner(&format!("restoring {backup}"), file.read(0)).await.map_err(at(&path))?;
-        for line in String::from_utf8_lossy(&reply).lines() {
-            match line.split_once(' ') {
-                Some(("error", reason)) => return Err(Failure::Vm(reason.to_owned())),
-                Some(("blixard:", warning)) => note(warning),
-                _ => print(format!("{line}\n").as_bytes())?,
-            }
-        }
-        Ok(())
+        crate::request::send(client, &format!("backups/{plan}/restore"), &line, &format!("restoring {backup}")).await
     }
 }
 

@@ -2,11 +2,12 @@
 
 use super::DOMAIN;
 use super::ssh::{options, shell_line};
-use crate::filter::Filter;
+use crate::objects::read::bad_condition;
 use crate::vms::group::usable;
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::print;
+use blixard_fs::Filter;
 use blixard_ninep::client::Client;
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -37,13 +38,13 @@ impl Inventory {
         if !self.all && !conditions.iter().any(|condition| condition.starts_with("owner=")) {
             conditions.push(format!("owner={}", Object::read_lines(client, "me").await?.get("user")));
         }
-        let mut filter = Filter::parse(crate::kind::vms()?, &conditions)?;
+        let mut filter = Filter::parse(crate::kind::vms()?, &conditions).map_err(bad_condition)?;
         let vms = usable(client, |vm| {
             let groups = Vec::from_iter(vm.words("spec/tags").into_iter().map(group_name));
-            filter.matches(&vm).then(|| (vm.label(), groups, variables(program, &vm)))
+            filter.matches(&vm.0).then(|| (vm.label(), groups, variables(program, &vm)))
         })
         .await?;
-        filter.finish()?;
+        filter.finish().map_err(bad_condition)?;
         let mut taken = BTreeSet::from_iter(vms.iter().map(|(name, ..)| name.clone()));
         let mut groups =
             BTreeMap::from_iter(vms.iter().flat_map(|(_, groups, _)| groups).map(|name| (name.clone(), Vec::new())));

@@ -1,13 +1,14 @@
 //! Finds, lists and shows objects.
 
-use crate::filter::Filter;
 use crate::kind::Kind;
 use crate::readable::{self, Rounder};
 use blixard_client::failure::{Failure, at};
 use blixard_client::json::{self, Object};
 use blixard_client::text::cat;
 use blixard_client::vm::parse_vm;
+use blixard_fs::Filter;
 use blixard_ninep::client::Client;
+use blixard_text::Refusal;
 use clap::Args;
 use std::collections::BTreeSet;
 
@@ -104,9 +105,13 @@ impl List {
         map: impl Fn(&Object) -> T,
     ) -> Result<Vec<T>, Failure> {
         let conditions = Vec::from_iter(self.tag.iter().map(|tag| format!("tag={tag}")).chain(self.conditions.clone()));
-        let mut filter = Filter::parse(kind, &conditions)?;
+        let mut filter = Filter::parse(kind, &conditions).map_err(bad_condition)?;
         let selected =
-            json::filter_map(client, &kind.directory, |object| filter.matches(&object).then(|| map(&object))).await?;
-        filter.finish().map(|()| selected)
+            json::filter_map(client, &kind.directory, |object| filter.matches(&object.0).then(|| map(&object))).await?;
+        filter.finish().map(|()| selected).map_err(bad_condition)
     }
+}
+
+pub(crate) fn bad_condition(refusal: Refusal) -> Failure {
+    Failure::Object(refusal.message)
 }

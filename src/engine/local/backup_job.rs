@@ -27,6 +27,12 @@ pub enum Action {
     /// With the repository, once it has a copy.
     Verify(Result<Option<OffsiteAccess>, String>),
     List,
+    /// One VM, between runs.
+    Save {
+        vm: VmId,
+        /// When the last successful run ended, or 0.
+        last_run_ms: u64,
+    },
     Restore {
         backup: String,
         name: Option<String>,

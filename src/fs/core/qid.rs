@@ -48,7 +48,8 @@ pub(crate) mod public_file {
     pub(crate) const SCHEMA: u8 = 13;
     pub(crate) const LOGIN: u8 = 14;
     pub(crate) const TOKENS: u8 = 18;
-    pub(crate) const ALL: [u8; 9] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS];
+    pub(crate) const SELECT: u8 = 20;
+    pub(crate) const ALL: [u8; 10] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS, SELECT];
 }
 
 /// The root's kind.

@@ -5,6 +5,9 @@ use crate::core::table::RequestContext;
 use blixard_engine_state::{HealthState, NodePart, State};
 use blixard_text::{Refusal, kv::KeyValues};
 
+/// The reasons share one line of `/status`.
+const REASONS_MAX: usize = 4;
+
 pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
     let health = request.state.node_health(node);
@@ -33,4 +36,44 @@ pub(crate) fn summary(state: &State, has_quorum: bool) -> HealthState {
     let has_trouble = state.degraded_storages() + state.plans.failed_count() > 0;
     let of_all = of_all.filter(|health| !has_trouble || **health != HealthState::Healthy);
     if has_quorum { of_all.copied().unwrap_or(HealthState::Degraded) } else { HealthState::Unhealthy }
+}
+
+/// Why the cluster is not healthy. Anonymous callers can read `/status`, but not the files that this quotes.
+pub(crate) fn reason(request: &RequestContext<'_>) -> Option<String> {
+    let mut reasons = reasons(request.state);
+    if reasons.is_empty() || request.reader().is_anonymous() {
+        return None;
+    }
+    if reasons.len() > REASONS_MAX {
+        let omitted = reasons.split_off(REASONS_MAX);
+        reasons.push(format!("and {} more", omitted.len()));
+    }
+    Some(reasons.join("; "))
+}
+
+fn reasons(state: &State) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for node in state.nodes.iter() {
+        if node.is_live() {
+            reasons.extend(
+                node.problems.iter().map(|found| format!("node {}, {}: {}", node.name, found.part, found.reason)),
+            );
+        } else {
+            reasons.push(format!("node {} is {}", node.name, liveness(node)));
+        }
+    }
+    for storage in state.storages.iter() {
+        let health = storage.health(state);
+        if matches!(health, HealthState::Degraded | HealthState::Unhealthy) {
+            reasons.push(format!("storage {} is {health}", storage.name));
+        }
+    }
+    for plan in state.plans.iter() {
+        if plan.has_failed() {
+            reasons.push(format!("backup plan {} has failed", plan.name));
+        } else if plan.is_overdue() {
+            reasons.push(format!("backup plan {} is overdue", plan.name));
+        }
+    }
+    reasons
 }

@@ -3,7 +3,7 @@
 mod render;
 mod requests;
 
-pub(crate) use requests::RESTORE_USAGE;
+pub(crate) use requests::{RESTORE_USAGE, SAVE_USAGE};
 
 use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
@@ -86,6 +86,20 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Stream(requests::open_restore, Some(Permission::Create)),
         readers: Readers::USERS,
         help: "restores one of those while it is open; read it for the request",
+    },
+    FileDef {
+        number: 7,
+        name: "save",
+        content: FileContent::Stream(requests::open_save, Some(Permission::Create)),
+        readers: Readers::USERS,
+        help: "backs up one of your VMs while it is open; read it for the request",
+    },
+    FileDef {
+        number: 8,
+        name: "vms",
+        content: FileContent::Live(render::vms),
+        readers: Readers::USERS,
+        help: "the numbers of the VMs that it covers now, one per line",
     },
 ];
 

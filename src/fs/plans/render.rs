@@ -73,6 +73,12 @@ pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     )
 }
 
+pub(super) fn vms(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let plan = plan(request)?;
+    let covered = request.state.vms.iter().filter(|vm| plan.selects(request.state, vm));
+    Ok(covered.map(|vm| format!("{}\n", vm.id)).collect())
+}
+
 /// The line of `wait`.
 pub(super) fn outcome(state: &State, id: u64) -> Option<String> {
     let Some(plan) = state.plans.get(PlanId(id)) else { return Some(DELETED.to_owned()) };

@@ -1,4 +1,4 @@
-//! `backups/NAME/list` and `restore`, which the node with the plan's directory answers.
+//! `backups/NAME/list`, `save` and `restore`, which the node with the plan's directory answers.
 
 use super::render;
 use crate::core::handles::OpenContext;
@@ -7,7 +7,7 @@ use crate::core::verbs::Attributes;
 use crate::forward;
 use crate::vms::attrs::parse_name;
 use blixard_engine::local::backup_job::{Action, PlanRequest};
-use blixard_engine_state::PlanId;
+use blixard_engine_state::{AccessTarget, Permission, PlanId, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal, attrs, yes_no};
 use bytes::Bytes;
@@ -23,12 +23,22 @@ pub(crate) const RESTORE_USAGE: &str = "\
 # spec='...'    attributes that replace the saved ones; ATTR= leaves one out
 ";
 
+pub(crate) const SAVE_USAGE: &str = "\
+# Open this for reading and writing, and write one line. A read then waits for the backup, and a close cancels it.
+# The reply ends with the backup's name, or is 'error' and the reason.
+# vm=VM   the name or number of a VM that you own and the plan covers; required
+";
+
+const SAVE_FILE: &str = "save";
+
 struct RequestHandle {
+    file: &'static str,
     open: OpenContext,
     can_read: bool,
     exchange: Arc<Mutex<Exchange>>,
 }
 
+#[derive(Default)]
 struct Exchange {
     /// The next read sends it.
     action: Option<Action>,
@@ -39,27 +49,21 @@ struct Exchange {
 }
 
 pub(super) fn open_list(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    open(
-        request,
-        mode,
-        "list",
-        Exchange { action: Some(Action::List), pending: None, is_listing: true, unread: Bytes::new() },
-    )
+    open(request, mode, "list", Exchange { action: Some(Action::List), is_listing: true, ..Exchange::default() })
+}
+
+pub(super) fn open_save(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    open(request, mode, SAVE_FILE, Exchange { unread: SAVE_USAGE.into(), ..Exchange::default() })
 }
 
 pub(super) fn open_restore(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    open(
-        request,
-        mode,
-        "restore",
-        Exchange { action: None, pending: None, is_listing: false, unread: RESTORE_USAGE.into() },
-    )
+    open(request, mode, "restore", Exchange { unread: RESTORE_USAGE.into(), ..Exchange::default() })
 }
 
 fn open(
     request: &RequestContext<'_>,
     mode: OpenMode,
-    file: &str,
+    file: &'static str,
     exchange: Exchange,
 ) -> Result<Arc<dyn Handle>, Refusal> {
     let plan = render::plan(request)?;
@@ -70,10 +74,33 @@ fn open(
         return forward::open_at(request, node, format!("backups/{}/{file}", plan.name), mode, None, unreachable);
     }
     Ok(Arc::new(RequestHandle {
+        file,
         open: OpenContext::of(request),
         can_read: mode.read,
         exchange: Arc::new(Mutex::new(exchange)),
     }))
+}
+
+fn parse_save(open: &OpenContext, data: &[u8]) -> Result<Action, Refusal> {
+    let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
+    let attributes = Attributes::new(&words, &["vm"], "a backup")?;
+    let name = attributes.text("vm").ok_or_else(|| Refusal::invalid("invalid backup: vm= is missing"))?;
+    let state = open.server.state();
+    let plan = render::plan(&open.request(&state))?;
+    let Some(vm) = name.parse().map_or_else(|_| state.vms.named(name), |id| state.vms.get(VmId(id))) else {
+        return Err(Refusal::not_found(format!("vm '{}' was not found: see vms/list", attrs::shown(name))));
+    };
+    if !state.may(&open.caller.user, AccessTarget::Vm(vm.id), Permission::Control) {
+        return Err(Refusal::denied(format!("no permission to back up vm {name}: it belongs to '{}'", vm.owner)));
+    }
+    // The plan's admin has decided whose data may take space in the directory.
+    if !plan.selects(&state, vm) {
+        return Err(Refusal::invalid(format!(
+            "invalid vm={name}: plan '{}' does not cover it; see tag and vms in the plan's status",
+            plan.name
+        )));
+    }
+    Ok(Action::Save { vm: vm.id, last_run_ms: plan.backup.last_success_ms.unwrap_or_default() })
 }
 
 fn parse_restore(data: &[u8]) -> Result<Action, Refusal> {
@@ -127,14 +154,18 @@ impl Handle for RequestHandle {
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        let written = parse_restore(&data).and_then(|action| {
+        let (parsed, command) = match self.file {
+            SAVE_FILE => (parse_save(&self.open, &data), "backup"),
+            _ => (parse_restore(&data), "restore-vm"),
+        };
+        let written = parsed.and_then(|action| {
             if !self.can_read {
-                return Err(Refusal::invalid(
-                    "invalid write: open it for reading too, or use 'blixard restore-vm --plan'",
-                ));
+                return Err(Refusal::invalid(format!(
+                    "invalid write: open it for reading too, or use 'blixard {command} --plan'"
+                )));
             }
             let idle = self.exchange.try_lock().ok().filter(|exchange| exchange.pending.is_none());
-            idle.ok_or_else(|| Refusal::busy("busy: a restore is under way; read its reply"))?.action = Some(action);
+            idle.ok_or_else(|| Refusal::busy("busy: a request is under way; read its reply"))?.action = Some(action);
             Ok(data.len())
         });
         Completion::Now(self.open.record_error(written))

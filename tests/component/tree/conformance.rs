@@ -151,7 +151,7 @@ async fn mode_bits_match_the_actual_access() {
     // A viewer or unknown user can only write stream positions, queries and requests for their own credentials.
     for uid in [1002, 4_000_000_000] {
         assert!(
-            writable(uid).iter().all(|path| ["events", "log", "login", "tokens"].contains(&name(path))
+            writable(uid).iter().all(|path| ["events", "log", "login", "tokens", "select"].contains(&name(path))
                 || *path == "/jobs/ctl"
                 || path.starts_with("/history/query")),
             "{uid}: {:?}",

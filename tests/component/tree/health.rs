@@ -57,6 +57,7 @@ async fn status_sums_up_the_health_of_nodes() {
     let problem = NodeProblem { part: NodePart::Memory, state: HealthState::Degraded, reason: "it is low".into() };
     cluster.report(Command::NodeHealth { problems: vec![problem] }).await;
     assert!(cluster.read("status").await.contains("\nhealth degraded\nnodes-degraded 1\n"));
+    assert!(cluster.read("status").await.contains("\nhealth-reason node alpha, memory: it is low\n"));
     assert!(cluster.read("nodes/list").await.ends_with(" degraded\n"));
     let text = cluster.read("nodes/alpha/health").await;
     assert!(text.starts_with("health degraded\ndisk healthy\nmemory degraded it is low\n"), "{text}");

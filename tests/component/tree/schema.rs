@@ -32,3 +32,42 @@ async fn the_schema_has_every_verb_of_the_ctl_files() {
         assert_eq!(names(&schema["verbs"][kind]), listed.collect::<Vec<_>>());
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_field_of_a_verb_has_help_and_a_control() {
+    let cluster = Cluster::new().await;
+    let schema: Value = serde_json::from_str(&cluster.read("schema").await).unwrap();
+    for (kind, verbs) in schema["verbs"].as_object().unwrap() {
+        for verb in verbs.as_array().unwrap() {
+            for field in verb["fields"].as_array().unwrap() {
+                assert!(field["help"] != "" && field["control"].is_string(), "{kind} {}: {field}", verb["name"]);
+            }
+        }
+    }
+    let snapshot = schema["verbs"]["vms"].as_array().unwrap().iter().find(|verb| verb["name"] == "snapshot").unwrap();
+    assert_eq!(names(&snapshot["fields"]), ["name", "memory"]);
+    assert_eq!(snapshot["fields"][1]["keywords"], serde_json::json!(["yes", "no"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_attribute_of_a_vm_or_job_has_one_subject() {
+    let cluster = Cluster::new().await;
+    let schema: Value = serde_json::from_str(&cluster.read("schema").await).unwrap();
+    for kind in ["vms", "jobs"] {
+        let subjects = schema["subjects"][kind].as_array().unwrap();
+        // A fork has a form of its own.
+        for name in names(&schema["fields"][kind]).into_iter().filter(|name| *name != "fork") {
+            let grouped = subjects.iter().flat_map(|subject| subject["attributes"].as_array().unwrap());
+            assert_eq!(grouped.filter(|listed| listed.as_str() == Some(name)).count(), 1, "{kind}: {name}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_value_clears_a_vlan() {
+    let cluster = Cluster::new().await;
+    let pool = "name=lan network=10.50.0.0/24 range=10.50.0.10-10.50.0.20 bridge=br0 vlan=7";
+    cluster.write("ipam/new", pool).await.unwrap();
+    cluster.write("ipam/lan/ctl", "set vlan=").await.unwrap();
+    assert!(!cluster.read("ipam/lan/status").await.contains("vlan"));
+}

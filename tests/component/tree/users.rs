@@ -22,6 +22,7 @@ const TABLE: &str = "
 /me                 r   r   r   r   r
 /schema             r   r   r   r   r
 /tokens             rw  rw  rw  rw  rw
+/select             rw  rw  rw  rw  rw
 /login              rw  rw  rw  rw  rw
 /events             rw  rw  rw  rw  rw
 /log                rw  rw  rw  rw  -
@@ -348,7 +349,7 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     assert_eq!(
         only(names(QidPath::ROOT, 0, 99)),
-        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "vms"]
+        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "select", "vms"]
     );
     let vms = cluster.find("vms").unwrap();
     let visible = only(names(vms, 0, 99));

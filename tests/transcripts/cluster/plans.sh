@@ -50,6 +50,12 @@ blixard: restored volume_spare from volume_spare@...
 copy
 copy: spare one
 
+# Its owner can also save it between runs.
+$ as bob backup db nightly --plan 2>/dev/null || echo refused
+refused
+$ saved=$(as ann backup db nightly --plan); as ann restore-vm --plan nightly --list | grep -c "^$saved "
+1
+
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
 $ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old

@@ -45,8 +45,9 @@ const VMS: &[Column] = &[
     column("CPU", Content::Usage(Metric::Cpu), 12, 2, 52),
     column("MEMORY", Content::Usage(Metric::Memory), 12, 1, 66),
     column("NODE", Content::Text("node"), 7, 1, 74),
-    column("HEALTH", Content::Condition("health"), 9, 0, 116),
+    column("HEALTH", Content::Condition("health"), 9, 0, 124),
     column("ADDRESS", Content::Text("ip"), 15, 0, 98),
+    column("TAGS", Content::Text("tags"), 10, 2, 110),
     column("AGE", Content::Age, 4, 0, 80),
 ];
 const NODES: &[Column] = &[

@@ -41,7 +41,7 @@ impl Kind {
 
     fn fields(self) -> &'static [&'static str] {
         match self {
-            Kind::Vms => &["id", "name", "state", "node", "ip", "health", "created", "node-lost", "service"],
+            Kind::Vms => &["id", "name", "state", "node", "ip", "health", "created", "node-lost", "service", "tags"],
             Kind::Nodes => &["name", "state", "schedule", "role", "vms", "memory", "promised", "cpus", "health"],
             Kind::Jobs => &["id", "state", "attempt", "node", "owner", "command", "created"],
             Kind::Events => &["seq", "time", "object", "event"],

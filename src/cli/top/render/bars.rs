@@ -1,7 +1,7 @@
 //! The lines above and below the panels: title, alert, message and key hints.
 
 use super::format::wrap;
-use super::theme::{self, ACCENT, ALERT, BAD, GOOD, MUTED, PLAIN, SELECTED, STRONG};
+use super::theme::{self, ACCENT, ALERT, BAD, GOOD, MUTED, PLAIN, SELECTED, STRONG, WARNING};
 use crate::top::model::cluster::{Cluster, Link};
 use crate::top::model::printable::printable;
 use crate::top::model::row::Kind;
@@ -48,9 +48,15 @@ pub fn alert(cluster: &Cluster, width: u16) -> Text<'static> {
         (Link::Silent, _) => "NO ANSWER from the node: this view may be out of date".to_owned(),
         _ if cluster.is_quorum_lost => "NO QUORUM: changes are refused, and this view may be out of date".to_owned(),
         (Link::Up, Some(reason)) => format!("DISK FULL: {reason}"),
-        (Link::Up, None) => return Text::default(),
+        (Link::Up, None) => return health_reason(cluster, width),
     };
     notice(&text, width, ALERT)
+}
+
+fn health_reason(cluster: &Cluster, width: u16) -> Text<'static> {
+    let Some(reason) = cluster.status("health-reason") else { return Text::default() };
+    let health = cluster.status("health").unwrap_or_default().to_uppercase();
+    notice(&format!("{health}: {reason}"), width, WARNING)
 }
 
 pub fn message(view: &View, width: u16) -> Text<'static> {

@@ -79,6 +79,18 @@ mod tests {
     use ratatui::{Terminal, backend::TestBackend};
 
     #[test]
+    fn tags_and_the_reason_for_poor_health_are_shown() {
+        let status = "health degraded\nhealth-reason node beta is down\n".to_owned();
+        let mut cluster = Cluster { status, ..Cluster::default() };
+        cluster.tables.vms.extend(Kind::Vms, Row::from_status(Kind::Vms, "id 1\nstate running\ntags prod,web\n"));
+        let context = Context { now: jiff::ZonedDateTime::now(), has_colour: false };
+        let mut terminal = Terminal::new(TestBackend::new(110, 24)).unwrap();
+        let frame = terminal.draw(|frame| draw(frame, &cluster, &mut View::default(), &context)).unwrap();
+        let screen = String::from_iter(frame.buffer.content.iter().map(|cell| cell.symbol()));
+        assert!(screen.contains("DEGRADED: node beta is down") && screen.contains("prod,web"), "{screen}");
+    }
+
+    #[test]
     fn every_screen_is_plain_text_at_any_size() {
         let hostile = "日本\x1b[2J\u{9b}\u{202e}\x07";
         let mut cluster = Cluster {

@@ -54,7 +54,7 @@ fn cluster_facts(cluster: &Cluster) -> Facts<'_> {
 }
 
 fn object_facts(row: &Row) -> Facts<'_> {
-    let keys = ["state", "health", "node", "ip", "role", "vms", "cpus"].into_iter();
+    let keys = ["state", "health", "node", "ip", "tags", "role", "vms", "cpus"].into_iter();
     let fact = |key| match key {
         "state" if row.get("node-lost") == "yes" => (key, theme::state("node-lost")),
         "state" | "health" => (key, theme::state(row.get(key))),

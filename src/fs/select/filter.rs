@@ -2,17 +2,14 @@
 
 use std::net::IpAddr;
 
-use crate::kind::AttributeDoc;
-use crate::kind::Kind;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
+use crate::reference::{AttributeDoc, KindDoc};
 use blixard_text::{Refusal, attrs::shown, duration, size, unknown, yes_no};
 use serde_json::Value;
 
 /// The keys that also have the value of an attribute or a column.
 const SYNONYMS: [(&str, &str); 2] = [("address", "ip"), ("storage", "storage_name")];
 
-pub(super) struct Filter {
+pub struct Filter {
     conditions: Vec<Condition>,
     has_seen_object: bool,
 }
@@ -32,32 +29,32 @@ struct Condition {
 }
 
 impl Filter {
-    pub(super) fn parse(kind: &Kind, words: &[String]) -> Result<Filter, Failure> {
+    pub fn parse(kind: &KindDoc, words: &[String]) -> Result<Filter, Refusal> {
         let mut conditions = Vec::new();
         for word in words {
             let Some((name, wanted)) = word.split_once('=') else {
                 let message = format!("invalid condition '{0}': expected KEY=VALUE, such as name={0}", shown(word));
-                return Err(Failure::Object(message));
+                return Err(Refusal::invalid(message));
             };
             conditions.push(Condition::new(kind, name, wanted).map_err(|refusal| refused(name, &refusal))?);
         }
         Ok(Filter { conditions, has_seen_object: false })
     }
 
-    pub(super) fn matches(&mut self, object: &Object) -> bool {
+    pub fn matches(&mut self, object: &Value) -> bool {
         self.has_seen_object = true;
         // Each condition must see each object.
         self.conditions.iter_mut().fold(true, |all, condition| all & condition.holds(object))
     }
 
     /// Fails if a condition is probably mistyped.
-    pub(super) fn finish(self) -> Result<(), Failure> {
+    pub fn finish(self) -> Result<(), Refusal> {
         for Condition { name, is_known, refusal, .. } in self.conditions {
             if let Some(refusal) = refusal {
                 return Err(refused(&name, &refusal));
             }
             if self.has_seen_object && !is_known {
-                return Err(Failure::Object(format!(
+                return Err(Refusal::invalid(format!(
                     "nothing has the key '{}'; 'list --json' shows the keys",
                     shown(&name)
                 )));
@@ -67,12 +64,12 @@ impl Filter {
     }
 }
 
-fn refused(name: &str, refusal: &Refusal) -> Failure {
-    Failure::Object(format!("{}=: {refusal}", shown(name)))
+fn refused(name: &str, refusal: &Refusal) -> Refusal {
+    Refusal::invalid(format!("{}=: {refusal}", shown(name)))
 }
 
 impl Condition {
-    fn new(kind: &Kind, name: &str, wanted: &str) -> Result<Condition, Refusal> {
+    fn new(kind: &KindDoc, name: &str, wanted: &str) -> Result<Condition, Refusal> {
         let key = name.replace('-', "_");
         let attribute = kind.attributes().into_iter().find(|doc| doc.name.replace('-', "_") == key);
         let rows = kind.facts.keywords.iter().filter(|(known, _)| *known == key);
@@ -111,9 +108,10 @@ impl Condition {
         Ok(condition)
     }
 
-    fn holds(&mut self, object: &Object) -> bool {
-        let parts = [&object.0, object.value("machine"), object.value("spec")];
-        let mut values = Vec::from_iter(self.keys.iter().filter_map(|key| parts.iter().find_map(|part| part.get(key))));
+    fn holds(&mut self, object: &Value) -> bool {
+        let parts = [Some(object), object.get("machine"), object.get("spec")];
+        let mut values =
+            Vec::from_iter(self.keys.iter().filter_map(|key| parts.iter().flatten().find_map(|part| part.get(key))));
         self.is_known |= !values.is_empty();
         values.retain(|value| !value.is_null() && *value != "");
         if values.is_empty() {

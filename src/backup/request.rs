@@ -1,0 +1,23 @@
+//! Asks the node of a plan to save or restore a VM.
+
+use super::note;
+use blixard_client::failure::{Failure, at};
+use blixard_client::output::print;
+use blixard_client::progress::with_spinner;
+use blixard_ninep::client::Client;
+use blixard_ninep::linux::open;
+
+/// Writes the line to a plan's file, and prints the reply.
+pub(super) async fn send(client: &Client, path: &str, line: &str, activity: &str) -> Result<(), Failure> {
+    let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
+    file.write(0, line.as_bytes()).await.map_err(at(path))?;
+    let reply = with_spinner(activity, file.read(0)).await.map_err(at(path))?;
+    for line in String::from_utf8_lossy(&reply).lines() {
+        match line.split_once(' ') {
+            Some(("error", reason)) => return Err(Failure::Vm(reason.to_owned())),
+            Some(("blixard:", warning)) => note(warning),
+            _ => print(format!("{line}\n").as_bytes())?,
+        }
+    }
+    Ok(())
+}

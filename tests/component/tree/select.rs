@@ -1,0 +1,37 @@
+//! `/select` applies the conditions of `blixard list`.
+
+use super::harness::{Cluster, read_all, write};
+use blixard_fs_tree::OpenMode;
+use blixard_text::Refusal;
+
+async fn select(cluster: &Cluster, uid: u32, line: &str) -> Result<String, Refusal> {
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+    let handle = cluster.open(&cluster.caller(uid), "select", mode)?.handle;
+    write(&*handle, line).await?;
+    Ok(String::from_utf8(read_all(&*handle).await?).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditions_select_objects() {
+    let cluster = Cluster::new().await;
+    assert_eq!(select(&cluster, 0, "vms tag=prod").await.unwrap(), "");
+    // Their JSON takes several reads.
+    cluster.write("vms/new", &"image=tiny memory=64M\n".repeat(100)).await.unwrap();
+    cluster.create_vm("image=tiny memory=128M tags=prod,web note='a b'").await;
+    assert_eq!(select(&cluster, 0, "vms memory=64M").await.unwrap().lines().count(), 100);
+    assert_eq!(select(&cluster, 0, "vms tag=prod note='a b'\n").await.unwrap(), "101\n");
+    assert_eq!(select(&cluster, 0, "images state=ready").await.unwrap(), "tiny\n");
+    for (line, hint) in [("vm", "'vms'"), ("vms state=runing", "'running'"), ("vms colour=red", "nothing has")] {
+        let refusal = select(&cluster, 0, line).await.unwrap_err();
+        assert!(refusal.message.contains(hint), "{line}: {refusal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_confined_user_selects_only_their_vms() {
+    let cluster = Cluster::new().await;
+    cluster.write("vms/new", "image=tiny\nimage=tiny\n").await.unwrap();
+    cluster.write("users/new", "name=con uid=1003 within=vms/2").await.unwrap();
+    assert_eq!(select(&cluster, 1003, "vms image=tiny").await.unwrap(), "2\n");
+    assert!(select(&cluster, 1003, "nodes").await.is_err());
+}
