@@ -20,36 +20,103 @@ interface Loaded<T> {
 
 type Assignment = [attribute: string, value: string];
 
-/** A line to write to a file, and the shell command that does the same. */
-interface Command {
+/** A line to write to a file. */
+interface Write {
   path: string;
   line: string;
+}
+
+/** A write, and the shell command that does the same. */
+interface Command extends Write {
   shell: string;
 }
 
-/** The kinds that have a form. */
-type CreatedKind = "vms" | "jobs" | "users" | "ipam" | "volumes" | "storage" | "backups";
-
-/** The tree's /schema. */
-interface Schema {
-  new: Record<string, Attribute[] | undefined>;
-  verbs: Record<CreatedKind | "nodes" | "images" | "queues", Verb[]>;
-  reset: Record<string, Fields | undefined>;
+/** What a form does for one shell command. */
+interface Step {
+  shell: string;
+  run(signal: AbortSignal): Promise<unknown>;
+  /** Describes a step that takes a while. Only such a step can be interrupted. */
+  activity?: string;
+  /** Shown in place of the activity. */
+  progress?: Child;
 }
 
-interface Attribute {
+/** The kinds that have a form. */
+type CreatedKind = "vms" | "jobs" | "images" | "users" | "ipam" | "volumes" | "storage" | "backups";
+type Kind = CreatedKind | "nodes" | "queues";
+
+/** The part of the tree's /schema that is used. docs/internals/interfaces.md describes it. */
+interface Schema {
+  fields: Record<CreatedKind, Field[]>;
+  verbs: Record<Kind, Verb[]>;
+  subjects: Record<Kind, Subject[]>;
+  reset: Record<Kind, Fields>;
+}
+
+interface Field {
   name: string;
-  form: string;
   help: string;
+  control: "line" | "text" | "list" | "choice";
+  form?: string;
   default?: string | null;
   range?: string | null;
-  repeatable?: boolean;
+  required?: boolean;
+  keywords?: string[];
+  choices?: string | null;
+  formats?: string[] | null;
+  /** Choices under headings, which a page adds. */
+  groups?: Record<string, string[]>;
+}
+
+interface Subject {
+  title: string;
+  attributes: string[];
 }
 
 interface Verb {
   name: string;
   help: string;
-  attributes: string[];
+  fields: Field[];
+}
+
+/** The object that a verb goes to. `object` is its path, and `name` is for titles. */
+interface Target {
+  kind: Kind;
+  object: string;
+  name: string;
+  status: Fields;
+}
+
+/** A verb for one task, with only some of its fields, or with suggested values. */
+interface Action {
+  verb: string;
+  label?: string;
+  only?: string[];
+  initial?: Fields;
+}
+
+interface CreateProps {
+  title: string;
+  tables: Schema;
+  initial?: Fields;
+}
+
+/** What a VM's tabs get: its path and its status. */
+interface VmProps {
+  object: string;
+  vm: Fields;
+}
+
+interface Column {
+  key: string;
+  title: string;
+  /** By default, the value of `key`. */
+  cell?: (row: Fields) => Child;
+  isNumeric?: boolean;
+  /** For sorting a numeric column whose values have units. */
+  toNumber?: (value: string) => number;
+  /** Left out on a narrow screen. */
+  isOptional?: boolean;
 }
 
 type Child = import("preact").VNode<any> | string | boolean | null | undefined | Child[];

@@ -3,8 +3,11 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
-import { createCommand, verbCommand } from "../public/tree/commands.js";
-import { parseAttributes, parseEvents, parseFields, parseSize, parseTable } from "../public/tree/parse.js";
+import { assignmentsOf } from "../public/forms/assignments.js";
+import { createCommand, restoreCommand, verbCommand } from "../public/tree/commands.js";
+import {
+  parseAttributes, parseBackupName, parseEvents, parseFields, parseSize, parseTable, splitWords,
+} from "../public/tree/parse.js";
 import { bytes, printable } from "../public/ui/format.js";
 
 const VALUES = ["plain", "", "a b", "it's", "''", '"', "$HOME `id` it's", "a\nb", "a\\nb\\", "#!*", "~", "=ls", "é"];
@@ -62,4 +65,27 @@ test("sizes are binary", () => {
 
 test("control and bidirectional characters become visible", () => {
   assert.equal(printable("\x1b[2J\r\x9b\u202e\u2066é\t\n"), "\\x1b[2J\\x0d\\x9b\\u{202e}\\u{2066}é\t\n");
+});
+
+test("a filter's words keep their quotes", () => {
+  assert.deepEqual(splitWords(` web  note='a b' it's`), ["web", "note='a b'", "it's"]);
+});
+
+test("a backup's name has its subject and time", () => {
+  const expected = { kind: "volume", name: "data", time: "2027-01-02T03:04:05.678Z" };
+  assert.deepEqual(parseBackupName("volume_data@20270102T030405.678Z"), expected);
+});
+
+test("a restored copy leaves attributes out", () => {
+  const { line, shell } = restoreCommand({ plan: "p", backup: "web@T" }, { name: "copy", omitted: ["ip", "publish"] });
+  assert.equal(line, "backup=web@T spec='ip= publish=' name=copy");
+  assert.equal(shell, "blixard restore-vm --plan p --backup web@T --name copy ip= publish=");
+});
+
+test("a form sends changes, and resets what is cleared", () => {
+  /** @type {Field[]} */
+  const fields = ["same", "vlan", "mtu", "allow"].map((name) => ({ name, help: "", control: "list" }));
+  const object = { current: { same: "1", vlan: "7", mtu: "1500" }, resets: { vlan: "0" } };
+  const sent = assignmentsOf(fields, { same: "1", vlan: "", mtu: "", allow: "22\n 80\n" }, object);
+  assert.deepEqual(sent, [["vlan", "0"], ["allow", "22"], ["allow", "80"]]);
 });

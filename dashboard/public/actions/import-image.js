@@ -1,42 +1,59 @@
-// The dialog that imports an image.
+// The dialog that imports an image, and the progress of an import.
 
+import { pick } from "../forms/assignments.js";
+import { FormDialog } from "../forms/dialog.js";
+import { writeStep } from "../forms/steps.js";
+import { PROGRESS_INTERVAL_MS } from "../live/cluster.js";
+import { useFile } from "../live/resource.js";
 import { execute } from "../tree/client.js";
 import { createCommand, uploadCommand } from "../tree/commands.js";
+import { parseFields } from "../tree/parse.js";
 import { upload } from "../tree/upload.js";
 import { el } from "../ui/element.js";
 import { transferProgress } from "../ui/gauges.js";
+import { segments } from "../ui/layout.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
-import { CommandDialog } from "./dialog.js";
+import { isAdmin, offeredFields } from "./offers.js";
 
-/** An import without its source's `required` attribute would wait for an upload. */
-const SOURCES = [
-  { title: "Upload", optional: ["sha256"] },
-  { title: "Catalogue", required: "catalogue", optional: ["mirror"] },
-  { title: "URL", required: "url", optional: ["sha256"] },
-  { title: "Snapshot", required: "from", optional: [] },
-];
+/** The first attribute is required: without it, the import would wait for an upload. @type {Fields} */
+const SOURCES = {
+  Catalogue: "catalogue name mirror",
+  Upload: "name sha256",
+  URL: "url name sha256 secret",
+  Snapshot: "from name",
+};
 
-/** @param {{attributes: Attribute[], onClose: () => void}} props */
-export function ImportDialog({ attributes, onClose }) {
-  const [source, setSource] = useState(SOURCES[0]);
+/** @param {CreateProps} props */
+export function ImportDialog({ title, tables }) {
+  const [source, setSource] = useState("Catalogue");
   const [file, setFile] = useState(/** @type {File | undefined} */ (undefined));
   const [sentBytes, setSentBytes] = useState(0);
-  const names = ["name", "firmware", source.required, ...source.optional];
+  const names = [...SOURCES[source].split(" "), "firmware", "users"];
+  const fields = pick(offeredFields(tables.fields.images), names).map((field) => {
+    if (field.name !== "name") return { ...field, required: field.name === names[0] };
+    return { ...field, help: "its name in this cluster", required: source !== "Catalogue" };
+  });
 
-  /** @param {typeof source} next */
-  const choose = (next) => {
-    if (next !== source) setFile(undefined);
-    setSource(next);
+  /** @param {Assignment[]} assignments @returns {Step[]} */
+  const toSteps = (assignments) => {
+    const { name, catalogue } = Object.fromEntries(assignments);
+    if (catalogue && !name) return [writeStep(createCommand("images", [["name", catalogue], ...assignments]))];
+    if (source !== "Upload" || !file) return [writeStep(createCommand("images", assignments))];
+    const command = uploadCommand(file, assignments);
+    const run = async () => {
+      await execute(command);
+      await upload(`images/${name}/data`, file, setSentBytes).finally(() => setSentBytes(0));
+    };
+    return [{ shell: command.shell, run }];
   };
 
-  return h(CommandDialog, {
-    title: "Import an image",
+  return h(FormDialog, {
+    title,
     submitLabel: "Import",
     intro: [
-      el(".segments", SOURCES.map((each) =>
-        el("button", { type: "button", "aria-pressed": each === source, onClick: () => choose(each) }, each.title))),
-      !source.required && el("input", {
+      segments(Object.keys(SOURCES).filter((each) => each !== "URL" || isAdmin()), source, setSource),
+      source === "Upload" && el("input", {
         type: "file",
         required: true,
         "aria-label": "Image file",
@@ -44,13 +61,14 @@ export function ImportDialog({ attributes, onClose }) {
       }),
       file && sentBytes > 0 && transferProgress("Uploading. Keep this tab open.", sentBytes, file.size),
     ],
-    attributes: attributes.filter(({ name }) => names.includes(name)),
-    toCommand: (assignments) => (file ? uploadCommand(file, assignments) : createCommand("images", assignments)),
-    submit: async (command, values) => {
-      if (source.required && !values[source.required]) throw new Error(`${source.required}= is required`);
-      await execute(command);
-      if (file) await upload(`images/${values.name.trim()}/data`, file, setSentBytes).finally(() => setSentBytes(0));
-    },
-    onClose,
+    fields,
+    toSteps,
   });
+}
+
+/** @param {{name: string}} props */
+export function ImportProgress({ name }) {
+  const { data: status } = useFile(`images/${name}`, "status", parseFields, { everyMs: PROGRESS_INTERVAL_MS });
+  const node = status?.["importing-on"];
+  return transferProgress(node ? `Importing on ${node}` : "Importing", Number(status?.received), Number(status?.total));
 }

@@ -38,8 +38,8 @@ const CONDITIONS = {
     detach: (vm) => vm.volumes,
     "remove-nic": (vm) => vm.nics,
   },
-  volumes: { delete: (volume) => !volume.vm },
-  storage: { set: is("rbd", "driver"), delete: is("rbd", "driver") },
+  volumes: { delete: (volume) => !volume.vm, search: is("missing") },
+  storage: { set: is("rbd", "driver"), forget: is("rbd", "driver"), delete: is("rbd", "driver") },
   backups: {
     run: is("ok failed"),
     verify: is("ok failed"),
@@ -71,15 +71,25 @@ export function mayCreate(kind) {
   return isAdmin() || (me.value.role === "operator" && !me.value.within && !ADMIN_KINDS.includes(kind));
 }
 
+/** @param {Fields} object */
+export const mayControl = ({ owner }) => isAdmin() || (me.value.role === "operator" && owner === me.value.user);
+
+/** @param {Fields} vm */
+export const mayEnter = (vm) => mayControl(vm) || Boolean(vm.users?.split(",").includes(me.value.user));
+
+/** Whether the user may make forks, volumes and backups for the VM. @param {Fields} vm */
+export const mayCreateFor = (vm) => mayControl(vm) && mayCreate("vms");
+
+/** @param {Field[]} fields */
+export const offeredFields = (fields) => fields.filter(({ help }) => isAdmin() || !help.endsWith("admins only"));
+
 /**
  * @param {string} kind
  * @param {string} verb
  * @param {Fields} status
  */
 export function isOffered(kind, verb, status) {
-  const { user, role } = me.value;
-  const isShared = kind === "vms" && SHARED_VERBS.includes(verb) && status.users?.split(",").includes(user);
-  const isPermitted = isAdmin() || (role === "operator" && status.owner === user) || isShared;
+  const isPermitted = kind === "vms" && SHARED_VERBS.includes(verb) ? mayEnter(status) : mayControl(status);
   const fits = CONDITIONS[kind]?.[verb] ?? (() => status.state !== "deleting");
   return Boolean(isPermitted && fits(status));
 }

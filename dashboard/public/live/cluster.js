@@ -1,11 +1,13 @@
 // The resources that several pages share.
 
 import { isNotFound, read } from "../tree/client.js";
-import { parseFields, parseTable } from "../tree/parse.js";
+import { parseFields, parseObjects, parseTable } from "../tree/parse.js";
 import { Resource } from "./resource.js";
 
 /** How often the nodes take a sample. */
 export const USAGE_INTERVAL_MS = 10_000;
+/** How often the progress of a transfer is read. */
+export const PROGRESS_INTERVAL_MS = 1000;
 /** Reading one `status` costs about as much as this many rows of a list. */
 const ROWS_PER_REQUEST = 200;
 /** Half of the browser's connections stay free for the user's actions. */
@@ -14,7 +16,7 @@ const CONCURRENT_READS_MAX = 3;
 const NODE_TIMEOUT_MS = 3000;
 
 /** @param {string} path */
-const readTable = (path) => read(path).then(parseTable);
+export const readTable = (path) => read(path).then(parseTable);
 
 /**
  * @template T
@@ -66,7 +68,8 @@ function numberedList(kind) {
 function filePerNode(file, parse) {
   const load = async () => {
     const names = (await readTable("nodes/list")).filter(({ state }) => state === "up").map(({ name }) => name);
-    const texts = await readEach(names, (name) => read(`nodes/${name}/${file}`, NODE_TIMEOUT_MS).catch(() => ""));
+    const texts = await readEach(names, (name) =>
+      read(`nodes/${name}/${file}`, AbortSignal.timeout(NODE_TIMEOUT_MS)).catch(() => ""));
     return new Map(names.map((name, index) => [name, parse(texts[index])]));
   };
   return new Resource(load, { subjects: ["nodes"], everyMs: USAGE_INTERVAL_MS });
@@ -86,14 +89,14 @@ export const plans = statusList("backups");
 export const vms = numberedList("vms");
 export const jobs = numberedList("jobs");
 export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });
-export const images = new Resource(() => readTable("images/list"), { subjects: ["images"] });
+export const images = new Resource(() => read("images/json").then(parseObjects), { subjects: ["images"] });
 export const queues = new Resource(() => readTable("jobs/queues/list"), { subjects: ["jobs"] });
 export const nodeUsage = filePerNode("usage", parseTable);
 export const vmUsage = filePerNode("vm-usage", parseTable);
 export const nodeLocal = filePerNode("local", parseFields);
 export const pools = new Resource(() => readTable("ipam/list"), { subjects: ["ipam", "vms"] });
 export const volumes = new Resource(() => readTable("volumes/list"), { subjects: ["volumes", "vms"] });
-export const users = new Resource(() => readTable("users/list"), { subjects: ["users"] });
+export const catalogue = new Resource(() => readTable("catalogue/list"));
 
 /** @type {Resource<Schema>} */
 export const schema = new Resource(() => read("schema").then(JSON.parse));

@@ -56,6 +56,11 @@ export class Resource extends Store {
     };
   }
 
+  /** For a change that causes no event. */
+  reload() {
+    this.#invalidate("reset");
+  }
+
   /** @param {TreeEvent} event */
   #isRelevant({ subject }) {
     return this.#triggers.subjects?.some((watched) => !watched || `${subject}/`.startsWith(`${watched}/`));
@@ -97,7 +102,7 @@ export class Resource extends Store {
   #reloadAfter(delayMs) {
     clearTimeout(this.#timer);
     // A hidden tab gets no animation frames, so it sends no requests.
-    if (delayMs) this.#timer = window.setTimeout(() => requestAnimationFrame(() => this.#invalidate("reset")), delayMs);
+    if (delayMs) this.#timer = window.setTimeout(() => requestAnimationFrame(() => this.reload()), delayMs);
   }
 }
 

@@ -11,7 +11,7 @@ import { count, dateTime } from "../ui/format.js";
 import { link, pageHeader, whenLoaded } from "../ui/layout.js";
 import { ShellLine } from "../ui/shell-line.js";
 import { badge } from "../ui/states.js";
-import { BrowsableTable } from "../ui/table.js";
+import { BrowsableTable } from "../ui/browsable-table.js";
 import { h } from "../vendor/preact.js";
 
 const ROWS_MAX = 1000;
@@ -20,10 +20,10 @@ const SPANS = [2000, 20_000, 200_000];
 /** A refused command causes no event. */
 const REFRESH_INTERVAL_MS = 10_000;
 
-/** @type {import("../ui/table.js").Column[]} */
+/** @type {Column[]} */
 const COLUMNS = [
   { key: "id", title: "Entry", isNumeric: true, isOptional: true },
-  { key: "time", title: "Time", cell: ({ time }) => el("span.muted", dateTime(time)) },
+  { key: "time", title: "Time", isOptional: true, cell: ({ time }) => el("span.muted", dateTime(time)) },
   { key: "user", title: "User", cell: ({ user }) => el("strong", user) },
   { key: "vm", title: "VM", isOptional: true, cell: ({ vm }) => vm && link(`vms/${vm}`, vm) },
   { key: "state", title: "Result", cell: ({ state }) => badge(state, () => (state === "done" ? "good" : "bad")) },
@@ -32,7 +32,7 @@ const COLUMNS = [
 
 /** @param {number} after @returns {Promise<Fields[]>} */
 async function readCommands(after) {
-  const text = await execute({ path: "log", line: `from=${Math.max(1, after + 1)}`, shell: "" });
+  const text = await execute({ path: "log", line: `from=${Math.max(1, after + 1)}` });
   const lines = text.split("\n").filter((line) => /^\d+ /.test(line) && line.includes(" user="));
   return lines.flatMap((line) => {
     const [id, time] = line.split(" ", 2);
@@ -63,7 +63,7 @@ export function AuditPage() {
     whenLoaded(useStore(trail), ({ rows }) => h(BrowsableTable, {
       columns: COLUMNS,
       rows: rows.map((row) => ({ ...row, vm: names.get(row.command.split(" ", 1)[0]) ?? "" })),
-      initialOrder: { key: "id", isDescending: true },
+      initialSort: "-id",
     })),
   ];
 }

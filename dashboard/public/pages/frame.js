@@ -9,6 +9,7 @@ import { el } from "../ui/element.js";
 import { count } from "../ui/format.js";
 import { icon } from "../ui/icons.js";
 import { notice, whenLoaded } from "../ui/layout.js";
+import { Overlays } from "../ui/overlays.js";
 import { condition, dot } from "../ui/states.js";
 import { toggleTheme } from "../ui/theme.js";
 import { useEffect, useLayoutEffect, useState } from "../vendor/hooks.js";
@@ -25,6 +26,7 @@ const SECTIONS = {
   backups: "Backups",
   ipam: "Pools",
   users: "Users",
+  operations: "Operations",
   events: "Events",
   audit: "Audit",
 };
@@ -34,7 +36,7 @@ const isVisible = (section) => !me.value.within || section === "vms" || section 
 
 /** The parts of a fragment such as `#/vms/3/console`. */
 function currentRoute() {
-  const route = /^#\/(\w+)(?:\/(\w[\w.-]*))?(?:\/(\w+))?$/.exec(location.hash)?.slice(1) ?? ["overview"];
+  const route = /^#\/(\w+)(?:\/(\w[\w.-]*))?(?:\/(\w+))?(?:\?|$)/.exec(location.hash)?.slice(1) ?? ["overview"];
   return isVisible(route[0]) ? route : ["vms"];
 }
 
@@ -73,6 +75,7 @@ export function Frame() {
       el(".banner", notice(outage(useStore(isConnected), status))),
       section === "overview" ? h(OverviewPage, {}) : h(LazyPage, { route }),
     ),
+    h(Overlays, {}),
   );
 }
 
@@ -98,16 +101,20 @@ function Sidebar({ current }) {
   const vmCount = useStore(vms).data?.length ?? 0;
   const nodeRows = useStore(nodes).data;
   const [error, setError] = useState("");
+  // Only a narrow screen hides the navigation behind a button.
+  const [isOpen, setOpen] = useState(false);
   const leave = () => logOut().then(() => location.reload(), (refusal) => setError(messageOf(refusal)));
   /** @param {string} path @param {Child[]} children */
   const item = (path, ...children) =>
-    el("a", { href: `#/${path}`, "aria-current": path === current && "page" }, children);
+    el("a", { href: `#/${path}`, "aria-current": path === current && "page", onClick: () => setOpen(false) }, children);
 
-  return el("aside.sidebar",
+  return el(isOpen ? "aside.sidebar.open" : "aside.sidebar",
     el(".brand", el("img", { src: "/assets/logo.svg", alt: "" }), el("strong", "Blixard"), el("span.tag", cluster)),
-    el("nav.sections", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([path, title]) => isVisible(path) &&
-      item(path, icon(path), title, path === "vms" && vmCount > 0 && el("small.optional", count(vmCount))))),
-    nodeRows && el("nav.optional", { "aria-label": "Nodes" }, el("h2", "Nodes"), nodeRows.map((node) =>
+    el("button.button.opener", { "aria-expanded": isOpen, onClick: () => setOpen(!isOpen) },
+      icon(isOpen ? "close" : "menu"), "Menu"),
+    el("nav", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([path, title]) => isVisible(path) &&
+      item(path, icon(path), title, path === "vms" && vmCount > 0 && el("small", count(vmCount))))),
+    nodeRows && el("nav", { "aria-label": "Nodes" }, el("h2", "Nodes"), nodeRows.map((node) =>
       item(`nodes/${node.name}`, dot(condition(node)), node.name, node.name === leader && el("small", "leader")))),
     el(".account",
       el("div", el("strong", user), el("small.muted", role)),

@@ -1,58 +1,49 @@
-// The pages that are one table: volumes, storage, users and address pools.
+// The pages that are one short table: storage and address pools.
 
-import { CreateButton } from "../actions/create.js";
-import { Verbs } from "../actions/verbs.js";
-import { pools, storages, users, volumes } from "../live/cluster.js";
+import { CreateButton } from "../actions/create-button.js";
+import { namedVerbs } from "../actions/verbs.js";
+import { pools, storages } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { el } from "../ui/element.js";
-import { pageHeader, whenLoaded } from "../ui/layout.js";
+import { link, pageHeader, whenLoaded } from "../ui/layout.js";
 import { badge } from "../ui/states.js";
-import { table } from "../ui/table.js";
+import { actionsColumn, NAME_COLUMN, sizeColumn, table } from "../ui/table.js";
 import { h } from "../vendor/preact.js";
 
-const PAGES = {
-  volumes: {
-    heading: { title: "Volumes", subtitle: "Disks that outlive a VM. Attach one from the VM's More menu" },
-    list: volumes,
-    titles: { state: "State", size: "Size", vm: "VM", node: "Node", owner: "Owner" },
-  },
-  storage: {
-    heading: { title: "Storage", subtitle: "Where disks are kept. Move one from its VM's More menu" },
-    list: storages,
-    titles: { health: "Health", driver: "Driver", disks: "Disks", allocated: "Allocated", used: "Used", size: "Size" },
-  },
-  users: {
-    heading: { title: "Users", subtitle: "A new user logs in with a token from 'blixard token issue NAME'" },
-    list: users,
-    titles: { role: "Role", uid: "Unix uid", within: "Confined to" },
-  },
-  ipam: {
-    heading: { title: "Pools", subtitle: "The networks that VMs get their addresses from" },
-    list: pools,
-    titles: { network: "Network", gateway: "Gateway", used: "Used", size: "Size" },
-  },
-};
+/** @type {Column[]} */
+const STORAGE_COLUMNS = [
+  NAME_COLUMN,
+  { key: "health", title: "Health", cell: ({ health, error }) => [badge(health), error && el("p.muted", error)] },
+  { key: "driver", title: "Driver", isOptional: true },
+  { key: "disks", title: "Disks", isNumeric: true },
+  sizeColumn("allocated", "Allocated"),
+  sizeColumn("used", "Used"),
+  sizeColumn("size", "Size"),
+  actionsColumn((storage) => namedVerbs("storage", storage, ["set", "forget", "delete"])),
+];
 
-/** @type {Record<string, ((row: Fields) => Child) | undefined>} */
-const CELLS = {
-  state: ({ state }) => badge(state),
-  health: ({ health, error }) => [badge(health), error && el("p.muted", error)],
-};
+/** @type {Column[]} */
+const POOL_COLUMNS = [
+  NAME_COLUMN,
+  { key: "network", title: "Network" },
+  { key: "gateway", title: "Gateway", isOptional: true },
+  { key: "used", title: "Used", isNumeric: true, cell: ({ name, used }) => link(`vms?filter=pool=${name}`, used) },
+  { key: "size", title: "Size", isNumeric: true, isOptional: true },
+  actionsColumn((pool) => namedVerbs("ipam", pool, ["set", "delete"])),
+];
 
-/** @param {{kind: keyof PAGES}} props */
-export function ListPage({ kind }) {
-  const { heading, list, titles } = PAGES[kind];
-  /** @param {Fields} status */
-  const verbs = (status) =>
-    h(Verbs, { kind, object: `${kind}/${status.name}`, name: status.name, status, featured: ["set", "delete"] });
-  /** @type {import("../ui/table.js").Column[]} */
-  const columns = [
-    { key: "name", title: "Name", cell: ({ name }) => el("strong", name) },
-    ...Object.entries(titles).map(([key, title], index) => ({ key, title, isOptional: index > 0, cell: CELLS[key] })),
-    { key: "actions", title: "", cell: verbs },
-  ];
+export function StoragePage() {
   return [
-    pageHeader(heading, h(CreateButton, { kind })),
-    el(".card", whenLoaded(useStore(list), (rows) => table(columns, rows))),
+    pageHeader({ title: "Storage", subtitle: "Where disks are kept. Move one under its VM's Hardware" },
+      h(CreateButton, { kind: "storage" })),
+    el(".card", whenLoaded(useStore(storages), (rows) => table(STORAGE_COLUMNS, rows))),
+  ];
+}
+
+export function PoolsPage() {
+  return [
+    pageHeader({ title: "Pools", subtitle: "The networks that VMs get their addresses from" },
+      h(CreateButton, { kind: "ipam" })),
+    el(".card", whenLoaded(useStore(pools), (rows) => table(POOL_COLUMNS, rows))),
   ];
 }

@@ -2,16 +2,19 @@
 
 import { h } from "../vendor/preact.js";
 import { AuditPage } from "./audit.js";
-import { PlanPage, PlansPage } from "./backups.js";
+import { PlanPage, PlansPage } from "./backups/plans.js";
 import { EventsPage } from "./events.js";
 import { ImagesPage } from "./images.js";
 import { JobPage } from "./jobs/job.js";
 import { JobsPage } from "./jobs/list.js";
-import { ListPage } from "./lists.js";
+import { PoolsPage, StoragePage } from "./lists.js";
 import { NodePage } from "./nodes/node.js";
+import { OperationsPage } from "./operations/list.js";
 import { OverviewPage } from "./overview/overview.js";
+import { UsersPage } from "./users.js";
 import { VmsPage } from "./vms/list.js";
 import { VmPage } from "./vms/vm.js";
+import { VolumesPage } from "./volumes.js";
 
 /** @param {string[]} route */
 export function page([section, id, tab]) {
@@ -20,9 +23,11 @@ export function page([section, id, tab]) {
   if (section === "nodes" && id) return h(NodePage, { key: id, name: id });
   if (section === "images") return h(ImagesPage, {});
   if (section === "events") return h(EventsPage, {});
-  if (section === "users" || section === "ipam" || section === "volumes" || section === "storage") {
-    return h(ListPage, { key: section, kind: section });
-  }
+  if (section === "volumes") return h(VolumesPage, {});
+  if (section === "storage") return h(StoragePage, {});
+  if (section === "ipam") return h(PoolsPage, {});
+  if (section === "users") return h(UsersPage, {});
+  if (section === "operations") return h(OperationsPage, {});
   if (section === "backups") return id ? h(PlanPage, { key: id, name: id }) : h(PlansPage, {});
   if (section === "audit") return h(AuditPage, {});
   return h(OverviewPage, {});

@@ -31,10 +31,10 @@ const encodePath = (path) => path.split("/").map(encodeURIComponent).join("/");
 /**
  * @param {string} method
  * @param {string} url
- * @param {string} [body]
+ * @param {BodyInit} [body]
  */
-async function request(method, url, body, timeoutMs = REQUEST_TIMEOUT_MS) {
-  const response = await fetch(url, { method, body, signal: AbortSignal.timeout(timeoutMs) }).catch(() => {
+async function request(method, url, body, signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS)) {
+  const response = await fetch(url, { method, body, signal }).catch(() => {
     throw new Error(`the node did not respond${method === "GET" ? "" : "; the outcome is unknown"}`);
   });
   const text = await response.text();
@@ -43,8 +43,11 @@ async function request(method, url, body, timeoutMs = REQUEST_TIMEOUT_MS) {
   return text;
 }
 
-/** @param {string} path @param {number} [timeoutMs] */
-export const read = (path, timeoutMs) => request("GET", `/tree/${encodePath(path)}`, undefined, timeoutMs);
+/** @param {string} path @param {AbortSignal} [signal] replaces the timeout */
+export const read = (path, signal) => request("GET", `/tree/${encodePath(path)}`, undefined, signal);
+
+/** Waits until an object has settled, and returns its state. @param {string} object @param {AbortSignal} signal */
+export const settled = async (object, signal) => (await read(`${object}/wait`, signal)).trim();
 
 /**
  * Reads what a stream has now, optionally after writing a position to it.
@@ -53,8 +56,24 @@ export const read = (path, timeoutMs) => request("GET", `/tree/${encodePath(path
  */
 export const readAvailable = (path, seek) => request(seek ? "POST" : "GET", `/tree/${encodePath(path)}?nonblock`, seek);
 
-/** Writes one line, and returns the file's reply. @param {Command} command */
-export const execute = ({ path, line }) => request("POST", `/tree/${encodePath(path)}`, `${line}\n`);
+/**
+ * Returns the file's reply.
+ * @param {string} path
+ * @param {BodyInit} data
+ * @param {AbortSignal} [signal] replaces the timeout
+ */
+export const write = (path, data, signal) => request("POST", `/tree/${encodePath(path)}`, data, signal);
+
+/** Writes one line, and returns the file's reply. @param {Write} command */
+export const execute = ({ path, line }) => write(path, `${line}\n`);
+
+/** A plan saves or restores for as long as this request is open. @param {Write} command @param {AbortSignal} signal */
+export async function askPlan({ path, line }, signal) {
+  const reply = (await write(path, `${line}\n`, signal)).trim();
+  if (reply.startsWith("error ")) throw new Error(reply.slice("error ".length));
+  const notes = reply.split("\n").map((note) => note.replace(/^blixard: /, ""));
+  return { result: notes.pop(), notes };
+}
 
 /** @param {string} secret a login code or a token */
 export const logIn = (secret) => request("POST", "/session", secret);

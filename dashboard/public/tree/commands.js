@@ -16,6 +16,13 @@ export function quoteShell(word) {
 /** @param {Assignment[]} assignments @param {(value: string) => string} quote */
 const words = (assignments, quote) => assignments.map(([name, value]) => `${name}=${quote(value)}`);
 
+/** @param {string[]} operands @param {Assignment[]} assignments */
+export const shellLine = (operands, assignments = []) =>
+  ["blixard", ...operands.map(quoteShell), ...words(assignments, quoteShell)].join(" ");
+
+/** What commands and backups call a VM. @param {Fields} vm */
+export const vmWord = (vm) => vm.name || vm.id;
+
 /**
  * @param {string} kind such as `vms`
  * @param {Assignment[]} assignments
@@ -26,7 +33,7 @@ export function createCommand(kind, assignments) {
     path: `${kind}/new`,
     line: words(assignments, quoteValue).join(" "),
     // `blixard new` adds the tree's quotes itself.
-    shell: ["blixard new", kind, ...words(assignments, quoteShell)].join(" "),
+    shell: shellLine(["new", kind], assignments),
   };
 }
 
@@ -39,7 +46,7 @@ export function createCommand(kind, assignments) {
 export function verbCommand(object, verb, assignments = []) {
   const path = `${object}/ctl`;
   const line = [verb, ...words(assignments, quoteValue)].join(" ");
-  return { path, line, shell: `blixard write ${quoteShell(path)} ${quoteShell(line)}` };
+  return { path, line, shell: shellLine(["write", path, line]) };
 }
 
 /**
@@ -50,9 +57,30 @@ export function verbCommand(object, verb, assignments = []) {
  */
 export function uploadCommand(file, assignments) {
   const { name = "", ...others } = Object.fromEntries(assignments);
-  const operands = [quoteShell(name), quoteShell(`./${file.name}`), ...words(Object.entries(others), quoteShell)];
   return {
     ...createCommand("images", [...assignments, ["size", String(file.size)]]),
-    shell: `blixard image import ${operands.join(" ")}`,
+    shell: shellLine(["image", "import", name, `./${file.name}`], Object.entries(others)),
   };
+}
+
+/**
+ * @param {Fields} saved a plan, and a backup from its list
+ * @param {{name?: string, replace?: boolean, omitted?: string[]}} options `omitted` are saved attributes to leave out
+ * @returns {Command}
+ */
+export function restoreCommand({ plan, backup }, { name, replace, omitted = [] }) {
+  const spec = omitted.map((attribute) => `${attribute}=`);
+  /** @type {Assignment[]} */
+  const request = [["backup", backup], ["spec", spec.join(" ")]];
+  const operands = ["restore-vm", "--plan", plan, "--backup", backup];
+  if (name) {
+    request.push(["name", name]);
+    operands.push("--name", name);
+  }
+  if (replace) {
+    request.push(["replace", "yes"]);
+    operands.push("--replace");
+  }
+  const line = words(request, quoteValue).join(" ");
+  return { path: `backups/${plan}/restore`, line, shell: [shellLine(operands), ...spec].join(" ") };
 }

@@ -53,3 +53,21 @@ export function parseEvents(text) {
 export function parseSize(text) {
   return parseFloat(text) * 1024 ** ("KMGTPE".indexOf(text.slice(-1)) + 1);
 }
+
+/** Parses a `json` file of flat objects into rows like those of a list. @param {string} text @returns {Fields[]} */
+export function parseObjects(text) {
+  /** @type {object[]} */
+  const objects = JSON.parse(text);
+  return objects.map((object) => collect(Object.entries(object).map(([key, value]) => [key, String(value ?? "")])));
+}
+
+/** Splits at the spaces outside quotes. The words keep their quotes. @param {string} text @returns {string[]} */
+export const splitWords = (text) => text.match(/(?:'[^']*'|"[^"]*"|\S)+/g) ?? [];
+
+/** Parses `web@20270101T020000.000Z` or `volume_data@…`. @param {string} backup */
+export function parseBackupName(backup) {
+  const [subject, stamp = ""] = backup.split("@");
+  const name = subject.replace(/^volume_/, "");
+  const time = stamp.replace(/^(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)/, "$1-$2-$3T$4:$5:");
+  return { kind: name === subject ? "VM" : "volume", name, time };
+}

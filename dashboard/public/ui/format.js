@@ -1,5 +1,7 @@
 // Formats values for display.
 
+import { parseSize } from "../tree/parse.js";
+
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 const UNPRINTABLE = /(?![\n\t])[\p{Control}\p{Bidi_Control}\u2028\u2029]/gu;
 
@@ -22,6 +24,9 @@ export function bytes(value) {
   const power = Math.max(0, Math.floor(Math.log2(value) / 10));
   return `${rounded(value / 1024 ** power)} ${BYTE_UNITS[power]}`;
 }
+
+/** A size of the tree, such as `512M`. @param {string} text */
+export const size = (text) => bytes(parseSize(text));
 
 /** @param {number} value */
 export const byteRate = (value) => `${bytes(value)}/s`;
@@ -64,3 +69,6 @@ export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1
 
 /** @param {Fields} vm */
 export const vmName = (vm) => vm.name || `VM ${vm.id}`;
+
+/** The facts that are present, on one line. @param {(string | false | undefined)[]} facts */
+export const joined = (...facts) => facts.filter(Boolean).join(" · ");

@@ -18,7 +18,47 @@ export const link = (path, ...children) => el("a", { href: `#/${path}` }, ...chi
 export const nodeLink = (name) => name && link(`nodes/${name}`, name);
 
 /** @param {string | undefined} tags separated by commas */
-export const tagList = (tags) => tags && el("span.row", tags.split(",").map((tag) => el("span.tag", tag)));
+export const tagList = (tags) => tags && el("span.row", tags.split(",").map((tag) =>
+  el("a.tag", { href: `#/vms?filter=tag=${encodeURIComponent(tag)}` }, tag)));
+
+/** A guest serves that page, so it gets no handle on this one. @param {string} url */
+export const webLink = (url) => el("a", { href: url, target: "_blank", rel: "noopener noreferrer" }, url);
+
+/**
+ * @param {string} iconName
+ * @param {string} label
+ * @param {() => void} onClick
+ */
+export const button = (iconName, label, onClick) => el("button.button", { onClick }, icon(iconName), label);
+
+/**
+ * @param {string[]} labels
+ * @param {string} chosen
+ * @param {(label: string) => void} choose
+ */
+export function segments(labels, chosen, choose) {
+  return el(".segments", labels.map((label) =>
+    el("button", { type: "button", "aria-pressed": label === chosen, onClick: () => choose(label) }, label)));
+}
+
+/**
+ * An entry of a list of things, such as a VM's disks.
+ * @param {string} iconName
+ * @param {Child} title
+ * @param {Child} detail
+ * @param {Child} [actions]
+ */
+export function item(iconName, title, detail, actions) {
+  return el("li",
+    icon(iconName),
+    el(".text", el("strong.row", title), el(".muted", detail)),
+    actions && el(".row.actions", actions),
+  );
+}
+
+/** @param {Child[]} items @param {string} emptyText */
+export const itemList = (items, emptyText) =>
+  items.length > 0 ? el("ul.items", items) : el("p.prose.muted", emptyText);
 
 /** @param {string} path */
 export function navigate(path) {
@@ -52,7 +92,7 @@ export function emptyState(iconName, title, advice, action) {
   return el(".empty", icon(iconName), el("h3", title), el("p.muted", advice), action);
 }
 
-/** @param {Child} message @param {"bad" | "warn"} tone */
+/** @param {Child} message @param {"bad" | "warn" | "busy"} tone */
 export function notice(message, tone = "bad") {
   return message && el(`p.notice.${tone}`, { role: "alert" }, icon("alert"), el("span", message));
 }

@@ -9,7 +9,8 @@ export function ShellLine({ line }) {
   const [copied, setCopied] = useState("");
   const copy = () => navigator.clipboard.writeText(line).then(() => setCopied(line));
   return el(".shell-line",
-    el("code", line),
+    // A long line scrolls, which the keyboard must be able to do too.
+    el("code", { tabIndex: 0 }, line),
     el("button.icon-button", { type: "button", title: "Copy the command", onClick: copy },
       icon(copied === line ? "check" : "copy")),
   );

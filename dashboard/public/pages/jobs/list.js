@@ -1,6 +1,6 @@
 // The queues, the timeline and the list of jobs.
 
-import { CreateButton } from "../../actions/create.js";
+import { CreateButton } from "../../actions/create-button.js";
 import { Verbs } from "../../actions/verbs.js";
 import { jobs, queues } from "../../live/cluster.js";
 import { useFile } from "../../live/resource.js";
@@ -10,11 +10,11 @@ import { el } from "../../ui/element.js";
 import { count, dateTime, plural } from "../../ui/format.js";
 import { card, emptyState, link, nodeLink, pageHeader, whenLoaded } from "../../ui/layout.js";
 import { badge, jobTone } from "../../ui/states.js";
-import { BrowsableTable } from "../../ui/table.js";
+import { BrowsableTable } from "../../ui/browsable-table.js";
 import { h } from "../../vendor/preact.js";
 import { Timeline } from "./timeline.js";
 
-/** @type {import("../../ui/table.js").Column[]} */
+/** @type {Column[]} */
 const COLUMNS = [
   { key: "id", title: "ID", isNumeric: true },
   { key: "command", title: "Command", cell: ({ id, command }) => link(`jobs/${id}`, el("code.clipped", command)) },
@@ -36,7 +36,7 @@ export function JobsPage() {
         rows.length > 0 ? h(Timeline, { rows }) : el(".card", emptyState("jobs", "No jobs yet", advice, newJob())),
         queueRows.length > 0 && card("Queues", queueRows.map(({ name }) => h(Queue, { key: name, name }))),
       ),
-      rows.length > 0 && h(BrowsableTable, { columns: COLUMNS, rows, initialOrder: { key: "id", isDescending: true } }),
+      rows.length > 0 && h(BrowsableTable, { kind: "jobs", columns: COLUMNS, rows, initialSort: "-id" }),
     ]),
   ];
 }

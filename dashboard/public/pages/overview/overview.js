@@ -1,6 +1,6 @@
 // The cluster at a glance.
 
-import { CreateButton } from "../../actions/create.js";
+import { CreateButton } from "../../actions/create-button.js";
 import { nodes, nodeUsage, vms } from "../../live/cluster.js";
 import { clusterStatus } from "../../live/connection.js";
 import { useStore } from "../../live/store.js";

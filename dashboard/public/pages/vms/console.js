@@ -9,7 +9,7 @@ import { ShellLine } from "../../ui/shell-line.js";
 import { useEffect, useRef, useState } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 
-/** @param {{object: string, vm: Fields}} props */
+/** @param {VmProps} props */
 export function Console({ object, vm }) {
   const container = useRef(/** @type {HTMLElement | null} */ (null));
   const [error, setError] = useState("");

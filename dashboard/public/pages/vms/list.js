@@ -1,18 +1,18 @@
 // The list of VMs.
 
-import { BulkVerbs } from "../../actions/bulk.js";
-import { CreateButton } from "../../actions/create.js";
-import { images, vms, vmUsage } from "../../live/cluster.js";
+import { bulkVerbs } from "../../actions/bulk.js";
+import { CreateButton } from "../../actions/create-button.js";
+import { vms, vmUsage } from "../../live/cluster.js";
 import { useStore } from "../../live/store.js";
 import { el } from "../../ui/element.js";
 import { bytes, dateTime, percent, plural, vmName } from "../../ui/format.js";
 import { emptyState, link, nodeLink, pageHeader, tagList, whenLoaded } from "../../ui/layout.js";
 import { badge, shownState } from "../../ui/states.js";
-import { BrowsableTable } from "../../ui/table.js";
+import { BrowsableTable } from "../../ui/browsable-table.js";
 import { useMemo } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 
-/** @type {import("../../ui/table.js").Column[]} */
+/** @type {Column[]} */
 const COLUMNS = [
   { key: "id", title: "ID", isNumeric: true, isOptional: true },
   { key: "name", title: "Name", cell: (vm) => link(`vms/${vm.id}`, el("strong", vmName(vm))) },
@@ -37,7 +37,7 @@ export function VmsPage() {
   return [
     pageHeader({ title: "Virtual machines", subtitle: list.data && plural(list.data.length, "VM") },
       h(CreateButton, { kind: "vms" })),
-    whenLoaded(list, (rows) => (rows.length > 0 ? h(VmTable, { rows }) : el(".card", h(NoVms, {})))),
+    whenLoaded(list, (rows) => (rows.length > 0 ? h(VmTable, { rows }) : noVms())),
   ];
 }
 
@@ -52,16 +52,10 @@ export function VmTable({ rows }) {
       return sample ? { ...vm, cpu: sample.cpu, inGuest, used: inGuest || sample.memory } : vm;
     });
   }, [rows, usage]);
-  return h(BrowsableTable, {
-    columns: COLUMNS,
-    rows: withUsage,
-    initialOrder: { key: "id" },
-    actions: (selected) => h(BulkVerbs, { rows: selected }),
-  });
+  return h(BrowsableTable, { kind: "vms", columns: COLUMNS, rows: withUsage, initialSort: "id", actions: bulkVerbs });
 }
 
-function NoVms() {
-  return useStore(images).data?.length === 0
-    ? emptyState("vms", "No VMs yet", "A VM boots from an image, so import one first.", link("images", "Go to Images"))
-    : emptyState("vms", "No VMs yet", "Create one from an image, then start it.", h(CreateButton, { kind: "vms" }));
+function noVms() {
+  const advice = "Choose an image, a name and a size, and it starts.";
+  return el(".card", emptyState("vms", "No VMs yet", advice, h(CreateButton, { kind: "vms" })));
 }

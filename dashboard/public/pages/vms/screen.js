@@ -9,7 +9,7 @@ import { ShellLine } from "../../ui/shell-line.js";
 import { useEffect, useRef, useState } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 
-/** @param {{object: string, vm: Fields}} props */
+/** @param {VmProps} props */
 export function Screen({ object, vm }) {
   const container = useRef(/** @type {HTMLElement | null} */ (null));
   const [{ viewer, error }, setSession] = useState(/** @type {{viewer?: VncViewer, error?: string}} */ ({}));
@@ -27,7 +27,7 @@ export function Screen({ object, vm }) {
     return () => controller.abort();
   }, [isLive, vm.display, vm.generation, vm.node, hasConnection, attempt]);
 
-  if (!vm.display) return el(".card", emptyState("vms", "No display", "Choose Edit, set display to vnc, and restart."));
+  if (!vm.display) return el(".card", emptyState("vms", "No display", "Add one under Hardware, and restart the VM."));
   if (!isLive) return el(".card", emptyState("vms", "No screen yet", "Start the VM to see it."));
 
   /** @param {string} label @param {() => unknown} action */

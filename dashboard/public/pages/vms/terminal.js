@@ -31,7 +31,7 @@ async function readLog(object, signal) {
 }
 
 /** @param {HTMLElement} parent @param {AbortSignal} signal */
-function createTerminal(parent, signal) {
+export function createTerminal(parent, signal) {
   const terminal = new Terminal({
     fontFamily: themeValue("mono"),
     fontSize: 13,

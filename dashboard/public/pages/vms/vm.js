@@ -1,34 +1,59 @@
 // One VM: its heading, verbs and tabs.
 
-import { Verbs } from "../../actions/verbs.js";
+import { forkButton } from "../../actions/fork.js";
+import { mayEnter } from "../../actions/offers.js";
+import { vmVerbs } from "../../actions/verbs.js";
+import { me } from "../../live/connection.js";
 import { useFile } from "../../live/resource.js";
-import { parseFields, parseSize } from "../../tree/parse.js";
+import { parseFields } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
-import { bytes, capitalised, plural, vmName } from "../../ui/format.js";
-import { transferProgress } from "../../ui/gauges.js";
-import { card, notice, objectPage, pageHeader, tagList } from "../../ui/layout.js";
+import { capitalised, joined, plural, size, vmName } from "../../ui/format.js";
+import { notice, objectPage, pageHeader, tagList } from "../../ui/layout.js";
 import { badge, shownState } from "../../ui/states.js";
 import { useEffect } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
 import { ObjectEvents } from "../events.js";
+import { vmOperations } from "../operations/running.js";
+import { Backups } from "./backups.js";
 import { Console } from "./console.js";
+import { Hardware } from "./hardware.js";
+import { Network } from "./network.js";
 import { Screen } from "./screen.js";
+import { Shell } from "./shell.js";
 import { Snapshots } from "./snapshots.js";
+import { Status } from "./status.js";
 import { Summary } from "./summary.js";
 
-const PROGRESS_INTERVAL_MS = 1000;
-const ERROR_FIELDS = [
-  "error", "warning", "migration-error", "device-error", "disk-trouble", "disk-job-error", "disk-write-error",
-];
+/** The keys of `status` that report trouble, each with the words that introduce it. */
+const TROUBLES = {
+  error: "Error",
+  warning: "Warning",
+  "migration-error": "The last migration failed",
+  "device-error": "The last change of devices failed",
+  "disk-trouble": "Its disk cannot be copied",
+  "disk-job-error": "The last operation on its disk failed",
+  "disk-write-error": "Its disk could not be written",
+  "backup-error": "The last scheduled backup failed",
+  "cloud-init-errors": "cloud-init failed",
+};
 
-/** @type {Map<string, import("preact").FunctionComponent<{object: string, vm: Fields}>>} */
-const TABS = new Map(
-  Object.entries({ summary: Summary, console: Console, screen: Screen, snapshots: Snapshots, events: ObjectEvents }),
-);
+/** @type {{name: string, view: import("preact").FunctionComponent<VmProps>, isListed?: (vm: Fields) => unknown}[]} */
+const TABS = [
+  { name: "summary", view: Summary },
+  { name: "shell", view: Shell, isListed: mayEnter },
+  { name: "console", view: Console },
+  { name: "screen", view: Screen, isListed: (vm) => vm.display },
+  { name: "hardware", view: Hardware },
+  { name: "network", view: Network },
+  { name: "snapshots", view: Snapshots },
+  { name: "backups", view: Backups, isListed: () => !me.value.within },
+  { name: "events", view: ObjectEvents },
+  { name: "status", view: Status },
+];
 
 /** @type {Record<string, string[] | undefined>} */
 const VERBS_BY_STATE = {
-  running: ["stop", "restart", "pause", "migrate"],
+  running: ["stop", "restart"],
   paused: ["resume", "stop"],
   suspended: ["resume"],
   asleep: ["resume", "suspend"],
@@ -36,48 +61,49 @@ const VERBS_BY_STATE = {
   waiting: ["stop"],
   stopping: ["kill"],
 };
+/** The tabs offer these beside the device or snapshot that they change. */
+const VERBS_IN_TABS = [
+  "address", "revert", "remove-snapshot", "move", "blank-disk", "attach", "detach", "add-nic", "remove-nic", "set-nic",
+  "eject", "insert",
+];
 
 /** @param {{id: string, tab?: string}} props */
-export function VmPage({ id, tab = "summary" }) {
+export function VmPage({ id, tab }) {
   const object = `vms/${id}`;
   const status = useFile(object, "status", parseFields);
+  const current = TABS.find(({ name }) => name === tab) ?? TABS[0];
   // The URL may have the VM's name, but events have its number.
   const number = status.data?.id ?? id;
   useEffect(() => {
-    if (number !== id) location.replace(`#/vms/${number}/${tab}`);
+    if (number !== id) location.replace(`#/vms/${number}/${current.name}`);
   }, [number]);
 
-  return objectPage(status, "vms", (vm) => [
-    header(object, vm),
-    ERROR_FIELDS.filter((key) => vm[key] && !vm[key].endsWith("it was cancelled"))
-      .map((key) => notice(`${key}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
-    vm.migration && h(Migration, { object }),
-    el("nav.tabs", { "aria-label": "VM" }, [...TABS.keys()].map((name) =>
-      el("a", { href: `#/${object}/${name}`, "aria-current": name === tab && "page" }, capitalised(name)))),
-    h(TABS.get(tab) ?? Summary, { object, vm }),
+  return number === id && objectPage(status, "vms", (vm) => [
+    header(vm),
+    notices(vm),
+    vmOperations(vm),
+    el("nav.tabs", { "aria-label": "VM" }, TABS.map(({ name, isListed }) => Boolean(!isListed || isListed(vm)) &&
+      el("a", { href: `#/${object}/${name}`, "aria-current": name === current.name && "page" }, capitalised(name)))),
+    h(current.view, { object, vm }),
   ]);
 }
 
-/** @param {string} object @param {Fields} vm */
-function header(object, vm) {
-  const name = vmName(vm);
-  const facts = [vm.image, plural(Number(vm.cpus), "vCPU"), bytes(parseSize(vm.memory)), vm.ip, vm.node];
+/** @param {Fields} vm */
+function header(vm) {
+  const subtitle = joined(vm.image, plural(Number(vm.cpus), "CPU"), size(vm.memory), vm.ip, vm.node);
   const badges = [badge(shownState(vm)), vm.health !== "unknown" && badge(vm.health), tagList(vm.tags)];
-  const verbs = vm.migration ? ["migrate-cancel", "stop"] : (VERBS_BY_STATE[vm.state] ?? ["start"]);
-  return pageHeader(
-    { title: name, badges, subtitle: facts.filter(Boolean).join(" · ") },
-    h(Verbs, { kind: "vms", object, name, status: vm, featured: [...verbs, "set"], hasMenu: true }),
-  );
+  const extra = vm.state === "running" && vm.guest === "ready" && vm.disk && forkButton(vm);
+  const featured = [...(VERBS_BY_STATE[vm.state] ?? ["start"]), "set"];
+  return pageHeader({ title: vmName(vm), badges, subtitle },
+    vmVerbs(vm, featured, { extra, hasMenu: true, elsewhere: VERBS_IN_TABS }));
 }
 
-/** Progress causes no events, so this polls while the migration lasts. @param {{object: string}} props */
-function Migration({ object }) {
-  const { data: vm } = useFile(object, "status", parseFields, { everyMs: PROGRESS_INTERVAL_MS });
-  if (!vm?.migration) return null;
-  const sent = parseSize(vm["migration-sent"]);
-  const phase = vm.migration === "preparing" ? "Preparing" : `Copying its ${vm.migration}`;
-  return card(`Migrating from ${vm.node} to ${vm["migration-to"]}`,
-    transferProgress(phase, sent, sent + parseSize(vm["migration-remaining"])),
-    vm["migration-throttle"] && el("span.muted", `CPUs throttled by ${vm["migration-throttle"]}`),
-  );
+/** @param {Fields} vm */
+function notices(vm) {
+  const troubles = Object.entries(TROUBLES).filter(([key]) => vm[key] && !vm[key].endsWith("it was cancelled"));
+  return [
+    troubles.map(([key, lead]) => notice(`${lead}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
+    vm["disk-missing"] && notice("Its disk is missing. Restore it under Backups, or give it up under Hardware."),
+    vm["next-start"] && notice(["Restart it to apply ", el("code", vm["next-start"]), "."], "busy"),
+  ];
 }

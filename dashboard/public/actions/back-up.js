@@ -1,0 +1,37 @@
+// Saves one VM into the directory of a plan that covers it.
+
+import { FormDialog } from "../forms/dialog.js";
+import { backupsByPlan } from "../live/backups.js";
+import { askPlan } from "../tree/client.js";
+import { shellLine, vmWord } from "../tree/commands.js";
+import { el } from "../ui/element.js";
+import { vmName } from "../ui/format.js";
+import { announce } from "../ui/overlays.js";
+import { h } from "../vendor/preact.js";
+
+/** @param {{vm: Fields, plans: string[]}} props */
+export function BackUpDialog({ vm, plans }) {
+  const help = "its directory gets the backup, which counts towards the number that the plan keeps";
+  return h(FormDialog, {
+    title: `Back up: ${vmName(vm)}`,
+    intro: el("p.muted", "This saves its disk, volumes and attributes. The VM can keep running."),
+    submitLabel: "Back up",
+    fields: [{ name: "plan", control: "choice", keywords: plans, required: true, help }],
+    initial: { plan: plans[0] },
+    toSteps: (assignments) => [saveStep(vm, Object.fromEntries(assignments).plan ?? "PLAN")],
+  });
+}
+
+/** @param {Fields} vm @param {string} plan @returns {Step} */
+function saveStep(vm, plan) {
+  return {
+    shell: shellLine(["backup", vmWord(vm), "--plan", plan]),
+    activity: "Backing up",
+    run: async (signal) => {
+      const { notes } = await askPlan({ path: `backups/${plan}/save`, line: `vm=${vm.id}` }, signal);
+      // No event follows the writing of a manifest.
+      backupsByPlan.reload();
+      announce(`${vmName(vm)} is backed up`, notes);
+    },
+  };
+}

@@ -1,0 +1,121 @@
+// New VM: downloads the image if it comes from the catalogue, creates the VM and starts it.
+
+import { fitting, without } from "../forms/assignments.js";
+import { FormDialog } from "../forms/dialog.js";
+import { catalogue, images } from "../live/cluster.js";
+import { useStore } from "../live/store.js";
+import { execute, read, settled } from "../tree/client.js";
+import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
+import { parseFields } from "../tree/parse.js";
+import { el } from "../ui/element.js";
+import { plural, size } from "../ui/format.js";
+import { navigate } from "../ui/layout.js";
+import { h } from "../vendor/preact.js";
+import { ImportProgress } from "./import-image.js";
+import { offeredFields } from "./offers.js";
+
+const SIZES = {
+  Small: { cpus: "1", memory: "1G", disk: "10G" },
+  Medium: { cpus: "2", memory: "4G", disk: "20G" },
+  Large: { cpus: "4", memory: "8G", disk: "40G" },
+};
+/** The catalogue has cloud images. */
+const CATALOGUE_FORMAT = "qcow2";
+
+/** These are no attributes of the VM. @type {Field[]} */
+const FIRST_BOOT = [
+  { name: "start", control: "choice", default: "yes", help: "whether to start it now" },
+  {
+    name: "userdata",
+    control: "text",
+    help: "for cloud-init: #cloud-config or a script",
+    formats: ["qcow2", "raw", "iso"],
+  },
+];
+
+/** @param {CreateProps} props */
+export function LaunchDialog({ title, tables, initial }) {
+  const ready = useStore(images).data?.filter(({ state }) => state === "ready") ?? [];
+  const formats = new Map(ready.map(({ name, format }) => [name, format]));
+  const downloads = (useStore(catalogue).data ?? []).map(({ name }) => name).filter((name) => !formats.has(name));
+  const groups = { "In this cluster": [...formats.keys()], "Download from the catalogue": downloads };
+  /** @type {Record<string, Partial<Field>>} */
+  const adjustments = {
+    image: { choices: null, groups },
+    name: { required: true },
+    memory: { help: "such as 512M or 4G" },
+    disk: { help: "it can grow later" },
+  };
+  const own = offeredFields(tables.fields.vms).filter(({ name }) => name !== "fork");
+  const fields = [...own.map((field) => ({ ...field, ...adjustments[field.name] })), ...FIRST_BOOT];
+
+  return h(FormDialog, {
+    title,
+    submitLabel: "Launch",
+    fields: ({ image }) => fitting(fields, formats.get(image) ?? CATALOGUE_FORMAT),
+    subjects: [{ title: "First boot", attributes: FIRST_BOOT.map(({ name }) => name) }, ...tables.subjects.vms],
+    featured: ["image", "name", "cpus", "memory", "disk"],
+    layout: (form) => [form.grid(["image", "name"]), sizePicker(form)],
+    initial: { ...SIZES.Small, ...initial },
+    toSteps: (assignments) => {
+      const { image, display } = Object.fromEntries(assignments);
+      if (downloads.includes(image)) return [downloadStep(image), launchStep(assignments)];
+      // Most installers use no serial console.
+      if (formats.get(image) === "iso" && !display) return [launchStep([...assignments, ["display", "vnc"]])];
+      return [launchStep(assignments)];
+    },
+  });
+}
+
+/** @param {import("../forms/dialog.js").FormState} form */
+function sizePicker({ values, change, grid }) {
+  return el(".sizes", { role: "group", "aria-label": "Size" },
+    Object.entries(SIZES).map(([label, preset]) => {
+      const isChosen = Object.entries(preset).every(([name, value]) => values[name] === value);
+      return el("button", { type: "button", "aria-pressed": isChosen, onClick: () => change(preset) },
+        el("strong", label), el("small.muted", `${plural(Number(preset.cpus), "CPU")} · ${size(preset.memory)}`));
+    }),
+    grid(["cpus", "memory", "disk"]),
+  );
+}
+
+/** @param {string} name @returns {Step} */
+function downloadStep(name) {
+  return {
+    shell: shellLine(["image", "import", name]),
+    activity: `Downloading ${name}`,
+    progress: h(ImportProgress, { name }),
+    run: async (signal) => {
+      // A colleague, or an interrupted attempt, may have begun the download.
+      const isUnderWay = images.value.data?.some((image) => image.name === name && image.state === "importing");
+      if (!isUnderWay) await execute(createCommand("images", [["name", name], ["catalogue", name]]));
+      if (await settled(`images/${name}`, signal) === "ready") return;
+      throw new Error(parseFields(await read(`images/${name}/status`)).error);
+    },
+  };
+}
+
+/** @param {Assignment[]} entered @returns {Step} */
+function launchStep(entered) {
+  const { image = "IMAGE", name = "NAME", userdata = "", start } = Object.fromEntries(entered);
+  const attributes = without(entered, "userdata", "start");
+  const create = createCommand("vms", attributes);
+  const hasUserdata = userdata.trim() !== "";
+  const options = hasUserdata ? ["--userdata", "FILE"] : [];
+  const launchLine = shellLine(["launch", image, name, ...options], without(attributes, "image", "name"));
+  return {
+    shell: start === "no" ? create.shell : launchLine,
+    run: async () => {
+      const vm = `vms/${parseInt(await execute(create))}`;
+      try {
+        if (hasUserdata) await execute({ path: `${vm}/userdata`, line: userdata.replace(/\n$/, "") });
+        if (start !== "no") await execute(verbCommand(vm, "start"));
+      } catch (error) {
+        // The corrected form needs the name again. If the VM has started after all, the node refuses this.
+        await execute(verbCommand(vm, "delete")).catch(() => navigate(vm));
+        throw error;
+      }
+      navigate(vm);
+    },
+  };
+}

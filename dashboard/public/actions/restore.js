@@ -1,0 +1,94 @@
+// Restores a VM or a volume from a plan's backup: as a copy, or in place of the original.
+
+import { FormDialog } from "../forms/dialog.js";
+import { writeStep } from "../forms/steps.js";
+import { readTable } from "../live/cluster.js";
+import { askPlan, execute, read, settled } from "../tree/client.js";
+import { restoreCommand, shellLine, verbCommand, vmWord } from "../tree/commands.js";
+import { parseAttributes, parseFields } from "../tree/parse.js";
+import { el } from "../ui/element.js";
+import { dateTime } from "../ui/format.js";
+import { navigate, notice, segments } from "../ui/layout.js";
+import { announce } from "../ui/overlays.js";
+import { useState } from "../vendor/hooks.js";
+import { h } from "../vendor/preact.js";
+import { isAdmin } from "./offers.js";
+
+const AS_COPY = "As a copy";
+const IN_PLACE = "In place";
+/** Two VMs cannot share these. */
+const UNIQUE_ATTRIBUTES = ["ip", "mac", "publish"];
+
+/** `original` is the VM or volume that has the saved name now. @param {{backup: Fields, original?: Fields}} props */
+export function RestoreDialog({ backup, original }) {
+  const [mode, setMode] = useState(AS_COPY);
+  const { kind, name, time } = backup;
+  const replaced = mode === IN_PLACE ? original : undefined;
+  return h(FormDialog, {
+    title: `Restore: ${name}`,
+    intro: [
+      el("p.muted", `From the backup of ${dateTime(time)}, in plan ${backup.plan}.`),
+      original && segments([AS_COPY, IN_PLACE], mode, setMode),
+      replaced && notice([
+        `The data that ${name} has now is lost.`,
+        kind === "VM" && " That includes its snapshots, and the volumes that the backup has.",
+        time < replaced.created && " The backup is older than this VM, so it is of an earlier one with that name.",
+        replaced.state === "running" && " The VM is stopped first, and started again afterwards.",
+      ], "warn"),
+    ],
+    submitLabel: replaced ? "Replace" : "Restore",
+    isDestructive: Boolean(replaced),
+    fields: replaced ? [] : [{ name: "name", control: "line", required: true, help: `the name of the new ${kind}` }],
+    initial: { name: original ? `${original.name || "vm"}-copy` : name },
+    toSteps: (assignments) => {
+      if (replaced) return replaceSteps(backup, replaced);
+      const copy = Object.fromEntries(assignments).name;
+      const saved = parseAttributes(backup.spec);
+      const omitted = copy === name ? [] : UNIQUE_ATTRIBUTES.filter((attribute) => attribute in saved);
+      return [restoreStep(backup, { name: copy, omitted })];
+    },
+  });
+}
+
+/** @param {Fields} backup @param {Fields} original @returns {Step[]} */
+function replaceSteps(backup, original) {
+  const restore = restoreStep(backup, { name: original.name, replace: true });
+  if (original.state !== "running") return [restore];
+  const object = `vms/${original.id}`;
+  /** @type {Step} */
+  const stop = {
+    shell: shellLine(["stop", vmWord(original)]),
+    activity: "Stopping the VM",
+    run: async (signal) => {
+      await checkReplaceable(object);
+      await execute(verbCommand(object, "stop"));
+      await settled(object, signal);
+    },
+  };
+  return [stop, restore, { ...writeStep(verbCommand(object, "start")), shell: shellLine(["start", vmWord(original)]) }];
+}
+
+/** The node checks this too, but only after the VM has been stopped for nothing. @param {string} object */
+async function checkReplaceable(object) {
+  if (parseFields(await read(`${object}/status`)).protect) {
+    throw new Error("It is protected. Turn that off under Edit, or restore a copy.");
+  }
+  const snapshots = await readTable(`${object}/snapshots/list`);
+  if (!isAdmin() && snapshots.some(({ origin }) => origin !== "backup")) {
+    throw new Error("It has snapshots. Remove them first, or restore a copy.");
+  }
+}
+
+/** @param {Fields} backup @param {Parameters<typeof restoreCommand>[1]} options @returns {Step} */
+function restoreStep(backup, options) {
+  const command = restoreCommand(backup, options);
+  return {
+    shell: command.shell,
+    activity: "Restoring",
+    run: async (signal) => {
+      const { result, notes } = await askPlan(command, signal);
+      announce(`${options.name || backup.name} is restored`, notes);
+      navigate(backup.kind === "VM" ? `vms/${result}` : "volumes");
+    },
+  };
+}

@@ -1,0 +1,88 @@
+// The form of one verb of a ctl file.
+
+import { fitting, pick } from "../forms/assignments.js";
+import { FormDialog } from "../forms/dialog.js";
+import { writeStep } from "../forms/steps.js";
+import { read } from "../tree/client.js";
+import { verbCommand } from "../tree/commands.js";
+import { parseAttributes, parseFields } from "../tree/parse.js";
+import { el } from "../ui/element.js";
+import { capitalised } from "../ui/format.js";
+import { navigate, notice } from "../ui/layout.js";
+import { openDialog } from "../ui/overlays.js";
+import { describeLosses } from "./forget.js";
+import { offeredFields } from "./offers.js";
+
+const DESTRUCTIVE = [
+  "kill", "delete", "revert", "remove-snapshot", "blank-disk", "cancel", "purge", "leave", "remove", "forget",
+];
+/** After these, the object's own page has nothing to show. */
+const FINAL = ["delete", "remove", "forget"];
+
+/** @type {Fields} */
+export const VM_WARNINGS = {
+  revert: "Everything written since the snapshot is lost, and a running guest is killed. Take a snapshot to keep it.",
+  delete: "The first disk and all snapshots are deleted too. This cannot be undone.",
+  "blank-disk": "The cluster stops looking for the disk, and the guest starts afresh.",
+};
+
+/** @param {string} verb */
+export const isDestructive = (verb) => DESTRUCTIVE.includes(verb);
+
+/**
+ * @param {Schema} tables
+ * @param {Target} target
+ * @param {Verb & Action & {label: string}} action
+ */
+export async function openVerbForm(tables, { kind, object, name, status }, action) {
+  const { verb, label, only } = action;
+  const current = verb === "set" ? await readSettings(kind, object) : undefined;
+  const isFolded = current && !only;
+  let fields = offeredFields(only ? pick(action.fields, only) : action.fields);
+  if (kind === "vms" && current) fields = await fittingImage(fields, status.image);
+
+  openDialog(FormDialog, {
+    title: `${label}: ${name}`,
+    intro: [
+      !current && el("p.muted", `${capitalised(action.help)}.`),
+      kind === "vms" && notice(VM_WARNINGS[verb], "warn"),
+      verb === "forget" && await describeLosses(kind, name),
+    ],
+    submitLabel: current ? "Save" : label,
+    isDestructive: isDestructive(verb),
+    fields,
+    subjects: isFolded ? tables.subjects[kind] : [],
+    featured: isFolded && kind === "vms" ? ["name", "tags", "cpus", "memory", "disk", "image", "note"] : [],
+    vm: status,
+    initial: action.initial,
+    current,
+    resets: tables.reset[kind],
+    toSteps: (assignments) => [writeStep(verbCommand(object, verb, assignments))],
+    onDone: () => {
+      if (FINAL.includes(verb) && `${location.hash.split("?")[0]}/`.startsWith(`#/${object}/`)) navigate(kind);
+    },
+  });
+}
+
+/**
+ * The values that `set` can change. Only VMs and nodes have a `spec`.
+ * @param {string} kind
+ * @param {string} object
+ */
+async function readSettings(kind, object) {
+  const status = parseFields(await read(`${object}/status`));
+  if (kind !== "vms" && kind !== "nodes") return status;
+  // The spec of an older VM lacks `hardware`.
+  const { name, owner, hardware } = status;
+  return { name, owner, hardware, ...parseAttributes(await read(`${object}/spec`)) };
+}
+
+/** @param {Field[]} fields @param {string} image */
+async function fittingImage(fields, image) {
+  try {
+    return fitting(fields, parseFields(await read(`images/${image}/status`)).format);
+  } catch {
+    // An ejected ISO may be gone, and a confined user sees no images.
+    return fields;
+  }
+}

@@ -1,0 +1,34 @@
+// Turns what a form holds into the attributes that it sends.
+
+/**
+ * Only changes are sent. A cleared field sends its reset value, or nothing if it has none.
+ * @param {Field[]} fields
+ * @param {Fields} values
+ * @param {{current?: Fields, resets?: Fields}} object
+ * @returns {Assignment[]}
+ */
+export function assignmentsOf(fields, values, { current = {}, resets = {} }) {
+  /** @type {Assignment[]} */
+  const assignments = [];
+  for (const { name, control } of fields) {
+    const text = values[name] || (current[name] ? resets[name] : undefined);
+    if (text === undefined || text === current[name]) continue;
+    for (const value of split(control, text)) assignments.push([name, value]);
+  }
+  return assignments;
+}
+
+/** @param {Field["control"]} control @param {string} text */
+function split(control, text) {
+  if (control === "text") return [text];
+  return control === "list" ? text.trim().split(/\s*\n\s*/) : [text.trim()];
+}
+
+/** @param {Assignment[]} assignments @param {string[]} names */
+export const without = (assignments, ...names) => assignments.filter(([name]) => !names.includes(name));
+
+/** The fields with these names, in this order. @param {Field[]} fields @param {string[]} names */
+export const pick = (fields, names) => names.flatMap((name) => fields.filter((field) => field.name === name));
+
+/** The fields that fit an image of this format. @param {Field[]} fields @param {string} format */
+export const fitting = (fields, format) => fields.filter(({ formats }) => !formats || formats.includes(format));

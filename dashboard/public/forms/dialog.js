@@ -1,0 +1,112 @@
+// The dialog behind every write that takes attributes or needs confirmation.
+
+import { el } from "../ui/element.js";
+import { transferProgress } from "../ui/gauges.js";
+import { notice } from "../ui/layout.js";
+import { closeDialog } from "../ui/overlays.js";
+import { ShellLine } from "../ui/shell-line.js";
+import { useEffect, useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
+import { h } from "../vendor/preact.js";
+import { assignmentsOf, pick } from "./assignments.js";
+import { fieldView } from "./field.js";
+import { useSteps } from "./steps.js";
+
+/** @typedef {{values: Fields, change: (values: Fields) => void, grid: (names: string[]) => Child}} FormState */
+
+/**
+ * @typedef {object} FormProps
+ * @property {string} title
+ * @property {Child} [intro]
+ * @property {string} submitLabel
+ * @property {boolean} [isDestructive]
+ * @property {Field[] | ((values: Fields) => Field[])} [fields]
+ * @property {Subject[]} [subjects] their fields are folded away, unless they are featured
+ * @property {string[]} [featured]
+ * @property {(form: FormState) => Child} [layout] arranges the featured fields, in place of one grid
+ * @property {Fields} [vm] the VM whose devices and snapshots the fields offer
+ * @property {Fields} [initial] suggested values
+ * @property {Fields} [current] the object's values, which are sent only if they are changed
+ * @property {Fields} [resets] what is sent for a cleared field; one without an entry keeps its value
+ * @property {(assignments: Assignment[]) => Step[]} toSteps
+ * @property {() => void} [onDone]
+ */
+
+/** @param {FormProps} props */
+export function FormDialog(props) {
+  const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
+  const [values, setValues] = useState({ ...props.current, ...props.initial });
+  const { running, cancel, error, run } = useSteps();
+  const fields = typeof props.fields === "function" ? props.fields(values) : props.fields ?? [];
+  const steps = props.toSteps(assignmentsOf(fields, values, props));
+
+  // Closing the element first returns the focus to where it was.
+  const close = () => {
+    dialog.current?.close();
+    closeDialog();
+  };
+  useLayoutEffect(() => dialog.current?.showModal(), []);
+  useEffect(() => {
+    if (!running) addEventListener("hashchange", close);
+    return () => removeEventListener("hashchange", close);
+  }, [running]);
+  // A running step keeps the dialog open, because its refusal would have no other place.
+  const onClose = () => (running ? dialog.current?.showModal() : dialog.current && closeDialog());
+
+  /** @param {Event} event */
+  const onSubmit = async (event) => {
+    event.preventDefault();
+    if (!(await run(steps))) return;
+    close();
+    props.onDone?.();
+  };
+
+  return el("dialog", { ref: dialog, "aria-label": props.title, onClose },
+    el("form", { onSubmit, autocomplete: "off" },
+      el("h2", props.title),
+      el(".stack", { inert: Boolean(running?.activity) },
+        props.intro,
+        body(props, fields, values, (changed) => setValues((old) => ({ ...old, ...changed }))),
+      ),
+      el("footer",
+        h(ShellLine, { line: steps.map(({ shell }) => shell).join(" &&\n") }),
+        notice(error),
+        running?.activity && (running.progress ?? transferProgress(`${running.activity}. Keep this tab open.`, 0, 0)),
+        el(".row",
+          running?.activity
+            ? el("button.button", { type: "button", onClick: cancel }, "Interrupt")
+            : el("button.button", { type: "button", disabled: Boolean(running), onClick: close }, "Close"),
+          el(`button.button.${props.isDestructive ? "danger" : "primary"}`, { disabled: Boolean(running) },
+            props.submitLabel),
+        ),
+      ),
+    ),
+  );
+}
+
+/**
+ * @param {FormProps} props
+ * @param {Field[]} fields
+ * @param {Fields} values
+ * @param {(values: Fields) => void} change
+ */
+function body({ subjects = [], featured = [], layout, vm = {}, current = {}, resets = {} }, fields, values, change) {
+  /** @param {string[]} names */
+  const grid = (names) => names.length > 0 && el(".form-grid", pick(fields, names).map((field) => {
+    const { name } = field;
+    const shown = current[name] && !(name in resets) ? { ...field, default: current[name] } : field;
+    return fieldView(shown, values[name] ?? "", (value) => change({ [name]: value }), vm);
+  }));
+  const others = fields.map(({ name }) => name).filter((name) => !featured.includes(name));
+  const folds = subjects
+    .map(({ title, attributes }) => ({ title, names: attributes.filter((name) => others.includes(name)) }))
+    .filter(({ names }) => names.length > 0);
+  const unfolded = others.filter((name) => !folds.some(({ names }) => names.includes(name)));
+  return [
+    layout?.({ values, change, grid }),
+    grid(layout ? unfolded : [...featured, ...unfolded]),
+    folds.length > 0 && el(".folds", folds.map(({ title, names }) => el("details", { key: title },
+      el("summary", el("span", title), el("small.muted.clipped", names.join(", "))),
+      grid(names),
+    ))),
+  ];
+}

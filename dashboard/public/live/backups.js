@@ -1,0 +1,22 @@
+// The backups in the directories of all plans.
+
+import { messageOf } from "../tree/client.js";
+import { parseBackupName } from "../tree/parse.js";
+import { readEach, readTable } from "./cluster.js";
+import { Resource } from "./resource.js";
+
+/** A directory that cannot be read must not hide the others. @param {string} plan */
+async function readPlan(plan) {
+  try {
+    const listed = await readTable(`backups/${plan}/list`);
+    /** @type {Fields[]} */
+    const rows = listed.map((row) => ({ ...row, ...parseBackupName(row.backup), plan, id: `${plan}/${row.backup}` }));
+    return { plan, rows };
+  } catch (error) {
+    return { plan, rows: [], error: messageOf(error) };
+  }
+}
+
+export const planNames = async () => (await readTable("backups/list")).map(({ name }) => name);
+
+export const backupsByPlan = new Resource(async () => readEach(await planNames(), readPlan), { subjects: ["backups"] });

@@ -1,0 +1,49 @@
+// Tables of backups, each with its Restore button.
+
+import { mayControl, mayCreate } from "../../actions/offers.js";
+import { RestoreDialog } from "../../actions/restore.js";
+import { backupsByPlan } from "../../live/backups.js";
+import { vms, volumes } from "../../live/cluster.js";
+import { useStore } from "../../live/store.js";
+import { vmWord } from "../../tree/commands.js";
+import { BrowsableTable } from "../../ui/browsable-table.js";
+import { el } from "../../ui/element.js";
+import { dateTime } from "../../ui/format.js";
+import { button, emptyState, link, notice, whenLoaded } from "../../ui/layout.js";
+import { openDialog } from "../../ui/overlays.js";
+import { actionsColumn, sizeColumn } from "../../ui/table.js";
+import { h } from "../../vendor/preact.js";
+
+/** All the backups that the user sees, or those of one plan or VM. @param {{plan?: string, vm?: Fields}} props */
+export function SavedBackups({ plan, vm }) {
+  const vmRows = useStore(vms).data;
+  const volumeRows = useStore(volumes).data;
+  /** @param {Fields} backup */
+  const restore = (backup) => {
+    const namesakes = backup.kind === "VM" ? vmRows : volumeRows;
+    const original = namesakes?.find((object) => vmWord(object) === backup.name && mayControl(object));
+    openDialog(RestoreDialog, { backup, original });
+  };
+  /** @type {Column[]} */
+  const columns = [
+    { key: "name", title: "Backup of", cell: ({ name }) => el("strong", name) },
+    { key: "kind", title: "Kind", isOptional: true },
+    { key: "time", title: "Taken", cell: ({ time }) => dateTime(time) },
+    { key: "plan", title: "Plan", isOptional: true, cell: (backup) => link(`backups/${backup.plan}`, backup.plan) },
+    sizeColumn("disk", "Disk"),
+    actionsColumn((backup) => mayCreate("vms") && button("restore", "Restore", () => restore(backup))),
+  ];
+
+  return whenLoaded(useStore(backupsByPlan), (all) => {
+    const plans = all.filter((each) => !plan || each.plan === plan);
+    const rows = plans.flatMap((each) => each.rows)
+      .filter(({ kind, name }) => !vm || (kind === "VM" && name === vmWord(vm)));
+    const advice = "You see those of your own VMs and volumes. An admin sees all.";
+    return [
+      plans.map((each) => each.error && notice(`Plan ${each.plan}: ${each.error}`, "warn")),
+      rows.length > 0
+        ? h(BrowsableTable, { columns, rows, initialSort: "-time" })
+        : el(".card", emptyState("backups", "No backups yet", advice)),
+    ];
+  });
+}

@@ -1,0 +1,112 @@
+// Creating and editing VMs, and their consoles.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { field, fill, follow, openTab, press, see, submit, visit } from "../page.js";
+import { blixard } from "../support.js";
+
+/** @import { Page } from "playwright-core" */
+
+/** @param {Page} page */
+export async function createAndStartVm(page) {
+  await follow(page, "VMs");
+  await see(page, ".empty", "No VMs yet");
+  await press(page, "New VM");
+  await field(page, "ssh-key").waitFor({ state: "attached" });
+  await field(page, "image").selectOption("tiny");
+  await field(page, "ssh-key").waitFor({ state: "detached" });
+  await page.getByRole("button", { name: "Medium" }).click();
+  await see(page, "dialog code", "cpus=2 memory=4G disk=20G");
+  await fill(page, { name: "Web", cpus: "", memory: "128M", disk: "" });
+  await assert.rejects(submit(page, "Launch"), /invalid name 'Web'/);
+  await field(page, "name").fill("web");
+  await see(page, "dialog code", "blixard launch tiny web memory=128M");
+  await page.keyboard.press("Enter");
+  await see(page, ".page-header .badge", "running");
+}
+
+/** @param {Page} page */
+export async function editSendsOnlyChanges(page) {
+  await press(page, "Edit");
+  assert.equal(await field(page, "memory").inputValue(), "128M");
+  await field(page, "cpus").fill("2");
+  await see(page, "dialog code", "blixard write vms/1/ctl 'set cpus=2'");
+  await submit(page, "Save");
+  await see(page, ".notice", "Restart it to apply cpus=2");
+  await press(page, "Edit");
+  await field(page, "cpus").fill("");
+  await field(page, "memory").fill("");
+  await field(page, "tags").fill("prod");
+  await see(page, "dialog code", "'set cpus=1 tags=prod'");
+  await submit(page, "Save");
+  await see(page, ".page-header .tag", "prod");
+  assert.doesNotMatch(await page.locator(".verbs .row").first().textContent() ?? "", /Start|Cancel migration|Delete/);
+}
+
+/** @param {Page} page */
+export async function createFromCatalogue(page) {
+  const mirror = createServer((_, response) => response.end(Buffer.alloc(1024 * 1024))).listen(0, "127.0.0.1").unref();
+  await once(mirror, "listening");
+  const { port } = /** @type {import("node:net").AddressInfo} */ (mirror.address());
+  blixard("write", "catalogue/ctl", `add name=blank url=http://127.0.0.1:${port}/blank.raw`);
+  await follow(page, "VMs");
+  await see(page, "h1", "Virtual machines");
+  await press(page, "New VM");
+  await field(page, "image").selectOption("blank");
+  await fill(page, { name: "fresh", memory: "64M", disk: "" });
+  await see(page, "dialog code", "blixard image import blank && blixard launch blank fresh");
+  await submit(page, "Launch");
+  await see(page, ".page-header .badge", "running");
+  blixard("kill", "fresh");
+  mirror.close();
+}
+
+/** @param {Page} page */
+export async function attachVolumeAndUseTheScreen(page) {
+  await follow(page, "Volumes");
+  await press(page, "New volume");
+  await field(page, "name").fill("data");
+  await field(page, "size").fill("8M");
+  await submit(page, "Create");
+  await see(page, "tr", /data.*ready/);
+  blixard("launch", "tiny", "desk", "memory=128M", "display=vnc");
+  await visit(page, "vms/desk/hardware");
+  await press(page, "Attach");
+  await field(page, "volume").selectOption("data");
+  await submit(page, "Attach");
+  assert.match(blixard("cat", "vms/desk/status"), /^volumes data$/m);
+  await openTab(page, "Screen");
+  await page.locator(".screen canvas[width='720']").waitFor();
+
+  // The guest fills the VGA text buffer with the typed character. As an attribute, a comma means a green background.
+  const paint = `read key; yes $key | tr -d "\\n" | head -c 4000 | dd of=/dev/mem bs=4096 seek=184 conv=notrunc`;
+  blixard("exec", "-n", "desk", "--", "sh", "-c", `setsid sh -c '${paint}' </dev/tty1 >/dev/tty1 2>&1 &`);
+  await page.locator(".screen canvas").click();
+  await page.keyboard.type(",\n", { delay: 50 });
+  await page.waitForFunction(() => {
+    const [red, green] = document.querySelector("canvas")?.getContext("2d")?.getImageData(0, 0, 1, 1).data ?? [];
+    return red < 50 && green > 150;
+  });
+  await page.keyboard.press("Control+]");
+  await page.locator("main:focus").waitFor();
+  await press(page, "Full screen");
+  await page.locator(".screen :fullscreen").waitFor();
+  await page.evaluate(() => document.exitFullscreen());
+  blixard("kill", "desk");
+}
+
+/** @param {Page} page */
+export async function typeAtTheConsole(page) {
+  await follow(page, "Overview");
+  await follow(page, "web");
+  await page.getByRole("img", { name: "Memory over time" }).locator("canvas").waitFor();
+  blixard("cat", "vms/web/ready");
+  await follow(page, "Console");
+  await page.locator(".xterm.focus").waitFor();
+  // xterm.js sets a 24-bit colour with an inline style, which must pass the content security policy.
+  await page.keyboard.type("printf '\\e[38;2;1;200;3m%s\\n' is$((6*7))\n");
+  await see(page, ".xterm-rows span[style*='rgb(1, 200, 3)']", "is42");
+  await page.keyboard.press("Control+]");
+  await page.locator("main:focus").waitFor();
+}
