@@ -51,7 +51,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
-    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority"]),
+    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority", "serve::ingress::acme"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),

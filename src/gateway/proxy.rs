@@ -247,6 +247,11 @@ fn name_in(authority: &[u8]) -> Option<String> {
     host::normalize(parsed.host()).filter(|_| is_plain)
 }
 
+/// An answer of one line.
+pub(crate) fn page(status: StatusCode, text: impl std::fmt::Display) -> Response {
+    plain(status, format!("{text}\n"))
+}
+
 /// An answer of the gateway itself.
 pub(crate) fn plain(status: StatusCode, text: String) -> Response {
     let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed());

@@ -6,7 +6,7 @@ use super::decommission::decommission_node;
 use super::drivers::HostDrivers;
 use super::enrollment::has_peers;
 use super::error::NodeExitReason;
-use super::ingress::Certificates;
+use super::ingress::{Certificates, Relay};
 use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
 use super::tasks::start_vital;
@@ -222,7 +222,10 @@ impl NodeRuntime<'_> {
         let stop_sockets = start_sockets(supervisor, sockets)?;
         let https =
             super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
-        super::ingress::start(self, peer_service, &agent, &server, certificates, https)?;
+        let identity = peer_service.identity.clone();
+        let relay = Arc::new(Relay::new(engine.clone(), NodeId(self.member.node), agent.clone(), identity));
+        peer_service.serve_guests(relay.clone());
+        super::ingress::start(config, supervisor, relay, &server, certificates, https)?;
         let fuse_options =
             blixard_fs_fuse::FuseOptions { all_users: true, write_bytes_max: blixard_fs_fuse::WRITE_BYTES_MAX };
         let local = Arc::new(blixard_fs_fuse::LocalTree(tree));

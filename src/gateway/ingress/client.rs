@@ -4,7 +4,7 @@ use super::daemon::Visit;
 use super::headers::{self, Origin};
 use super::protocol::{LOGIN_PATH, Obstacle, Verdict, Visitor};
 use super::{Ingress, login, upstream};
-use crate::proxy::{Dialect, Request, Response, STREAMS_MAX, Scope, Session, plain};
+use crate::proxy::{Dialect, Request, Response, STREAMS_MAX, Scope, Session, page};
 use crate::socket::Stream;
 use blixard_text::host::HTTPS_PORT;
 use futures::StreamExt;
@@ -110,8 +110,4 @@ impl Client {
         self.visits.send_modify(|visits| visits.push(visit.clone()));
         Ok(())
     }
-}
-
-pub(super) fn page(status: StatusCode, text: impl std::fmt::Display) -> Response {
-    plain(status, format!("{text}\n"))
 }

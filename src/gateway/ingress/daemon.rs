@@ -1,8 +1,8 @@
 //! Asks the daemon, and remembers its answers so that most requests do not reach it.
 
 use super::ACME_CHALLENGE;
+use super::pool::Pool;
 use super::protocol::{CONNECT_TIMEOUT, Obstacle, Question, Verdict, Visitor};
-use super::upstream::Pool;
 use crate::link::{Call, Link};
 use crate::protocol::Credentials;
 use crate::proxy::{HANDSHAKE_TIMEOUT, HTTP1, HTTP2, server_config};

@@ -3,11 +3,10 @@
 //! A pass works only with a secret cookie that the browser got on its way there. So a URL with a pass logs nobody else
 //! in, whether it was stolen or planted.
 
-use super::client::page;
 use super::daemon::Daemon;
 use super::headers::{self, BROWSER_COOKIE, Origin, PASS_COOKIE};
 use super::protocol::{Verdict, Visitor};
-use crate::proxy::{Request, Response};
+use crate::proxy::{Request, Response, page};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use blixard_text::hex;

@@ -6,6 +6,7 @@ mod client;
 mod daemon;
 mod headers;
 mod login;
+mod pool;
 pub mod protocol;
 mod upstream;
 

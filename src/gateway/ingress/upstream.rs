@@ -6,41 +6,6 @@ use super::protocol::Obstacle;
 use crate::proxy::{Body, Request, Response, Scope, Upstream};
 use hyper::body::Body as _;
 use hyper::rt::Executor;
-use parking_lot::Mutex;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
-
-/// Shorter than that of common servers, so that no request crosses their close. Gunicorn's is 2 s.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// Idle connections, each with a channel to the task that times it.
-#[derive(Default)]
-pub(super) struct Pool(Mutex<Vec<(Upstream, oneshot::Sender<()>)>>);
-
-impl Pool {
-    async fn take(&self) -> Option<Upstream> {
-        loop {
-            let (mut upstream, _timer) = self.0.lock().pop()?;
-            if upstream.ready().await {
-                return Some(upstream);
-            }
-        }
-    }
-
-    /// Offers the connection once its response has ended.
-    async fn keep(self: Arc<Pool>, mut upstream: Upstream) {
-        if !upstream.ready().await {
-            return;
-        }
-        let (timer, taken) = oneshot::channel();
-        self.0.lock().push((upstream, timer));
-        if timeout(IDLE_TIMEOUT, taken).await.is_err() {
-            self.0.lock().retain(|(_, timer)| !timer.is_closed());
-        }
-    }
-}
 
 /// A request that is safe to repeat gets a second try, which carries it across a migration.
 pub(super) async fn send(

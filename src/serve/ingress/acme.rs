@@ -1,7 +1,6 @@
 //! Orders a certificate with ACME's tls-alpn-01, which needs only port 443. Any node can answer the challenge.
 
-use super::Certificates;
-use super::issuance::store;
+use super::certificates::{Certificates, store};
 use blixard_engine_agent::derive_key_pair;
 use blixard_engine_state::State;
 use blixard_engine_state::ingress::Certificate;

@@ -2,8 +2,9 @@
 
 use blixard_config::IngressConfig;
 use blixard_engine::Engine;
-use blixard_engine_agent::{KeyStore, until};
-use blixard_engine_state::ingress::{Issued, Issuer, covers};
+use blixard_engine_agent::{KeyStore, report, until};
+use blixard_engine_state::Command;
+use blixard_engine_state::ingress::{Certificate, IngressReport, Issued, Issuer, covers};
 use blixard_gateway::protocol::Credentials;
 use blixard_ninep::tls::https::HttpsAcceptor;
 use blixard_text::time::rfc3339;
@@ -166,4 +167,9 @@ impl Parsed {
     fn is_expiring(&self, now_ms: u64) -> bool {
         self.until_ms.saturating_sub(now_ms) <= WARNING_MS_MAX.min(self.until_ms.saturating_sub(self.from_ms) / 4)
     }
+}
+
+pub(super) async fn store(engine: &Engine, name: &str, record: Option<Certificate>) -> io::Result<()> {
+    let command = Command::Ingress(IngressReport::Certificate { name: name.to_owned(), record: record.map(Arc::new) });
+    report(engine, &[command]).await.map_err(io::Error::other)
 }

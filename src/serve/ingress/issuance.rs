@@ -1,6 +1,7 @@
 //! The leader orders the certificates that the cluster's names need, one at a time, and renews them.
 
-use super::{Certificates, acme};
+use super::acme;
+use super::certificates::{Certificates, store};
 use blixard_cluster::ca;
 use blixard_engine::Engine;
 use blixard_engine_agent::{report, until};
@@ -90,9 +91,4 @@ async fn order(
         }
     };
     Ok(Certificate { issued: Some(certificates.seal(name, issuer, pem).await?), ..Certificate::default() })
-}
-
-pub(super) async fn store(engine: &Engine, name: &str, record: Option<Certificate>) -> io::Result<()> {
-    let command = Command::Ingress(IngressReport::Certificate { name: name.to_owned(), record: record.map(Arc::new) });
-    report(engine, &[command]).await.map_err(io::Error::other)
 }

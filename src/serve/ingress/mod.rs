@@ -9,8 +9,6 @@ pub(crate) use certificates::Certificates;
 pub(crate) use relay::Relay;
 
 use crate::ServeError;
-use crate::node::NodeRuntime;
-use crate::peer_service::PeerService;
 use crate::tasks::start_vital;
 use blixard_config::Config;
 use blixard_engine::Engine;
@@ -23,6 +21,7 @@ use blixard_fs::{Admission, Server};
 use blixard_gateway::ingress::protocol::{Question, Verdict, Visitor};
 use blixard_gateway::link::{Call, Link};
 use blixard_ninep::tls::https::HttpsAcceptor;
+use blixard_util::supervisor::Supervisor;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::future::pending;
@@ -52,17 +51,13 @@ struct Ingress {
 }
 
 pub(super) fn start(
-    runtime: &NodeRuntime<'_>,
-    peers: &PeerService,
-    agent: &Agent,
+    config: &Config,
+    supervisor: &Supervisor,
+    relay: Arc<Relay>,
     server: &Server,
     certificates: Arc<Certificates>,
     https: Option<HttpsAcceptor>,
 ) -> Result<(), ServeError> {
-    let NodeRuntime { config, engine, supervisor, .. } = *runtime;
-    let node = NodeId(runtime.member.node);
-    let relay = Arc::new(Relay::new(engine.clone(), node, agent.clone(), peers.identity.clone()));
-    peers.serve_guests(relay.clone());
     let (link, far) = Link::pair().map_err(|error| ServeError::Failed(format!("cannot open a socket: {error}")))?;
     let mut sockets = Vec::from_iter(config.ingress.listen.map(|_| far));
     let mut listener = Listener {
@@ -79,9 +74,9 @@ pub(super) fn start(
     }
     let ingress = Arc::new(Ingress {
         config: config.clone(),
-        node,
-        engine: engine.clone(),
-        agent: agent.clone(),
+        node: relay.node,
+        engine: relay.engine.clone(),
+        agent: relay.agent.clone(),
         server: server.clone(),
         certificates,
         relay,

@@ -39,9 +39,9 @@ const ANSWERS: [Option<Obstacle>; 7] = [
 ];
 
 pub(crate) struct Relay {
-    engine: Engine,
-    node: NodeId,
-    agent: Agent,
+    pub(super) engine: Engine,
+    pub(super) node: NodeId,
+    pub(super) agent: Agent,
     identity: Arc<Identity>,
     connections: FairShare<VmId>,
 }
@@ -54,7 +54,7 @@ pub(super) struct Opened {
 }
 
 impl Relay {
-    pub(super) fn new(engine: Engine, node: NodeId, agent: Agent, identity: Arc<Identity>) -> Relay {
+    pub(crate) fn new(engine: Engine, node: NodeId, agent: Agent, identity: Arc<Identity>) -> Relay {
         Relay { engine, node, agent, identity, connections: FairShare::new(CONNECTIONS_MAX) }
     }
 

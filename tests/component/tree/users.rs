@@ -33,6 +33,7 @@ const TABLE: &str = "
 /apply              rw  rw  r   r   -
 /clock              r   r   r   r   -
 /metrics            r   r   r   r   -
+/certificates       r   r   r   r   -
 /vms                l   l   l   l   l
 /vms/new            rw  rw  r   r   -
 /vms/list           r   r   r   r   r

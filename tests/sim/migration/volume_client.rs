@@ -26,9 +26,9 @@ pub async fn act(client: &SimClient) {
         75..76 => drop(client.tree.write("backups/nightly/ctl", "delete").await),
         76..78 => cancel(client).await,
         78..79 => send(client, "delete volumes=yes", |vm| !vm.is_active() && !vm.plugs.is_empty()).await,
-        79..83 => send(client, "set idle=10s", can_save).await,
-        83..85 => send(client, "set idle=10s reserve=no", can_save).await,
-        85..91 => wake(client).await,
+        79..86 => send(client, "set idle=10s", can_save).await,
+        86..89 => send(client, "set idle=10s reserve=no", can_save).await,
+        89..100 => wake(client).await,
         _ => {}
     }
 }
