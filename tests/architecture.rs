@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::guest_access::share", &["cli", "client", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["client", "fs::reference"]),
+    ("cli::login", &["cli", "cluster::ca", "ninep"]),
     ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
     (
         "backup",

@@ -3,8 +3,9 @@
 import { connect } from "./live/connection.js";
 import { useStore } from "./live/store.js";
 import { Frame } from "./pages/frame.js";
-import { LoginPage } from "./pages/login.js";
+import { CodePage, CommandLinePage, LoginPage } from "./pages/login.js";
 import { execute, isLoggedOut, logIn, messageOf, read } from "./tree/client.js";
+import { commandLineRequest, finishSignOn, hasReturned } from "./tree/sign-on.js";
 import { restoreTheme } from "./ui/theme.js";
 import { h, render } from "./vendor/preact.js";
 
@@ -38,7 +39,22 @@ async function returnToName(given) {
   }
 }
 
+/** @param {string} code */
+function returnToCommandLine(code) {
+  const port = Number(commandLineRequest()?.get("port"));
+  if (!port) return h(CodePage, { code });
+  location.replace(`http://127.0.0.1:${port}/${code}`);
+  return null;
+}
+
 async function start() {
+  try {
+    const code = hasReturned() && await finishSignOn();
+    if (code) return returnToCommandLine(code);
+  } catch (error) {
+    return h(commandLineRequest() ? CommandLinePage : LoginPage, { reason: messageOf(error) });
+  }
+  if (commandLineRequest()) return h(CommandLinePage, {});
   if (location.hash.startsWith("#visit=")) return returnToName(new URLSearchParams(location.hash.slice(1)));
   const loginError = await redeemLoginCode();
   try {
@@ -52,7 +68,7 @@ async function start() {
 
 // A login URL that is pasted into an open tab changes only the fragment, which does not load the page again.
 addEventListener("hashchange", () => {
-  if (location.hash.startsWith(LOGIN_PREFIX)) location.reload();
+  if (location.hash.startsWith(LOGIN_PREFIX) || commandLineRequest()) location.reload();
 });
 restoreTheme();
 render(await start(), document.getElementById("app") ?? document.body);

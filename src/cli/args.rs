@@ -2,6 +2,7 @@
 
 use super::client::{ClientCommand, ConnectArgs};
 use super::context::ContextCommand;
+use super::login::LoginArgs;
 use super::proxy::ProxyArgs;
 use super::users::UsersCommand;
 use blixard_cluster::{bootstrap, ca, restore};
@@ -57,6 +58,8 @@ pub(super) enum Command {
     /// Save and select the nodes that commands connect to
     #[command(subcommand)]
     Context(ContextCommand),
+    /// Get a short-lived identity through single sign-on
+    Login(LoginArgs),
     /// Add, list and delete users
     #[command(subcommand)]
     Users(UsersCommand),

@@ -114,6 +114,24 @@ pub(super) fn run(command: ContextCommand, identity: Option<&Path>) -> Result<St
     }
 }
 
+/// Fails if a context of this name has another identity.
+pub(super) fn check_free(name: &str, identity: &Path) -> Result<(), String> {
+    let is_other = Saved::load()?.contexts.get(name).is_some_and(|old| old.identity.as_deref() != Some(identity));
+    if name == DEFAULT || is_other {
+        return Err(format!("the context '{name}' exists"));
+    }
+    Ok(())
+}
+
+/// Returns the text to print.
+pub(super) fn replace_and_use(name: &str, context: Context) -> Result<String, String> {
+    Saved::update(|saved| {
+        saved.contexts.remove(name);
+        saved.add(name.to_owned(), context)
+    })?;
+    run(ContextCommand::Use { name: name.to_owned() }, None)
+}
+
 /// The absolute path of a usable identity.
 fn checked_identity(path: &Path) -> Result<PathBuf, String> {
     Identity::read(path).map_err(|error| error.to_string())?;

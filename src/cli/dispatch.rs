@@ -65,6 +65,9 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
             .at
             .resolve(nodes)
             .and_then(|(nodes, options)| client::block_on(proxy::serve(&nodes, &options, &listen))),
+        Command::Login(login) => {
+            client::block_on(async { print(&super::login::run(&login).await.map_err(|error| error.to_string())?) })
+        }
         Command::Context(command) => context::run(command, args.at.identity.as_deref()).and_then(|text| print(&text)),
         Command::Users(users::UsersCommand::Add(user)) => client::block_on(add_user(&args.at, &user)),
         Command::CheckConfig(flags) => load_config(flags).and_then(|config| print(&config.print())),

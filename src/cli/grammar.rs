@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str, Option<&str>); 10] = [
     ("Watching", "status top dashboard usage sql", None),
     ("The file tree", "ls cat write new rm mount proxy", None),
     ("Running a cluster", "serve cluster doctor check-config restore backup-dir ca token", None),
-    ("This program", "context completions manpages", None),
+    ("This program", "login context completions manpages", None),
 ];
 
 /// A command of a kind has the second name too.

@@ -20,6 +20,7 @@ mod image;
 mod jobs;
 mod kind;
 mod listen;
+mod login;
 mod manual;
 mod mount;
 mod mount_helper;

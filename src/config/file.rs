@@ -2,7 +2,8 @@
 
 use super::Setting;
 use super::error::{ConfigError, ConfigSource};
-use super::key::{ConfigKey, KEYS, RawValue, ValueKind, nearest_key};
+use super::key::{ConfigKey, KEYS, ValueKind, nearest_key};
+use super::value::RawValue;
 use blixard_text::{attrs, typography};
 use std::io::Read;
 use std::ops::Range;

@@ -1,21 +1,18 @@
 //! The table of configuration keys: each key's name, type, parser and printer.
 
 use super::error::ConfigSource;
-use super::{Config, Hypervisor, VARIABLE_PREFIX};
-use blixard_text::dial::UNIX_PATH_BYTES_MAX;
-use blixard_text::{Dial, duration, log_filter, name, nearest, percent, size, unknown, yes_no};
-use std::net::{IpAddr, SocketAddr};
+use super::value::{
+    RawValue, format_dials, parse_bool, parse_cpus, parse_dial, parse_dns_name, parse_drift_percent, parse_duration_in,
+    parse_http_address, parse_hypervisor, parse_insecure_dial, parse_issuer, parse_line, parse_log_filter,
+    parse_log_keep, parse_memory, parse_name_server, parse_node_name, parse_path, parse_port, parse_template_count,
+};
+use super::{Config, VARIABLE_PREFIX};
+use blixard_text::{duration, nearest, percent, size};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 
-/// Total guest memory of a node. The minimum fits one small guest.
-const MEMORY_BYTES: RangeInclusive<u64> = 32 << 20..=1 << 50;
-/// Virtual CPUs of a node.
-const CPUS: RangeInclusive<u32> = 1..=65_536;
 /// A shorter lease would expire whenever a disk is slow; a longer one would make failover uselessly slow.
 const LEASE_MS: RangeInclusive<u64> = 1_000..=600_000;
-/// The difference in rate between clocks. Without slewing by a time service, crystals differ by far less than 1%.
-const LEASE_DRIFT_PERCENT: RangeInclusive<u32> = 1..=100;
 /// With a shorter grace period, a slightly late fence would be too late.
 const LEASE_GRACE_MS: RangeInclusive<u64> = 1_000..=600_000;
 /// A clock offset of more than a minute would make timestamps useless to readers.
@@ -23,8 +20,8 @@ const DRIFT_MS: RangeInclusive<u64> = 1..=60_000;
 /// With a shorter interval, a brief disk stall deposes the leader; with a longer one, an election takes as long as a
 /// lease.
 const HEARTBEAT_MS: RangeInclusive<u64> = 50..=500;
-/// With fewer Raft log entries, a restarted node would need a snapshot; more would fill the disk.
-const LOG_KEEP: RangeInclusive<u64> = 1_000..=10_000_000;
+/// A user who has left the provider keeps a login for this long.
+const LOGIN_MS: RangeInclusive<u64> = 60_000..=7 * 86_400_000;
 
 /// The TOML type of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,13 +32,6 @@ pub(super) enum ValueKind {
     Number,
     /// A boolean, or a string or an integer that spells one.
     Bool,
-}
-
-/// An unparsed value and its source.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RawValue {
-    pub(super) text: String,
-    pub(super) source: ConfigSource,
 }
 
 /// Error messages, each with the source of the bad value.
@@ -288,6 +278,98 @@ pub(super) const KEYS: &[ConfigKey] = &[
         get: |config| config.http.name.clone().unwrap_or_default(),
     },
     ConfigKey {
+        name: "http.proxy_port",
+        flag: None,
+        kind: ValueKind::Number,
+        is_list: false,
+        allowed: "a port, such as 443",
+        set: |config, texts| set_scalar(&mut config.http.proxy_port, texts, |text| parse_port(text).map(Some)),
+        get: |config| config.http.proxy_port.map(|port| port.to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "oidc.issuer",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a URL, such as \"https://id.example.org\"",
+        set: |config, texts| set_scalar(&mut config.oidc.issuer, texts, |text| parse_issuer(text).map(Some)),
+        get: |config| config.oidc.issuer.clone().unwrap_or_default(),
+    },
+    ConfigKey {
+        name: "oidc.client_id",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "the ID from the provider, such as \"blixard\"",
+        set: |config, texts| set_scalar(&mut config.oidc.client_id, texts, parse_line),
+        get: |config| config.oidc.client_id.clone(),
+    },
+    ConfigKey {
+        name: "oidc.client_secret_file",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a file, such as \"/etc/blixard/oidc-secret\"",
+        set: |config, texts| set_scalar(&mut config.oidc.client_secret_file, texts, |text| parse_path(text).map(Some)),
+        get: |config| {
+            config.oidc.client_secret_file.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
+        },
+    },
+    ConfigKey {
+        name: "oidc.scopes",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: true,
+        allowed: "a list of scopes, such as [\"roles\"]",
+        set: |config, texts| set_list(&mut config.oidc.scopes, texts, parse_line),
+        get: |config| config.oidc.scopes.join(","),
+    },
+    ConfigKey {
+        name: "oidc.groups_claim",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a claim, such as \"groups\" or \"realm_access.roles\"",
+        set: |config, texts| set_scalar(&mut config.oidc.groups_claim, texts, parse_line),
+        get: |config| config.oidc.groups_claim.clone(),
+    },
+    ConfigKey {
+        name: "oidc.admins",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: true,
+        allowed: "a list of groups, such as [\"ops\"]",
+        set: |config, texts| set_list(&mut config.oidc.admins, texts, parse_line),
+        get: |config| config.oidc.admins.join(","),
+    },
+    ConfigKey {
+        name: "oidc.operators",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: true,
+        allowed: "a list of groups, such as [\"developers\"]",
+        set: |config, texts| set_list(&mut config.oidc.operators, texts, parse_line),
+        get: |config| config.oidc.operators.join(","),
+    },
+    ConfigKey {
+        name: "oidc.viewers",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: true,
+        allowed: "a list of groups, such as [\"staff\"]",
+        set: |config, texts| set_list(&mut config.oidc.viewers, texts, parse_line),
+        get: |config| config.oidc.viewers.join(","),
+    },
+    ConfigKey {
+        name: "oidc.lifetime",
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: false,
+        allowed: "a duration from 1m to 7d, such as \"12h\"",
+        set: |config, texts| set_scalar(&mut config.oidc.lifetime_ms, texts, |text| parse_duration_in(text, LOGIN_MS)),
+        get: |config| duration::print(config.oidc.lifetime_ms),
+    },
+    ConfigKey {
         name: "ingress.listen",
         flag: None,
         kind: ValueKind::Text,
@@ -382,159 +464,4 @@ fn set_list<T>(into: &mut Vec<T>, values: &[RawValue], parse: impl Fn(&RawValue)
         }
     }
     errors
-}
-
-fn parse_node_name(text: &RawValue) -> Result<String, String> {
-    name::check(&text.text).map(|()| text.text.clone()).map_err(|refusal| refusal.message)
-}
-
-/// Parses a path and makes it absolute. A variable or flag may be relative to the working directory. A path in a file
-/// must be absolute, because its base would be ambiguous.
-fn parse_path(text: &RawValue) -> Result<PathBuf, String> {
-    let shown = text.text.escape_debug();
-    if text.text.is_empty() {
-        return Err("invalid path: it is empty; expected a path such as /var/lib/blixard".to_owned());
-    }
-    if text.text.contains('\0') {
-        return Err(format!("invalid path '{shown}': it contains a NUL byte"));
-    }
-    if matches!(text.source, ConfigSource::File { .. }) && !text.text.starts_with('/') {
-        return Err(format!("invalid path '{shown}': paths in a configuration file must be absolute"));
-    }
-    std::path::absolute(&text.text)
-        .map_err(|e| format!("invalid path '{shown}': cannot determine the working directory: {e}"))
-}
-
-fn format_dials(dials: &[Dial]) -> String {
-    dials.iter().map(Dial::to_string).collect::<Vec<_>>().join(",")
-}
-
-fn parse_insecure_dial(text: &RawValue) -> Result<Dial, String> {
-    match text.text.parse::<Dial>().map_err(|refusal| refusal.message)? {
-        dial @ Dial::Tcp { .. } => Ok(dial),
-        dial => Err(format!("invalid dial string '{dial}': only tcp! can be insecure; use --listen {dial}")),
-    }
-}
-
-fn parse_dial(text: &RawValue) -> Result<Dial, String> {
-    match text.text.parse::<Dial>().map_err(|refusal| refusal.message)? {
-        Dial::Unix(path) => {
-            let path =
-                parse_path(&RawValue { text: path.to_string_lossy().into_owned(), source: text.source.clone() })?;
-            match path.as_os_str().len() {
-                ..=UNIX_PATH_BYTES_MAX => Ok(Dial::Unix(path)),
-                bytes => Err(format!(
-                    "invalid dial string: the socket's absolute path, {}, has {bytes} bytes; the limit is \
-                     {UNIX_PATH_BYTES_MAX}",
-                    path.display()
-                )),
-            }
-        }
-        dial @ Dial::Tls { .. } => Ok(dial),
-        Dial::Tcp { host, port } => {
-            let address = host.parse::<IpAddr>().ok();
-            if host == "localhost" || address.is_some_and(|a| a.to_canonical().is_loopback()) {
-                return Ok(Dial::Tcp { host, port });
-            }
-            let name = if address.is_some() { "a loopback address" } else { "known to be a loopback address" };
-            Err(format!(
-                "invalid dial string '{}': '{}' is not {name}; plain TCP serves only loopback, because the kernel \
-                 cannot identify remote users; use tls!HOST!PORT (certificates), --insecure-listen (anonymous and \
-                 read-only) or tcp!127.0.0.1!{port}",
-                text.text.escape_debug(),
-                host.escape_debug()
-            ))
-        }
-    }
-}
-
-fn parse_name_server(text: &RawValue) -> Result<SocketAddr, String> {
-    const DNS_PORT: u16 = 53;
-    let server = text.text.parse().or_else(|_| text.text.parse().map(|address| SocketAddr::new(address, DNS_PORT)));
-    server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()).ok_or_else(|| {
-        format!("invalid name server '{}': use an IP address with an optional port", text.text.escape_debug())
-    })
-}
-
-fn parse_dns_name(text: &RawValue) -> Result<String, String> {
-    let invalid = || format!("invalid name '{}': give a DNS name without scheme or port", text.text.escape_debug());
-    blixard_text::host::normalize(&text.text).ok_or_else(invalid)
-}
-
-fn parse_http_address(text: &RawValue) -> Result<SocketAddr, String> {
-    let address = text.text.strip_prefix("localhost:").map_or(text.text.clone(), |port| format!("127.0.0.1:{port}"));
-    address.parse().map_err(|_| {
-        format!(
-            "invalid address '{}': give an IP address and a port, such as 127.0.0.1:5680, or 0.0.0.0:5680 or [::]:5680 \
-             for all addresses",
-            text.text.escape_debug()
-        )
-    })
-}
-
-fn parse_hypervisor(text: &RawValue) -> Result<Hypervisor, String> {
-    match text.text.as_str() {
-        "qemu" => Ok(Hypervisor::Qemu),
-        "simulated" => Ok(Hypervisor::Simulated),
-        other => Err(unknown("hypervisor", other, Hypervisor::NAMES).message),
-    }
-}
-
-fn parse_log_filter(text: &RawValue) -> Result<String, String> {
-    log_filter::check(&text.text).map(|()| text.text.clone()).map_err(|refusal| refusal.message)
-}
-
-fn parse_bool(text: &RawValue) -> Result<bool, String> {
-    yes_no::parse(&text.text)
-        .map_err(|_| format!("invalid value '{}': must be true or false", text.text.escape_debug()))
-}
-
-fn parse_memory(text: &RawValue) -> Result<u64, String> {
-    let bytes = size::parse(&text.text).map_err(|refusal| refusal.message)?;
-    let (min, max) = (size::print(*MEMORY_BYTES.start()), size::print(*MEMORY_BYTES.end()));
-    if MEMORY_BYTES.contains(&bytes) {
-        Ok(bytes)
-    } else if let Some(reason) = size::missing_unit(&text.text, &MEMORY_BYTES) {
-        Err(format!("invalid size '{}': {reason} It must be from {min} to {max}", text.text.escape_debug()))
-    } else {
-        Err(format!("invalid size '{}': must be from {min} to {max}", text.text.escape_debug()))
-    }
-}
-
-fn parse_cpus(text: &RawValue) -> Result<u32, String> {
-    let number = text.text.parse().ok().filter(|n| CPUS.contains(n));
-    number.ok_or_else(|| {
-        format!("invalid number '{}': must be from {} to {}", text.text.escape_debug(), CPUS.start(), CPUS.end())
-    })
-}
-
-fn parse_log_keep(text: &RawValue) -> Result<u64, String> {
-    let number = text.text.parse().ok().filter(|n| LOG_KEEP.contains(n));
-    number.ok_or_else(|| {
-        let (min, max) = (LOG_KEEP.start(), LOG_KEEP.end());
-        format!("invalid number '{}': must be from {min} to {max}", text.text.escape_debug())
-    })
-}
-
-fn parse_template_count(text: &RawValue) -> Result<u8, String> {
-    text.text.parse().map_err(|_| format!("invalid number '{}': must be from 0 to 255", text.text.escape_debug()))
-}
-
-/// Parses a duration, in milliseconds, and checks its range.
-fn parse_duration_in(text: &RawValue, range_ms: RangeInclusive<u64>) -> Result<u64, String> {
-    let ms = duration::parse(&text.text).map_err(|refusal| refusal.message)?;
-    let (min, max) = (duration::print(*range_ms.start()), duration::print(*range_ms.end()));
-    if range_ms.contains(&ms) {
-        Ok(ms)
-    } else {
-        Err(format!("invalid duration '{}': must be from {min} to {max}", text.text.escape_debug()))
-    }
-}
-
-fn parse_drift_percent(text: &RawValue) -> Result<u32, String> {
-    let number = percent::parse(&text.text).ok().filter(|n| LEASE_DRIFT_PERCENT.contains(n));
-    number.ok_or_else(|| {
-        let (min, max) = (LEASE_DRIFT_PERCENT.start(), LEASE_DRIFT_PERCENT.end());
-        format!("invalid percentage '{}': must be from {min}% to {max}%", text.text.escape_debug())
-    })
 }

@@ -8,17 +8,21 @@
 mod error;
 mod file;
 mod key;
+mod oidc;
 mod path_checks;
+mod value;
 
 pub use error::{ConfigError, ConfigErrors, ConfigSource};
+pub use oidc::OidcConfig;
 
 use blixard_text::dial::UNIX_PATH_BYTES_MAX;
 use blixard_text::{Dial, columns::Table, duration, name};
 use blixard_util::clock::DRIFT_MAX_MS;
-use key::{ConfigKey, KEYS, RawValue};
+use key::{ConfigKey, KEYS};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use value::RawValue;
 
 /// The file that is read, if it exists, when no other is given.
 pub const DEFAULT_FILE: &str = "/etc/blixard.toml";
@@ -116,6 +120,8 @@ pub struct HttpConfig {
     pub key: Option<PathBuf>,
     /// A DNS name of this node, for logins. Without `certificate`, the cluster gets one for it.
     pub name: Option<String>,
+    /// The port on which a reverse proxy serves `name` with TLS.
+    pub proxy_port: Option<u16>,
 }
 
 /// The `[ingress]` section.
@@ -154,6 +160,7 @@ pub struct Config {
     pub dns_upstream: Vec<std::net::SocketAddr>,
 
     pub http: HttpConfig,
+    pub oidc: OidcConfig,
     pub ingress: IngressConfig,
     /// The directory for disks that this node shares with others, absolute.
     pub shared_dir: Option<PathBuf>,
@@ -269,6 +276,7 @@ impl Config {
             dns_upstream: Vec::new(),
 
             http: HttpConfig::default(),
+            oidc: OidcConfig::default(),
             ingress: IngressConfig::default(),
             shared_dir: None,
             sources: BTreeMap::new(),
@@ -347,6 +355,10 @@ impl Config {
             ("http.certificate", "http.key"),
             ("http.key", "http.certificate"),
             ("http.name", "http.listen"),
+            ("http.proxy_port", "http.name"),
+            ("oidc.issuer", "http.listen"),
+            ("oidc.issuer", "oidc.client_id"),
+            ("oidc.client_id", "oidc.issuer"),
             ("ingress.certificate", "ingress.key"),
             ("ingress.key", "ingress.certificate"),
             ("ingress.key", "ingress.listen"),
@@ -355,6 +367,10 @@ impl Config {
             if self.sources.contains_key(key) && !self.sources.contains_key(other) {
                 errors.push(self.error_for(key, format!("invalid setting: it needs {other}; set both or neither")));
             }
+        }
+        if self.oidc.issuer.is_some() && !self.oidc.has_groups() {
+            let message = "invalid setting: nobody could log in; name groups in oidc.admins, operators or viewers";
+            errors.push(self.error_for("oidc.issuer", message.to_owned()));
         }
         if let Some(dir) = self.shared_dir.as_ref().filter(|dir| dir.starts_with(&self.data_dir)) {
             let message = format!("invalid directory {}: it must be outside the data directory", dir.display());

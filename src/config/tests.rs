@@ -89,6 +89,17 @@ fn a_file_can_set_every_key() {
          certificate = '/c'\n\
          key = '/k'\n\
          name = 'a.example'\n\
+         proxy_port = 443\n\
+         [oidc]\n\
+         issuer = 'https://id.example'\n\
+         client_id = 'b'\n\
+         client_secret_file = '/s'\n\
+         scopes = 'roles'\n\
+         groups_claim = 'roles'\n\
+         admins = 'Domain Admins'\n\
+         operators = []\n\
+         viewers = []\n\
+         lifetime = '1h'\n\
          [ingress]\n\
          listen = '[::]:443'\n\
          redirect = '[::]:80'\n\
@@ -122,6 +133,14 @@ fn a_file_can_set_every_key() {
     let printed = config.print();
     let line = printed.lines().find(|line| line.starts_with("limits.cpus")).unwrap();
     assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["limits.cpus", "4", &format!("{}:14:8", path.display())]);
+}
+
+#[test]
+fn a_provider_needs_tls_and_a_group() {
+    let error = |lines: &str| only_error_in(&format!("http.listen = '127.0.0.1:1'\n[oidc]\nclient_id = 'b'\n{lines}"));
+    assert!(error("issuer = 'https://id.example'").contains("nobody could log in"));
+    assert!(error("issuer = 'http://id.example'").contains("must start with https://"));
+    assert!(error("issuer = 'https://id.example/.well-known/openid-configuration'").contains("only the issuer"));
 }
 
 #[test]

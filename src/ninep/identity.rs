@@ -102,7 +102,7 @@ impl Identity {
         let now_ms = system_millis()
             .map_err(|error| identity.unusable(&format!("cannot check its validity period: {error}")))?;
         cert_info.check_time(now_ms).map_err(|reason| {
-            let (name, remedy) = (&cert_info.name, "issue a new one with 'blixard ca issue'");
+            let (name, remedy) = (&cert_info.name, "issue a new one with 'blixard ca issue' or 'blixard login'");
             identity.unusable(&format!("its certificate for '{name}' is out of date: {reason}; {remedy}"))
         })?;
         Ok(identity)

@@ -1,11 +1,13 @@
 //! Starts the HTTP frontend, if it is configured.
 
 use super::ServeError;
-use blixard_config::HttpConfig;
+use super::sign_on;
+use blixard_config::Config;
+use blixard_engine::Engine;
+use blixard_fs_http::Proxy;
 use blixard_ninep::identity::Identity;
 use blixard_ninep::tls::https::HttpsAcceptor;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
-use std::path::Path;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -13,16 +15,18 @@ use tokio_util::sync::CancellationToken;
 const LOGINS_FILE: &str = "logins";
 
 pub(super) async fn start(
-    config: &HttpConfig,
-    data_dir: &Path,
+    node_config: &Config,
+    engine: &Engine,
     tree: &blixard_fs::Server,
     identity: &Identity,
     supervisor: &Supervisor,
 ) -> Result<Option<HttpsAcceptor>, ServeError> {
+    let Config { http: config, data_dir, .. } = node_config;
     let Some(address) = config.listen else { return Ok(None) };
     let failed = |reason: String| ServeError::Http { address, reason };
+    let proxy = config.name.clone().zip(config.proxy_port).map(|(name, port)| Proxy { name, port });
     let tls = match (&config.certificate, &config.key, &config.name) {
-        (None, _, Some(name)) => Some(HttpsAcceptor::for_name(identity, name).map_err(failed)?),
+        (None, _, Some(name)) if proxy.is_none() => Some(HttpsAcceptor::for_name(identity, name).map_err(failed)?),
         (Some(certificate), Some(key), _) => Some(HttpsAcceptor::from_files(certificate, key).map_err(failed)?),
         _ if address.ip().to_canonical().is_loopback() => None,
         _ => Some(HttpsAcceptor::for_node(identity).map_err(failed)?),
@@ -32,6 +36,8 @@ pub(super) async fn start(
         tls: tls.clone(),
         sessions: tree.sessions().clone(),
         limits: blixard_fs_http::Limits::default(),
+        proxy,
+        provider: sign_on::provider(node_config, engine),
     };
     let server = blixard_fs_http::Server::bind(Arc::new(tree.clone()), address, options).await;
     let server = Arc::new(server.map_err(|error| failed(error.to_string()))?);

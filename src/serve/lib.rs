@@ -31,6 +31,7 @@ mod open;
 mod peer_service;
 mod rejoin;
 mod shutdown;
+mod sign_on;
 mod tasks;
 mod worker;
 

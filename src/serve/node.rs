@@ -220,8 +220,7 @@ impl NodeRuntime<'_> {
         let sockets = blixard_fs_ninep::Server::bind(tree.clone(), &listen, options).await?;
         peer_service.enable_ninep(sockets.dispatcher());
         let stop_sockets = start_sockets(supervisor, sockets)?;
-        let https =
-            super::http::start(&config.http, &config.data_dir, &server, &peer_service.identity, supervisor).await?;
+        let https = super::http::start(config, engine, &server, &peer_service.identity, supervisor).await?;
         let identity = peer_service.identity.clone();
         let relay = Arc::new(Relay::new(engine.clone(), NodeId(self.member.node), agent.clone(), identity));
         peer_service.serve_guests(relay.clone());

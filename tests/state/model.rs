@@ -191,7 +191,7 @@ impl Model {
             }
             Command::Ingress(_) => panic!("names have their own tests"),
             Command::VmSession { .. } => panic!("sessions have their own tests"),
-            Command::Token { .. } => panic!("tokens have their own tests"),
+            Command::Token { .. } | Command::External(_) => panic!("tokens have their own tests"),
             Command::JobNew { .. }
             | Command::Job { .. }
             | Command::JobInput { .. }

@@ -33,12 +33,12 @@ const encodePath = (path) => path.split("/").map(encodeURIComponent).join("/");
  * @param {string} url
  * @param {string} [body]
  */
-async function request(method, url, body, timeoutMs = REQUEST_TIMEOUT_MS) {
+export async function request(method, url, body, timeoutMs = REQUEST_TIMEOUT_MS) {
   const response = await fetch(url, { method, body, signal: AbortSignal.timeout(timeoutMs) }).catch(() => {
     throw new Error(`the node did not respond${method === "GET" ? "" : "; the outcome is unknown"}`);
   });
   const text = await response.text();
-  if (response.status === UNAUTHORIZED && url !== "/session") isLoggedOut.set(true);
+  if (response.status === UNAUTHORIZED && url.startsWith("/tree/")) isLoggedOut.set(true);
   if (!response.ok) throw new Refusal(response.status, text.trim() || response.statusText);
   return text;
 }

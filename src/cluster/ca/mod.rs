@@ -277,7 +277,7 @@ pub fn authority_key(data_dir: &Path) -> Result<String, CaError> {
     Authority::dir(data_dir).read_file("ca.key")
 }
 
-/// Generates the key and the certificate signing request of a joining node, both in PEM.
+/// Generates a key and its certificate signing request, both in PEM.
 pub fn create_signing_request(node: &str) -> Result<(String, String), CaError> {
     name::check(node).map_err(CaError::Name)?;
     let key = KeyPair::generate()?;
@@ -288,8 +288,7 @@ pub fn create_signing_request(node: &str) -> Result<(String, String), CaError> {
     Ok((key.serialize_pem(), request))
 }
 
-/// A joining node's certificate signing request. It can be signed once the node has a number. Only its public key is
-/// used.
+/// The certificate signing request of a joining node or of `blixard login`. Only its public key is used.
 pub struct SigningRequest {
     authority: Authority,
     csr: CertificateSigningRequestParams,
@@ -317,6 +316,15 @@ impl SigningRequest {
             return self;
         }
         SigningRequest { hosts: previous.hosts.clone(), previous_start_ms: Some(previous.issued_ms), ..self }
+    }
+
+    /// Signs the certificate of a user's login, like [`SigningRequest::sign`]. The replicated state has its record.
+    pub fn sign_login(&self, user: &str, serial: &[u8], lifetime: Duration) -> Result<String, CaError> {
+        let mut params = self.authority.params(Subject::User(user), &[], 0)?;
+        params.not_before -= CLOCK_SKEW_MARGIN;
+        params.not_after += lifetime;
+        params.serial_number = Some(SerialNumber::from_slice(serial));
+        Ok(params.signed_by(&self.csr.public_key, &self.authority.issuer)?.pem() + &self.authority.certificate)
     }
 
     /// Signs and records the node's certificate. Returns it, followed by the CA certificate, in PEM.

@@ -133,6 +133,7 @@ pub use support::index::Change;
 pub use tofu::table::Workspaces;
 pub use tofu::{TofuVerb, Workspace};
 pub use user::access::{AccessTarget, UserAccess};
+pub use user::external::{ExternalId, ExternalLogin, ExternalVerb};
 pub use user::quota::{Quota, QuotaChanges};
 pub use user::table::Users;
 pub use user::token::{TOKENS_MAX, Token, TokenVerb};

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use blixard_engine_agent::until;
 use blixard_engine_state::ingress::Site;
 use blixard_engine_state::{AccessTarget, Permission, UserId};
+use blixard_fs_tree::Tree;
 use blixard_fs_tree::logins::Grant;
-use blixard_fs_tree::{Credential, Tree};
 use blixard_gateway::ingress::protocol::{Proof, Verdict, Visitor};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -98,8 +98,7 @@ impl Admission {
         let site = server.state().site(&host);
         let pass = match proof.zip(site) {
             Some((Proof::Token { user_id, sha256 }, _)) => {
-                let grant = Grant { user_id, issuer_id: user_id, credential: Credential::Token { user_id, sha256 } };
-                Some(Pass { grant, expires_ms: u64::MAX, logouts: None })
+                Some(Pass { grant: Grant::of_token(user_id, sha256), expires_ms: u64::MAX, logouts: None })
             }
             Some((Proof::Pass { pass, browser }, site)) => {
                 open_pass(server, &context(&host, site, &browser), &pass).await

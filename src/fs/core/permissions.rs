@@ -9,6 +9,7 @@ use crate::access::confinement::{access_target, check_visible};
 use crate::access::privacy::{Clearance, Reader, is_node};
 use blixard_engine_state::Guest;
 use blixard_engine_state::tofu::WorkspaceAccess;
+use blixard_engine_state::user::token::is_login_serial;
 use blixard_engine_state::{ANONYMOUS_USER, AccessTarget, Permission, State, User, UserId};
 use blixard_fs_tree::logins;
 use blixard_fs_tree::{Caller, Credential, OpenMode, QidPath};
@@ -19,6 +20,7 @@ use std::time::Duration;
 pub(super) fn admit(server: &Server, credential: &Credential) -> Result<(), Refusal> {
     let state = server.state();
     match credential {
+        Credential::Certificate { .. } if time_left(server, credential) == Some(Duration::ZERO) => Err(logins::ended()),
         Credential::Certificate { name, serial, issued_ms, .. } => {
             state.users.check_certificate(name, serial, *issued_ms)
         }
@@ -48,11 +50,17 @@ pub(crate) fn check_grant<'s>(server: &Server, state: &'s State, grant: &logins:
     state.users.get(UserId(grant.user_id)).filter(|_| is_same_issuer && may_issue).ok_or_else(logins::ended)
 }
 
-/// How long a token or a browser login remains valid. It is zero for one that is not valid.
+/// How long a token or a login remains valid. It is zero for one that is not valid.
 pub(super) fn time_left(server: &Server, credential: &Credential) -> Option<Duration> {
     if let Credential::Browser { sha256 } = credential {
         let Ok((grant, left)) = server.sessions().logins().find(sha256) else { return Some(Duration::ZERO) };
         return Some(time_left(server, &grant.credential).map_or(left, |token_left| token_left.min(left)));
+    }
+    // Otherwise `blixard dashboard` could prolong what `blixard login` has granted.
+    if let Credential::Certificate { serial, expires_ms, .. } = credential
+        && is_login_serial(serial)
+    {
+        return Some(Duration::from_millis(server.now().map_or(0, |now| expires_ms.saturating_sub(now.millis()))));
     }
     let Credential::Token { user_id, sha256 } = credential else { return None };
     let state = server.state();

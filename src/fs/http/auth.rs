@@ -5,6 +5,9 @@
 
 use super::cookie::LoginCookie;
 use super::cross_site;
+use super::options::ServerOptions;
+use super::provider::Provider;
+use super::proxy::Proxy;
 use super::response::HttpError;
 use axum::extract::FromRequestParts;
 use axum::http::header::AUTHORIZATION;
@@ -32,7 +35,9 @@ pub(super) const DIALECT: &str = "http";
 pub(super) struct Peer {
     pub(super) tree: Arc<dyn Tree>,
     pub(super) sessions: Arc<Sessions>,
+    pub(super) provider: Option<Arc<dyn Provider>>,
     tls: Option<HttpsAcceptor>,
+    proxy: Option<Proxy>,
     from: SocketAddr,
     /// The last valid token. It can change, because a proxy sends the requests of several users over one connection.
     login: watch::Sender<Option<Arc<Login>>>,
@@ -62,13 +67,9 @@ impl Login {
 }
 
 impl Peer {
-    pub(super) fn new(
-        tree: Arc<dyn Tree>,
-        sessions: Arc<Sessions>,
-        tls: Option<HttpsAcceptor>,
-        from: SocketAddr,
-    ) -> Peer {
-        Peer { tree, sessions, tls, from, login: watch::Sender::new(None), upgrade: Mutex::default() }
+    pub(super) fn new(tree: Arc<dyn Tree>, options: ServerOptions, from: SocketAddr) -> Peer {
+        let ServerOptions { sessions, provider, tls, proxy, .. } = options;
+        Peer { tree, sessions, provider, tls, proxy, from, login: watch::Sender::new(None), upgrade: Mutex::default() }
     }
 
     pub(super) fn set_upgrade(&self, work: BoxFuture<'static, ()>) {
@@ -80,12 +81,12 @@ impl Peer {
     }
 
     pub(super) fn cookie<'r>(&self, headers: &'r HeaderMap) -> LoginCookie<'r> {
-        LoginCookie::of(headers, self.tls.is_some())
+        LoginCookie::of(headers, self.tls.is_some(), self.proxy.as_ref())
     }
 
     /// Checks that a request is addressed to this node, and is not from another site's page.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        cross_site::check_strictly(headers, self.tls.as_ref())
+        cross_site::check_strictly(headers, self.tls.as_ref(), self.proxy.as_ref())
     }
 
     /// Logs a failed authentication, and returns its response.

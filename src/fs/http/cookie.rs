@@ -1,6 +1,7 @@
 //! The cookie of a browser login.
 
 use super::cross_site;
+use super::proxy::Proxy;
 use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
 use std::time::Duration;
@@ -16,9 +17,21 @@ pub(super) struct LoginCookie<'r> {
 impl<'r> LoginCookie<'r> {
     /// All ports of a host share their cookies, so the name includes the port. That is the port in `Host`, because
     /// tunnels may lead to the same port of several nodes. The prefix keeps other hosts of the domain from setting it.
-    pub(super) fn of(headers: &'r HeaderMap, is_tls: bool) -> LoginCookie<'r> {
-        let (prefix, default_port) = if is_tls { ("__Host-", 443) } else { ("", 80) };
+    pub(super) fn of(headers: &'r HeaderMap, is_tls: bool, proxy: Option<&Proxy>) -> LoginCookie<'r> {
+        if let Some(proxy) = proxy {
+            let cookie = LoginCookie::for_port(headers, true, proxy.port);
+            // A login has an `Origin`, but a later read may not.
+            if proxy.is_origin_of(headers) || cookie.secret.is_some() {
+                return cookie;
+            }
+        }
+        let default_port = if is_tls { 443 } else { 80 };
         let port = cross_site::authority(headers).and_then(|host| host.port_u16()).unwrap_or(default_port);
+        LoginCookie::for_port(headers, is_tls, port)
+    }
+
+    fn for_port(headers: &'r HeaderMap, is_tls: bool, port: u16) -> LoginCookie<'r> {
+        let prefix = if is_tls { "__Host-" } else { "" };
         let name = format!("{prefix}blixard-{port}");
         // The cookies of other programs need not be text.
         let pairs = headers.get_all(COOKIE).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));

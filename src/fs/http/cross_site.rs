@@ -9,6 +9,8 @@ use blixard_ninep::tls::https::HttpsAcceptor;
 use blixard_text::{Refusal, attrs::shown};
 use std::net::IpAddr;
 
+use super::proxy::Proxy;
+
 /// Rejects a write that a page of another origin has sent.
 pub(super) fn check(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     if method.is_safe() || is_same_origin(headers) {
@@ -19,8 +21,12 @@ pub(super) fn check(method: &Method, headers: &HeaderMap) -> Result<(), Refusal>
 
 /// The check of logins, cookies and websockets. It covers reads too, because a read of a pipe consumes its data, and it
 /// rejects any name that a stranger could have pointed at this node.
-pub(super) fn check_strictly(headers: &HeaderMap, tls: Option<&HttpsAcceptor>) -> Result<(), Refusal> {
-    if !is_same_origin(headers) {
+pub(super) fn check_strictly(
+    headers: &HeaderMap,
+    tls: Option<&HttpsAcceptor>,
+    proxy: Option<&Proxy>,
+) -> Result<(), Refusal> {
+    if !is_same_origin(headers) && !proxy.is_some_and(|proxy| proxy.is_origin_of(headers)) {
         return Err(Refusal::denied(
             "no permission: this request is from another site (see Origin and Sec-Fetch-Site)",
         ));
@@ -29,11 +35,13 @@ pub(super) fn check_strictly(headers: &HeaderMap, tls: Option<&HttpsAcceptor>) -
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // Browsers resolve these names themselves, to loopback.
     let is_local = host == "localhost" || host.ends_with(".localhost");
-    if is_address || is_local || tls.is_some_and(|tls| tls.is_valid_for(&host)) {
+    let is_proxy = proxy.is_some_and(|proxy| proxy.name == host);
+    if is_address || is_local || is_proxy || tls.is_some_and(|tls| tls.is_valid_for(&host)) {
         return Ok(());
     }
     Err(Refusal::denied(format!(
-        "no permission: '{}' is not a name of this node; use localhost, an IP address or a name in its certificate",
+        "no permission: '{}' is not a name of this node; use localhost, an IP address or a name in its certificate; \
+         behind a proxy, set name and proxy_port under [http]",
         shown(&host)
     )))
 }

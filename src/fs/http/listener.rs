@@ -3,11 +3,10 @@
 
 use super::auth::Peer;
 use super::limits::Limits;
+use super::options::ServerOptions;
 use super::routes;
 use axum::Router;
 use blixard_fs_tree::Tree;
-use blixard_fs_tree::logins::Endpoint;
-use blixard_fs_tree::sessions::Sessions;
 use blixard_ninep::sockets;
 use blixard_ninep::tls::HANDSHAKE_TIMEOUT;
 use blixard_ninep::tls::handshake_limit::{HandshakeLimiter, HandshakeSlot};
@@ -35,29 +34,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a connection stays open after its token has ended, so that a request that revokes its own token gets a
 /// response. It can read no more from the tree.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
-
-/// Configuration of the HTTP server.
-#[derive(Clone, Default)]
-pub struct ServerOptions {
-    /// `None` serves plain HTTP, which is allowed only on loopback.
-    pub tls: Option<HttpsAcceptor>,
-    /// The registry of connections, through which a revocation closes them.
-    pub sessions: Arc<Sessions>,
-    pub limits: Limits,
-}
-
-impl ServerOptions {
-    fn scheme(&self) -> &'static str {
-        if self.tls.is_some() { "https" } else { "http" }
-    }
-
-    /// Where a browser finds the server that is bound to `address`.
-    fn endpoint(&self, address: SocketAddr) -> Endpoint {
-        let name = self.tls.as_ref().and_then(HttpsAcceptor::configured_name);
-        let host = name.or_else(|| (!address.ip().is_unspecified()).then(|| address.ip().to_string()));
-        Endpoint { scheme: self.scheme(), host, port: address.port(), code_lifetime: self.limits.code_lifetime }
-    }
-}
 
 /// An HTTP server that is bound to its socket.
 pub struct Server {
@@ -144,8 +120,7 @@ impl ServerShared {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let peer =
-            Arc::new(Peer::new(self.tree.clone(), self.options.sessions.clone(), self.options.tls.clone(), from));
+        let peer = Arc::new(Peer::new(self.tree.clone(), self.options.clone(), from));
         let (router, request_peer) = (TowerToHyperService::new(self.router.clone()), peer.clone());
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(request_peer.clone());

@@ -5,7 +5,7 @@ use super::files::{self, ReadOptions};
 use super::limits::Limits;
 use super::request_body::receive;
 use super::response::{HttpError, add_security_headers};
-use super::{assets, events, session, socket, tofu};
+use super::{assets, events, session, sign_on, socket, tofu};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, Request, State};
@@ -46,6 +46,10 @@ pub(super) fn router(tree: Arc<dyn Tree>, limits: Limits) -> Router {
         .route("/tree/{*path}", get(read).post(write))
         .method_not_allowed_fallback(unknown_method)
         .route("/session", post(session::log_in).delete(session::log_out))
+        .route("/oidc", get(sign_on::issuer))
+        .route("/oidc/start", post(sign_on::start))
+        .route(sign_on::CALLBACK_PATH, get(assets::page))
+        .route("/oidc/finish", post(sign_on::finish))
         .route("/tofu", any(state_backend))
         .route("/tofu/", any(state_backend))
         .route("/tofu/{*path}", any(state_backend))

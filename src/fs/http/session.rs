@@ -32,14 +32,13 @@ pub(super) async fn log_in(
 ) -> Result<Response, HttpError> {
     peer.check_site(&headers)?;
     let body = receive(body, BODY_BYTES_MAX, limits.body_timeout).await?;
-    let secret = start(&peer, String::from_utf8_lossy(&body).trim(), limits.login_lifetime)
-        .map_err(|refusal| peer.reject(refusal).without_prompt())?;
-    let cookie = peer.cookie(&headers);
-    if let Some(replaced) = cookie.secret {
-        peer.sessions.logins().end(replaced);
-    }
-    apply_changes(&peer).await;
-    Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, cookie.set(&secret, limits.login_lifetime))]).into_response())
+    let reject = |refusal| peer.reject(refusal).without_prompt();
+    let code_or_token = String::from_utf8_lossy(body.trim_ascii());
+    let grant = match token::parse(&code_or_token) {
+        Some((user_id, sha256)) => Grant::of_token(user_id, sha256),
+        None => peer.sessions.logins().redeem_code(&code_or_token).map_err(reject)?,
+    };
+    start(&peer, &headers, grant, limits.login_lifetime).await.map_err(reject)
 }
 
 pub(super) async fn log_out(Extension(peer): Extension<Arc<Peer>>, headers: HeaderMap) -> Result<Response, HttpError> {
@@ -51,15 +50,14 @@ pub(super) async fn log_out(Extension(peer): Extension<Arc<Peer>>, headers: Head
     Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, cookie.set("", Duration::ZERO))]).into_response())
 }
 
-/// Starts a login, and returns the secret for its cookie.
-fn start(peer: &Peer, code_or_token: &str, lifetime: Duration) -> Result<String, Refusal> {
+/// Starts a login in place of the browser's earlier one, and returns the response with its cookie.
+pub(super) async fn start(
+    peer: &Peer,
+    headers: &HeaderMap,
+    grant: Grant,
+    lifetime: Duration,
+) -> Result<Response, Refusal> {
     let registry = peer.sessions.logins();
-    let grant = match token::parse(code_or_token) {
-        Some((user_id, sha256)) => {
-            Grant { user_id, issuer_id: user_id, credential: Credential::Token { user_id, sha256 } }
-        }
-        None => registry.redeem_code(code_or_token)?,
-    };
     // This comes first, so that an invalid token cannot displace its user's oldest login.
     peer.tree.admit(&grant.credential)?;
     let secret = registry.start(grant, lifetime)?;
@@ -67,7 +65,12 @@ fn start(peer: &Peer, code_or_token: &str, lifetime: Duration) -> Result<String,
         registry.end(&secret);
         return Err(refusal);
     }
-    Ok(secret)
+    let cookie = peer.cookie(headers);
+    if let Some(replaced) = cookie.secret {
+        registry.end(replaced);
+    }
+    apply_changes(peer).await;
+    Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, cookie.set(&secret, lifetime))]).into_response())
 }
 
 /// Saves the logins, and then closes the connections of those that have ended, which may include this one.

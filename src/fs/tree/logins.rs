@@ -33,6 +33,12 @@ pub struct Grant {
     pub credential: Credential,
 }
 
+impl Grant {
+    pub fn of_token(user_id: u64, sha256: [u8; 32]) -> Grant {
+        Grant { user_id, issuer_id: user_id, credential: Credential::Token { user_id, sha256 } }
+    }
+}
+
 /// The HTTP server that redeems the codes.
 #[derive(Debug)]
 pub struct Endpoint {

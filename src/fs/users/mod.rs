@@ -9,7 +9,8 @@ use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_state::{
-    Command, ObjectKind, Permission, QuotaChanges, QuotaResource, Role, State, User, UserId, VmId,
+    Command, ExternalId, ExternalVerb, ObjectKind, Permission, QuotaChanges, QuotaResource, Role, State, User, UserId,
+    VmId,
 };
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, size, time::rfc3339};
@@ -133,6 +134,26 @@ static VERBS: &[Verb] = &[
         }),
     },
     Verb {
+        name: "bind",
+        attributes: &["issuer", "subject"],
+        help: "let the account subject=ID of the OpenID provider issuer=URL log in as this user",
+        action: VerbAction::Command(|request, attributes| {
+            let (Some(issuer), Some(subject)) = (attributes.text("issuer"), attributes.text("subject")) else {
+                return Err(Refusal::invalid("invalid bind: give issuer= and subject=, which a refused login shows"));
+            };
+            let id = Some(ExternalId { issuer: issuer.to_owned(), subject: subject.to_owned() });
+            Ok(Command::External(ExternalVerb::Bind { user: user(request)?.name.clone(), id }))
+        }),
+    },
+    Verb {
+        name: "unbind",
+        attributes: &[],
+        help: "remove the binding to an OpenID account, and end its logins",
+        action: VerbAction::Command(|request, _| {
+            Ok(Command::External(ExternalVerb::Bind { user: user(request)?.name.clone(), id: None }))
+        }),
+    },
+    Verb {
         name: "delete",
         attributes: &[],
         help: "delete the user, their secrets, hooks and connections; other objects pass to the next user of this name",
@@ -204,6 +225,8 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("uid", user.uid)
         .optional_line("within", within(request.state, &user.name))
         .optional_line("revoked", revoked)
+        .optional_line("issuer", user.external.as_ref().map(|id| &id.issuer))
+        .optional_line("subject", user.external.as_ref().map(|id| &id.subject))
         .line("changed", rfc3339(user.changed.millis()));
     let usage = request.state.usage_of(&user.name);
     for resource in QuotaResource::ALL {
@@ -233,6 +256,8 @@ fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
         "uid": user.uid,
         "within": access.within,
         "revoked": access.revoked,
+        "issuer": user.external.as_ref().map(|id| &id.issuer),
+        "subject": user.external.as_ref().map(|id| &id.subject),
         "changed": rfc3339(user.changed.millis()),
         "usage": used,
         "quota": limits,

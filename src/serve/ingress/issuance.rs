@@ -3,14 +3,12 @@
 use super::acme;
 use super::certificates::{Certificates, store};
 use blixard_cluster::ca;
-use blixard_engine::Engine;
-use blixard_engine_agent::{report, until};
-use blixard_engine_state::ingress::{Certificate, IngressReport, Issuer};
-use blixard_engine_state::{Command, ObjectKind};
+use blixard_engine_agent::until;
+use blixard_engine_state::ObjectKind;
+use blixard_engine_state::ingress::{Certificate, Issuer};
 use blixard_util::blocking;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

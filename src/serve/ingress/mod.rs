@@ -65,7 +65,9 @@ pub(super) fn start(
         supplied: certificates.supplied_names(),
         dashboard: config.http.name.clone().zip(server.sessions().logins().endpoint().map(|endpoint| endpoint.port)),
     };
-    listener.supplied.extend(config.http.certificate.as_ref().and(config.http.name.clone()));
+    if config.http.certificate.is_some() || config.http.proxy_port.is_some() {
+        listener.supplied.extend(config.http.name.clone());
+    }
     for address in config.ingress.listen.into_iter().chain(config.ingress.redirect) {
         let failed = |error| ServeError::Failed(format!("cannot listen on {address} for [ingress]: {error}"));
         let (socket, port) = listen(address).map_err(failed)?;

@@ -28,7 +28,7 @@ impl Fixture {
     }
 
     pub async fn on(cluster: Cluster, limits: Limits) -> Fixture {
-        let options = ServerOptions { tls: None, sessions: cluster.server.sessions().clone(), limits };
+        let options = ServerOptions { sessions: cluster.server.sessions().clone(), limits, ..Default::default() };
         let tree = cluster.server.clone();
         let server = Server::bind(Arc::new(tree.clone()), "127.0.0.1:0".parse().unwrap(), options).await.unwrap();
         let address = server.url().unwrap().replace("http://", "");

@@ -17,6 +17,7 @@ mod metrics;
 mod privacy;
 mod quotas;
 mod schema;
+mod sign_on;
 mod snapshots;
 mod spellings;
 mod streams;

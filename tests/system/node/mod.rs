@@ -38,6 +38,7 @@ mod reference;
 mod releases;
 mod remote_mount;
 mod secure_node;
+mod sign_on;
 mod simulated;
 mod snapshot_command;
 mod standalone;

@@ -445,6 +445,7 @@ pub enum Command {
         session: crate::vm::session::Session,
     },
     Ingress(crate::ingress::IngressReport),
+    External(crate::ExternalVerb),
 }
 
 impl Command {
@@ -474,6 +475,7 @@ impl Command {
                 | Command::ImageForget { .. }
                 | Command::PoolDelete { .. }
                 | Command::UserDelete { .. }
+                | Command::External(crate::ExternalVerb::Bind { id: None, .. })
                 | Command::CertificateRevoke { .. }
                 | Command::Token { verb: super::TokenVerb::Revoke { .. } | super::TokenVerb::RevokeOwn { .. }, .. }
         ) || matches!(self, Command::Tofu { verb, .. } if verb.frees_resources())

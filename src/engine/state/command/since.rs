@@ -48,6 +48,7 @@ impl Command {
             )
             | Command::NodeClock(_)
             | Command::Ingress(_)
+            | Command::External(_)
             | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => RULES_VOLUME_LIFECYCLE,
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()

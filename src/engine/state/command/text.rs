@@ -125,6 +125,7 @@ impl fmt::Display for Command {
                 unquoted_attr(f, "within", within.as_deref().map(vm_paths))?;
                 write!(f, "{quota}")
             }
+            Command::External(verb) => write!(f, "{verb}"),
             Command::UserDelete { name } => write!(f, "users/{} delete", quote(name)),
             Command::CertificateRevoke { name, serial } => {
                 write!(f, "users/{} revoke cert={}", quote(name), quote(serial))

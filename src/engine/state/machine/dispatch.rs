@@ -43,6 +43,7 @@ use crate::secret::keys::{KeyVerb, key_verb};
 use crate::settings::set_settings;
 use crate::storage::apply::storage_verb;
 use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
+use crate::user::external::{self, ExternalVerb};
 use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
@@ -177,6 +178,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::UserChange { .. }
         | Command::UserDelete { .. }
         | Command::Token { .. }
+        | Command::External(ExternalVerb::Bind { .. })
         | Command::CertificateRevoke { .. } => administer("users"),
         Command::Storage { verb: StorageVerb::Probed { .. } | StorageVerb::Measured(_), .. }
         | Command::Plan { verb: PlanVerb::Due { .. } | PlanVerb::Report { .. }, .. } => tx.require_agent(),
@@ -197,6 +199,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeHealth { .. }
         | Command::NodeClock(_)
         | Command::Ingress(_)
+        | Command::External(ExternalVerb::LogIn(_) | ExternalVerb::EndLogins(_))
         | Command::NodePlatform(_)
         | Command::NodeAdapters { .. }
         | Command::LeaseRenew { .. }
@@ -334,6 +337,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
             Ok(users.set_quota(tx.cx, name, quota, reply))
         }
         Command::Token { user, verb } => users.token_verb(tx.cx, user, verb),
+        Command::External(verb) => external::apply(tx.state, tx.cx, verb),
         Command::UserDelete { name } => {
             let reply = users.delete(tx.cx, name)?;
             delete_secrets_of(tx, name)?;

@@ -1,8 +1,10 @@
 //! Access restrictions of users: confinement to a set of VMs, and revoked certificates.
 
+use super::token::{is_login_serial, login_serial};
 use crate::{HookId, ImageId, JobId, OperationId, SecretId, Users, VmId, VolumeId, WorkspaceId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::hex;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
@@ -69,11 +71,17 @@ impl Users {
 
     /// Checks that a certificate signed by the cluster's CA may log in as this user. Fails with EACCES and the reason.
     pub fn check_certificate(&self, name: &str, serial: &str, issued_ms: u64) -> Result<(), Refusal> {
-        let (access, known, name) = (self.access.get(name), self.all.contains_key(name), shown(name));
-        if !known {
+        let (access, user, name) = (self.access.get(name), self.all.get(name), shown(name));
+        let Some(user) = user else {
             let message =
                 format!("no permission: there is no user '{name}'; an admin can create one by writing to users/new");
             return Err(Refusal::denied(message));
+        };
+        let is_of_login = is_login_serial(serial);
+        if is_of_login && !user.tokens.iter().any(|token| hex(login_serial(&token.sha256)) == serial) {
+            return Err(Refusal::denied(format!(
+                "no permission: the login of '{name}' has ended; run 'blixard login'"
+            )));
         }
         let Some(access) = access else { return Ok(()) };
         if access.revoked.iter().any(|revoked| revoked == serial) {
@@ -81,7 +89,7 @@ impl Users {
                 "no permission: the certificate {serial} of user '{name}' is revoked"
             )));
         }
-        if issued_ms < access.issued_from.millis() {
+        if !is_of_login && issued_ms < access.issued_from.millis() {
             return Err(Refusal::denied(format!(
                 "no permission: the certificate {serial} was issued for an earlier user '{name}', who was deleted; \
                  issue a new one"

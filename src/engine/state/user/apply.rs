@@ -62,9 +62,9 @@ impl Users {
         }
         let id = existing.as_ref().map_or(UserId(self.last_id + 1), |u| u.id);
         self.last_id = self.last_id.max(id.0);
-        let (quota, tokens) = existing.as_ref().map(|u| (u.quota.clone(), u.tokens.clone())).unwrap_or_default();
-        let user =
-            User { id, name: user_name.to_owned(), role, uid, changed: cx.now, changed_seq: cx.seq, quota, tokens };
+        let (quota, tokens, external) = existing.clone().map(|u| (u.quota, u.tokens, u.external)).unwrap_or_default();
+        let name = user_name.to_owned();
+        let user = User { id, name, role, uid, changed: cx.now, changed_seq: cx.seq, quota, tokens, external };
         let user = self.without_orphaned_tokens(user);
         self.all.insert(user_name.to_owned(), user);
         self.ids.insert(id, user_name.to_owned());
@@ -197,8 +197,7 @@ impl Users {
         }
         access.revoked.push(serial.to_owned());
         self.store_access(name, access)?;
-        self.all.insert(name.to_owned(), self.without_orphaned_tokens(user));
-        self.touch(cx, name);
+        self.store_tokens(cx, user);
         Ok(Reply::Done)
     }
 

@@ -1,5 +1,7 @@
 //! Invariants of users and their access records.
 
+use std::collections::BTreeSet;
+
 use super::access::{ACCESS_RECORDS_MAX, CONFINED_VMS_MAX, REVOKED_MAX};
 use super::token::TOKENS_MAX;
 use crate::support::check::check_all;
@@ -22,9 +24,11 @@ pub(crate) fn check_users(state: &State) -> Result<(), String> {
 pub(crate) fn check_user_indexes(users: &Users) -> Result<(), String> {
     let ids: OrdMap<UserId, String> = users.iter().map(|user| (user.id, user.name.clone())).collect();
     let uids: OrdMap<u32, String> = users.iter().filter_map(|user| Some((user.uid?, user.name.clone()))).collect();
+    let bound = Vec::from_iter(users.iter().filter_map(|user| user.external.as_ref()));
     let with_uid = users.iter().filter(|user| user.uid.is_some()).count();
     let invariants = [
         (uids.len() == with_uid && ids.len() == users.all.len(), "user ids and uids are unique"),
+        (BTreeSet::from_iter(&bound).len() == bound.len(), "an external account has at most one user"),
         (ids == users.ids && uids == users.uids, "the indexes of users match"),
     ];
     check_all(&invariants, || "users".to_owned())

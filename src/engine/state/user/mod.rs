@@ -2,6 +2,7 @@
 
 pub mod access;
 mod apply;
+pub mod external;
 pub(super) mod invariants;
 pub mod names;
 pub(super) mod quota;
@@ -65,6 +66,9 @@ pub struct User {
     /// Oldest first.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub tokens: Vec<token::Token>,
+    /// The account at an OpenID provider that logs in as this user.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub external: Option<external::ExternalId>,
 }
 
 impl State {

@@ -17,6 +17,8 @@ const VALID_MS: RangeInclusive<u64> = 1_000..=3_650 * 24 * 3_600_000;
 const COMMENT_BYTES_MAX: usize = 128;
 /// The part of a token's hash that is its id.
 const ID_BYTES: usize = 6;
+/// The serial numbers of other certificates have at most 16 bytes.
+const LOGIN_SERIAL_BYTES: usize = 18;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
@@ -35,7 +37,13 @@ pub struct Token {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Issuer {
     Uid(u32),
-    Certificate { serial: String, issued_ms: u64, expires_ms: u64 },
+    Certificate {
+        serial: String,
+        issued_ms: u64,
+        expires_ms: u64,
+    },
+    /// The token stands for a login through an OpenID provider.
+    Provider,
 }
 
 impl Token {
@@ -44,9 +52,23 @@ impl Token {
         id_of(&self.sha256)
     }
 
+    pub fn is_login(&self) -> bool {
+        self.issuer == Some(Issuer::Provider)
+    }
+
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms)
     }
+}
+
+/// The serial number of the certificate that lasts as long as the login with this hash.
+pub fn login_serial(sha256: &[u8; 32]) -> Vec<u8> {
+    // A certificate would drop a leading zero.
+    [&[1], sha256.split_at(LOGIN_SERIAL_BYTES - 1).0].concat()
+}
+
+pub fn is_login_serial(hexadecimal: &str) -> bool {
+    hexadecimal.len() == 2 * LOGIN_SERIAL_BYTES && hexadecimal.starts_with("01")
 }
 
 fn id_of(sha256: &[u8; 32]) -> String {
@@ -136,14 +158,22 @@ impl Users {
             }
             TokenVerb::Revoke { id } | TokenVerb::RevokeOwn { id } => user.remove_token(id)?,
         }
-        self.all.insert(name.to_owned(), user);
-        self.touch(cx, name);
+        self.store_tokens(cx, user);
         Ok(Reply::Done)
+    }
+
+    /// Stores a user whose tokens have changed. A login that has ended takes along its certificate's tokens.
+    pub(super) fn store_tokens(&mut self, cx: &mut Context, user: User) {
+        let name = user.name.clone();
+        self.all.insert(name.clone(), user.clone());
+        self.all.insert(name.clone(), self.without_orphaned_tokens(user));
+        self.touch(cx, &name);
     }
 
     /// Checks that the credential is still the user's, and returns when it expires.
     fn check_issuer(&self, user: &User, issuer: &Issuer) -> Result<u64, Refusal> {
         match issuer {
+            Issuer::Provider => Ok(u64::MAX),
             Issuer::Uid(uid) if user.uid == Some(*uid) => Ok(u64::MAX),
             Issuer::Uid(uid) => Err(Refusal::denied(format!("no permission: uid {uid} is not user '{}'", user.name))),
             Issuer::Certificate { serial, issued_ms, expires_ms } => {
@@ -170,7 +200,7 @@ impl Users {
 
 impl User {
     /// Also drops the expired tokens, so that they do not count towards the limit.
-    fn add_token(&mut self, token: Token) -> Result<(), Refusal> {
+    pub(super) fn add_token(&mut self, token: Token) -> Result<(), Refusal> {
         self.tokens.retain(|other| !other.is_expired(token.issued_ms));
         let (name, id) = (&self.name, token.id());
         if self.tokens.iter().any(|other| other.id() == id) {

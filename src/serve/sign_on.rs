@@ -1,0 +1,141 @@
+//! Single sign-on: turns an account at the OpenID provider into a user, a role and a login.
+
+use async_trait::async_trait;
+use blixard_cluster::ca::SigningRequest;
+use blixard_config::{Config, OidcConfig};
+use blixard_engine::Engine;
+use blixard_engine_state::user::token::login_serial;
+use blixard_engine_state::{Command, ExternalId, ExternalLogin, ExternalVerb, NodeRole, Principal, Role, User};
+use blixard_fs_http::{Answer, Provider};
+use blixard_fs_tree::logins::{self, Grant};
+use blixard_oidc::{Account, Flow, OidcError};
+use blixard_text::attrs::shown;
+use blixard_text::{Code, Refusal};
+use blixard_util::{blocking, token};
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// Anyone can start a login, and must not make this node flood the provider.
+const REQUESTS_MAX: usize = 4;
+/// For the wait and all requests of one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+struct SignOn {
+    config: OidcConfig,
+    data_dir: PathBuf,
+    engine: Engine,
+    requests: Semaphore,
+}
+
+pub(super) fn provider(config: &Config, engine: &Engine) -> Option<Arc<dyn Provider>> {
+    config.oidc.issuer.as_ref()?;
+    Some(Arc::new(SignOn {
+        config: config.oidc.clone(),
+        data_dir: config.data_dir.clone(),
+        engine: engine.clone(),
+        requests: Semaphore::new(REQUESTS_MAX),
+    }))
+}
+
+#[async_trait]
+impl Provider for SignOn {
+    fn issuer(&self) -> String {
+        self.config.issuer.clone().unwrap_or_default()
+    }
+
+    async fn authorization_url(&self, redirect_url: &str, secret: &str) -> Result<String, Refusal> {
+        self.ask(Flow { config: &self.config, redirect_url, secret }.authorization_url()).await
+    }
+
+    async fn log_in(&self, redirect_url: &str, answer: &Answer) -> Result<Grant, Refusal> {
+        let (user, sha256) = self.admit(self.redeem(redirect_url, answer).await?).await?;
+        Ok(Grant::of_token(user.id.0, sha256))
+    }
+
+    async fn certify(&self, redirect_url: &str, answer: &Answer, request: &str) -> Result<String, Refusal> {
+        let account = self.redeem(redirect_url, answer).await?;
+        let nodes = self.voters()?;
+        let (data_dir, request) = (self.data_dir.clone(), request.to_owned());
+        let request = blocking::run(move || SigningRequest::parse(&data_dir, &[], &request));
+        let request = request.await.map_err(Refusal::fault)?.map_err(|error| Refusal::invalid(error.to_string()))?;
+        let (user, sha256) = self.admit(account).await?;
+        let lifetime = Duration::from_millis(self.config.lifetime_ms);
+        match request.sign_login(&user.name, &login_serial(&sha256), lifetime) {
+            Ok(certificates) => Ok(format!("{nodes}\n{certificates}")),
+            Err(error) => Err(Refusal::fault(error.to_string())),
+        }
+    }
+}
+
+impl SignOn {
+    async fn ask<T>(&self, step: impl Future<Output = Result<T, OidcError>>) -> Result<T, Refusal> {
+        let limited = async {
+            let _permit = self.requests.acquire().await;
+            step.await
+        };
+        match timeout(STEP_TIMEOUT, limited).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error @ (OidcError::State | OidcError::Exchange(_) | OidcError::IdToken(_)))) => {
+                Err(Refusal::denied(format!("no permission: {error}")))
+            }
+            Ok(Err(error)) => Err(Refusal::new(Code::HostDown, error.to_string())),
+            Err(_elapsed) => Err(Refusal::again("the provider is busy; try again")),
+        }
+    }
+
+    async fn redeem(&self, redirect_url: &str, answer: &Answer) -> Result<Account, Refusal> {
+        let flow = Flow { config: &self.config, redirect_url, secret: &answer.secret };
+        self.ask(flow.redeem(&answer.state, &answer.code)).await
+    }
+
+    /// Returns the user, and the hash of the new login.
+    async fn admit(&self, Account { issuer, subject, name, groups }: Account) -> Result<(User, [u8; 32]), Refusal> {
+        let id = ExternalId { issuer, subject };
+        let Some(role) = self.role_of(groups.as_deref().unwrap_or_default()) else {
+            if self.engine.state().users.bound_to(&id).is_some() {
+                self.submit(ExternalVerb::EndLogins(id)).await?;
+            }
+            let found = match groups {
+                Some(groups) => format!("yours are '{}'", shown(&groups.join(", "))),
+                None => format!("the provider has sent no claim '{}'", self.config.groups_claim),
+            };
+            return Err(Refusal::denied(format!("no permission: you are in no group that has a role here; {found}")));
+        };
+        let (_unused, sha256) = token::generate(0)?;
+        let name = name.unwrap_or_default();
+        let login = ExternalLogin { id: id.clone(), name, role, sha256, valid_ms: self.config.lifetime_ms };
+        self.submit(ExternalVerb::LogIn(login)).await?;
+        let user = self.engine.state().users.bound_to(&id).cloned().ok_or_else(logins::ended)?;
+        Ok((user, sha256))
+    }
+
+    fn role_of(&self, groups: &[String]) -> Option<Role> {
+        let OidcConfig { admins, operators, viewers, .. } = &self.config;
+        for (role, named) in [(Role::Admin, admins), (Role::Operator, operators), (Role::Viewer, viewers)] {
+            if groups.iter().any(|group| named.contains(group)) {
+                return Some(role);
+            }
+        }
+        None
+    }
+
+    async fn submit(&self, verb: ExternalVerb) -> Result<(), Refusal> {
+        self.engine.submit(Principal::Agent, vec![Command::External(verb)]).await.map(drop)
+    }
+
+    /// Their dial strings.
+    fn voters(&self) -> Result<String, Refusal> {
+        let state = self.engine.state();
+        let voters = state.nodes.iter().filter(|node| node.role == NodeRole::Voter && !node.address.is_empty());
+        let dials = Vec::from_iter(voters.map(|node| format!("tls!{}", node.address)));
+        if dials.is_empty() {
+            let message = "not supported: no node has an --advertise address, to which the command line could connect";
+            return Err(Refusal::new(Code::Unsupported, message));
+        }
+        Ok(dials.join(","))
+    }
+}
