@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cli::guest_access::share", &["cli", "client", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
     ("cli::kind", &["client", "fs::reference"]),
+    ("cli::login", &["cli", "cluster::ca", "ninep"]),
     ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
     (
         "backup",
@@ -51,7 +52,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
-    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority"]),
+    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority", "serve::ingress::acme"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),

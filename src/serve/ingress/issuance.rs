@@ -1,15 +1,14 @@
 //! The leader orders the certificates that the cluster's names need, one at a time, and renews them.
 
-use super::{Certificates, acme};
+use super::acme;
+use super::certificates::{Certificates, store};
 use blixard_cluster::ca;
-use blixard_engine::Engine;
-use blixard_engine_agent::{report, until};
-use blixard_engine_state::ingress::{Certificate, IngressReport, Issuer};
-use blixard_engine_state::{Command, ObjectKind};
+use blixard_engine_agent::until;
+use blixard_engine_state::ObjectKind;
+use blixard_engine_state::ingress::{Certificate, Issuer};
 use blixard_util::blocking;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -90,9 +89,4 @@ async fn order(
         }
     };
     Ok(Certificate { issued: Some(certificates.seal(name, issuer, pem).await?), ..Certificate::default() })
-}
-
-pub(super) async fn store(engine: &Engine, name: &str, record: Option<Certificate>) -> io::Result<()> {
-    let command = Command::Ingress(IngressReport::Certificate { name: name.to_owned(), record: record.map(Arc::new) });
-    report(engine, &[command]).await.map_err(io::Error::other)
 }

@@ -18,6 +18,7 @@ mod privacy;
 mod quotas;
 mod schema;
 mod select;
+mod sign_on;
 mod snapshots;
 mod spellings;
 mod streams;
