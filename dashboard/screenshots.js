@@ -2,6 +2,7 @@
 // the manual. tests/tools/screenshots starts the cluster and runs this.
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { field, press, visit } from "./test/page.js";
 import { blixard, launchBrowser } from "./test/support.js";
 
 const VMS = { "web-1": "alpha", "web-2": "beta", db: "gamma", cache: "alpha", runner: "beta" };
@@ -23,6 +24,7 @@ const SETTLE_MS = 2000;
 const SHOTS = /** @type {const} */ ([
   { name: "overview", path: "overview", colorScheme: "dark", awaited: "canvas" },
   { name: "vm", path: "vms/1", colorScheme: "light", awaited: "canvas" },
+  { name: "new-vm", path: "vms", colorScheme: "dark", awaited: "tbody tr" },
   { name: "jobs", path: "jobs", colorScheme: "light", awaited: ".track i" },
 ]);
 
@@ -32,6 +34,7 @@ function startVms() {
     blixard("write", `vms/${name}/ctl`, "start");
   }
   blixard("new", "vms", "name=staging", "image=tiny");
+  blixard("set", "web-1", "tags=prod", "publish=8080:80", "note=The front end of the shop.");
   blixard("cat", "vms/web-1/ready");
   blixard("exec", "web-1", "--", "setsid", "sh", "-c", GUEST_LOAD);
 }
@@ -46,6 +49,13 @@ async function runJobs(until) {
   }
 }
 
+/** @param {import("playwright-core").Page} page */
+async function fillInNewVm(page) {
+  await press(page, "New VM");
+  await field(page, "image").selectOption("debian-13");
+  await field(page, "name").fill("wiki");
+}
+
 const [directory, minutes] = process.argv.slice(2);
 const end = Date.now() + Number(minutes) * 60_000;
 startVms();
@@ -58,8 +68,9 @@ try {
     const page = await browser.newPage({ viewport: { width: 1440, height: 880 }, deviceScaleFactor: 1.5, colorScheme });
     await page.goto(blixard("dashboard"));
     await page.locator(".frame").waitFor();
-    await page.goto(new URL(`#/${path}`, page.url()).href);
+    await visit(page, path);
     await page.locator(awaited).first().waitFor();
+    if (name === "new-vm") await fillInNewVm(page);
     await sleep(SETTLE_MS);
     await page.screenshot({ path: `${directory}/${name}.png` });
     await page.close();

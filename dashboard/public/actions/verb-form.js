@@ -40,6 +40,7 @@ export async function openVerbForm(tables, { kind, object, name, status }, actio
   const isFolded = current && !only;
   let fields = offeredFields(only ? pick(action.fields, only) : action.fields);
   if (kind === "vms" && current) fields = await fittingImage(fields, status.image);
+  if (!current) fields = fields.map(withFlagOff);
 
   openDialog(FormDialog, {
     title: `${label}: ${name}`,
@@ -63,6 +64,9 @@ export async function openVerbForm(tables, { kind, object, name, status }, actio
     },
   });
 }
+
+/** Unlike an attribute, the flag of a verb is off unless it is given. @param {Field} field */
+const withFlagOff = (field) => (field.form === "yes|no" ? { ...field, default: "no" } : field);
 
 /**
  * The values that `set` can change. Only VMs and nodes have a `spec`.

@@ -17,8 +17,8 @@ mod guest {
         let images = images.to_str().unwrap();
         let node = Node::with_args(&["--hypervisor", "qemu", "--images", images, "--http", "127.0.0.1:0"]);
         let dashboard = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
-        let output =
-            node.shell_with("sh", r#"cd "$DASHBOARD" && node test/browser.js 2>&1"#, &[("DASHBOARD", dashboard)]);
+        let line = r#"export MOUNT="$PWD" && cd "$DASHBOARD" && node test/browser.js 2>&1"#;
+        let output = node.shell_with("sh", line, &[("DASHBOARD", dashboard)]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     }
 }
