@@ -5,7 +5,7 @@ import { transferProgress } from "../ui/gauges.js";
 import { notice } from "../ui/layout.js";
 import { closeDialog } from "../ui/overlays.js";
 import { ShellLine } from "../ui/shell-line.js";
-import { useEffect, useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
+import { useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { assignmentsOf, pick } from "./assignments.js";
 import { fieldView } from "./field.js";
@@ -45,7 +45,7 @@ export function FormDialog(props) {
     closeDialog();
   };
   useLayoutEffect(() => dialog.current?.showModal(), []);
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (!running) addEventListener("hashchange", close);
     return () => removeEventListener("hashchange", close);
   }, [running]);

@@ -15,7 +15,7 @@ const READ_VOLUME = "echo has-$(head -c 5 /dev/vdb)";
  */
 async function runInShell(page, command, output) {
   await openTab(page, "Shell");
-  await see(page, ".xterm.focus", "#");
+  await page.locator(".xterm", { has: page.locator(".xterm-rows", { hasText: "#" }) }).click();
   await page.keyboard.type(`${command}\n`);
   await see(page, ".xterm-rows", output);
 }

@@ -57,8 +57,8 @@ export async function createFromCatalogue(page) {
   await fill(page, { name: "fresh", memory: "64M", disk: "" });
   await see(page, "dialog code", "blixard image import blank && blixard launch blank fresh");
   await submit(page, "Launch");
-  await see(page, ".page-header .badge", "running");
-  blixard("kill", "fresh");
+  await see(page, ".notice", "no bootable device");
+  blixard("stop", "fresh");
   mirror.close();
 }
 
