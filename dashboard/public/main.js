@@ -54,7 +54,7 @@ async function start() {
   } catch (error) {
     return h(commandLineRequest() ? CommandLinePage : LoginPage, { reason: messageOf(error) });
   }
-  if (commandLineRequest()) return h(CommandLinePage, {});
+  if (commandLineRequest()) return h(CommandLinePage, null);
   if (location.hash.startsWith("#visit=")) return returnToName(new URLSearchParams(location.hash.slice(1)));
   const loginError = await redeemLoginCode();
   try {

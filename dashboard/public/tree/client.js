@@ -53,7 +53,7 @@ export const read = (path, timeoutMs) => request("GET", `/tree/${encodePath(path
  */
 export const readAvailable = (path, seek) => request(seek ? "POST" : "GET", `/tree/${encodePath(path)}?nonblock`, seek);
 
-/** Writes one line, and returns the file's reply. @param {Pick<Command, "path" | "line">} command */
+/** Writes one line, and returns the file's reply. @param {Command | Omit<Command, "shell">} command */
 export const execute = ({ path, line }) => request("POST", `/tree/${encodePath(path)}`, `${line}\n`);
 
 /** @param {string} secret a login code or a token */

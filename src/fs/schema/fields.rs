@@ -100,6 +100,8 @@ const IMAGES: &[Field] = &[field("new", "catalogue").one_of("catalogue")];
 
 const USERS: &[Field] = &[
     field("new set", "role").form("viewer|operator|admin"),
+    field("bind", "issuer").form("URL").help("the OpenID provider").required(),
+    field("bind", "subject").form("ID").help("the account there, which a refused login shows").required(),
     field("revoke", "cert").form("SERIAL").help("the certificate's serial number").required(),
 ];
 

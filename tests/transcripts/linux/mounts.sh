@@ -8,7 +8,7 @@ $ mkdir /n/part && 9mount -u -a "vms/$id" "tcp!10.0.2.2!$port" /n/part && cd /n/
 defined
 .
 ..
-console
+awake
 $ cd .. && ls | sort && cd / && echo delete > /n/part/ctl && cat /n/part/state
 9p2000
 9p2000.L
