@@ -74,6 +74,9 @@ pub(super) struct Manifest {
     /// The key of the plan that made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) plan: Option<String>,
+    /// A user has asked the plan for it between runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_extra: bool,
     /// Identifies the data that was read, so that the next backup can build on this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) version: Option<String>,

@@ -27,7 +27,7 @@ use super::restore::{RestoreVm, restore_selected};
 use super::retention::Retention;
 use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
 use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
-use super::verify::{list, verify, verify_cluster};
+use super::verify::{list, list_originals, verify, verify_cluster};
 use super::vm_json::VmJson;
 use super::{detached, mount, note, prune, read_if_exists};
 use blixard_client::failure::{Failure, at, explained};
@@ -93,6 +93,7 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
             let shows_specs = Object::read_lines(client, "me").await?.get("role") != "viewer";
             list(&store, &visible_backups(client, job, &store).await?, shows_specs)
         }
+        Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
         Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
         Action::Restore { backup, name, replace, attributes } => {
             let store = Store::open(dir);
@@ -102,15 +103,14 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
     }
 }
 
-/// Saves one VM with the rights of the user who asks. The plan's next run prunes that backup like its own.
+/// Saves one VM with the rights of the user who asks.
 async fn save_between_runs(client: &Client, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
     let vm = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await?;
     check_has_disks(client, &vm).await?;
     let store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
     let catalog = Catalog::read(&store, Inventory::default())?;
     let history = catalog.history(&Identity::Vm(vm.identity.clone().unwrap_or_default()));
-    let unpruned =
-        history.iter().filter(|saved| saved.plan.as_ref() == Some(&job.key) && saved.created_ms > last_run_ms);
+    let unpruned = history.iter().filter(|saved| saved.is_extra && saved.created_ms > last_run_ms);
     if unpruned.count() >= BETWEEN_RUNS_MAX {
         return Err(Failure::Vm(format!(
             "VM {id} has been saved {BETWEEN_RUNS_MAX} times since the plan's last successful run; wait for the next"

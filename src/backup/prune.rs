@@ -25,13 +25,15 @@ pub(super) fn expired(
     let mut needed = BTreeSet::new();
     let mut candidates = Vec::new();
     for history in catalog.histories.values() {
-        // A backup without a disk replaces none that has one.
-        for has_data in [false, true] {
+        // A backup without a disk replaces none that has one, and an extra one replaces none from a run.
+        for kind @ (_, is_extra) in [(false, false), (true, false), (false, true), (true, true)] {
             // One that is dated in the future would displace all later ones, so it stays and does not count.
-            let counted =
-                history.iter().filter(is_own).filter(|disk| disk.has_data == has_data && !disk.has_doubtful_rank());
+            let counted = history
+                .iter()
+                .filter(is_own)
+                .filter(|disk| (disk.has_data, disk.is_extra) == kind && !disk.has_doubtful_rank());
             let dated = Vec::from_iter(counted.map(|disk| (&disk.backup, disk.created_ms)));
-            let expired = retention.expired(&dated);
+            let expired = if is_extra { Retention::FOR_EXTRAS.expired(&dated) } else { retention.expired(&dated) };
             let kept =
                 Vec::from_iter(dated.iter().map(|(backup, _)| *backup).filter(|backup| !expired.contains(backup)));
             needed.extend(kept.iter().copied());

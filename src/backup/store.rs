@@ -57,7 +57,7 @@ impl Store {
         match locked {
             Ok(()) => Ok(Store { dir: dir.to_owned(), _lock: Some(lock), last_rank: Cell::default() }),
             Err(TryLockError::WouldBlock) => {
-                Err(Failure::Vm(format!("{} is busy: another backup is writing to it", dir.display())))
+                Err(Failure::Vm(format!("{} is busy: another backup is writing to it; try again later", dir.display())))
             }
             Err(TryLockError::Error(error)) => Err(file_error(&lock_path)(error)),
         }

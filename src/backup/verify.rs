@@ -46,6 +46,19 @@ pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Resul
     print(table.print().as_bytes())
 }
 
+/// Names can pass to other VMs and volumes, so this goes by identity.
+pub(super) fn list_originals(catalog: &Catalog) -> Result<(), Failure> {
+    let mut table = Table::new(&["backup", "path"]);
+    for disk in catalog.disks() {
+        if let Some(vm) = catalog.cluster.vms.get(&disk.identity) {
+            table.row([disk.name(), format!("vms/{}", vm.id)]);
+        } else if let Some(volume) = catalog.cluster.volumes.get(&disk.identity) {
+            table.row([disk.name(), format!("volumes/{}", volume.name)]);
+        }
+    }
+    print(table.print().as_bytes())
+}
+
 pub(super) fn check(store: &Store, catalog: &Catalog, which: Option<&str>) -> Result<(), Failure> {
     let backups = match which {
         None => store.backups()?,

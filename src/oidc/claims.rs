@@ -1,6 +1,6 @@
 //! What the provider says about a person.
 
-use blixard_text::name::NAME_BYTES_MAX;
+use blixard_text::name::{self, NAME_BYTES_MAX};
 use openidconnect::core::{CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm};
 use openidconnect::{AdditionalClaims, IdTokenClaims, UserInfoClaims};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,8 @@ impl Account {
     pub(super) fn complete(&mut self, claims: &impl Serialize, groups_claim: &str) {
         let claims = serde_json::to_value(claims).unwrap_or_default();
         if self.name.is_none() {
-            self.name = ["preferred_username", "email"].iter().find_map(|key| claims.get(key)?.as_str()).map(user_name);
+            let given = ["preferred_username", "email"].iter().filter_map(|key| claims.get(key)?.as_str());
+            self.name = given.map(user_name).find(|name| name::check(name).is_ok());
         }
         if self.groups.is_none() {
             self.groups = groups(&claims, groups_claim);

@@ -108,7 +108,13 @@ impl SignOn {
         let (_unused, sha256) = token::generate(0)?;
         let name = name.unwrap_or_default();
         let login = ExternalLogin { id: id.clone(), name, role, sha256, valid_ms: self.config.lifetime_ms };
-        self.submit(ExternalVerb::LogIn(login)).await?;
+        if let Err(refusal) = self.submit(ExternalVerb::LogIn(login)).await {
+            // The last admin keeps that role, but earlier logins must not.
+            if self.engine.state().users.bound_to(&id).is_some_and(|user| user.role > role) {
+                self.submit(ExternalVerb::EndLogins(id)).await?;
+            }
+            return Err(refusal);
+        }
         let user = self.engine.state().users.bound_to(&id).cloned().ok_or_else(logins::ended)?;
         Ok((user, sha256))
     }

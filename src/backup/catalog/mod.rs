@@ -28,6 +28,7 @@ pub(super) struct SavedDisk {
     pub(super) created_ms: u64,
     pub(super) rank: u64,
     pub(super) plan: Option<String>,
+    pub(super) is_extra: bool,
     has_order: bool,
     /// The identity of the backup's VM.
     vm: Option<String>,
@@ -47,6 +48,7 @@ impl SavedDisk {
             created_ms: manifest.created_ms(),
             rank: manifest.rank(),
             plan: manifest.plan.clone(),
+            is_extra: manifest.is_extra,
             has_order: manifest.order.is_some(),
             vm: manifest.identity.clone(),
             owner: manifest.owner.clone(),

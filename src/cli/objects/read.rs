@@ -1,12 +1,12 @@
 //! Finds, lists and shows objects.
 
+use crate::kind::Filter;
 use crate::kind::Kind;
 use crate::readable::{self, Rounder};
 use blixard_client::failure::{Failure, at};
 use blixard_client::json::{self, Object};
 use blixard_client::text::cat;
 use blixard_client::vm::parse_vm;
-use blixard_fs::Filter;
 use blixard_ninep::client::Client;
 use blixard_text::Refusal;
 use clap::Args;

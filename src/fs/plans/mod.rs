@@ -101,6 +101,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "the numbers of the VMs that it covers now, one per line",
     },
+    FileDef {
+        number: 9,
+        name: "originals",
+        content: FileContent::Stream(requests::open_originals, None),
+        readers: Readers::USERS,
+        help: "the VM or volume that each of your backups is of, if it still exists",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {

@@ -1,4 +1,4 @@
-//! `backups/NAME/list`, `save` and `restore`, which the node with the plan's directory answers.
+//! `backups/NAME/list`, `originals`, `save` and `restore`, which the node with the plan's directory answers.
 
 use super::render;
 use crate::core::handles::OpenContext;
@@ -50,6 +50,15 @@ struct Exchange {
 
 pub(super) fn open_list(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     open(request, mode, "list", Exchange { action: Some(Action::List), is_listing: true, ..Exchange::default() })
+}
+
+pub(super) fn open_originals(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    open(
+        request,
+        mode,
+        "originals",
+        Exchange { action: Some(Action::Originals), is_listing: true, ..Exchange::default() },
+    )
 }
 
 pub(super) fn open_save(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::reference::{AttributeDoc, KindDoc};
+use crate::kind_doc::KindDoc;
+use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_text::{Refusal, attrs::shown, duration, size, unknown, yes_no};
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use crate::access::open_quota::QuotaGuard;
 use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
-use crate::reference::{self, KindDoc};
+use crate::kind_doc::{self, KindDoc};
 use blixard_fs_tree::{Completion, Handle, OpenMode, QidPath, Tree};
 use blixard_text::{Attr, Refusal, attrs, unknown};
 use bytes::Bytes;
@@ -51,7 +51,7 @@ impl Handle for SelectHandle {
 
 impl SelectHandle {
     async fn select(&self, request: &[u8]) -> Result<String, Refusal> {
-        let (kind, mut filter) = parse(request)?;
+        let (kind, mut filter) = parse(kind_doc::all(self.open.server.layout()), request)?;
         let json = self.open_json(&kind)?;
         let mut selected = String::new();
         let mut unparsed: Vec<u8> = Vec::new();
@@ -83,7 +83,7 @@ impl SelectHandle {
     }
 }
 
-fn parse(request: &[u8]) -> Result<(KindDoc, Filter), Refusal> {
+fn parse(mut kinds: Vec<KindDoc>, request: &[u8]) -> Result<(KindDoc, Filter), Refusal> {
     if request.len() > LINE_BYTES_MAX {
         return Err(Refusal::invalid(format!("invalid line: the limit is {LINE_BYTES_MAX} bytes")));
     }
@@ -91,7 +91,6 @@ fn parse(request: &[u8]) -> Result<(KindDoc, Filter), Refusal> {
     let Some((directory, conditions)) = words.split_first() else {
         return Err(Refusal::invalid("invalid line: write a directory and conditions, such as: vms state=running"));
     };
-    let mut kinds = reference::kinds();
     let Some(index) = kinds.iter().position(|kind| kind.directory == *directory) else {
         return Err(unknown("directory", directory, &Vec::from_iter(kinds.iter().map(|kind| &*kind.directory))));
     };

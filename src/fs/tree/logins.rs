@@ -178,7 +178,7 @@ pub fn check_may_issue(credential: &Credential) -> Result<(), Refusal> {
 
 /// The error for a login that is no longer valid.
 pub fn ended() -> Refusal {
-    Refusal::denied("no permission: the login has ended; 'blixard dashboard' prints the URL of a new one")
+    Refusal::denied("no permission: the login has ended; log in again")
 }
 
 /// 256 random bits in hexadecimal.

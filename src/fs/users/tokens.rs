@@ -6,6 +6,7 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
+use blixard_engine_state::user::token::is_login_serial;
 use blixard_engine_state::user::token::{Issuer, Token};
 use blixard_engine_state::{Command, TokenVerb};
 use blixard_engine_state::{User, UserId};
@@ -92,6 +93,12 @@ impl TokensHandle {
         Ok((Command::Token { user: user.name.clone(), verb }, reply))
     }
 
+    /// An admin's everyday token must not outlast their place at the OpenID provider.
+    fn is_for_own_login(&self, user_id: u64) -> bool {
+        let Credential::Certificate { name, serial, .. } = &self.open.caller.credential else { return false };
+        is_login_serial(serial) && self.open.server.state().users.named(name).is_some_and(|user| user.id.0 == user_id)
+    }
+
     fn issue(&self, user_id: u64, attrs: &[Attr]) -> Result<(TokenVerb, String), Refusal> {
         logins::check_may_issue(&self.open.caller.credential)?;
         let attributes = Attributes::new(attrs, &["expires", "comment"], "issue")?;
@@ -105,7 +112,7 @@ impl TokensHandle {
             ));
         }
         let (token, sha256) = token::generate(user_id)?;
-        if !self.is_own {
+        if !self.is_own && !self.is_for_own_login(user_id) {
             return Ok((TokenVerb::Issue { sha256, comment, valid_ms: valid_ms.flatten() }, format!("{token}\n")));
         }
         let issuer = issuer(&self.open.caller.credential)?;

@@ -91,7 +91,9 @@ pub(crate) fn apply(state: &mut State, cx: &mut Context, verb: &ExternalVerb) ->
 fn log_in(state: &mut State, cx: &mut Context, login: &ExternalLogin) -> Result<Reply, Refusal> {
     let name = match state.users.bound_to(&login.id).cloned() {
         Some(user) => {
-            state.users.set(cx, &user.name, login.role, user.uid)?;
+            // An admin cannot be confined, and only an admin lifts a confinement.
+            let role = if state.is_confined(&user.name) { login.role.min(Role::Operator) } else { login.role };
+            state.users.set(cx, &user.name, role, user.uid)?;
             user.name
         }
         None => {
