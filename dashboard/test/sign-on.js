@@ -65,8 +65,8 @@ async function logInLaptop(page, ...flags) {
     await proceed(page);
     if (flags.includes("--paste")) done.child.stdin?.end(await page.getByLabel("Code").inputValue());
   }
-  assert.match((await done).stdout, /^logged in as ann until/);
-  assert.match(onLaptop("cat", "me"), /^user ann$/m);
+  assert.match((await done).stdout, /^logged in as ann2? until/);
+  assert.match(onLaptop("cat", "me"), /^user ann2?$/m);
 }
 
 async function refuseWrongAnswers() {
@@ -130,6 +130,10 @@ async function bindANamesakeAfterAKeyRotation() {
   await proceed(page);
   await isIn(page, "ann2", "admin");
   assert((await page.context().cookies()).some(({ name, secure }) => name === "__Host-blixard-443" && secure));
+  await logInLaptop(page);
+  onLaptop("token", "issue");
+  blixard("users", "unbind", "ann2");
+  assert.doesNotMatch(blixard("cat", "users/ann2/tokens"), /valid/);
 }
 
 async function logInWithoutTheProvider() {

@@ -40,6 +40,10 @@ fn parse_zone(name: &str) -> Result<TimeZone, Refusal> {
 }
 
 impl Retention {
+    /// For the backups that users ask a plan for between its runs.
+    pub(super) const FOR_EXTRAS: Retention =
+        Retention { last: 10, hourly: 0, daily: 0, weekly: 0, monthly: 0, yearly: 0, zone: TimeZone::UTC };
+
     /// The spec has its zone written out.
     pub(super) fn of(spec: &PlanSpec) -> Result<Retention, Refusal> {
         Ok(Retention {

@@ -101,6 +101,7 @@ pub(super) async fn save(
         instance_id: vm.instance_id,
         owner: Some(vm.owner),
         plan: plan.map(|plan| plan.key.to_owned()),
+        is_extra: plan.is_some_and(|plan| plan.name.is_none()),
         ..Manifest::default()
     };
     let mut saved =

@@ -1,7 +1,7 @@
 //! The kinds of object, as the tree's tables define them and as commands name them.
 
 use blixard_client::failure::Failure;
-pub(super) use blixard_fs::reference::{AttributeDoc, KindDoc as Kind, VerbDoc};
+pub(super) use blixard_fs::reference::{AttributeDoc, Filter, KindDoc as Kind, VerbDoc};
 use std::sync::LazyLock;
 
 pub(super) static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(blixard_fs::reference::kinds);

@@ -18,6 +18,7 @@ mod hooks;
 mod images;
 mod ipam;
 mod jobs;
+mod kind_doc;
 mod login;
 mod metrics;
 mod nodes;
@@ -39,7 +40,6 @@ mod volumes;
 pub use access::guest_view::GuestView;
 pub use access::visitors::Admission;
 pub use core::server::Server;
-pub use select::filter::Filter;
 
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_state::NodeId;

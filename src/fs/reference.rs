@@ -1,11 +1,10 @@
 //! A description of every file in the tree, taken from the tables. docs/reference.md is generated from it.
 
 use super::access::privacy::Clearance;
-use super::core::facts::KindFacts;
 use super::core::qid::kind;
-use super::core::table::KindTable;
 use super::core::table::{Directory, FileContent, FileDef};
-use super::core::verbs::Verb;
+pub use super::kind_doc::{KindDoc, VerbDoc};
+pub use super::select::filter::Filter;
 use super::{jobs, nodes, root, vms};
 pub use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Permission, State};
@@ -46,56 +45,8 @@ pub struct FileDoc {
     pub usage: Option<String>,
 }
 
-/// The description of a ctl file's verb.
-#[derive(Debug)]
-pub struct VerbDoc {
-    pub name: &'static str,
-    pub attributes: &'static [&'static str],
-    pub help: &'static str,
-}
-
-impl From<&Verb> for VerbDoc {
-    fn from(verb: &Verb) -> VerbDoc {
-        VerbDoc { name: verb.name, attributes: verb.attributes, help: verb.help }
-    }
-}
-
-/// A kind that has objects.
-pub struct KindDoc {
-    pub directory: String,
-    pub facts: &'static KindFacts,
-    /// Whether a name is only a link to a number.
-    pub is_numbered: bool,
-    pub has_new: bool,
-    pub has_wait: bool,
-    pub verbs: Vec<VerbDoc>,
-    table: &'static KindTable,
-}
-
-impl KindDoc {
-    /// Those of `new`.
-    pub fn attributes(&self) -> Vec<AttributeDoc> {
-        self.table.attributes()
-    }
-}
-
-impl std::fmt::Debug for KindDoc {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.directory)
-    }
-}
-
 pub fn kinds() -> Vec<KindDoc> {
-    let describe = |table: &'static KindTable| KindDoc {
-        directory: root::LAYOUT.path_of(table),
-        facts: &table.facts,
-        is_numbered: table.numbered,
-        has_new: table.clone_file().is_some(),
-        has_wait: table.object_files.iter().any(|file| file.name == "wait"),
-        verbs: table.verbs().map(VerbDoc::from).collect(),
-        table,
-    };
-    root::LAYOUT.kinds.iter().copied().filter(|kind| !kind.object_files.is_empty()).map(describe).collect()
+    crate::kind_doc::all(&root::LAYOUT)
 }
 
 /// Describes all files, in listing order.

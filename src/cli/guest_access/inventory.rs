@@ -2,12 +2,12 @@
 
 use super::DOMAIN;
 use super::ssh::{options, shell_line};
+use crate::kind::Filter;
 use crate::objects::read::bad_condition;
 use crate::vms::group::usable;
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::print;
-use blixard_fs::Filter;
 use blixard_ninep::client::Client;
 use clap::Args;
 use serde_json::{Map, Value, json};

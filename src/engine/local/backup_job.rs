@@ -27,6 +27,7 @@ pub enum Action {
     /// With the repository, once it has a copy.
     Verify(Result<Option<OffsiteAccess>, String>),
     List,
+    Originals,
     /// One VM, between runs.
     Save {
         vm: VmId,

@@ -186,7 +186,8 @@ impl Runner {
 
     /// Returns the text that the process has printed.
     async fn work(&self, plan: &Plan, user: &str, action: Action, run: Option<(Task, u64)>) -> Result<String, String> {
-        let limit_ms = if matches!(action, Action::List) { LIST_TIMEOUT_MS } else { plan.spec.timeout_ms };
+        let limit_ms =
+            if matches!(action, Action::List | Action::Originals) { LIST_TIMEOUT_MS } else { plan.spec.timeout_ms };
         let job = BackupJob {
             plan: plan.name.to_string(),
             key: plan.key(),

@@ -55,6 +55,10 @@ $ as bob backup db nightly --plan 2>/dev/null || echo refused
 refused
 $ saved=$(as ann backup db nightly --plan); as ann restore-vm --plan nightly --list | grep -c "^$saved "
 1
+$ grep -c "^$saved  *vms/$(readlink vms/db)$" backups/nightly/originals
+1
+$ for run in 1 2; do blixard plan run nightly; done; grep -c "^$saved " backups/nightly/list
+1
 
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly

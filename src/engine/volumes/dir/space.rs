@@ -40,7 +40,8 @@ pub(crate) async fn write_sparse(file: File, chunks: Chunks<'_>) -> Result<()> {
 
 async fn append_all(file: Arc<File>, mut chunks: Chunks<'_>) -> Result<()> {
     let mut writer = SparseWriter::new(file.clone(), RESERVE_BYTES);
-    while let Some(chunk) = chunks.try_next().await? {
+    let mut next = chunks.try_next().await;
+    while let Some(chunk) = next? {
         let is_sync_due = writer.size_bytes() % SYNC_INTERVAL_BYTES + chunk.len() as u64 >= SYNC_INTERVAL_BYTES;
         let to_sync = is_sync_due.then(|| file.clone());
         let append = move || {
@@ -48,7 +49,8 @@ async fn append_all(file: Arc<File>, mut chunks: Chunks<'_>) -> Result<()> {
             to_sync.map_or(Ok(()), |file| file.sync_data())?;
             Ok(writer)
         };
-        writer = off_thread(append).await?;
+        // The next chunk arrives meanwhile. If that fails, this write must still end before the file is emptied.
+        (writer, next) = tokio::try_join!(off_thread(append), async { Ok(chunks.try_next().await) })?;
     }
     off_thread(move || Ok(writer.finish().and_then(|_size| file.sync_all())?)).await
 }
