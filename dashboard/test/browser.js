@@ -33,6 +33,7 @@ const STEPS = [
   cluster.clearVlan,
   vms.createFromCatalogue,
   vms.attachVolumeAndUseTheScreen,
+  vms.drivesTakeOnlyIsos,
   cluster.runBackupPlan,
   operator.launchWithinQuota,
   operator.addVolume,

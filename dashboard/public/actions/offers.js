@@ -61,6 +61,7 @@ const CONDITIONS = {
     undrain: (node) => node.schedule !== "open",
     uncordon: () => false,
   },
+  users: { unbind: (user) => user.subject },
   queues: { pause: is("open"), resume: is("paused") },
 };
 

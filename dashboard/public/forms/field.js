@@ -47,7 +47,7 @@ export function fieldView(field, value, onChange, vm) {
   }
   const isMultiline = control === "text" || control === "list";
   return el(isMultiline ? ".field.wide" : ".field", { key: name },
-    el(".spread", label, el("small.muted", control === "line" ? field.range ?? field.form : field.form)),
+    el(".spread", label, el("small.muted", hintOf(field))),
     el(isMultiline ? "textarea" : "input", {
       ...common,
       placeholder: field.default ?? "",
@@ -58,6 +58,9 @@ export function fieldView(field, value, onChange, vm) {
     help,
   );
 }
+
+/** A form with punctuation shows a syntax, but one such as NAME only repeats the label. @param {Field} field */
+const hintOf = ({ form = "", range }) => (/[^A-Z]/.test(form) ? form : range);
 
 /** @param {string} value */
 const option = (value) => el("option", { value }, value);

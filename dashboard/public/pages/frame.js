@@ -2,19 +2,19 @@
 
 import { nodes, schema, vms } from "../live/cluster.js";
 import { clusterStatus, isConnected, me } from "../live/connection.js";
-import { Resource } from "../live/resource.js";
 import { useStore } from "../live/store.js";
 import { logOut, messageOf } from "../tree/client.js";
 import { el } from "../ui/element.js";
 import { count } from "../ui/format.js";
 import { icon } from "../ui/icons.js";
-import { notice, whenLoaded } from "../ui/layout.js";
+import { notice } from "../ui/layout.js";
 import { Overlays } from "../ui/overlays.js";
 import { condition, dot } from "../ui/states.js";
 import { toggleTheme } from "../ui/theme.js";
 import { useEffect, useLayoutEffect, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { OverviewPage } from "./overview/overview.js";
+import { page } from "./routes.js";
 
 const SECTIONS = {
   overview: "Overview",
@@ -40,16 +40,6 @@ function currentRoute() {
   return isVisible(route[0]) ? route : ["vms"];
 }
 
-/** The overview is the first screen, so it does not wait for the modules of the other pages. */
-const routes = new Resource(() => import("./routes.js").catch(() => {
-  throw new Error("This page could not be loaded. Reload it when the node is reachable.");
-}));
-
-/** @param {{route: string[]}} props */
-function LazyPage({ route }) {
-  return whenLoaded(useStore(routes), ({ page }) => page(route));
-}
-
 export function Frame() {
   const [route, setRoute] = useState(currentRoute);
   const [section, id] = route;
@@ -73,7 +63,7 @@ export function Frame() {
     h(Sidebar, { current: section === "nodes" ? `nodes/${id}` : section }),
     el("main.stack", { tabIndex: -1 },
       el(".banner", notice(outage(useStore(isConnected), status))),
-      section === "overview" ? h(OverviewPage, {}) : h(LazyPage, { route }),
+      page(route) ?? h(OverviewPage, {}),
     ),
     h(Overlays, {}),
   );

@@ -1,34 +1,40 @@
-// Chooses the page for a route.
+// Chooses the page for a route. A page's modules are loaded when it is first shown, so none waits for the others'.
 
+import { useResource } from "../live/resource.js";
+import { whenLoaded } from "../ui/layout.js";
 import { h } from "../vendor/preact.js";
-import { AuditPage } from "./audit.js";
-import { PlanPage, PlansPage } from "./backups/plans.js";
-import { EventsPage } from "./events.js";
-import { ImagesPage } from "./images.js";
-import { JobPage } from "./jobs/job.js";
-import { JobsPage } from "./jobs/list.js";
-import { PoolsPage, StoragePage } from "./lists.js";
-import { NodePage } from "./nodes/node.js";
-import { OperationsPage } from "./operations/list.js";
-import { OverviewPage } from "./overview/overview.js";
-import { UsersPage } from "./users.js";
-import { VmsPage } from "./vms/list.js";
-import { VmPage } from "./vms/vm.js";
-import { VolumesPage } from "./volumes.js";
 
-/** @param {string[]} route */
+/** @typedef {import("preact").FunctionComponent<{id: string, tab?: string}>} PageComponent */
+
+/** A key that ends in `/` is the page of one object. @type {Record<string, () => Promise<PageComponent>>} */
+const PAGES = {
+  vms: async () => (await import("./vms/list.js")).VmsPage,
+  "vms/": async () => (await import("./vms/vm.js")).VmPage,
+  jobs: async () => (await import("./jobs/list.js")).JobsPage,
+  "jobs/": async () => (await import("./jobs/job.js")).JobPage,
+  "nodes/": async () => (await import("./nodes/node.js")).NodePage,
+  images: async () => (await import("./images.js")).ImagesPage,
+  volumes: async () => (await import("./volumes.js")).VolumesPage,
+  storage: async () => (await import("./lists.js")).StoragePage,
+  ipam: async () => (await import("./lists.js")).PoolsPage,
+  backups: async () => (await import("./backups/plans.js")).PlansPage,
+  "backups/": async () => (await import("./backups/plans.js")).PlanPage,
+  users: async () => (await import("./users.js")).UsersPage,
+  operations: async () => (await import("./operations/list.js")).OperationsPage,
+  events: async () => (await import("./events.js")).EventsPage,
+  audit: async () => (await import("./audit.js")).AuditPage,
+};
+
+/** Nothing for the overview, which is the first screen and so comes with the frame. @param {string[]} route */
 export function page([section, id, tab]) {
-  if (section === "vms") return id ? h(VmPage, { key: id, id, tab }) : h(VmsPage, {});
-  if (section === "jobs") return id ? h(JobPage, { key: id, id }) : h(JobsPage, {});
-  if (section === "nodes" && id) return h(NodePage, { key: id, name: id });
-  if (section === "images") return h(ImagesPage, {});
-  if (section === "events") return h(EventsPage, {});
-  if (section === "volumes") return h(VolumesPage, {});
-  if (section === "storage") return h(StoragePage, {});
-  if (section === "ipam") return h(PoolsPage, {});
-  if (section === "users") return h(UsersPage, {});
-  if (section === "operations") return h(OperationsPage, {});
-  if (section === "backups") return id ? h(PlanPage, { key: id, name: id }) : h(PlansPage, {});
-  if (section === "audit") return h(AuditPage, {});
-  return h(OverviewPage, {});
+  const name = (id ? [`${section}/`, section] : [section]).find((key) => Object.hasOwn(PAGES, key));
+  return name ? h(LazyPage, { key: name, name, id, tab }) : undefined;
+}
+
+/** @param {{name: string, id: string, tab?: string}} props */
+function LazyPage({ name, id, tab }) {
+  const load = () => PAGES[name]().catch(() => {
+    throw new Error("This page could not be loaded. Reload it when the node is reachable.");
+  });
+  return whenLoaded(useResource(name, load, {}), (component) => h(component, { key: id, id, tab }));
 }

@@ -17,6 +17,7 @@ import { h } from "../vendor/preact.js";
  * @property {string} name
  * @property {string} role
  * @property {number | null} uid
+ * @property {string | null} subject the account at the OpenID provider
  * @property {number[]} within
  * @property {Record<string, number>} usage
  * @property {Record<string, number | null>} quota
@@ -45,16 +46,17 @@ export function UsersPage() {
 }
 
 /** @param {User} user */
-function userCard({ name, role, uid, within, usage, quota }) {
+function userCard({ name, role, uid, subject, within, usage, quota }) {
   return el("section.card", { key: name, "aria-label": name },
     el("header",
       el(".row",
         el("h2", link(`vms?filter=owner=${name}`, name)),
         el("span.tag", role),
+        subject && el("span.tag", "single sign-on"),
         uid !== null && el("span.muted", `uid ${uid}`),
         within.length > 0 && [el("span.muted", "confined to"), within.map((id) => link(`vms/${id}`, `VM ${id}`))],
       ),
-      namedVerbs("users", { name }, [EDIT_QUOTA, "set", "delete"]),
+      namedVerbs("users", { name, subject: subject ?? "" }, [EDIT_QUOTA, "set"], { hasMenu: true }),
     ),
     el(".meters.quotas", RESOURCES.map(({ key, title, format }) => {
       const limit = quota[key];

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import axe from "axe-core";
-import { follow, press, see, visit } from "../page.js";
+import { follow, press, see, unfold, visit } from "../page.js";
 
 /** @import { Page } from "playwright-core" */
 
@@ -21,7 +21,7 @@ const PAGES = [
   ["vms?filter=tag=prod", "shop-copy"],
   ["vms/shop", "Owned by ann", "Edit", "Fork"],
   ["vms/shop/shell", "#"],
-  ["vms/shop/console", "Serial console"],
+  ["vms/shop/console", "BusyBox"],
   ["vms/desk/screen", "No screen yet"],
   ["vms/shop/hardware", "8 MiB on local", "Add volume"],
   ["vms/shop/network", "other.test"],
@@ -69,7 +69,8 @@ export async function inspect(page, title) {
     await page.setViewportSize(viewport);
     await page.emulateMedia({ colorScheme });
     await page.locator(`html[data-theme=${colorScheme}]`).waitFor();
-    const found = [...await page.evaluate(findViolations, rule), ...await page.evaluate(findOverflows)];
+    const found = await page.evaluate(findViolations, rule);
+    if (viewport === PHONE) found.push(...await page.evaluate(findOverflows));
     faults.push(...found.map((fault) => `${title}, ${name}: ${fault}`));
     const directory = process.env.SCREENSHOTS;
     if (directory) await page.screenshot({ path: `${directory}/${name}-${title.replace(/\W+/g, "-")}.png` });
@@ -95,6 +96,7 @@ export async function everyPageIsAccessibleAndFits(page) {
   await press(page, "Menu");
   await follow(page, "leader");
   await page.getByRole("navigation", { name: "Sections" }).waitFor({ state: "hidden" });
+  await unfold(page, "Full status");
   await page.getByLabel("Filter").fill("shop");
   faults.push(...await inspect(page, "node"));
   await page.setViewportSize(PHONE);

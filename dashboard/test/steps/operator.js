@@ -47,8 +47,8 @@ export async function addVolume(page) {
   await field(page, "force").check();
   assert.deepEqual(await field(page, "volume").locator("option").allTextContents(), ["Choose…", "orders"]);
   await press(page, "Close");
-  await press(page, "Insert");
-  await see(page, "#field-image", /^None available$/);
+  await press(page, "Add drive");
+  await see(page, "#field-cdrom", /^None available$/);
   await press(page, "Close");
   const write = "until [ -b /dev/vdb ]; do sleep 1; done; echo first >/dev/vdb; sync";
   await runInShell(page, `${write}; ${READ_VOLUME}`, "has-first");

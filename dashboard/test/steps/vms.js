@@ -1,9 +1,10 @@
 // Creating and editing VMs, and their consoles.
 
 import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
-import { field, fill, follow, openTab, press, see, submit, visit } from "../page.js";
+import { field, fill, follow, openTab, press, row, see, submit, visit } from "../page.js";
 import { blixard } from "../support.js";
 
 /** @import { Page } from "playwright-core" */
@@ -94,6 +95,24 @@ export async function attachVolumeAndUseTheScreen(page) {
   await page.locator(".screen :fullscreen").waitFor();
   await page.evaluate(() => document.exitFullscreen());
   blixard("kill", "desk");
+}
+
+/** @param {Page} page */
+export async function drivesTakeOnlyIsos(page) {
+  const input = Buffer.alloc(1024 * 1024);
+  // The start of ISO 9660's first volume descriptor.
+  input.write("\x01CD001\x01", 32 * 1024);
+  execSync("blixard image import installer -", { input, stdio: "pipe" });
+  await openTab(page, "Hardware");
+  await press(page, "Add drive");
+  await field(page, "cdrom").selectOption("installer");
+  await submit(page, "Save");
+  await press(page, "Insert");
+  await see(page, "#field-image", /^Choose…installer$/);
+  await press(page, "Close");
+  await press(row(page, "installer"), "Eject");
+  await submit(page, "Eject");
+  await row(page, "installer").waitFor({ state: "detached" });
 }
 
 /** @param {Page} page */

@@ -96,7 +96,7 @@ const NODES: &[Field] = &[
     field("trace", "level").form("FILTER").help("such as info, debug or blixard::fs=debug").required(),
 ];
 
-const IMAGES: &[Field] = &[field("new", "catalogue").one_of("catalogue")];
+const IMAGES: &[Field] = &[field("new", "catalogue").one_of("catalogue").help("the image that the node downloads")];
 
 const USERS: &[Field] = &[
     field("new set", "role").form("viewer|operator|admin"),
@@ -107,8 +107,8 @@ const USERS: &[Field] = &[
 
 const VOLUMES: &[Field] = &[
     field("new", "image").one_of("disk-images"),
-    field("new", "storage").one_of("storage"),
-    field("new set", "owner").one_of("users"),
+    field("new", "storage").one_of("storage").help("where its data is kept"),
+    field("new set", "owner").one_of("users").help("only this user's VMs can attach it; admins only"),
     field("set", "size").help("it can only grow; +5G adds to it"),
 ];
 

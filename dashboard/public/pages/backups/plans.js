@@ -40,8 +40,8 @@ export function PlansPage() {
   ];
 }
 
-/** @param {{name: string}} props */
-export function PlanPage({ name }) {
+/** @param {{id: string}} props */
+export function PlanPage({ id: name }) {
   const object = `backups/${name}`;
   return objectPage(useFile(object, "status", parseFields), "backups", (status) => [
     pageHeader({ title: name, badges: planBadges(status), subtitle: "Backup plan" },

@@ -16,8 +16,8 @@ import { nodeBadges, useCapacity } from "./card.js";
 
 const OMITTED_FIELDS = ["name", "state", "health", "missing", "task", "cpu-models"];
 
-/** @param {{name: string}} props */
-export function NodePage({ name }) {
+/** @param {{id: string}} props */
+export function NodePage({ id: name }) {
   const object = `nodes/${name}`;
   const status = useFile(object, "status", parseFields, { subjects: [object, "vms"] });
   const { data: local } = useFile(object, "local", parseFields, { everyMs: USAGE_INTERVAL_MS });
@@ -52,9 +52,7 @@ export function NodePage({ name }) {
     ),
     vmRows.length > 0 && h(VmTable, { rows: vmRows }),
     notice(local?.missing, "warn"),
-    el(".with-aside",
-      card("Status", fieldList({ ...node, ...local }, OMITTED_FIELDS)),
-      el(".stack", card("Health", whenLoaded(health, fieldList)), h(ObjectEvents, { object })),
-    ),
+    el(".halves", card("Health", whenLoaded(health, fieldList)), h(ObjectEvents, { object })),
+    el("details.card", el("summary", "Full status"), fieldList({ ...node, ...local }, OMITTED_FIELDS)),
   ]);
 }

@@ -78,5 +78,7 @@ function cards(vm, nics) {
 function drives(vm, cdroms) {
   const items = cdroms.map(({ name, source }) => item("cdrom", source || "Empty", name,
     source && vmVerbs(vm, [{ verb: "eject", initial: { image: source } }])));
-  return card("CD-ROM drives", itemList(items, "No ISO is inserted."), vmVerbs(vm, ["insert"]));
+  // A drive cannot be plugged into a running VM, so the first one comes with the next start.
+  const action = cdroms.length > 0 ? "insert" : { verb: "set", label: "Add drive", only: ["cdrom"] };
+  return card("CD-ROM drives", itemList(items, "It has no drive."), vmVerbs(vm, [action]));
 }
