@@ -11,7 +11,7 @@ import { h } from "../vendor/preact.js";
 
 /** @param {{vm: Fields, plans: string[]}} props */
 export function BackUpDialog({ vm, plans }) {
-  const help = "its directory gets the backup, which counts towards the number that the plan keeps";
+  const help = "its directory gets the backup; a VM's last ten are kept, besides those of the plan's runs";
   return h(FormDialog, {
     title: `Back up: ${vmName(vm)}`,
     intro: el("p.muted", "This saves its disk, volumes and attributes. The VM can keep running."),

@@ -42,7 +42,7 @@ export function Network({ object, vm }) {
 /** @param {Fields} vm @param {string | undefined} ports */
 function webText(vm, ports) {
   if (!ports) return "Name the port of its web server, and it gets an HTTPS address.";
-  if (!vm.url) return `It serves port ${ports}, and gets an address once it has a name and the cluster a domain.`;
+  if (!vm.url) return `It serves port ${ports}, but has no address until an admin sets up a domain and ingress.`;
   return `It serves port ${ports} ${vm.public ? "to everyone" : "to its users, after a login"}.`;
 }
 
