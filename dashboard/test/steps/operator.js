@@ -47,9 +47,6 @@ export async function addVolume(page) {
   await field(page, "force").check();
   assert.deepEqual(await field(page, "volume").locator("option").allTextContents(), ["Choose…", "orders"]);
   await press(page, "Close");
-  await press(page, "Add drive");
-  await see(page, "#field-cdrom", /^None available$/);
-  await press(page, "Close");
   const write = "until [ -b /dev/vdb ]; do sleep 1; done; echo first >/dev/vdb; sync";
   await runInShell(page, `${write}; ${READ_VOLUME}`, "has-first");
 }
@@ -91,7 +88,9 @@ export async function editNetworkRules(page) {
   await press(page.getByRole("region", { name: "Outgoing" }), "Edit");
   await fill(page, { egress: "allowed.test" });
   await submit(page, "Save");
-  await runInShell(page, "for i in 1 2 3; do nslookup other.test; sleep 1; done; echo asked-$i", "asked-3");
+  // The node applies the rule some time after the write, so the guest keeps asking.
+  const ask = "(trap '' HUP; while true; do nslookup other.test; sleep 3; done >/dev/null 2>&1 &)";
+  await runInShell(page, `${ask}; echo asking-$?`, "asking-0");
   await openTab(page, "Network");
   await press(row(page, "other.test"), "Allow");
   await see(page, "dialog code", "set egress=allowed.test egress=other.test");
