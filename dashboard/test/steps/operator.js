@@ -83,6 +83,7 @@ export async function forkKeepsMemory(page) {
 /** @param {Page} page */
 export async function editNetworkRules(page) {
   await follow(page, "VMs");
+  await page.getByLabel("Filter").fill("owner=ann");
   await follow(page, "shop");
   await openTab(page, "Network");
   await press(page.getByRole("region", { name: "Outgoing" }), "Edit");
