@@ -1,4 +1,4 @@
-//! The gateway (`blixard gateway`): an unprivileged child of the daemon that parses what guests and their visitors send.
+//! The gateway (`blixard gateway`): an unprivileged child of the daemon that parses what guests and visitors send.
 //!
 //! It has no key of the cluster and no access to the data directory. Over their [`link`], the daemon hands it sockets
 //! and rules, and answers the few questions of the [`protocol`].

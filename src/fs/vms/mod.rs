@@ -266,7 +266,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "awake",
         content: FileContent::Text(|_| Ok(String::new())),
         readers: Readers::ANYONE,
-        help: "with idle= and tree=, the VM does not sleep while a program in its guest has this file open",
+        help: "the VM does not sleep while its guest has this file open; needs tree=",
     },
 ];
 

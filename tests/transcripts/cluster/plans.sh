@@ -51,7 +51,7 @@ copy
 copy: spare one
 
 # Its owner can also save it between runs.
-$ as bob backup db nightly --plan 2>/dev/null || echo refused
+$ ctl db 'detach volume=copy'; as bob backup db nightly --plan 2>/dev/null || echo refused
 refused
 $ saved=$(as ann backup db nightly --plan); as ann restore-vm --plan nightly --list | grep -c "^$saved "
 1
