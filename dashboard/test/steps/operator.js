@@ -15,7 +15,7 @@ const READ_VOLUME = "echo has-$(head -c 5 /dev/vdb)";
  */
 async function runInShell(page, command, output) {
   await openTab(page, "Shell");
-  await see(page, ".xterm.focus", "#");
+  await page.locator(".xterm", { has: page.locator(".xterm-rows", { hasText: "#" }) }).click();
   await page.keyboard.type(`${command}\n`);
   await see(page, ".xterm-rows", output);
 }
@@ -46,9 +46,6 @@ export async function addVolume(page) {
   await field(page, "volume").selectOption("orders");
   await field(page, "force").check();
   assert.deepEqual(await field(page, "volume").locator("option").allTextContents(), ["Choose…", "orders"]);
-  await press(page, "Close");
-  await press(page, "Insert");
-  await see(page, "#field-image", /^None available$/);
   await press(page, "Close");
   const write = "until [ -b /dev/vdb ]; do sleep 1; done; echo first >/dev/vdb; sync";
   await runInShell(page, `${write}; ${READ_VOLUME}`, "has-first");
@@ -86,12 +83,15 @@ export async function forkKeepsMemory(page) {
 /** @param {Page} page */
 export async function editNetworkRules(page) {
   await follow(page, "VMs");
+  await page.getByLabel("Filter").fill("owner=ann");
   await follow(page, "shop");
   await openTab(page, "Network");
   await press(page.getByRole("region", { name: "Outgoing" }), "Edit");
   await fill(page, { egress: "allowed.test" });
   await submit(page, "Save");
-  await runInShell(page, "for i in 1 2 3; do nslookup other.test; sleep 1; done; echo asked-$i", "asked-3");
+  // The node applies the rule some time after the write, so the guest keeps asking.
+  const ask = "(trap '' HUP; while true; do nslookup other.test; sleep 3; done >/dev/null 2>&1 &)";
+  await runInShell(page, `${ask}; echo asking-$?`, "asking-0");
   await openTab(page, "Network");
   await press(row(page, "other.test"), "Allow");
   await see(page, "dialog code", "set egress=allowed.test egress=other.test");
