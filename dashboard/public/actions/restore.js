@@ -19,7 +19,7 @@ const IN_PLACE = "In place";
 /** Two VMs cannot share these. */
 const UNIQUE_ATTRIBUTES = ["ip", "mac", "publish"];
 
-/** `original` is the VM or volume that has the saved name now. @param {{backup: Fields, original?: Fields}} props */
+/** `original` is the saved VM or volume, if it still exists. @param {{backup: Fields, original?: Fields}} props */
 export function RestoreDialog({ backup, original }) {
   const [mode, setMode] = useState(AS_COPY);
   const { kind, name, time } = backup;
@@ -30,9 +30,8 @@ export function RestoreDialog({ backup, original }) {
       el("p.muted", `From the backup of ${dateTime(time)}, in plan ${backup.plan}.`),
       original && segments([AS_COPY, IN_PLACE], mode, setMode),
       replaced && notice([
-        `The data that ${name} has now is lost.`,
+        `The data that ${vmWord(replaced)} has now is lost.`,
         kind === "VM" && " That includes its snapshots, and the volumes that the backup has.",
-        time < replaced.created && " The backup is older than this VM, so it is of an earlier one with that name.",
         replaced.state === "running" && " The VM is stopped first, and started again afterwards.",
       ], "warn"),
     ],

@@ -9,8 +9,15 @@ import { Resource } from "./resource.js";
 async function readPlan(plan) {
   try {
     const listed = await readTable(`backups/${plan}/list`);
+    const originals = new Map((await readTable(`backups/${plan}/originals`)).map(({ backup, path }) => [backup, path]));
     /** @type {Fields[]} */
-    const rows = listed.map((row) => ({ ...row, ...parseBackupName(row.backup), plan, id: `${plan}/${row.backup}` }));
+    const rows = listed.map((row) => ({
+      ...row,
+      ...parseBackupName(row.backup),
+      plan,
+      id: `${plan}/${row.backup}`,
+      original: originals.get(row.backup) ?? "",
+    }));
     return { plan, rows };
   } catch (error) {
     return { plan, rows: [], error: messageOf(error) };
@@ -19,4 +26,7 @@ async function readPlan(plan) {
 
 export const planNames = async () => (await readTable("backups/list")).map(({ name }) => name);
 
-export const backupsByPlan = new Resource(async () => readEach(await planNames(), readPlan), { subjects: ["backups"] });
+export const backupsByPlan = new Resource(async () => readEach(await planNames(), readPlan), {
+  // The path of a volume can pass to another.
+  subjects: ["backups", "volumes"],
+});

@@ -60,11 +60,18 @@ export async function backUpAndRestore(page) {
   await runInShell(page, `echo later >/dev/vdb; sync; ${READ_VOLUME}; exit`, "has-later");
   await see(page, "[aria-label=Shell]", "The shell has ended");
 
+  // A backup follows its VM, and not the name.
+  blixard("rename", "shop", "renamed");
+  blixard("new", "vms", "name=shop", "image=tiny");
+  await see(page, "h1", "renamed");
   await openTab(page, "Backups");
   await press(page, "Restore");
   await press(page, "In place");
   await submit(page, "Replace");
   await runInShell(page, READ_VOLUME, "has-first");
+  blixard("delete", "shop");
+  blixard("rename", "renamed", "shop");
+  await see(page, "h1", "shop");
 }
 
 /** @param {Page} page */

@@ -5,7 +5,6 @@ import { RestoreDialog } from "../../actions/restore.js";
 import { backupsByPlan } from "../../live/backups.js";
 import { vms, volumes } from "../../live/cluster.js";
 import { useStore } from "../../live/store.js";
-import { vmWord } from "../../tree/commands.js";
 import { BrowsableTable } from "../../ui/browsable-table.js";
 import { el } from "../../ui/element.js";
 import { dateTime } from "../../ui/format.js";
@@ -20,9 +19,9 @@ export function SavedBackups({ plan, vm }) {
   const volumeRows = useStore(volumes).data;
   /** @param {Fields} backup */
   const restore = (backup) => {
-    const namesakes = backup.kind === "VM" ? vmRows : volumeRows;
-    const original = namesakes?.find((object) => vmWord(object) === backup.name && mayControl(object));
-    openDialog(RestoreDialog, { backup, original });
+    const original = vmRows?.find(({ id }) => backup.original === `vms/${id}`)
+      ?? volumeRows?.find(({ name }) => backup.original === `volumes/${name}`);
+    openDialog(RestoreDialog, { backup, original: original && mayControl(original) ? original : undefined });
   };
   /** @type {Column[]} */
   const columns = [
@@ -36,8 +35,7 @@ export function SavedBackups({ plan, vm }) {
 
   return whenLoaded(useStore(backupsByPlan), (all) => {
     const plans = all.filter((each) => !plan || each.plan === plan);
-    const rows = plans.flatMap((each) => each.rows)
-      .filter(({ kind, name }) => !vm || (kind === "VM" && name === vmWord(vm)));
+    const rows = plans.flatMap((each) => each.rows).filter(({ original }) => !vm || original === `vms/${vm.id}`);
     const advice = "You see those of your own VMs and volumes. An admin sees all.";
     return [
       plans.map((each) => each.error && notice(`Plan ${each.plan}: ${each.error}`, "warn")),
