@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { field, fill, follow, openTab, press, row, see, submit, switchUser, unfold } from "../page.js";
+import { blixard } from "../support.js";
 
 /** @import { Page } from "playwright-core" */
 
