@@ -64,7 +64,7 @@ $ cat $SCRATCH/{access.log,quic}; ! grep leak.example $SCRATCH/outside.log
 
 # In a VM, as the image's user. Only network=yes leads to the host's loopback.
 $ copy_curl $SCRATCH/curl; $REPOSITORY/tests/fixtures/make-container "cp -r $SCRATCH/curl/* bin" '"User": "app"' | blixard image import box - >/dev/null
-$ socat TCP-LISTEN:7000,bind=127.0.0.1,fork 'EXEC:echo loopback' & run 'nc 10.0.2.2 7000' image=box network=yes
+$ socat TCP-LISTEN:7000,bind=127.0.0.1,fork 'EXEC:echo loopback' 2>/dev/null & run 'nc 10.0.2.2 7000' image=box network=yes
 loopback
 $ run 'curl -sS -H "Authorization: $KEY" https://api.example; curl -sS https://a.any.example; nc -w 2 10.0.2.2 7000 2>/dev/null' image=box "${all[@]}"; kill $!; cat $SCRATCH/access.log
 hello

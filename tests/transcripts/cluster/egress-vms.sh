@@ -33,7 +33,7 @@ hello
 $ guest web "setsid sh -c 'while [ ! -e /stop ]; do timeout 1 wget --header Host:api.example -O- $OUTSIDE; sleep 0.2; done' >/dev/null 2>&1 &"
 $ tap=$(ip -br link | grep -o 'bx[0-9a-f]*-1\b'); sent() { ip -j -s link show $tap | jq '.[0].stats64.rx.packets'; }; has_sent() { [ $(sent) -gt $1 ]; }
 $ gateway=$(gateway_of alpha); lab kill alpha; eventually test ! -e /proc/$gateway/fd/0; : >$SCRATCH/access.log
-$ socat -u TCP-LISTEN:61001,reuseaddr CREATE:$SCRATCH/taken & eventually has_sent $(($(sent) + 3)); kill $!; cat $SCRATCH/access.log; test ! -e $SCRATCH/taken
+$ socat -u TCP-LISTEN:61001,reuseaddr CREATE:$SCRATCH/taken 2>/dev/null & eventually has_sent $(($(sent) + 3)); kill $!; cat $SCRATCH/access.log; test ! -e $SCRATCH/taken
 $ lab start alpha; eventually guest web 'touch /stop; ! pidof wget; sleep 1'; works web
 hello
 
