@@ -43,13 +43,18 @@ pub(in crate::qemu) async fn load(monitor: &Monitor, from: Box<dyn Read + Send>)
     control.timeout = LOAD_TIMEOUT;
     // QEMU 11 takes only sockets and pipes, and the `file:` that it offers instead is missing from 7.2.
     let (socket, qemu_end) = socket_pair()?;
+    control.set_capabilities(&[("events", true)]).await?;
     start_incoming(&control, qemu_end).await?;
     tokio::select! {
-        loaded = wait_until_loaded(&mut control) => loaded,
+        loaded = wait_until_loaded(&mut control) => loaded?,
         Err(error) = feed(from, socket) => {
-            Err(HypervisorError::Transient(format!("cannot read the file: {error}")))
+            return Err(HypervisorError::Transient(format!("cannot read the file: {error}")));
         }
     }
+    // The guest may stay paused, and QEMU aborts when an inactive disk is resized. Before 10.0, it has activated the
+    // disks by now, and lacks this command.
+    let _unknown_to_older = monitor.execute(qmp::BlockdevSetActive { active: true }).await;
+    Ok(())
 }
 
 /// Copies the rest of the file to QEMU, and closes the socket.

@@ -63,6 +63,8 @@ async fn transfer(
     let names = Vec::from_iter(channels.disks.iter().map(|(name, _)| name.clone()));
     let disk_sockets = if names.is_empty() { Vec::new() } else { export_disks(&control, run_dir, &names).await? };
     let (memory_socket, memory_fd) = sockets::socket_pair()?;
+    // The source may still resume the guest. So until `cont`, QEMU must not lock and cache a shared disk.
+    control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
     start_incoming(&control, memory_fd).await?;
     Reply::Ready.write(&mut channels.memory).await?;
 
@@ -119,8 +121,6 @@ async fn export_disks(
 }
 
 pub(super) async fn start_incoming(control: &Control<'_>, socket: OwnedFd) -> Result<(), HypervisorError> {
-    // The source may still resume the guest. So until `cont`, QEMU must not lock and cache a shared disk.
-    control.set_capabilities(&[("events", true), ("late-block-activate", true)]).await?;
     // Nor must it draw the guest's traffic to this host, but it queues a paused guest's announcement until `cont`.
     // With no round at all, it frees the timer of each virtio card, and crashes when the guest resets the card.
     control.execute(qmp::MigrateSetParameters { announce_rounds: Some(1), ..Default::default() }).await?;

@@ -107,6 +107,7 @@ commands! {
         cpu_throttle_increment: u8, announce_rounds: u32
     } -> Done;
     "migrate" Migrate { uri: String } -> Done;
+    "blockdev-set-active" BlockdevSetActive { active: bool } -> Done;
     "migrate-incoming" MigrateIncoming { uri: String } -> Done;
     "migrate-continue" MigrateContinue<'a> { state: &'a str } -> Done;
     "migrate_cancel" MigrateCancel {} -> Done;

@@ -168,7 +168,8 @@ fn a_short_walk() {
     let fixed = "guest write,guest snapshot,fork,guest share,guest write,vms remove-nic,vms detach,vms pause,vms add-nic,\
         vms attach,daemon killed,vms resume,vms set defaults,vms remove-snapshot newest,vms suspend,vms migrate,\
         vms resume,guest driver,guest gateway,\
-        vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot";
+        vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot,\
+        vms pause,vms revert memory,volumes set,vms resume";
     play("tiny", std::env::var("BLIXARD_WALK").as_deref().unwrap_or(fixed).split(',').map(named).collect());
 }
 
