@@ -171,6 +171,11 @@ mod soak {
     }
 
     #[test]
+    fn a_guest_that_is_paused_as_it_arrives_has_active_disks() {
+        run(shared, 3, "migration-pause");
+    }
+
+    #[test]
     fn volumes_survive_a_full_disk_and_keep_their_limits() {
         run(local, 2, "volumes-limits");
     }

@@ -51,9 +51,10 @@ pub(in crate::qemu) async fn load(monitor: &Monitor, from: Box<dyn Read + Send>)
             return Err(HypervisorError::Transient(format!("cannot read the file: {error}")));
         }
     }
-    // The guest may stay paused, and QEMU aborts when an inactive disk is resized. Before 10.0, it has activated the
-    // disks by now, and lacks this command.
-    let _unknown_to_older = monitor.execute(qmp::BlockdevSetActive { active: true }).await;
+    // The guest may stay paused, and QEMU aborts when an inactive disk is resized.
+    if control.execute(qmp::QueryVersion {}).await?.qemu.leaves_loaded_disks_inactive() {
+        control.execute(qmp::BlockdevSetActive { active: true }).await?;
+    }
     Ok(())
 }
 

@@ -21,6 +21,11 @@ impl Version {
         !self.has_block_fixes()
     }
 
+    /// The disks of a guest that was loaded paused stay inactive until `cont` or `blockdev-set-active`.
+    pub(crate) fn leaves_loaded_disks_inactive(self) -> bool {
+        self.major >= 10
+    }
+
     fn has_block_fixes(self) -> bool {
         let version = (self.major, self.minor, self.micro);
         matches!(version, (10, 0, 11..)) || version >= (11, 0, 2)
