@@ -1,0 +1,188 @@
+//! `blixard ca`: issues, lists and revokes certificates.
+
+use super::files::IssuedCert;
+use super::{Authority, CaError, DAYS_MAX, NamedNode, SERIAL_BYTES, Subject, USER_CERT_DAYS};
+use blixard_ninep::tls::cert_info::CertPurpose;
+use blixard_text::attrs::{quote, shown};
+use blixard_text::{columns::Table, name};
+use blixard_util::clock::system_millis;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The shortest serial number that counts as complete. A certificate drops leading zero bytes, and earlier releases
+/// issued serial numbers that start with them.
+const SERIAL_BYTES_MIN: usize = 13;
+
+/// Location of the certificate authority.
+#[derive(Debug, Clone, Args)]
+pub struct CaLocation {
+    /// The node's data directory; default: as configured, else /var/lib/blixard
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+}
+
+/// The subcommands of `blixard ca`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum CaCommand {
+    /// Issue a certificate for a user or for another node
+    Issue {
+        /// Location of the certificate authority
+        #[command(flatten)]
+        place: CaLocation,
+        /// The name of the user or node
+        name: String,
+        /// Issue a node certificate for this node number, as shown in nodes/list
+        #[arg(long, value_name = "NUMBER", requires = "host")]
+        node: Option<u64>,
+        /// A host name or address at which the node is reachable; may be repeated
+        #[arg(long, value_name = "HOST", requires = "node")]
+        host: Vec<String>,
+        /// Validity in days; default: 365 for a user, 3650 for a node; never beyond the CA's own
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
+        days: Option<u64>,
+        /// The output file, which must not exist, or '-' for standard output; default: NAME.pem
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// List the certificates issued on this node
+    List {
+        /// Location of the certificate authority
+        #[command(flatten)]
+        place: CaLocation,
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
+    /// Revoke one of a user's certificates, or all that this node issued, and close their connections
+    Revoke {
+        /// Location of the certificate authority
+        #[command(flatten)]
+        place: CaLocation,
+        /// The user's name
+        name: String,
+        /// The serial number, as shown by `blixard ca list`; default: all of the user's certificates
+        serial: Option<String>,
+    },
+}
+
+impl CaCommand {
+    /// The value of `--data`.
+    pub fn data(&self) -> Option<&String> {
+        let (CaCommand::Issue { place, .. } | CaCommand::List { place, .. } | CaCommand::Revoke { place, .. }) = self;
+        place.data.as_ref()
+    }
+}
+
+/// Runs a subcommand on the CA in this data directory and returns the text to print.
+pub fn run(verb: &CaCommand, data_dir: &Path) -> Result<String, CaError> {
+    match verb {
+        CaCommand::Issue { name, node, host, days, out, .. } => {
+            let authority = Authority::load(data_dir)?;
+            let subject = node.map_or(Subject::User(name), |number| Subject::Node(NamedNode { name, number }));
+            let days = days.unwrap_or(if node.is_some() { DAYS_MAX } else { USER_CERT_DAYS });
+            let identity = authority.issue(subject, host, days)?;
+            write_identity(out.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.pem"))), &identity)
+        }
+        CaCommand::List { json: false, .. } => list(data_dir),
+        CaCommand::List { json: true, .. } => list_as_json(data_dir),
+        CaCommand::Revoke { name, serial, .. } => revoke_commands(data_dir, name, serial.as_deref()),
+    }
+}
+
+/// The lines to write to `users/NAME/ctl` to revoke the certificates.
+fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<String, CaError> {
+    name::check(user).map_err(CaError::Name)?;
+    let line = |serial: &str| format!("revoke cert={}\n", quote(serial));
+    let issued = Authority::dir(data_dir).issued();
+    if let Some(serial) = serial {
+        let issued = match issued {
+            // Another voter may have issued it, or this node may not be a voter.
+            Err(CaError::Missing(_)) => Vec::new(),
+            issued => issued?,
+        };
+        return expand_serial(&serial.to_lowercase(), user, &issued).map(|serial| line(&serial));
+    }
+    let (now_ms, issued) = (system_millis()?, issued?);
+    let valid = issued.iter().filter(|i| i.name == user && i.purpose == CertPurpose::User.to_string());
+    let lines: String = valid.filter(|i| i.expires_ms > now_ms).map(|i| line(&i.serial)).collect();
+    if lines.is_empty() { Err(CaError::NothingIssued(user.to_owned())) } else { Ok(lines) }
+}
+
+/// Expands a unique prefix of one of the user's serial numbers. An unknown serial number is accepted if it is complete.
+fn expand_serial(given: &str, user: &str, issued: &[IssuedCert]) -> Result<String, CaError> {
+    let has_prefix = |issued: &&IssuedCert| !given.is_empty() && issued.serial.starts_with(given);
+    match issued.iter().filter(has_prefix).collect::<Vec<_>>().as_slice() {
+        [one] if one.name == user && one.purpose == CertPurpose::User.to_string() => Ok(one.serial.clone()),
+        [] if is_complete_serial(given) => Ok(given.to_owned()),
+        _ => Err(CaError::Serial { serial: shown(given), user: user.to_owned() }),
+    }
+}
+
+fn is_complete_serial(text: &str) -> bool {
+    text.len().is_multiple_of(2)
+        && (SERIAL_BYTES_MIN..=SERIAL_BYTES).contains(&(text.len() / 2))
+        && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn list(data_dir: &Path) -> Result<String, CaError> {
+    let mut table = Table::new(&["serial", "for", "name", "issued", "expires"]);
+    for IssuedCert { serial, purpose, name, issued, expires, .. } in Authority::dir(data_dir).issued()? {
+        table.row([serial, purpose, name, issued, expires]);
+    }
+    Ok(table.print())
+}
+
+fn list_as_json(data_dir: &Path) -> Result<String, CaError> {
+    let object = |IssuedCert { serial, purpose, name, issued, expires, .. }: IssuedCert| {
+        json!({ "serial": serial, "for": purpose, "name": name, "issued": issued, "expires": expires }).to_string()
+    };
+    let lines: Vec<String> = Authority::dir(data_dir).issued()?.into_iter().map(object).collect();
+    Ok(format!("[{}]\n", lines.join(",\n")))
+}
+
+/// Writes an identity to a new file, or returns it if `path` is `-`. The result is the text to print.
+fn write_identity(path: PathBuf, identity: &str) -> Result<String, CaError> {
+    if path == Path::new("-") {
+        return Ok(identity.to_owned());
+    }
+    let written = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        file.write_all(identity.as_bytes())?;
+        file.sync_all()
+    };
+    written().map_err(|source| CaError::Io { path: path.clone(), source })?;
+    Ok(format!("wrote the identity {}\n", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{CertInfo, full_length_serial, leaf_params};
+    use super::*;
+    use rcgen::{KeyPair, SerialNumber};
+
+    fn printed(serial: SerialNumber) -> String {
+        let mut params = leaf_params(Subject::User("ann"), &[], 1).unwrap();
+        params.serial_number = Some(serial);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        CertInfo::from_der(certificate.der()).unwrap().serial
+    }
+
+    #[test]
+    fn a_short_serial_from_another_voter_can_be_revoked() {
+        for zeros in 0..=3 {
+            let mut random = [0xab; SERIAL_BYTES];
+            random[..zeros].fill(0);
+            let serial = printed(SerialNumber::from_slice(&random));
+            assert_eq!(serial.len(), 32 - 2 * zeros);
+            assert_eq!(expand_serial(&serial, "ann", &[]).unwrap(), serial);
+            assert_eq!(printed(full_length_serial(random)).len(), 32);
+        }
+        for digits in [0, 8, 24, 31, 34] {
+            assert!(expand_serial(&"a".repeat(digits), "ann", &[]).is_err(), "{digits}");
+        }
+    }
+}
