@@ -2,7 +2,10 @@
 
 use super::cluster::{NODE_MEMORY_BYTES, START_MS};
 use super::table::{Cells, sections};
-use blixard::engine::state::{Command, Principal, Reply, RestartPolicy, Role, VmId, VmReport, VmSpec, VmVerb};
+use blixard::engine::state::{
+    Command, ExternalId, ExternalLogin, ExternalVerb, Principal, Reply, RestartPolicy, Role, VmId, VmReport, VmSpec,
+    VmVerb,
+};
 use blixard::text::name::RESERVED;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
@@ -44,6 +47,9 @@ pub struct Model {
     /// The VMs that each confined user may access.
     pub within: HashMap<String, Vec<u64>>,
     pub revoked: HashMap<String, Vec<String>>,
+    /// The user of each account at a provider, and the number of its logins.
+    pub bound: BTreeMap<ExternalId, (String, usize)>,
+    deleted_users: BTreeSet<String>,
     /// Each image's hash, and whether the node has it.
     images: HashMap<String, (String, bool)>,
     pools: HashMap<String, ModelPool>,
@@ -74,6 +80,8 @@ impl Model {
             users: users.into_iter().map(|(name, role, uid)| (name.to_owned(), (role, Some(uid)))).collect(),
             within: HashMap::new(),
             revoked: HashMap::new(),
+            bound: BTreeMap::new(),
+            deleted_users: BTreeSet::new(),
             images: HashMap::from([("tiny".to_owned(), ("0".repeat(64), true))]),
             pools: HashMap::from([("default".to_owned(), pool([10, 42, 0, 0], 65_534))]),
             vms: HashMap::new(),
@@ -191,7 +199,18 @@ impl Model {
             }
             Command::Ingress(_) => panic!("names have their own tests"),
             Command::VmSession { .. } => panic!("sessions have their own tests"),
-            Command::Token { .. } | Command::External(_) => panic!("tokens have their own tests"),
+            Command::Token { .. } => panic!("tokens have their own tests"),
+            Command::External(ExternalVerb::Bind { user, id }) => {
+                self.require_role(by, Role::Admin)?;
+                self.bind(user, id.as_ref())
+            }
+            Command::External(ExternalVerb::LogIn(login)) => agent.and_then(|()| self.log_in(login)),
+            Command::External(ExternalVerb::EndLogins(id)) => {
+                agent?;
+                let Some((_, logins)) = self.bound.get_mut(id) else { return Ok(Reply::Unchanged) };
+                *logins = 0;
+                Ok(Reply::Done)
+            }
             Command::JobNew { .. }
             | Command::Job { .. }
             | Command::JobInput { .. }
@@ -303,6 +322,8 @@ impl Model {
                 self.users.remove(name);
                 self.within.remove(name);
                 self.revoked.remove(name);
+                self.bound.retain(|_, (user, _)| user != name);
+                self.deleted_users.insert(name.clone());
                 Ok(Reply::Done)
             }
             Command::CertificateRevoke { name, serial } => {
@@ -334,6 +355,32 @@ impl Model {
         }
         self.users.insert(name.to_owned(), (role, uid));
         Ok(if known.is_some() { Reply::Done } else { self.next_id("user") })
+    }
+
+    fn bind(&mut self, name: &str, id: Option<&ExternalId>) -> ModelResult {
+        self.users.get(name).ok_or("ENOENT")?;
+        let current = self.bound.iter().find(|(_, (user, _))| user == name).map(|(id, _)| id);
+        if current == id {
+            return Ok(Reply::Unchanged);
+        }
+        if id.is_some_and(|id| self.bound.contains_key(id)) {
+            return Err("EEXIST");
+        }
+        self.bound.retain(|_, (user, _)| user != name);
+        self.bound.extend(id.map(|id| (id.clone(), (name.to_owned(), 0))));
+        Ok(Reply::Done)
+    }
+
+    fn log_in(&mut self, ExternalLogin { id, name, role, .. }: &ExternalLogin) -> ModelResult {
+        let (name, logins) = match self.bound.get(id) {
+            Some(known) => known.clone(),
+            None if self.users.contains_key(name) || self.deleted_users.contains(name) => return Err("EACCES"),
+            None => (name.clone(), 0),
+        };
+        let role = if self.within.contains_key(&name) { Role::Operator.min(*role) } else { *role };
+        self.user_set(&name, role, self.users.get(&name).and_then(|(_, uid)| *uid))?;
+        self.bound.insert(id.clone(), (name, logins + 1));
+        Ok(Reply::Done)
     }
 
     fn is_last_admin(&self, name: &str) -> bool {

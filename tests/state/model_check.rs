@@ -43,6 +43,12 @@ pub fn check_against_model(steps: &[Step]) -> Cluster {
         let mut vms: Vec<(u64, ModelVm)> = model.vms.clone().into_iter().collect();
         vms.sort_by_key(|(id, _)| *id);
         assert_eq!(as_model(&cluster), vms, "after {:?}: {}", step.by, descriptions.join("; "));
+        let bound = cluster
+            .state
+            .users
+            .iter()
+            .filter_map(|user| Some((user.external.clone()?, (user.name.clone(), user.tokens.len()))));
+        assert_eq!(model.bound, bound.collect());
         let leases: usize = cluster.state.ipam.pools().map(|pool| pool.leases().len()).sum();
         assert_eq!(leases, vms.len());
         assert_eq!(

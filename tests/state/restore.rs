@@ -8,7 +8,7 @@ use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPo
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
     ActualState, Command, DesiredState, Entry, EntryId, JobId, JobSpec, JobState, NodeRole, Principal, RaftId, Role,
-    State, Vm, VmId,
+    State, User, Vm, VmId,
 };
 use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
@@ -43,7 +43,8 @@ fn check(before: &State) {
     assert_eq!((after.nodes.iter().len(), node.name.as_str(), node.raft), (1, "omega", RaftId(1)));
     assert!(before.nodes.iter().all(|old| old.id < node.id), "node ids are not reused");
     assert!(!node.up && after.nodes.last_entry_of(node.id) == Some((0, 0)), "the new node has submitted nothing yet");
-    assert!(after.users.iter().eq(before.users.iter()));
+    let without_tokens = |user: &User| User { tokens: Vec::new(), ..user.clone() };
+    assert!(after.users.iter().cloned().eq(before.users.iter().map(without_tokens)));
     assert!(after.images.iter().map(|image| &image.name).eq(before.images.iter().map(|image| &image.name)));
     for old in before.vms.iter() {
         match after.vms.get(old.id) {

@@ -3,8 +3,8 @@
 use super::cluster::{Cluster, NODE_MEMORY_BYTES, VM_MEMORY_BYTES, image, new_vm, node_up};
 use super::transitions::failed;
 use blixard::engine::state::{
-    ActualState, Command, Conditions, DesiredState, Principal, RestartPolicy, Role, SpecChanges, VmId, VmReport,
-    VmSpec, VmVerb,
+    ActualState, Command, Conditions, DesiredState, ExternalId, ExternalLogin, ExternalVerb, Principal, RestartPolicy,
+    Role, SpecChanges, VmId, VmReport, VmSpec, VmVerb,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -175,6 +175,23 @@ fn verb() -> impl Strategy<Value = VmVerb> {
     ]
 }
 
+fn account() -> impl Strategy<Value = ExternalId> {
+    (0_u8..2).prop_map(|number| ExternalId { issuer: "https://id.invalid".to_owned(), subject: number.to_string() })
+}
+
+fn binding() -> impl Strategy<Value = ExternalVerb> {
+    (select(vec!["ann", "zoe", "root"]), proptest::option::weighted(0.8, account()))
+        .prop_map(|(user, id)| ExternalVerb::Bind { user: user.to_owned(), id })
+}
+
+fn login() -> impl Strategy<Value = ExternalVerb> {
+    let parts = (account(), select(vec!["ann", "zoe"]), select(Role::ALL), any::<[u8; 32]>().no_shrink());
+    let log_in = parts.prop_map(|(id, name, role, sha256)| {
+        ExternalVerb::LogIn(ExternalLogin { id, name: name.to_owned(), role, sha256, valid_ms: u64::MAX })
+    });
+    prop_oneof![4 => log_in, 1 => account().prop_map(ExternalVerb::EndLogins)]
+}
+
 fn user_action() -> impl Strategy<Value = Action> {
     let name = prop_oneof![
         8 => Just(None),
@@ -225,6 +242,7 @@ fn user_action() -> impl Strategy<Value = Action> {
         1 => Just(Action::Command(Command::PoolDelete { name: lab() })),
         1 => image_name().prop_map(|name| Action::Command(Command::ImageForget { name })),
         2 => user.prop_map(Action::Command),
+        1 => binding().prop_map(|verb| Action::Command(Command::External(verb))),
     ]
 }
 
@@ -255,6 +273,7 @@ fn agent_action() -> impl Strategy<Value = Action> {
         20 => vm().prop_map(|vm| Action::AgentStep { vm }),
         20 => (vm(), off, report).prop_map(|(vm, off, report)| Action::Report { vm, off, report }),
         3 => node.prop_map(Action::Command),
+        2 => login().prop_map(|verb| Action::Command(Command::External(verb))),
         1 => Just(Action::Command(Command::NodeDown)),
         1 => image_name().prop_map(|name| Action::Command(image(&name))),
     ]
