@@ -263,6 +263,12 @@ mod tests {
     }
 
     #[test]
+    fn every_field_of_a_stored_manifest_is_read() {
+        let stored = include_str!("../../tests/releases/full-manifest");
+        assert_eq!(Manifest::decode(stored.as_bytes()).unwrap().encode().unwrap(), stored);
+    }
+
+    #[test]
     fn an_index_has_only_aligned_chunks_of_its_segment() {
         let line = |offset: u64| format!("{offset} {}\n", ChunkId::of(b"").as_str());
         assert_eq!(parse_index((line(0) + &line(CHUNK_BYTES)).as_bytes(), 0).unwrap().len(), 2);
