@@ -136,8 +136,9 @@ mod soak {
         assert_steady(simulated(), &Plan { vms: 20, warm_up: 250, cycles: 500, growth_bytes_max: 8 * MIB });
     }
 
+    /// Here bounded buffers are still filling, which accounts for about a third of the allowance.
     #[test]
     fn two_hundred_cycles_of_qemu() {
-        assert_steady(Node::qemu(), &Plan { vms: 2, warm_up: 20, cycles: 100, growth_bytes_max: 4 * MIB });
+        assert_steady(Node::qemu(), &Plan { vms: 2, warm_up: 75, cycles: 100, growth_bytes_max: 4 * MIB });
     }
 }
