@@ -25,14 +25,17 @@ pub(super) async fn watch(shared: &AgentShared, connections: &Connections, id: V
         let Some(vm) = current().filter(|vm| vm.is_active()) else { return };
         let has_clients = clients.update(&vm, &connections.sample(shared, SAMPLE_INTERVAL / 2).await);
         let is_up = vm.actual == ActualState::Running && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
-        if gate.close_if_unused().is_none() || !is_up || has_clients || activity::is_busy(shared, &vm) {
+        // The gate reopens at once, because the guard is dropped.
+        let is_kept_awake = gate.close_if_unused().is_none();
+        if is_kept_awake || !is_up || has_clients || activity::is_busy(shared, &vm) {
             last_use = Instant::now();
         }
         let is_possible = {
             let state = shared.engine.state();
             vm.is_at_rest(&state) && vm.sleep_obstacle(&state).is_none() && shared.engine.health().quorum
         };
-        if !is_possible || last_use.elapsed() < Duration::from_millis(idle_ms) * patience {
+        let is_due = last_use.elapsed() >= Duration::from_millis(idle_ms) * patience;
+        if !is_possible || !is_due {
             continue;
         }
         last_use = Instant::now();
