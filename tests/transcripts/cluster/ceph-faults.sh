@@ -59,6 +59,9 @@ blixard: vm 1: ...storage 'fast' cannot be used...
 nightly-...
 [exit 1 0]
 $ ctl db kill >/dev/null; blixard storage forget fast; for disk in '' volume=data; do blixard vm move db storage=local $disk; done
+blixard: forgetting storage fast:
+  VMs whose disks and snapshots are given up (1): db
+  volumes that are given up (1): data
 $ blixard restore-vm $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db; blixard storage delete fast; clean_up
 : three
 data: data three
