@@ -122,8 +122,8 @@ impl VmActor {
         Ok(())
     }
 
-    /// A guest that a migration has stopped has inactive disks until it runs, and QEMU aborts when one is resized. So a
-    /// pause that was requested meanwhile must not take that stop for its own.
+    /// A guest that a migration has stopped has inactive disks until it runs, and QEMU aborts when one is resized. So
+    /// if a pause was requested meanwhile, this resumes the guest, and the actor's next step pauses it.
     pub(super) async fn resume_before_pause(&self, instance: &dyn Instance, generation: u64, epoch: u64) {
         let Some(vm) = self.shared.engine.state().vms.get(self.id).cloned() else { return };
         let is_own = vm.run.migration_epoch == epoch && self.should_keep_running(generation);
