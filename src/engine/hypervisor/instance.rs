@@ -15,6 +15,9 @@ use tokio::net::UnixStream;
 pub enum VcpuState {
     Running,
     Paused,
+    /// A migration may have stopped them, which leaves the disks inactive until [`Power::resume`]. QEMU reports this
+    /// like a pause, so the agent infers it.
+    Inactive,
     /// The hypervisor stopped them because a write failed. [`Power::resume`] repeats the write.
     Blocked(WriteFault),
 }

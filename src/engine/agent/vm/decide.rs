@@ -170,14 +170,16 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
         ActualState::Running | ActualState::Paused => match (vm.desired, running, vm.actual) {
-            (DesiredState::Paused, VcpuState::Running | VcpuState::Blocked(_), _) => VmStep::Pause,
+            (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => {
+                VmStep::Pause
+            }
             (_, VcpuState::Blocked(fault), _)
                 if vm.error.as_deref() != Some(&Condition::WriteFailed(fault).to_string()) =>
             {
                 VmStep::Report(VmReport::Trouble { message: Condition::WriteFailed(fault).to_string() })
             }
             (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
-            (DesiredState::Running, VcpuState::Paused, _) => VmStep::Resume,
+            (DesiredState::Running, VcpuState::Paused | VcpuState::Inactive, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
             _ => match (vm.operations.disk_job(), vm.operations.migration()) {

@@ -88,7 +88,6 @@ impl VmActor {
             let reason = match with_timeout(adopted).await {
                 Ok(instance) => {
                     blixard_util::info!(vm = %self.id, generation = machine.generation, "adopted");
-                    self.resume_before_pause(&*instance, machine.generation, machine.migration_epoch).await;
                     self.take_ownership(machine, instance).await;
                     if machine.is_incoming {
                         self.confirm_disk().await?;

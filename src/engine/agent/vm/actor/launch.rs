@@ -109,12 +109,15 @@ impl VmActor {
     }
 
     pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {
-        let should_pause =
-            self.shared.engine.state().vms.get(self.id).is_some_and(|vm| vm.desired == DesiredState::Paused);
+        let states = self.shared.engine.state().vms.get(self.id).map(|vm| (vm.actual, vm.desired));
+        let counts_as_running = matches!(states, Some((ActualState::Running, _)));
+        let should_pause = matches!(states, Some((_, DesiredState::Paused)));
         match with_timeout(instance.vcpu_state()).await {
-            Ok(running) => running,
             // The exit will be observed next.
             Err(HypervisorError::Gone) => VcpuState::Running,
+            // No pause was reported, so something else may have stopped the guest.
+            Ok(VcpuState::Paused) | Err(_) if counts_as_running => VcpuState::Inactive,
+            Ok(running) => running,
             // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
             Err(_) if should_pause => VcpuState::Running,
             Err(_) => VcpuState::Paused,

@@ -8,7 +8,7 @@ use crate::vm::migration::incoming::{self, Arrival};
 use crate::vm::migration::outgoing;
 use crate::vm::teardown::{SearchScope, release};
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::{ActualState, DesiredState, DiskKey, Migration, MigrationReport, Vm, VmReport};
+use blixard_engine_state::{DiskKey, Migration, MigrationReport, Vm, VmReport};
 use blixard_util::failpoint;
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
@@ -47,7 +47,6 @@ impl VmActor {
             self.report_migration(id, MigrationReport::Failed { reason }).await?;
         }
         self.shared.migrations.end(self.id);
-        self.resume_before_pause(&*instance, vm.generation, vm.run.migration_epoch).await;
         let running = self.vcpu_state(&*instance).await;
         self.owned.iter_mut().for_each(|owned| owned.running = running);
         Ok(())
@@ -120,20 +119,6 @@ impl VmActor {
             self.shared.migrations.end(self.id);
         }
         Ok(())
-    }
-
-    /// A guest that a migration has stopped has inactive disks until it runs, and QEMU aborts when one is resized. So
-    /// if a pause was requested meanwhile, this resumes the guest, and the actor's next step pauses it.
-    pub(super) async fn resume_before_pause(&self, instance: &dyn Instance, generation: u64, epoch: u64) {
-        let Some(vm) = self.shared.engine.state().vms.get(self.id).cloned() else { return };
-        let is_own = vm.run.migration_epoch == epoch && self.should_keep_running(generation);
-        let is_pause_pending = (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Paused);
-        if is_own
-            && is_pause_pending
-            && let Err(error) = with_timeout(instance.resume()).await
-        {
-            blixard_util::warn!(vm = %self.id, %error, "cannot activate the guest's disks before its pause");
-        }
     }
 
     /// Is a process of this migration epoch the VM's own, rather than a stale copy?

@@ -76,11 +76,13 @@ impl VmActor {
             else {
                 return Ok(());
             };
+            let (should_run, is_inactive) = (wanted == VcpuState::Running, owned.running == VcpuState::Inactive);
             let command = async {
-                match wanted {
-                    VcpuState::Running => instance.resume().await,
-                    VcpuState::Paused | VcpuState::Blocked(_) => instance.pause().await,
+                // A paused guest needs active disks too: QEMU aborts when an inactive one is resized.
+                if should_run || is_inactive {
+                    instance.resume().await?;
                 }
+                if should_run { Ok(()) } else { instance.pause().await }
             };
             let result = tokio::select! {
                 biased;
@@ -94,9 +96,7 @@ impl VmActor {
             };
             let Err(error) = result else {
                 self.owned.iter_mut().for_each(|owned| owned.running = wanted);
-                if wanted == VcpuState::Running
-                    && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.run.resumed.is_none())
-                {
+                if should_run && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.run.resumed.is_none()) {
                     Box::pin(self.set_clock(&*instance)).await;
                 }
                 return self.clear_condition().await;
@@ -108,10 +108,8 @@ impl VmActor {
                 return Ok(());
             }
             let reason = error.to_string();
-            let condition = match wanted {
-                VcpuState::Paused | VcpuState::Blocked(_) => Condition::PauseFailed { reason },
-                VcpuState::Running => Condition::ResumeFailed { reason },
-            };
+            let condition =
+                if should_run { Condition::ResumeFailed { reason } } else { Condition::PauseFailed { reason } };
             self.set_condition(condition).await?;
             if self.wait_to_retry(stop).await {
                 return Ok(());

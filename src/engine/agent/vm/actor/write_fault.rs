@@ -19,7 +19,7 @@ impl VmActor {
         match self.owned.as_ref().and_then(|owned| Some((owned.running, owned.instance.block()?))) {
             Some((VcpuState::Running, block)) => block.write_failed().map(WriteEvent::Failed).boxed(),
             Some((VcpuState::Blocked(_), block)) => block.await_space().map(|()| WriteEvent::RetryDue).boxed(),
-            Some((VcpuState::Paused, _)) | None => std::future::pending().boxed(),
+            Some((VcpuState::Paused | VcpuState::Inactive, _)) | None => std::future::pending().boxed(),
         }
     }
 
