@@ -10,6 +10,7 @@ use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
+use blixard_engine_volumes::markers_dir;
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -129,7 +130,9 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                 // its only disk here.
                 (Some(vm), None) => {
                     on_vm_deleted(shared, vm.id);
-                    if shared.records.vm_dir(vm.id.0).exists() {
+                    // The marker of a disk outlives a directory that was lost.
+                    let marker = markers_dir(&shared.options.data_dir).join(vm.id.to_string());
+                    if shared.records.vm_dir(vm.id.0).exists() || marker.exists() {
                         on_vm_left(shared, vm.id)?;
                     }
                 }
