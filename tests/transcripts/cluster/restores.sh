@@ -47,6 +47,14 @@ yes
 [exit 1 0]
 $ ctl web 'detach volume=fresh'; blixard volume delete fresh; blixard volume set logs protect=no; blixard delete --volumes db
 
+# The loss of one disk changes its VM, which must not hide the loss of the others.
+$ for name in v{1..6}; do new_volume $name 1; done; new_vm many 1 volume=v1,v2,v3,v4,v5,v6
+$ for disk in vms/many volumes/v?; do rm -r $(files_of $disk); done
+$ printf '%s/lost\n' vms/many volumes/v? | xargs -n 1 -P 4 cat | wc -l; cat {vms/many,volumes/v?}/lost | uniq
+7
+it is missing
+$ blixard delete --volumes many
+
 # Each disk follows its present owner, or its last one.
 $ sees() { as $1 restore-vm --plan nightly --list | sed '1d; s/@.*//' | uniq | xargs echo $1:; }; sees ann; sees bob
 ann:

@@ -4,29 +4,35 @@ use super::Volumes;
 use super::ownership::Holding;
 use blixard_engine_state::{Contents, DiskKey, VmReport, VolumeReport};
 use blixard_engine_volumes::Result;
+use blixard_text::Refusal;
+
+/// A check is repeated if the VM has changed meanwhile, as it does with the loss of each of its other disks.
+const CHECKS_MAX: usize = 64;
 
 impl Volumes {
     pub(crate) async fn find_loss(&self, key: DiskKey) -> Result<Option<String>> {
         self.engine.sync().await?;
-        let Some(disk) = self.engine.state().disk(key) else { return Ok(None) };
-        if disk.contents.search().is_some() {
-            return Ok(Some("it is missing".to_owned()));
+        for _ in 0..CHECKS_MAX {
+            let version = self.idle_version(key);
+            let Some(disk) = self.engine.state().disk(key) else { return Ok(None) };
+            if disk.contents.search().is_some() {
+                return Ok(Some("it is missing".to_owned()));
+            }
+            // Work on a disk renames its files, and finds a loss by itself.
+            if version.is_none() || disk.contents != Contents::Present || disk.node != Some(self.node) {
+                return Ok(None);
+            }
+            let volume = self.reach(&disk).await?;
+            let Holding::Gone(reason) = self.inspect(&volume).await?.holding(&disk, &volume) else { return Ok(None) };
+            // The storage may have been unmounted since it was checked.
+            volume.reach().await?;
+            self.engine.sync().await?;
+            if self.idle_version(key) == version {
+                self.report_loss(key, reason.clone()).await?;
+                return Ok(Some(reason));
+            }
         }
-        if disk.contents != Contents::Present || disk.node != Some(self.node) {
-            return Ok(None);
-        }
-        // Work on a disk renames its files, and finds a loss by itself.
-        let Some(version) = self.idle_version(key) else { return Ok(None) };
-        let volume = self.reach(&disk).await?;
-        let Holding::Gone(reason) = self.inspect(&volume).await?.holding(&disk, &volume) else { return Ok(None) };
-        // The storage may have been unmounted since it was checked.
-        volume.reach().await?;
-        self.engine.sync().await?;
-        if self.idle_version(key) == Some(version) {
-            self.report_loss(key, reason.clone()).await?;
-            return Ok(Some(reason));
-        }
-        Ok(None)
+        Err(Refusal::busy("its files seem to be gone, but it keeps changing; try again").into())
     }
 
     /// The sum of the versions of the disk's VM and volume. None while either has work.
@@ -36,7 +42,7 @@ impl Volumes {
             version += self.named(id).ok().filter(|volume| volume.work.is_none())?.version;
         }
         if let Some(id) = self.disk(key).ok()?.vm {
-            version += self.vm(id).ok().filter(|vm| vm.operations.is_empty())?.version;
+            version += self.vm(id).ok().filter(|vm| !vm.operations.may_use_disks())?.version;
         }
         Some(version)
     }

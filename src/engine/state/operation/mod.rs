@@ -172,6 +172,11 @@ impl VmOperations {
         self.running.is_empty()
     }
 
+    /// A change of devices touches no files. It only waits for the guest, or for a volume's own work or search.
+    pub fn may_use_disks(&self) -> bool {
+        self.iter().any(|operation| operation.work.kind() != OperationKind::Devices)
+    }
+
     pub fn get(&self, kind: OperationKind) -> Option<&Operation> {
         self.iter().find(|operation| operation.work.kind() == kind)
     }

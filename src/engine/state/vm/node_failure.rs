@@ -108,7 +108,7 @@ impl Vm {
     pub fn is_disk_unused(&self) -> bool {
         !self.is_active()
             && !matches!(self.actual, ActualState::Waiting | ActualState::Deleting)
-            && self.operations.is_empty()
+            && !self.operations.may_use_disks()
     }
 
     pub(super) fn disk_is_gone(&mut self, cause: &str, at: Moment) -> VmTransition {
