@@ -15,8 +15,8 @@ use tokio::net::UnixStream;
 pub enum VcpuState {
     Running,
     Paused,
-    /// A migration may have stopped them, which leaves the disks inactive until [`Power::resume`]. QEMU reports this
-    /// like a pause, so the agent infers it.
+    /// A migration may have stopped them, which leaves the disks inactive until [`Power::resume`]. Only the agent
+    /// infers this state: [`Power::vcpu_state`] reports it as `Paused`.
     Inactive,
     /// The hypervisor stopped them because a write failed. [`Power::resume`] repeats the write.
     Blocked(WriteFault),

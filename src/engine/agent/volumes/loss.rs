@@ -18,7 +18,7 @@ impl Volumes {
             if disk.contents.search().is_some() {
                 return Ok(Some("it is missing".to_owned()));
             }
-            // Work on a disk renames its files, and finds a loss by itself.
+            // There is no version during work on the disk, which renames its files and finds a loss by itself.
             if version.is_none() || disk.contents != Contents::Present || disk.node != Some(self.node) {
                 return Ok(None);
             }

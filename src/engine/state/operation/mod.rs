@@ -172,7 +172,8 @@ impl VmOperations {
         self.running.is_empty()
     }
 
-    /// A change of devices touches no files. It only waits for the guest, or for a volume's own work or search.
+    /// True if an operation may be using the files of the VM's disks. A change of devices does not count: it waits for
+    /// the guest, or for work that the volume itself records.
     pub fn may_use_disks(&self) -> bool {
         self.iter().any(|operation| operation.work.kind() != OperationKind::Devices)
     }
