@@ -198,7 +198,7 @@ impl Handle for StreamHandle {
             return Completion::Now(Ok(part));
         }
         let shared = self.0.clone();
-        Completion::Later(Box::pin(async move { shared.read(count).await }))
+        Completion::Later(Box::pin(async move { shared.open.record_error(shared.read(count).await) }))
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
