@@ -99,6 +99,7 @@ async fn find_losses(client: &Client) -> Result<Problems, Failure> {
             Ok(Some(loss)) => {
                 format!("{loss}; stop its VM and try again, but first copy out what a running guest still has")
             }
+            Err(Failure::At { error, .. }) if error.is_refused_with(Code::Busy) => error.to_string(),
             Err(failure) => format!("it cannot be checked: {failure}; if its node is gone for good, forget that first"),
         };
         problems.insert(directory, problem);

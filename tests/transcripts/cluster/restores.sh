@@ -55,6 +55,15 @@ $ printf '%s/lost\n' vms/many volumes/v? | xargs -n 1 -P 4 cat | wc -l; cat {vms
 it is missing
 $ blixard delete --volumes many
 
+# Work on a disk does not hide its loss.
+$ new_volume busy 1; mkfifo $SCRATCH/upload; cat $SCRATCH/upload 2>/dev/null >volumes/busy/data & exec 7>$SCRATCH/upload
+$ head -c 64k $SCRATCH/new >&7; eventually has volumes/busy state writing; cat volumes/busy/lost
+$ rm -r $(files_of volumes/busy); blixard cat volumes/busy/lost
+blixard: ...its files seem to be gone, but it is busy...
+[exit 1]
+$ exec 7>&-; wait $!; cat volumes/busy/{wait,lost} >/dev/null; cat volumes/busy/lost; blixard volume delete busy
+it is missing
+
 # Each disk follows its present owner, or its last one.
 $ sees() { as $1 restore-vm --plan nightly --list | sed '1d; s/@.*//' | uniq | xargs echo $1:; }; sees ann; sees bob
 ann:

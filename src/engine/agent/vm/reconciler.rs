@@ -10,7 +10,6 @@ use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
-use blixard_engine_volumes::markers_dir;
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -131,8 +130,7 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                 (Some(vm), None) => {
                     on_vm_deleted(shared, vm.id);
                     // The marker of a disk outlives a directory that was lost.
-                    let marker = markers_dir(&shared.options.data_dir).join(vm.id.to_string());
-                    if shared.records.vm_dir(vm.id.0).exists() || marker.exists() {
+                    if shared.records.vm_dir(vm.id.0).exists() || shared.volumes.has_local_marker(vm.id) {
                         on_vm_left(shared, vm.id)?;
                     }
                 }

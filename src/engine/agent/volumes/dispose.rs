@@ -101,6 +101,10 @@ impl Volumes {
         self.driver(volume).discard(volume).await
     }
 
+    pub(crate) fn has_local_marker(&self, id: VmId) -> bool {
+        self.local(DiskKey::Root(id), 0).marker().exists()
+    }
+
     /// At startup: removes the temporary files that the previous run left in a VM's directory.
     pub(crate) async fn recover(&self, id: VmId) {
         let volume = self.local(DiskKey::Root(id), 0);
