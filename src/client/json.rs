@@ -6,6 +6,7 @@ use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, one_line};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Deserializer, Value};
 use std::borrow::Cow;
 
@@ -106,7 +107,16 @@ fn malformed(error: impl std::fmt::Display) -> ClientError {
 pub async fn filter_map<T>(
     client: &Client,
     directory: &str,
-    mut map: impl FnMut(Object) -> Option<T>,
+    map: impl FnMut(Object) -> Option<T>,
+) -> Result<Vec<T>, Failure> {
+    filter_map_typed(client, directory, map).await
+}
+
+/// The same with a type for the objects, which is much faster if it needs few of their keys.
+pub async fn filter_map_typed<O: DeserializeOwned, T>(
+    client: &Client,
+    directory: &str,
+    mut map: impl FnMut(O) -> Option<T>,
 ) -> Result<Vec<T>, Failure> {
     let path = format!("{directory}/json");
     let read = async {
@@ -132,7 +142,7 @@ pub async fn filter_map<T>(
 }
 
 /// Removes the complete objects from the start of a part of an array.
-fn take_objects(text: &mut Vec<u8>, mut visit: impl FnMut(Object)) -> Result<(), ClientError> {
+fn take_objects<O: DeserializeOwned>(text: &mut Vec<u8>, mut visit: impl FnMut(O)) -> Result<(), ClientError> {
     let mut rest = text.as_slice();
     while let [first, after @ ..] = rest {
         let mut objects = Deserializer::from_slice(rest).into_iter();
@@ -168,7 +178,7 @@ mod tests {
         let mut objects = Vec::new();
         for byte in text.bytes() {
             pending.push(byte);
-            super::take_objects(&mut pending, |object| objects.push(object.0)).unwrap();
+            super::take_objects(&mut pending, |object: super::Object| objects.push(object.0)).unwrap();
         }
         assert_eq!(objects, serde_json::from_str::<Vec<serde_json::Value>>(text).unwrap());
         assert_eq!(pending, b"]\n");

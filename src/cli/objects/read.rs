@@ -76,10 +76,13 @@ impl List {
         List { conditions: Vec::new(), tag: Vec::new(), json }
     }
 
+    pub(crate) fn is_whole(&self) -> bool {
+        self.conditions.is_empty() && self.tag.is_empty()
+    }
+
     pub(crate) async fn run(&self, client: &Client, kind: &Kind) -> Result<(), Failure> {
-        let is_whole = self.conditions.is_empty() && self.tag.is_empty();
         let path = format!("{}/list", kind.directory);
-        match (self.json, is_whole) {
+        match (self.json, self.is_whole()) {
             (true, true) => return cat(client, &[format!("{}/json", kind.directory)]).await,
             (true, false) => {
                 return json::print_array(&self.select(client, kind, |object| object.0.to_string()).await?);

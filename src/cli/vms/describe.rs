@@ -1,4 +1,4 @@
-//! What `list`, `set` and `delete` say about a VM.
+//! What `set` and `delete` say about a VM.
 
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
@@ -6,30 +6,6 @@ use blixard_client::output::print_error;
 use blixard_client::vm::{follow, volume_names};
 use blixard_ninep::client::Client;
 use blixard_text::size;
-
-pub(crate) const COLUMNS: &[&str] =
-    &["name", "state", "health", "address", "cpus", "memory", "disk", "node", "owner", "tags"];
-
-pub(crate) fn row(vm: &Object) -> Vec<String> {
-    let text = |key| vm.get(key).to_owned();
-    // A running VM has the size with which it was started.
-    let current = |key| vm.number(&format!("machine/{key}")).or(vm.number(&format!("spec/{key}")));
-    let bytes = |key| current(key).map(size::print).unwrap_or_default();
-    let cpus = current("cpus").map(|cpus| cpus.to_string()).unwrap_or_default();
-    let tags = vm.words("spec/tags").join(",");
-    vec![
-        vm.label(),
-        if vm.get("service") == "restarting" { text("service") } else { text("state") },
-        if vm.value("node_lost") == true { "node-lost".to_owned() } else { text("health") },
-        text("ip"),
-        cpus,
-        bytes("memory"),
-        bytes("disk"),
-        text("node"),
-        text("owner"),
-        tags,
-    ]
-}
 
 /// The VM, and what is deleted with it.
 pub(crate) fn loss(vm: &Object, with_volumes: bool) -> String {

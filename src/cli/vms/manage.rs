@@ -1,18 +1,16 @@
-//! `blixard list`, `set` and `delete`, which do more for VMs than for other kinds.
+//! `blixard set` and `delete`, which do more for VMs than for other kinds.
 
 use super::children::Children;
 use super::group::Group;
 use super::{describe, power};
 use crate::kind;
-use crate::objects::read::{Found, List, find_all};
+use crate::objects::read::{Found, find_all};
 use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, split_operands, write_verb};
-use crate::readable::Rounder;
 use blixard_client::env_file;
 use blixard_client::failure::Failure;
 use blixard_client::output::print_error;
 use blixard_client::vm::{until_deleted, until_devices_are_set};
 use blixard_ninep::client::Client;
-use blixard_text::columns::Table;
 use clap::Args;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -46,14 +44,6 @@ pub struct Delete {
     force: bool,
     #[command(flatten)]
     group: Group,
-}
-
-pub(super) async fn list(client: &Client, list: &List) -> Result<(), Failure> {
-    if list.json {
-        return list.run(client, kind::vms()?).await;
-    }
-    let rows = list.select(client, kind::vms()?, describe::row).await?;
-    Rounder::new("list").print(&rows.into_iter().fold(&mut Table::new(describe::COLUMNS), Table::row).print())
 }
 
 impl Set {

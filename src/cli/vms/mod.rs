@@ -6,6 +6,7 @@ mod describe;
 mod fork;
 pub(super) mod group;
 mod launch;
+mod list;
 pub(super) mod logs;
 mod manage;
 mod migrate;
@@ -79,7 +80,7 @@ pub enum VmCommand {
 
 pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
-        VmCommand::List(list) => manage::list(client, list).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::List(list) => list::run(client, list).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Show(show) => show.run(client, crate::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Set(set) => set.run(client).await,
         VmCommand::Delete(delete) => delete.run(client).await,

@@ -8,7 +8,6 @@ use blixard_fs_tree::Caller;
 use blixard_text::columns::Table;
 use bytes::{Buf, Bytes, BytesMut};
 use serde_json::Value;
-use std::fmt::Write;
 use std::sync::Arc;
 
 /// Listings of more objects than this take milliseconds to render, and are paged.
@@ -78,8 +77,9 @@ impl Listing {
                     if let Some(object) = value.as_object_mut().filter(|_| reader.is_anonymous()) {
                         object.retain(|key, _| is_public(key));
                     }
-                    // Writing to a String never fails.
-                    let _ = write!(text, "{}{value}", if cursor.after == 0 { "" } else { ",\n" });
+                    // This is faster than `Display`, and cannot fail for a `Value`.
+                    let object = serde_json::to_string(&value).unwrap_or_default();
+                    text.extend([if cursor.after == 0 { "" } else { ",\n" }, &object]);
                     (cursor.after, objects) = (number, objects + 1);
                 }
                 text + if objects < objects_max { "]\n" } else { "" }

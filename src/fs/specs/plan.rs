@@ -59,9 +59,12 @@ impl Plan {
         let docs = KINDS.iter().map(|kind| (kind.table.entity, kind.table.attributes())).collect();
         let mut planner = Planner { open, document, set, after: before.clone(), before, docs, plan };
         let items = planner.run_all()?;
+        let has_changes = !planner.plan.steps.is_empty();
         let mut other_sets = BTreeSet::new();
         for Item { kind, line, .. } in items {
-            planner.describe(kind, &line.name);
+            if has_changes {
+                planner.describe(kind, &line.name);
+            }
             if planner.set.is_none() {
                 other_sets.extend(set_of(&planner.after, kind, &line.name).map(str::to_owned));
             }
