@@ -112,7 +112,7 @@ pub async fn filter_map<T>(
     filter_map_typed(client, directory, map).await
 }
 
-/// The same with a type for the objects, which is much faster if it needs few of their keys.
+/// Like [`filter_map`], but parses each object as an `O`. That is faster if `O` has few of the keys.
 pub async fn filter_map_typed<O: DeserializeOwned, T>(
     client: &Client,
     directory: &str,
@@ -143,6 +143,8 @@ pub async fn filter_map_typed<O: DeserializeOwned, T>(
 
 /// Removes the complete objects from the start of a part of an array.
 fn take_objects<O: DeserializeOwned>(text: &mut Vec<u8>, mut visit: impl FnMut(O)) -> Result<(), ClientError> {
+    // In a value that it skips, serde_json reports a cut number such as `1.` as a syntax error.
+    let may_end_in_number = text.last().is_some_and(|byte| b"+-.eE".contains(byte));
     let mut rest = text.as_slice();
     while let [first, after @ ..] = rest {
         let mut objects = Deserializer::from_slice(rest).into_iter();
@@ -154,7 +156,7 @@ fn take_objects<O: DeserializeOwned>(text: &mut Vec<u8>, mut visit: impl FnMut(O
                     visit(object);
                     rest.get(objects.byte_offset()..).unwrap_or_default()
                 }
-                Some(Err(error)) if !error.is_eof() => return Err(malformed(error)),
+                Some(Err(error)) if !error.is_eof() && !may_end_in_number => return Err(malformed(error)),
                 _ => break,
             },
         };
@@ -182,5 +184,16 @@ mod tests {
         }
         assert_eq!(objects, serde_json::from_str::<Vec<serde_json::Value>>(text).unwrap());
         assert_eq!(pending, b"]\n");
+    }
+
+    #[test]
+    fn a_read_may_end_inside_a_skipped_number() {
+        let mut pending = Vec::new();
+        let mut count = 0;
+        for byte in br#"[{"a":-1.5},{"b":{},"c":1e3}]"# {
+            pending.push(*byte);
+            super::take_objects(&mut pending, |_: serde::de::IgnoredAny| count += 1).unwrap();
+        }
+        assert_eq!(count, 2);
     }
 }

@@ -59,6 +59,7 @@ impl Plan {
         let docs = KINDS.iter().map(|kind| (kind.table.entity, kind.table.attributes())).collect();
         let mut planner = Planner { open, document, set, after: before.clone(), before, docs, plan };
         let items = planner.run_all()?;
+        // Comparing every object is slow, and finds nothing in a plan without steps.
         let has_changes = !planner.plan.steps.is_empty();
         let mut other_sets = BTreeSet::new();
         for Item { kind, line, .. } in items {

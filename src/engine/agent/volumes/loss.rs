@@ -24,6 +24,7 @@ impl Volumes {
             if disk.contents.search().is_some() {
                 return Ok(Some("it is missing".to_owned()));
             }
+            // Only a disk that was created somewhere can be lost.
             let has_no_place = disk.node.is_none() && disk.storage.is_none();
             if disk.contents != Contents::Present || has_no_place {
                 return Ok(None);
@@ -31,6 +32,7 @@ impl Volumes {
             if disk.node != Some(self.node) {
                 return Err(Refusal::again("it is moving to another node, or waiting for one; try again").into());
             }
+            // Either the reason why the files count as gone, or an error in reading them.
             let Some(failure) = self.look_for_files(&disk).await.transpose() else { return Ok(None) };
             self.engine.sync().await?;
             // Work on a disk renames its files, so a failure counts only if the disk was idle throughout.
@@ -48,7 +50,7 @@ impl Volumes {
         Err(Refusal::busy("its files seem to be gone, but it is busy; try again when its operation has ended").into())
     }
 
-    /// Returns what is wrong with them, if they are gone.
+    /// Returns why the disk's files count as gone, or None if they are whole.
     async fn look_for_files(&self, disk: &Disk) -> Result<Option<String>> {
         let volume = self.reach(disk).await?;
         let Holding::Gone(reason) = self.inspect(&volume).await?.holding(disk, &volume) else { return Ok(None) };
