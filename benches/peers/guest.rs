@@ -3,8 +3,13 @@
 use super::Node;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// With an iothread, plain QEMU's guest occasionally waits for ever for its disk.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The serial console of a guest that runs `tiny`.
 pub struct Console {
@@ -20,7 +25,8 @@ impl Console {
     /// Returns the rest of the first line that contains `marker`.
     fn read_until(&mut self, marker: &str) -> String {
         let rest = |line: Vec<u8>| Some(String::from_utf8_lossy(&line).split_once(marker)?.1.trim().to_owned());
-        (&mut self.output).split(b'\n').map(Result::unwrap).find_map(rest).expect("the console closed")
+        let mut lines = (&mut self.output).split(b'\n').map(|line| line.expect("the guest does not answer"));
+        lines.find_map(rest).expect("the console closed")
     }
 
     /// Types a line, and returns the number that the guest prints after `reply `.
@@ -55,8 +61,12 @@ impl Qemu {
         command.args(processor.split(' ')).args(rest.split(' ')).args(drive.split(' ')).current_dir(directory.path());
         command.arg("-kernel").arg(tiny.join("kernel")).arg("-initrd").arg(tiny.join("initrd"));
         command.args(["-append", "console=ttyS0 quiet mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1"]);
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut console = Console::new(process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let (output, qemu_output) = UnixStream::pair().unwrap();
+        output.set_read_timeout(Some(SILENCE_TIMEOUT)).unwrap();
+        let mut process = command.stdin(Stdio::piped()).stdout(OwnedFd::from(qemu_output)).spawn().unwrap();
+        // Its copy of the socket would hide QEMU's exit.
+        drop(command);
+        let mut console = Console::new(process.stdin.take().unwrap(), output);
         console.read_until("blixard: ready");
         let mut qemu = Qemu { process, monitor: BufReader::new(listener.accept().unwrap().0), _directory: directory };
         qemu.execute("qmp_capabilities", serde_json::json!({}));
