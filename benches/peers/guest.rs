@@ -8,7 +8,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// With an iothread, plain QEMU's guest occasionally waits for ever for its disk.
+/// The longest wait for output from plain QEMU's guest, which can hang under disk load.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The serial console of a guest that runs `tiny`.
@@ -38,7 +38,7 @@ impl Console {
 
 /// Plain QEMU with the same kernel and kind of disk. Dropping it kills it.
 pub struct Qemu {
-    process: Child,
+    _process: KillOnDrop,
     monitor: BufReader<UnixStream>,
     _directory: tempfile::TempDir,
 }
@@ -63,12 +63,13 @@ impl Qemu {
         command.args(["-append", "console=ttyS0 quiet mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1"]);
         let (output, qemu_output) = UnixStream::pair().unwrap();
         output.set_read_timeout(Some(SILENCE_TIMEOUT)).unwrap();
-        let mut process = command.stdin(Stdio::piped()).stdout(OwnedFd::from(qemu_output)).spawn().unwrap();
-        // Its copy of the socket would hide QEMU's exit.
+        let mut process = KillOnDrop(command.stdin(Stdio::piped()).stdout(OwnedFd::from(qemu_output)).spawn().unwrap());
+        // `command` holds QEMU's end of the socket open, so the console would not close when QEMU exits.
         drop(command);
-        let mut console = Console::new(process.stdin.take().unwrap(), output);
+        let mut console = Console::new(process.0.stdin.take().unwrap(), output);
         console.read_until("blixard: ready");
-        let mut qemu = Qemu { process, monitor: BufReader::new(listener.accept().unwrap().0), _directory: directory };
+        let monitor = BufReader::new(listener.accept().unwrap().0);
+        let mut qemu = Qemu { _process: process, monitor, _directory: directory };
         qemu.execute("qmp_capabilities", serde_json::json!({}));
         (qemu, console)
     }
@@ -86,10 +87,13 @@ impl Qemu {
     }
 }
 
-impl Drop for Qemu {
+/// Uses SIGKILL, because a hung QEMU may not handle SIGTERM.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
