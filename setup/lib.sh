@@ -15,7 +15,7 @@ RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificat
 BUILD_PACKAGES="gcc libc6-dev make"
 STORAGE_PACKAGES="ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra restic"
 TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod faketime openssh-client git msmtp
-    python3-aiosmtpd nginx-light openssl"
+    python3-aiosmtpd nginx-light openssl sqlite3 inotify-tools"
 SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe systemd ansible-core $STORAGE_PACKAGES
     python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
     docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb python3-pip pebble"

@@ -102,6 +102,8 @@ pub(super) enum Internal {
         #[arg(long, value_name = "UID")]
         user: Option<u32>,
     },
+    /// Serve the directories of the `blixard cpu` on stdin, and of those that join it
+    HoldShare(ConnectArgs),
     /// Supervise a VM's process and kill it when the node's lease expires
     Fence(FenceArgs),
     /// Power off the guests of a node whose daemon is not running

@@ -299,8 +299,12 @@ async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientComman
         ClientCommand::Dial(dial) => dial.run(client).await,
         ClientCommand::Exportfs(export) => export.run(client).await,
         ClientCommand::Exec(args) | ClientCommand::Shell(args) => return guest_access::exec(client, args).await,
-        ClientCommand::Cpu(cpu) => return cpu.run(client, connection.identity_files()).await,
-        ClientCommand::Share(share) => share.run(client, connection.identity_files()).await,
+        ClientCommand::Cpu(cpu) => {
+            return cpu.run(client, &connection.identity_files(), &connection.as_arguments()?).await;
+        }
+        ClientCommand::Share(share) => {
+            share.run(client, &connection.identity_files(), async || connection.connect(false).await).await
+        }
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
         ClientCommand::Console(args) => return guest_access::console(client, args).await,
         ClientCommand::Jobs { json } => jobs::list(client, *json).await,

@@ -89,6 +89,9 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
 pub(super) fn run_internal(command: Internal) -> ExitCode {
     match command {
         Internal::Fence(arguments) => fence::run(&arguments.into()),
+        Internal::HoldShare(at) => exit_code(client::block_on(async {
+            super::guest_access::hold_share(at.connect(false)).await.map_err(|error| error.to_string())
+        })),
         Internal::Shim => shim::run(),
         Internal::Gateway { uid, roots } => {
             exit_code(blixard_gateway::process::main(uid, &roots).map_err(|error| error.to_string()))

@@ -52,21 +52,24 @@ pub const MSIZE: u32 = 128 * 1024 + 24;
 pub const CONNECTIONS_MAX: usize = 256;
 
 /// What older agents lack.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
     /// Connections need no process, and do not count as commands.
     Connections,
     /// It can mount shares and the tree.
     Mounts,
+    /// Shares speak version 2 of their protocol, and sessions take `umask=`.
+    ShareLocks,
 }
 
 impl Feature {
-    pub const ALL: &[Feature] = &[Feature::Connections, Feature::Mounts];
+    pub const ALL: &[Feature] = &[Feature::Connections, Feature::Mounts, Feature::ShareLocks];
 
     pub fn name(self) -> &'static str {
         match self {
             Feature::Connections => "connections",
             Feature::Mounts => "mounts",
+            Feature::ShareLocks => "share-locks",
         }
     }
 }

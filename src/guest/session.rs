@@ -13,7 +13,7 @@ pub const SPEC_BYTES_MAX: usize = 60 * 1024;
 pub const DIAL_SERVICE: &str = "dial";
 /// `exportfs DIRECTORY`: serves 9P2000.L on the standard streams.
 pub const EXPORTFS_SERVICE: &str = "exportfs";
-/// `share`: mounts the directory that is served on the standard streams.
+/// `share [NAMESPACE]`: mounts the directory that is served on the standard streams.
 pub const SHARE_SERVICE: &str = "share";
 
 /// The service that connects to a port on the guest's loopback, or else on its own address.
@@ -63,6 +63,8 @@ pub struct SessionSpec {
     pub user: Option<String>,
     /// The number of the share in whose mount namespace it runs.
     pub share: Option<u64>,
+    /// An older agent refuses it with EINVAL.
+    pub umask: Option<u32>,
     /// Run on a pseudo-terminal of this size instead of pipes.
     pub terminal: Option<WindowSize>,
     /// `argv` names one of the agent's own services. An agent that has none refuses the session with EINVAL.
@@ -83,7 +85,9 @@ impl SessionSpec {
         let user = self.user.iter().map(|user| format!("user={}", quote(user)));
         let service = self.is_service.then(|| "service".to_owned());
         let share = self.share.map(|number| format!("share={number}"));
-        args.chain(env).chain(cwd).chain(user).chain(share).chain(terminal).chain(service).collect::<Vec<_>>().join(" ")
+        let umask = self.umask.map(|mask| format!("umask={mask:03o}"));
+        let words = args.chain(env).chain(cwd).chain(user).chain(share).chain(umask).chain(terminal).chain(service);
+        Vec::from_iter(words).join(" ")
     }
 
     /// Parses a line that [`SessionSpec::print`] produced.
@@ -94,7 +98,7 @@ impl SessionSpec {
         SessionSpec::from_attrs(attrs::parse_words(line)?)
     }
 
-    /// Builds a specification from `arg=`, `env=`, `cwd=`, `user=` and `tty=`.
+    /// Builds a specification from `arg=`, `env=`, `cwd=`, `user=`, `share=`, `umask=` and `tty=`.
     ///
     /// # Errors
     /// EINVAL for another attribute, a bad value or a missing program; EMSGSIZE beyond [`SPEC_BYTES_MAX`].
@@ -111,6 +115,7 @@ impl SessionSpec {
                     spec.share =
                         Some(number.parse().map_err(|_| Refusal::invalid("invalid share=: expected a number"))?);
                 }
+                ("umask", Some(mask)) => spec.umask = Some(parse_umask(&mask)?),
                 ("tty", Some(size)) => spec.terminal = Some(size.parse()?),
                 _ => return Err(Refusal::invalid(format!("invalid attribute '{}'", shown(&key)))),
             }
@@ -128,6 +133,15 @@ impl SessionSpec {
             return Err(Refusal::new(Code::TooLong, message));
         }
         Ok(())
+    }
+}
+
+fn parse_umask(text: &str) -> Result<u32, Refusal> {
+    match u32::from_str_radix(text, 8) {
+        Ok(mask) if mask <= 0o777 => Ok(mask),
+        _ => {
+            Err(Refusal::invalid(format!("invalid umask={}: use an octal number up to 777, such as 022", shown(text))))
+        }
     }
 }
 
@@ -151,17 +165,29 @@ mod tests {
             cwd in proptest::option::of("[^\0]{0,20}"),
             size: Option<(u16, u16)>,
             is_service: bool,
+            umask in proptest::option::of(0..0o1000_u32),
         ) {
             let argv = [vec!["program".to_owned()], args].concat();
             let terminal = size.map(|(columns, rows)| WindowSize { columns, rows });
-            let spec = SessionSpec { argv, env, user: cwd.clone(), cwd, terminal, is_service, share: is_service.then_some(7) };
+            let share = is_service.then_some(7);
+            let spec = SessionSpec { argv, env, user: cwd.clone(), cwd, terminal, is_service, share, umask };
             prop_assert_eq!(SessionSpec::parse(&spec.print()), Ok(spec));
         }
     }
 
     #[test]
     fn bad_specs_are_refused() {
-        for line in ["", "arg=''", "arg", "arg=x env=A", "arg=x env==1", "arg=x tty=80", "arg=x tty=1x70000", "a=b"] {
+        for line in [
+            "",
+            "arg=''",
+            "arg",
+            "arg=x env=A",
+            "arg=x env==1",
+            "arg=x tty=80",
+            "arg=x tty=1x70000",
+            "a=b",
+            "arg=x umask=8",
+        ] {
             assert_eq!(SessionSpec::parse(line).unwrap_err().code, Code::Invalid, "{line}");
         }
         let long = format!("arg={}", "x".repeat(SPEC_BYTES_MAX));

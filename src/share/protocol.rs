@@ -1,12 +1,15 @@
 //! The messages of a share. A frame is a 32-bit little-endian length and a value in postcard's encoding.
 //!
 //! The server answers each [`Request`] in order with one [`Message::Reply`], after the changes that it has caused.
-//! Running guests keep their agent through an upgrade, so a change here needs a new value of `share=` in `dial`.
+//!
+//! Running guests keep their agent through an upgrade, and users their client, so the protocol only grows. Version 2
+//! (`share=2` in `dial`) appends variants, and the inode numbers after a message, where version 1 ignores them.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
+use nix::libc;
 use rustix::fs::FileType;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,13 +21,23 @@ pub const DATA_BYTES_MAX: u32 = 256 << 10;
 pub const SMALL_FILE_BYTES: u64 = 128 << 10;
 /// The entries or changes in one message. They fit into a frame even with the longest names and link targets.
 pub(crate) const BATCH_MAX: usize = 200;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Identifies a file under all its names, and is its inode number in the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Version {
+    One = 1,
+    /// Has locks, and everything else from [`Request::Watch`] and [`Message::Found`] on.
+    Two = 2,
+}
+
+/// Identifies a file under all its names, and is its FUSE node in the guest. Unlike an inode number, it is not reused.
 pub type FileId = u64;
 pub const ROOT: FileId = 1;
 /// The guest's number for a file that the server holds open.
 pub type Handle = u64;
+/// The guest's number for a process or an open file that has byte-range locks.
+pub type LockOwner = u64;
 
 /// A name in a directory that has been listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,6 +70,9 @@ pub enum NewTime {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Attributes {
     pub id: FileId,
+    /// `st_ino`. [`send_message`] appends it to the message.
+    #[serde(skip)]
+    pub inode: u64,
     /// The type and the permissions, as in `st_mode`.
     pub mode: u32,
     pub links: u32,
@@ -89,6 +105,57 @@ pub enum NewFile {
     },
     SymbolicLink(OsString),
     HardLink(Target),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockMode {
+    Unlocked,
+    Shared,
+    Exclusive,
+}
+
+impl LockMode {
+    /// From the `l_type` of fcntl(2).
+    pub(crate) fn from_raw(raw: i32) -> LockMode {
+        match raw {
+            libc::F_RDLCK => LockMode::Shared,
+            libc::F_WRLCK => LockMode::Exclusive,
+            _ => LockMode::Unlocked,
+        }
+    }
+
+    pub(crate) fn as_raw(self) -> i32 {
+        match self {
+            LockMode::Unlocked => libc::F_UNLCK,
+            LockMode::Shared => libc::F_RDLCK,
+            LockMode::Exclusive => libc::F_WRLCK,
+        }
+    }
+}
+
+/// The offsets of the first and the last byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Range {
+    pub first: u64,
+    pub last: u64,
+}
+
+impl Range {
+    pub const WHOLE: Range = Range { first: 0, last: i64::MAX as u64 };
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum LockKind {
+    /// flock(2).
+    File,
+    /// fcntl(2).
+    Bytes(LockOwner, Range),
+}
+
+/// True for the files that SQLite and LMDB map into all their processes. A mount that locks one has it to itself.
+pub(crate) fn is_shared_memory(name: &OsStr) -> bool {
+    let name = name.as_encoded_bytes();
+    name.ends_with(b"-shm") || name == b"lock.mdb" || name.ends_with(b"mdb-lock")
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -137,6 +204,28 @@ pub enum Request {
         flags: u32,
     },
     Space,
+    /// Asks for a directory's changes, without its listing.
+    Watch(Target),
+    /// Likewise, and for the [`Message::Found`] of a name if it exists. The server may send a listing instead.
+    Lookup(Target, OsString),
+    /// EAGAIN if another lock is in the way. The changes that its last holder has made arrive before the reply.
+    Lock {
+        handle: Handle,
+        kind: LockKind,
+        mode: LockMode,
+        /// The file's directory, which is scanned at once if it has no events.
+        dir: FileId,
+    },
+    /// Asks for a [`Reply::Conflict`].
+    TestLock {
+        handle: Handle,
+        owner: LockOwner,
+        range: Range,
+        mode: LockMode,
+    },
+    ReleaseLocks(FileId, LockOwner),
+    /// The answer to [`Message::CatchUp`].
+    CaughtUp(u8),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +233,7 @@ pub enum Reply {
     Done,
     Data(ByteBuf),
     Space { block_bytes: u32, blocks: u64, free_blocks: u64, files: u64, free_files: u64 },
+    Conflict(Option<(Range, LockMode)>),
 }
 
 /// Where and how the guest mounts the directory.
@@ -155,7 +245,7 @@ pub struct MountSpec {
     pub is_read_only: bool,
     /// The `USER[:GROUP]` to whom the files appear to belong; root if it is empty.
     pub user: String,
-    /// The directories below `path` that the guest replaces with its own.
+    /// The directories that the guest replaces with its own. Those outside `path` are absolute, and need version 2.
     pub local: Vec<PathBuf>,
 }
 
@@ -192,6 +282,29 @@ pub enum Message {
     Reply(Result<Reply, i32>),
     /// Asks the guest to finish its writes and to unmount.
     End,
+    Found(Place, Attributes),
+    /// Asks the guest to return this token once its programs see all earlier changes.
+    CatchUp(u8),
+}
+
+impl Message {
+    fn all_attributes(&mut self) -> Vec<&mut Attributes> {
+        match self {
+            Message::Start(_, attributes) | Message::Found(_, attributes) => vec![attributes],
+            Message::Listing { entries, .. } => entries.iter_mut().map(|(_, attributes)| attributes).collect(),
+            Message::Changes(changes) => changes.iter_mut().filter_map(|(change, _)| change.attributes()).collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Change {
+    fn attributes(&mut self) -> Option<&mut Attributes> {
+        match self {
+            Change::Entry(_, attributes) => attributes.as_mut(),
+            Change::File(attributes) => Some(attributes),
+        }
+    }
 }
 
 pub fn send(output: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
@@ -201,6 +314,27 @@ pub fn send(output: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
 }
 
 pub fn receive<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
+    postcard::from_bytes(&read_frame(input)?).map_err(malformed)
+}
+
+pub(crate) fn send_message(output: &mut impl Write, mut message: Message) -> io::Result<()> {
+    let inodes = Vec::from_iter(message.all_attributes().iter().map(|attributes| attributes.inode));
+    send(output, &(message, inodes))
+}
+
+/// Also returns the server's version.
+pub(crate) fn receive_message(input: &mut impl Read) -> io::Result<(Message, Version)> {
+    let frame = read_frame(input)?;
+    let (mut message, rest) = postcard::take_from_bytes::<Message>(&frame).map_err(malformed)?;
+    let version = if rest.is_empty() { Version::One } else { Version::Two };
+    let mut inodes = postcard::from_bytes::<Vec<u64>>(rest).unwrap_or_default().into_iter();
+    for attributes in message.all_attributes() {
+        attributes.inode = inodes.next().unwrap_or(attributes.id);
+    }
+    Ok((message, version))
+}
+
+fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut header = [0; 4];
     input.read_exact(&mut header)?;
     let length = u32::from_le_bytes(header) as usize;
@@ -211,5 +345,30 @@ pub fn receive<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
     if input.take(length as u64).read_to_end(&mut body)? < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    postcard::from_bytes(&body).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "a message is malformed"))
+    Ok(body)
+}
+
+fn malformed(_: postcard::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a message is malformed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A change of the file with id 7, as version 1 encodes it.
+    const RELEASED: [u8; 20] = [16, 0, 0, 0, 2, 1, 1, 7, 0, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+
+    #[test]
+    fn version_two_only_appends_to_a_released_message() {
+        let (mut message, version) = receive_message(&mut &RELEASED[..]).unwrap();
+        assert_eq!((message.all_attributes()[0].inode, version), (7, Version::One));
+
+        message.all_attributes()[0].inode = 42;
+        let mut frame = Vec::new();
+        send_message(&mut frame, message).unwrap();
+        assert!(frame[4..].starts_with(&RELEASED[4..]));
+        let (mut message, version) = receive_message(&mut &frame[..]).unwrap();
+        assert_eq!((message.all_attributes()[0].inode, version), (42, Version::Two));
+    }
 }

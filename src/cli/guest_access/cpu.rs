@@ -2,15 +2,19 @@
 
 use super::exec::{self, ExecOptions};
 use super::session::attribute;
-use super::share::{ShareOptions, while_mounted};
+use super::share::export::{self, Export, ShareOptions};
+use super::share::git;
+use super::share::membership::Membership;
 use super::{catch_all_signals, exit_code_for};
 use crate::vms::temporary::{Source, TemporaryVm};
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
+use blixard_client::output::print_error;
 use blixard_ninep::client::Client;
-use blixard_share::protocol::MountSpec;
+use blixard_share::protocol::{MountSpec, Version};
 use clap::Args;
-use std::path::PathBuf;
+use rustix::fs::Mode;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 #[derive(Debug, Clone, Args)]
@@ -23,6 +27,12 @@ pub struct Cpu {
     /// Likewise, in a fork of a snapshot with memory
     #[arg(long, value_name = "VM/SNAPSHOT")]
     fork: Option<String>,
+    /// Share the whole git repository, with its git directories; the command still starts here
+    #[arg(long, conflicts_with = "root")]
+    repo: bool,
+    /// Share this parent of the current directory; the command still starts here
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
     #[command(flatten)]
     share: ShareOptions,
     #[command(flatten)]
@@ -39,21 +49,28 @@ const NO_SEPARATOR: Failure =
     Failure::InvalidArguments("put -- before the command, as in 'blixard cpu dev -- make test'");
 
 impl Cpu {
-    pub(crate) async fn run(&self, client: &Client, identities: Vec<PathBuf>) -> Result<ExitCode, Failure> {
+    /// `program` is the command line of this program for the same cluster.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        identities: &[PathBuf],
+        program: &[String],
+    ) -> Result<ExitCode, Failure> {
         let dir = std::env::current_dir().map_err(|error| Failure::LocalFile { path: ".".into(), error })?;
         let cwd = dir.to_str().ok_or(Failure::InvalidArguments("the path of this directory is not UTF-8"))?;
-        let user = self.exec.user.clone().unwrap_or_default();
-        let mount = MountSpec { path: cwd.into(), is_private: true, user, ..MountSpec::default() };
-        let server = self.share.server(&dir, mount, identities)?;
+        let exports = self.exports(&dir, identities)?;
+        git::warn_of_deletions(&dir, &exports)?;
         let run_in = async |vm: &str| {
-            let run = async |share: &str| {
-                let place = [attribute("share", share), attribute("cwd", cwd)];
-                exec::run(client, vm, &self.exec, &self.command, &place).await
-            };
-            while_mounted(client, vm, server, run).await
+            let vm = Object::of_vm(client, vm).await?;
+            let share = Membership::join(client, program, &vm, &exports).await?;
+            let mut place = vec![attribute("share", &share.session), attribute("cwd", cwd)];
+            if share.version >= Version::Two {
+                place.push(format!("umask={:03o}", umask().bits()));
+            }
+            share.keep_during(exec::run(client, &vm.id(), &self.exec, &self.command, &place)).await
         };
         let source = match (&self.image, &self.fork, self.operands.as_slice()) {
-            (None, None, [vm]) => return run_in(&Object::of_vm(client, vm).await?.id()).await,
+            (None, None, [vm]) => return run_in(vm).await,
             (.., attrs) if !attrs.iter().all(|word| word.contains('=')) => return Err(NO_SEPARATOR),
             (Some(image), ..) => Source::Image(image),
             (None, Some(snapshot), _) => Source::Fork(snapshot),
@@ -70,4 +87,38 @@ impl Cpu {
         };
         vm.keep_during(work).await
     }
+
+    fn exports(&self, current: &Path, identities: &[PathBuf]) -> Result<Vec<Export>, Failure> {
+        let mut exports = Vec::new();
+        for dir in self.directories(current)? {
+            let user = self.exec.user.clone().unwrap_or_default();
+            let mount = MountSpec { path: dir.clone().into(), is_private: true, user, ..MountSpec::default() };
+            exports.push(self.share.export(&dir, current, mount, identities)?);
+        }
+        Ok(exports)
+    }
+
+    fn directories(&self, current: &Path) -> Result<Vec<PathBuf>, Failure> {
+        if self.repo {
+            return git::directories_to_share(current).map_err(|error| export::refusal(current, error));
+        }
+        if let Some(given) = &self.root {
+            let root = export::resolve(given)?;
+            if !current.starts_with(&root) {
+                return Err(export::refusal(given, "--root must be the current directory, or a parent such as .."));
+            }
+            return Ok(vec![root]);
+        }
+        if git::is_cut_off(current) {
+            print_error("note: only this directory is shared; for git to work, add --repo (--root . omits this note)");
+        }
+        Ok(vec![current.to_owned()])
+    }
+}
+
+/// umask(2) cannot read the mask without setting it.
+fn umask() -> Mode {
+    let mask = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    rustix::process::umask(mask);
+    mask
 }

@@ -17,8 +17,8 @@ use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
 
-/// The first argument of a leader. It is followed by a mount namespace or an empty word, the mode,
-/// the directory and the command.
+/// The first argument of a leader. It is followed by a umask and a mount namespace, which may be empty words, and by
+/// the mode, the directory and the command.
 const FLAG: &str = "--session-leader";
 const MODE_TERMINAL: &str = "terminal";
 const MODE_PIPES: &str = "pipes";
@@ -27,12 +27,17 @@ const MODE_PIPES: &str = "pipes";
 pub(super) fn command(spec: &SessionSpec, share: Option<i32>) -> Command {
     let mut command = own_binary();
     let mode = if spec.terminal.is_some() { MODE_TERMINAL } else { MODE_PIPES };
+    let mut namespace = share.map(|pid| format!("/proc/{pid}/ns/mnt"));
+    // A service joins it later by itself, because a container's /proc does not lead to the agent's binary.
+    let service_namespace = namespace.take_if(|_| spec.is_service);
     command
-        .arg(share.map(|pid| format!("/proc/{pid}/ns/mnt")).unwrap_or_default())
+        .arg(spec.umask.map(|mask| mask.to_string()).unwrap_or_default())
+        .arg(namespace.unwrap_or_default())
         .args([mode, spec.cwd.as_deref().unwrap_or(".")])
         .args(account::prefix(spec.user.as_deref().unwrap_or_default()))
         .args(spec.is_service.then_some(OWN_BINARY))
-        .args(&spec.argv);
+        .args(&spec.argv)
+        .args(service_namespace);
     command
 }
 
@@ -46,7 +51,10 @@ fn own_binary() -> Command {
 pub(super) fn run_if_requested() -> Option<ExitCode> {
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match args.as_slice() {
-        [flag, share, mode, cwd, program, args @ ..] if flag == FLAG => {
+        [flag, umask, share, mode, cwd, program, args @ ..] if flag == FLAG => {
+            if let Ok(mask) = umask.to_string_lossy().parse() {
+                rustix::process::umask(rustix::fs::Mode::from_raw_mode(mask));
+            }
             Some(lead(share, mode == MODE_TERMINAL, cwd, program, args))
         }
         // See `release_foreground`.

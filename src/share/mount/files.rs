@@ -12,10 +12,14 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use super::link::{Link, Recipient};
 use super::prefetch::is_small_file;
 use super::replica::{Contents, Inode, Open};
-use crate::protocol::{FileId, Handle, NewFile, Place, Reply, Request, Target};
+use crate::protocol::{FileId, Handle, NAME_BYTES_MAX, NewFile, Place, Reply, Request, Target, Version};
 
 /// Most readers are done by then, and cost the server nothing.
 const HOLD_DELAY: Duration = Duration::from_millis(50);
+/// A directory above this size, which is a few thousand names, is not listed only to find one of them.
+const LARGE_DIRECTORY_BYTES: u64 = 128 << 10;
+/// It is listed after one lookup for each so many bytes, because the round trips then cost more than the listing.
+const DIRECTORY_BYTES_PER_LOOKUP: u64 = 4 << 10;
 
 pub(super) struct Files {
     pub(super) link: Arc<Link>,
@@ -83,19 +87,61 @@ impl Files {
     }
 
     pub(super) fn list(&self, dir: FileId) -> Result<(), Errno> {
-        if self.inode(dir)?.entries.is_none() {
+        if !self.inode(dir)?.is_listed {
             self.link.call(Request::List(self.target(dir, None)?))?;
         }
         Ok(())
     }
 
+    /// Asks for the changes in a directory, which a program may watch without ever reading it.
+    pub(super) fn watch(&self, dir: FileId) -> Result<(), Errno> {
+        let mut inode = self.inode(dir)?;
+        if self.needs_watch(&inode) {
+            inode.entries = Some(BTreeMap::new());
+            let target = inode.target(None)?;
+            drop(inode);
+            self.link.send(&[Request::Watch(target)], Recipient::Nobody)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn needs_watch(&self, inode: &Inode) -> bool {
+        inode.attributes.kind().is_dir() && inode.entries.is_none() && self.link.version >= Version::Two
+    }
+
+    /// Lists a directory, or only watches it if it is large. True if it is listed.
+    pub(super) fn enter(&self, dir: FileId) -> Result<bool, Errno> {
+        let inode = self.inode(dir)?;
+        if inode.is_listed {
+            return Ok(true);
+        }
+        let size = inode.attributes.size;
+        let has_few_lookups = u64::from(inode.lookups) < size / DIRECTORY_BYTES_PER_LOOKUP;
+        drop(inode);
+        if size > LARGE_DIRECTORY_BYTES && has_few_lookups && self.link.version >= Version::Two {
+            self.watch(dir)?;
+            return Ok(false);
+        }
+        self.list(dir)?;
+        Ok(true)
+    }
+
     pub(super) fn find(&self, place: &Place) -> Result<Option<FileId>, Errno> {
-        self.list(place.dir)?;
+        if place.name.len() > NAME_BYTES_MAX {
+            return Err(Errno::ENAMETOOLONG);
+        }
+        let is_listed = self.enter(place.dir)?;
+        let known = self.link.state().replica.find(place);
+        if is_listed || known.is_some() {
+            return Ok(known);
+        }
+        self.inode(place.dir)?.lookups += 1;
+        self.link.call(Request::Lookup(self.target(place.dir, None)?, place.name.clone()))?;
         Ok(self.link.state().replica.find(place))
     }
 
     pub(super) fn create(&self, place: Place, new: NewFile) -> Result<FileId, Errno> {
-        self.list(place.dir)?;
+        self.enter(place.dir)?;
         self.link.call(Request::Create(place.clone(), new))?;
         self.find(&place)?.ok_or(Errno::ESTALE)
     }
@@ -176,6 +222,16 @@ impl Files {
         }
     }
 
+    /// Has the server open the file of a reader who has done without that so far.
+    pub(super) fn ensure_held(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
+        let is_held = self.inode(id)?.opens.get(&handle).ok_or(Errno::EBADF)?.is_held;
+        if !is_held {
+            self.hold(id, handle, false)?;
+            self.unheld.lock().remove(&handle);
+        }
+        Ok(())
+    }
+
     fn hold(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
         self.link.call(Request::Open { target: self.target(id, None)?, handle, writes })?;
         if let Ok(mut inode) = self.inode(id)
@@ -197,7 +253,7 @@ impl Files {
         }
     }
 
-    fn let_go(&self, handle: Handle) {
+    pub(super) fn let_go(&self, handle: Handle) {
         let _closed_with_the_link = self.link.send(&[Request::Close(handle)], Recipient::Nobody);
     }
 
@@ -226,7 +282,9 @@ impl Files {
         if !has_failed {
             self.link.send(&[request], Recipient::Writers(id))?;
         }
-        if has_failed || must_wait || !has_written { self.take_error(id, handle) } else { Ok(()) }
+        // Checked after the send, so that the share's end either waits for this write or fails it.
+        let is_ending = !self.link.is_serving();
+        if has_failed || must_wait || !has_written || is_ending { self.take_error(id, handle) } else { Ok(()) }
     }
 
     /// The error stays, because the descriptor that is closed may be a copy whose owner ignores it.

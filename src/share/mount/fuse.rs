@@ -1,133 +1,68 @@
-//! Translates the kernel's FUSE requests. Locks are left to the kernel, so they hold within the mount.
+//! Translates the kernel's FUSE requests.
 
-use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request as Caller, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, Notifier,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyOpen, ReplyStatfs, ReplyWrite, Request as Caller, RequestId, TimeOrNow, WriteFlags,
 };
-use parking_lot::Mutex;
-use rustix::fs::{FileType as Kind, OFlags};
+use rustix::fs::OFlags;
 
 use super::files::Files;
-use crate::protocol::{DATA_BYTES_MAX, FileId, Handle, NewFile, NewTime, Place, Reply, Request, Time};
+use super::locks::{LockRequest, Locks};
+use super::names::Names;
+use super::own_mount::OwnMount;
+use super::replies::{Entry, Replies};
+use crate::protocol::{
+    DATA_BYTES_MAX, LockKind, LockMode, NAME_BYTES_MAX, NewFile, NewTime, Place, Range, Reply, Request, Time, Version,
+};
 
-/// Changes are pushed, so this only bounds the effect of a race with one.
-const TTL: Duration = Duration::from_secs(10);
-const NAME_BYTES_MAX: u32 = 255;
+/// That of Linux 6.16. Some later kernels ignore the invalidation of a cached miss.
+const LAST_ABI_TO_CACHE_MISSES: fuser::Version = fuser::Version(7, 44);
+/// The handle of a file that this process has opened itself. No other file has it.
+const OWN_HANDLE: FileHandle = FileHandle(0);
 
 pub(super) struct Frontend {
-    files: Arc<Files>,
-    /// The uid and gid of all files.
-    owner: (u32, u32),
-    /// The names that each open directory had at its first read. Offsets refer to them.
-    listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
-}
-
-impl Frontend {
-    pub(super) fn new(files: Arc<Files>, owner: (u32, u32)) -> Frontend {
-        Frontend { files, owner, listings: Mutex::default() }
-    }
-
-    fn stat(&self, id: FileId) -> Result<(FileAttr, Generation), Errno> {
-        let inode = self.files.stat(id)?;
-        let found = &inode.attributes;
-        let attributes = FileAttr {
-            ino: INodeNo(id),
-            size: found.size,
-            blocks: found.size.div_ceil(512),
-            atime: system_time(found.accessed),
-            mtime: system_time(found.modified),
-            ctime: system_time(found.changed),
-            crtime: UNIX_EPOCH,
-            kind: match found.kind() {
-                Kind::Directory => FileType::Directory,
-                Kind::Symlink => FileType::Symlink,
-                Kind::Fifo => FileType::NamedPipe,
-                Kind::Socket => FileType::Socket,
-                _ => FileType::RegularFile,
-            },
-            perm: (found.mode & 0o7777) as u16,
-            nlink: found.links,
-            uid: self.owner.0,
-            gid: self.owner.1,
-            rdev: 0,
-            blksize: 4096,
-            flags: 0,
-        };
-        Ok((attributes, Generation(inode.generation)))
-    }
-
-    fn reply_entry(&self, found: Result<FileId, Errno>, reply: ReplyEntry) {
-        match found.and_then(|id| self.stat(id)) {
-            Ok((attributes, generation)) => reply.entry(&TTL, &attributes, generation),
-            Err(errno) => reply.error(errno),
-        }
-    }
-
-    fn names(&self, dir: FileId, handle: Handle, offset: u64) -> Result<Arc<[OsString]>, Errno> {
-        if offset > 0
-            && let Some(names) = self.listings.lock().get(&handle)
-        {
-            return Ok(names.clone());
-        }
-        self.files.list(dir)?;
-        let mut names = vec![OsString::from("."), OsString::from("..")];
-        names.extend(self.files.inode(dir)?.entries.iter().flat_map(|entries| entries.keys().cloned()));
-        let names = Arc::<[OsString]>::from(names);
-        self.listings.lock().insert(handle, names.clone());
-        Ok(names)
-    }
-
-    fn fill(&self, dir: INodeNo, handle: Handle, offset: u64, reply: &mut ReplyDirectoryPlus) -> Result<(), Errno> {
-        for (index, name) in self.names(dir.0, handle, offset)?.iter().enumerate().skip(offset as usize) {
-            let id = match index {
-                0 => Some(dir.0),
-                1 => Some(self.files.inode(dir.0)?.names.last().map_or(dir.0, |name| name.dir)),
-                _ => self.files.link.state().replica.find(&place(dir, name)),
-            };
-            let (attributes, generation) = match id.map(|id| self.stat(id)) {
-                // It has been removed since.
-                None | Some(Err(Errno::ESTALE)) => continue,
-                Some(found) => found?,
-            };
-            if reply.add(attributes.ino, index as u64 + 1, name, &TTL, &attributes, generation) {
-                break;
-            }
-        }
-        Ok(())
-    }
+    pub(super) files: Arc<Files>,
+    pub(super) names: Names,
+    pub(super) locks: Locks,
+    pub(super) replies: Arc<Replies>,
+    pub(super) own_mount: Arc<OwnMount>,
+    /// Set before the first request.
+    pub(super) kernel: Arc<OnceLock<Notifier>>,
 }
 
 impl Filesystem for Frontend {
     fn init(&mut self, _: &Caller, config: &mut KernelConfig) -> io::Result<()> {
-        let wanted = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_PARALLEL_DIROPS;
+        let mut wanted = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_PARALLEL_DIROPS;
+        // Without these, the kernel keeps the locks, and they hold only within this mount.
+        wanted.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.files.link.version >= Version::Two);
         if config.add_capabilities(wanted).is_err() || config.set_max_write(DATA_BYTES_MAX).is_err() {
             return Err(io::Error::other("the kernel's FUSE is too old"));
         }
+        self.names.caches_misses = config.kernel_abi() <= LAST_ABI_TO_CACHE_MISSES;
         Ok(())
     }
 
-    fn lookup(&self, _: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.files.find(&place(dir, name)).transpose() {
-            Some(found) => self.reply_entry(found, reply),
-            // Inode 0 lets the kernel cache the miss.
-            None => match self.stat(dir.0) {
-                Ok((any, generation)) => reply.entry(&TTL, &FileAttr { ino: INodeNo(0), ..any }, generation),
-                Err(errno) => reply.error(errno),
-            },
-        }
+    fn interrupt(&self, _: &Caller, request: RequestId) -> Result<(), Errno> {
+        self.locks.interrupt(request)
     }
 
-    fn getattr(&self, _: &Caller, id: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.stat(id.0) {
-            Ok((attributes, _)) => reply.attr(&TTL, &attributes),
+    fn lookup(&self, caller: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.names.look_up(caller, &place(dir, name), reply);
+    }
+
+    fn getattr(&self, caller: &Caller, id: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(local) = self.names.local_on(id.0) {
+            return local.redirect(reply);
+        }
+        match self.names.entry(id.0) {
+            Ok(entry) => self.replies.attributes(caller.request_id(), &entry),
             Err(errno) => reply.error(errno),
         }
     }
@@ -152,6 +87,16 @@ impl Filesystem for Frontend {
         _: bool,
         reply: ReplyAttr,
     ) {
+        if self.own_mount.is_caller(caller.pid()) {
+            return self.getattr(caller, id, handle, reply);
+        }
+        if let Some(local) = self.names.local_on(id.0) {
+            let changed = mode.map_or(Ok(()), |mode| local.set_mode(mode)).map_err(Errno::from);
+            return match changed.and_then(|()| self.names.entry(id.0)) {
+                Ok(entry) => self.replies.attributes(caller.request_id(), &Entry { is_cacheable: false, ..entry }),
+                Err(errno) => reply.error(errno),
+            };
+        }
         let set = self.files.target(id.0, handle.map(|handle| handle.0)).and_then(|target| {
             self.files.link.call(Request::Set {
                 target,
@@ -174,34 +119,41 @@ impl Filesystem for Frontend {
         }
     }
 
-    fn mknod(&self, _: &Caller, dir: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, _: Owner, reply: ReplyEntry) {
-        self.reply_entry(self.files.create(place(dir, name), NewFile::Node { mode }), reply);
+    fn mknod(
+        &self,
+        caller: &Caller,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        _: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.names.create(caller, place(dir, name), NewFile::Node { mode }, reply);
     }
 
-    fn mkdir(&self, _: &Caller, dir: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
-        self.reply_entry(self.files.create(place(dir, name), NewFile::Directory { mode }), reply);
+    fn mkdir(&self, caller: &Caller, dir: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+        self.names.create(caller, place(dir, name), NewFile::Directory { mode }, reply);
     }
 
-    fn symlink(&self, _: &Caller, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
-        self.reply_entry(self.files.create(place(dir, name), NewFile::SymbolicLink(target.into())), reply);
+    fn symlink(&self, caller: &Caller, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+        self.names.create(caller, place(dir, name), NewFile::SymbolicLink(target.into()), reply);
     }
 
-    fn link(&self, _: &Caller, id: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let source = self.files.target(id.0, None);
-        self.reply_entry(
-            source.and_then(|source| self.files.create(place(dir, name), NewFile::HardLink(source))),
-            reply,
-        );
+    fn link(&self, caller: &Caller, id: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match self.files.target(id.0, None) {
+            Ok(source) => self.names.create(caller, place(dir, name), NewFile::HardLink(source), reply),
+            Err(errno) => reply.error(errno),
+        }
     }
 
-    fn unlink(&self, _: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let request = Request::Remove { place: place(dir, name), is_directory: false };
-        reply_empty(self.files.unlink(&place(dir, name), request), reply);
+    fn unlink(&self, caller: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        reply_empty(self.names.remove(caller, &place(dir, name), false), reply);
     }
 
-    fn rmdir(&self, _: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let request = Request::Remove { place: place(dir, name), is_directory: true };
-        reply_empty(self.files.unlink(&place(dir, name), request), reply);
+    fn rmdir(&self, caller: &Caller, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        reply_empty(self.names.remove(caller, &place(dir, name), true), reply);
     }
 
     fn rename(
@@ -215,14 +167,12 @@ impl Filesystem for Frontend {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let to = place(new_dir, new_name);
-        let request = Request::Rename { from: place(dir, name), to: to.clone(), flags: flags.bits() };
-        reply_empty(self.files.unlink(&to, request), reply);
+        self.names.rename(place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
     }
 
     fn create(
         &self,
-        _: &Caller,
+        caller: &Caller,
         dir: INodeNo,
         name: &OsStr,
         mode: u32,
@@ -232,23 +182,30 @@ impl Filesystem for Frontend {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        match self.files.create_and_open(place(dir, name), mode).and_then(|(id, handle)| Ok((self.stat(id)?, handle))) {
-            Ok(((attributes, generation), handle)) => {
-                reply.created(&TTL, &attributes, generation, FileHandle(handle), FopenFlags::empty());
-            }
+        let created = self.files.create_and_open(place(dir, name), mode);
+        match created.and_then(|(id, handle)| Ok((self.names.entry(id)?, handle))) {
+            Ok((entry, handle)) => self.replies.created(caller.request_id(), &entry, handle),
             // The user has just created it. The kernel then looks it up and opens it.
             Err(Errno::EEXIST) if !has_any(flags, OFlags::EXCL) => reply.error(Errno::ESTALE),
             Err(errno) => reply.error(errno),
         }
     }
 
-    fn open(&self, _: &Caller, id: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+    fn open(&self, caller: &Caller, id: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        if self.own_mount.is_caller(caller.pid()) {
+            return reply.opened(OWN_HANDLE, FopenFlags::FOPEN_KEEP_CACHE);
+        }
         let writes = has_any(flags.0, OFlags::WRONLY | OFlags::RDWR);
         let handle = match self.files.open(id.0, writes) {
             Ok(handle) => handle,
             Err(errno) => return reply.error(errno),
         };
         let keeps_pages = self.files.inode(id.0).is_ok_and(|mut inode| std::mem::replace(&mut inode.keeps_pages, true));
+        let may_have_old_size = !keeps_pages && self.files.link.state().is_invalidating();
+        if may_have_old_size && let Some(kernel) = self.kernel.get() {
+            // A program that has just created a lock file must read all that the last holder has written.
+            let _not_cached = kernel.inval_inode(id, -1, 0);
+        }
         let mut options = FopenFlags::empty();
         options.set(FopenFlags::FOPEN_KEEP_CACHE, keeps_pages);
         options.set(FopenFlags::FOPEN_NOFLUSH, !writes);
@@ -294,8 +251,12 @@ impl Filesystem for Frontend {
         }
     }
 
-    fn flush(&self, _: &Caller, id: INodeNo, handle: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        reply_empty(self.files.flush(id.0, handle.0), reply);
+    fn flush(&self, _: &Caller, id: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        if handle == OWN_HANDLE {
+            return reply.ok();
+        }
+        let released = self.locks.on_close(id.0, handle.0, owner.0);
+        reply_empty(self.files.flush(id.0, handle.0).and(released), reply);
     }
 
     fn fsync(&self, _: &Caller, id: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
@@ -312,22 +273,76 @@ impl Filesystem for Frontend {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        self.locks.on_last_close(id.0, handle.0);
         self.files.close(id.0, handle.0);
         reply.ok();
     }
 
-    fn opendir(&self, _: &Caller, dir: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.files.list(dir.0) {
-            Ok(()) => reply.opened(FileHandle(self.files.new_handle()), FopenFlags::empty()),
+    fn getlk(
+        &self,
+        _: &Caller,
+        id: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        mode: i32,
+        _: u32,
+        reply: ReplyLock,
+    ) {
+        let range = Range { first, last };
+        match self.locks.find_conflict(id.0, handle.0, owner.0, range, LockMode::from_raw(mode)) {
+            Ok(conflict) => {
+                let (range, mode) = conflict.unwrap_or((range, LockMode::Unlocked));
+                reply.locked(range.first, range.last, mode.as_raw(), 0);
+            }
             Err(errno) => reply.error(errno),
         }
     }
 
-    fn readdirplus(&self, _: &Caller, dir: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
-        match self.fill(dir, handle.0, offset, &mut reply) {
-            Ok(()) => reply.ok(),
+    fn setlk(
+        &self,
+        caller: &Caller,
+        id: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        first: u64,
+        last: u64,
+        mode: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let kind = LockKind::Bytes(owner.0, Range { first, last });
+        let mode = LockMode::from_raw(mode);
+        self.locks.set(LockRequest { id: caller.request_id(), file: id.0, handle: handle.0, kind, mode, waits, reply });
+    }
+
+    fn flock(
+        &self,
+        caller: &Caller,
+        id: INodeNo,
+        handle: FileHandle,
+        _: LockOwner,
+        mode: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let kind = LockKind::File;
+        let mode = LockMode::from_raw(mode);
+        self.locks.set(LockRequest { id: caller.request_id(), file: id.0, handle: handle.0, kind, mode, waits, reply });
+    }
+
+    fn opendir(&self, _: &Caller, dir: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        match self.files.enter(dir.0) {
+            Ok(_) => reply.opened(FileHandle(self.files.new_handle()), FopenFlags::empty()),
             Err(errno) => reply.error(errno),
         }
+    }
+
+    fn readdirplus(&self, caller: &Caller, dir: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        self.names.read(caller, dir.0, handle.0, offset, reply);
     }
 
     fn fsyncdir(&self, _: &Caller, dir: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
@@ -335,7 +350,7 @@ impl Filesystem for Frontend {
     }
 
     fn releasedir(&self, _: &Caller, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.listings.lock().remove(&handle.0);
+        self.names.listings.lock().remove(&handle.0);
         reply.ok();
     }
 
@@ -349,7 +364,7 @@ impl Filesystem for Frontend {
                     files,
                     free_files,
                     block_bytes,
-                    NAME_BYTES_MAX,
+                    NAME_BYTES_MAX as u32,
                     block_bytes,
                 );
             }
@@ -371,12 +386,6 @@ fn reply_empty(outcome: Result<(), Errno>, reply: ReplyEmpty) {
         Ok(()) => reply.ok(),
         Err(errno) => reply.error(errno),
     }
-}
-
-fn system_time(time: Time) -> SystemTime {
-    let seconds = Duration::from_secs(time.seconds.unsigned_abs());
-    let whole = if time.seconds < 0 { UNIX_EPOCH.checked_sub(seconds) } else { UNIX_EPOCH.checked_add(seconds) };
-    whole.and_then(|whole| whole.checked_add(Duration::from_nanos(time.nanoseconds.into()))).unwrap_or(UNIX_EPOCH)
 }
 
 fn new_time(time: Option<TimeOrNow>) -> NewTime {

@@ -2,7 +2,7 @@
 //!
 //! The thread that receives never waits for the kernel, which may be waiting for an answer.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fs::File;
 use std::io::{BufWriter, Read, Write};
 use std::time::Duration;
@@ -10,14 +10,13 @@ use std::time::Duration;
 use fuser::Errno;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::events::Event;
 use super::prefetch::Prefetcher;
 use super::replica::{Invalidation, Replica};
-use crate::protocol::{self, Attributes, FileId, Message, Reply, Request};
+use crate::protocol::{self, Attributes, FileId, Message, Place, Reply, Request, Version};
 
 /// The share ends if a request is pending and nothing arrives for this long, or at most twice that.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// At the end, the kernel may still be writing back mapped pages. Files that stay idle this long belong to daemons.
-const WRITEBACK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Who gets the reply to a request.
 #[derive(Clone, Copy)]
@@ -45,19 +44,26 @@ pub(super) struct State {
     replies: HashMap<u64, Result<Reply, Errno>>,
     messages: u64,
     phase: Phase,
+    /// The batches of invalidations that were taken, and those of them that the kernel has got.
+    batches_taken: u64,
+    batches_done: u64,
 }
 
 pub(super) struct Link {
+    /// The server's.
+    pub(super) version: Version,
     /// Locked before `state`.
     output: Mutex<BufWriter<File>>,
     state: Mutex<State>,
     on_answer: Condvar,
     on_invalidation: Condvar,
+    on_invalidated: Condvar,
+    on_event: Condvar,
     on_phase: Condvar,
 }
 
 impl Link {
-    pub(super) fn new(output: File, root: Attributes) -> Link {
+    pub(super) fn new(output: File, root: Attributes, version: Version) -> Link {
         let state = State {
             replica: Replica::new(root),
             prefetcher: Prefetcher::default(),
@@ -66,12 +72,17 @@ impl Link {
             replies: HashMap::new(),
             messages: 0,
             phase: Phase::Serving,
+            batches_taken: 0,
+            batches_done: 0,
         };
         Link {
+            version,
             output: Mutex::new(BufWriter::new(output)),
             state: Mutex::new(state),
             on_answer: Condvar::new(),
             on_invalidation: Condvar::new(),
+            on_invalidated: Condvar::new(),
+            on_event: Condvar::new(),
             on_phase: Condvar::new(),
         }
     }
@@ -89,6 +100,9 @@ impl Link {
     pub(super) fn send(&self, requests: &[Request], recipient: Recipient) -> Result<u64, Errno> {
         let mut output = self.output.lock();
         let mut state = self.state();
+        if state.phase == Phase::Ended {
+            return Err(Errno::ENOTCONN);
+        }
         let first = state.answered + state.pending.len() as u64 + 1;
         if let Recipient::Writers(id) = recipient {
             state.replica.get_mut(id)?.last_write = first;
@@ -111,12 +125,14 @@ impl Link {
     }
 
     pub(super) fn receive_all(&self, mut input: impl Read) {
-        while let Ok(message) = protocol::receive(&mut input) {
+        while let Ok((message, _)) = protocol::receive_message(&mut input) {
             let state = &mut *self.state();
             state.messages += 1;
             match message {
                 Message::Listing { dir, entries, is_last } => state.replica.add_listing(dir, entries, is_last),
                 Message::Changes(changes) => state.replica.apply(changes),
+                Message::Found(place, attributes) => state.replica.discover(place, attributes),
+                Message::CatchUp(token) => drop(state.replica.invalidations.insert(Invalidation::CatchUp(token))),
                 Message::Contents(id, data) => state.prefetcher.store(&mut state.replica, id, data.into_vec()),
                 Message::Reply(reply) => {
                     state.deliver(reply.map_err(Errno::from_i32));
@@ -130,49 +146,93 @@ impl Link {
             if !state.replica.invalidations.is_empty() {
                 self.on_invalidation.notify_all();
             }
+            if !state.replica.events.is_empty() {
+                self.on_event.notify_all();
+            }
         }
     }
 
-    /// None at the end.
+    /// The caller has passed the previous batch to the kernel. None at the end.
     pub(super) fn next_invalidations(&self) -> Option<BTreeSet<Invalidation>> {
         let mut state = self.state();
+        state.batches_done = state.batches_taken;
+        self.on_invalidated.notify_all();
         self.on_invalidation
             .wait_while(&mut state, |state| state.replica.invalidations.is_empty() && state.phase != Phase::Ended);
+        state.batches_taken += 1;
         (state.phase != Phase::Ended).then(|| std::mem::take(&mut state.replica.invalidations))
     }
 
-    /// Returns when the link has failed, or the server has asked for the end and has got all writes.
-    pub(super) fn wait_for_end(&self) {
+    /// Waits until the kernel knows of all changes so far. A FUSE thread must not call this: the kernel may need it.
+    pub(super) fn wait_for_invalidations(&self) -> Result<(), Errno> {
+        let mut state = self.state();
+        let last = state.batches_taken + u64::from(!state.replica.invalidations.is_empty());
+        self.on_invalidation.notify_all();
+        self.on_invalidated.wait_while(&mut state, |state| state.batches_done < last && state.phase != Phase::Ended);
+        if state.phase == Phase::Ended { Err(Errno::ENOTCONN) } else { Ok(()) }
+    }
+
+    /// Returns changes that programs can see already. None at the end.
+    pub(super) fn next_events(&self) -> Option<BTreeMap<Place, Event>> {
+        let mut state = self.state();
+        self.on_event.wait_while(&mut state, |state| state.replica.events.is_empty() && state.phase != Phase::Ended);
+        let events = state.replica.events.take();
+        drop(state);
+        self.wait_for_invalidations().ok()?;
+        Some(events)
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.state().phase == Phase::Serving
+    }
+
+    /// Starts an orderly end, as the server's request does.
+    pub(super) fn begin_end(&self) {
+        let mut state = self.state();
+        state.phase = state.phase.max(Phase::Ending);
+        self.on_phase.notify_all();
+    }
+
+    pub(super) fn wait_while_serving(&self) {
+        self.on_phase.wait_while(&mut self.state(), |state| state.phase == Phase::Serving);
+    }
+
+    /// Returns when the server has stopped answering, or at the end.
+    pub(super) fn wait_for_silence(&self) {
         let mut state = self.state();
         while state.phase != Phase::Ended {
             let messages = state.messages;
             let is_waiting = !state.pending.is_empty();
-            let is_over = match state.phase {
-                Phase::Serving => self.on_phase.wait_for(&mut state, SILENCE_MAX).timed_out() && is_waiting,
-                _ if is_waiting => self.on_answer.wait_for(&mut state, SILENCE_MAX).timed_out(),
-                _ if state.replica.has_writers() => {
-                    self.on_answer.wait_for(&mut state, WRITEBACK_PAUSE).timed_out() && state.pending.is_empty()
-                }
-                _ => true,
-            };
-            if is_over && state.messages == messages {
-                break;
+            let has_timed_out = self.on_phase.wait_for(&mut state, SILENCE_MAX).timed_out();
+            if has_timed_out && is_waiting && state.messages == messages {
+                return;
             }
         }
+    }
+
+    /// Waits for the answers to all requests so far. False if the link has failed.
+    pub(super) fn drain(&self) -> bool {
+        let state = self.state();
+        let last = state.answered + state.pending.len() as u64;
         drop(state);
-        self.end();
+        self.wait_for(last).is_ok_and(|state| state.phase != Phase::Ended)
     }
 
     /// Fails all that wait.
     pub(super) fn end(&self) {
         self.state().phase = Phase::Ended;
-        for waiters in [&self.on_answer, &self.on_invalidation, &self.on_phase] {
+        for waiters in [&self.on_answer, &self.on_invalidation, &self.on_invalidated, &self.on_event, &self.on_phase] {
             waiters.notify_all();
         }
     }
 }
 
 impl State {
+    /// True if the kernel may still have cached something that has changed.
+    pub(super) fn is_invalidating(&self) -> bool {
+        self.batches_done < self.batches_taken || !self.replica.invalidations.is_empty()
+    }
+
     fn deliver(&mut self, reply: Result<Reply, Errno>) {
         self.answered += 1;
         match (self.pending.pop_front(), reply) {

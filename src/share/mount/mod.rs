@@ -1,33 +1,50 @@
 //! The guest's side of a share: mounting, its threads, and unmounting. It needs root.
 
+mod events;
 mod files;
 mod fuse;
 mod link;
+mod local;
+mod locks;
+mod mount_point;
+mod names;
+mod own_mount;
 mod prefetch;
+mod replay;
 mod replica;
+mod replies;
+mod system_call;
 
 use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use blixard_util::mountinfo;
 use blixard_util::task::TaskKind;
 use fuser::{Config, INodeNo, Notifier, Session, SessionACL};
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::MountFlags;
 
-use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Request};
+use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, ROOT, Request};
 use files::Files;
 use fuse::Frontend;
 use link::{Link, Recipient};
+use local::LocalDirectory;
+pub use local::LocalFiles;
+use locks::Locks;
+use mount_point::{FS_TYPE, MountPoint, is_mounted};
+use names::Names;
+use own_mount::OwnMount;
+use replay::Replay;
 use replica::Invalidation;
+use replies::Replies;
 
 static THREAD: TaskKind = TaskKind::new("share");
 
-const FS_TYPE: &str = "fuse.blixard-share";
 /// The requests that can wait for the server at once.
 const FUSE_THREADS: usize = 4;
 
@@ -37,44 +54,115 @@ pub struct Share {
     link: Arc<Link>,
     /// None once a thread reads it.
     input: Option<BufReader<File>>,
-    mount_point: Option<PathBuf>,
+    own_mount: Arc<OwnMount>,
+    mount_point: Option<MountPoint>,
+    /// The connection has failed while the share was in use.
+    is_lost: bool,
 }
 
 impl Share {
     /// Waits for the server's first message. It starts no thread, so the caller can still change namespaces.
     pub fn accept(input: File, output: File) -> io::Result<Share> {
         let mut input = BufReader::with_capacity(DATA_BYTES_MAX as usize, input);
-        let Message::Start(spec, root) = protocol::receive(&mut input)? else {
+        let (Message::Start(spec, root), version) = protocol::receive_message(&mut input)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        Ok(Share { spec, link: Arc::new(Link::new(output, root)), input: Some(input), mount_point: None })
+        let link = Arc::new(Link::new(output, root, version));
+        let own_mount = Arc::new(OwnMount::new(link.clone()));
+        Ok(Share { spec, link, input: Some(input), own_mount, mount_point: None, is_lost: false })
     }
 
     /// All files appear to have the uid and gid of `owner`.
-    pub fn mount(&mut self, owner: (u32, u32)) -> io::Result<()> {
-        let path = self.prepare_mount_point()?;
+    pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles) -> io::Result<()> {
+        let device = File::options().read(true).write(true).open("/dev/fuse")?;
+        let path = self.mount_point.insert(MountPoint::prepare(&self.spec)?).path.clone();
+        let local = self.local_directories(&path, local)?;
         let input = self.input.take().ok_or(Errno::BUSY)?;
         self.spawn(move |link| link.receive_all(input))?;
+        self.spawn(Link::wait_for_silence)?;
 
-        let device = File::options().read(true).write(true).open("/dev/fuse")?;
         let options = CString::new(format!(
             "fd={},rootmode=40000,user_id=0,group_id=0,allow_other,default_permissions,max_read={DATA_BYTES_MAX}",
             device.as_raw_fd()
         ))?;
-        let mut flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
-        flags.set(MountFlags::RDONLY, self.spec.is_read_only);
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
         rustix::mount::mount("blixard", &path, FS_TYPE, flags, options.as_c_str())?;
-        self.mount_point = Some(path);
+        let files = self.start_file_system(device, owner, local.clone())?;
+        self.own_mount.attach(&path)?;
+        if self.spec.is_read_only {
+            rustix::mount::mount_remount(&path, flags | MountFlags::BIND | MountFlags::RDONLY, "")?;
+        }
+        // No lookup announces a watcher of the root.
+        let _reported_at_its_use = files.enter(ROOT);
+        for directory in local {
+            let failed = |error| io::Error::other(format!("--local {}: {error}", directory.path.display()));
+            directory.create(|| ()).map_err(failed)?;
+        }
+        if !self.spec.is_private {
+            self.end_when_unmounted(path)?;
+        }
+        Ok(())
+    }
+
+    fn local_directories(&self, base: &Path, files: LocalFiles) -> io::Result<Vec<Arc<LocalDirectory>>> {
+        let mut all = Vec::new();
+        for (mut path, source) in self.spec.local.iter().cloned().zip(files.directories) {
+            if path.is_absolute() {
+                mount_point::create(&path, self.spec.is_private)?;
+                path = path.canonicalize()?;
+            }
+            all.push(LocalDirectory::new(base, &path, source, files.proc.clone()));
+        }
+        Ok(all)
+    }
+
+    fn start_file_system(
+        &self,
+        device: File,
+        owner: (u32, u32),
+        local: Vec<Arc<LocalDirectory>>,
+    ) -> io::Result<Arc<Files>> {
+        let own_mount = self.own_mount.clone();
+        let (files, hold_slow_readers) = Files::new(self.link.clone());
+        self.end_after(hold_slow_readers)?;
+        let (locks, serve_locks) = Locks::new(files.clone(), own_mount.clone());
+        self.end_after(serve_locks)?;
+        let replay = Arc::new(Replay::new(files.clone(), own_mount.clone()));
+        let replies = Arc::new(Replies { device: device.try_clone()?, owner });
+        let names = Names {
+            files: files.clone(),
+            replies: replies.clone(),
+            own_mount: own_mount.clone(),
+            replay: replay.clone(),
+            local,
+            caches_misses: false,
+            listings: Mutex::default(),
+        };
+        let kernel = Arc::new(OnceLock::new());
+        let frontend = Frontend { files: files.clone(), names, locks, replies, own_mount, kernel: kernel.clone() };
 
         let mut config = Config::default();
         config.n_threads = Some(FUSE_THREADS);
-        let (files, hold_slow_readers) = Files::new(self.link.clone());
-        self.end_after(hold_slow_readers)?;
-        let frontend = Frontend::new(files, owner);
         let session = Session::from_fd(frontend, device.into(), SessionACL::All, config)?;
+        kernel.get_or_init(|| session.notifier());
         let notifier = session.notifier();
         self.spawn(move |link| invalidate(link, &notifier))?;
-        self.end_after(move || drop(session.run()))
+        let notifier = session.notifier();
+        self.end_after(move || replay.run(&notifier))?;
+        self.end_after(move || drop(session.run()))?;
+        Ok(files)
+    }
+
+    /// This process's own mount keeps the file system alive, so the kernel does not end the session.
+    fn end_when_unmounted(&self, path: PathBuf) -> io::Result<()> {
+        let table = File::open("/proc/self/mountinfo")?;
+        self.spawn(move |link| {
+            while is_mounted(&path) {
+                let _interrupted = poll(&mut [PollFd::new(&table, PollFlags::PRI)], None);
+            }
+            link.begin_end();
+            link.wait_for_silence();
+        })
     }
 
     /// Ends the share when `wait` returns, which runs on a thread of its own.
@@ -82,12 +170,20 @@ impl Share {
         self.spawn(|_| wait())
     }
 
-    /// Tells the server whether the share is mounted. If so, serves it until its end.
-    pub fn serve(self, mounted: Result<(), String>) {
+    /// Tells the server whether the share is mounted. If so, serves it until its end. The files still work during
+    /// `before_end`, unless the connection has failed.
+    pub fn serve(mut self, mounted: Result<(), String>, before_end: impl FnOnce()) {
         let is_mounted = mounted.is_ok();
-        if self.link.send(&[Request::Mounted(mounted)], Recipient::Nobody).is_ok() && is_mounted {
-            self.link.wait_for_end();
+        if self.link.send(&[Request::Mounted(mounted)], Recipient::Nobody).is_err() || !is_mounted {
+            return;
         }
+        self.link.wait_while_serving();
+        before_end();
+        let unfinished = self.link.state().replica.open_for_writing();
+        for id in unfinished {
+            self.own_mount.write_back(id);
+        }
+        self.is_lost = !self.link.drain();
     }
 
     /// The share needs all its threads, so it ends with the first of them.
@@ -95,34 +191,15 @@ impl Share {
         let link = EndOnDrop(self.link.clone());
         THREAD.thread(move || work(&link.0)).map(drop)
     }
-
-    fn prepare_mount_point(&self) -> io::Result<PathBuf> {
-        let path = Path::new(&self.spec.path);
-        if matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN)) {
-            // Its process was killed.
-            rustix::mount::unmount(path, UnmountFlags::DETACH)?;
-        }
-        std::fs::create_dir_all(path)?;
-        let path = path.canonicalize()?;
-        if path.parent().is_none() {
-            return Err(io::Error::other("a share cannot replace the guest's root directory"));
-        }
-        if !self.spec.is_private && has_share(&path) {
-            return Err(io::Error::other("another share is mounted there"));
-        }
-        Ok(path)
-    }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
         self.link.end();
-        // If root has unmounted the share, the path may lead to another mount.
-        if let Some(path) = &self.mount_point
-            && (self.spec.is_private || has_share(path))
-        {
-            let _gone_already = rustix::mount::unmount(path, UnmountFlags::FORCE | UnmountFlags::DETACH);
+        if let Some(mount_point) = &self.mount_point {
+            mount_point.unmount(!self.is_lost);
         }
+        self.own_mount.detach();
     }
 }
 
@@ -134,11 +211,6 @@ impl Drop for EndOnDrop {
     }
 }
 
-fn has_share(path: &Path) -> bool {
-    let topmost = mountinfo::read().unwrap_or_default().into_iter().rfind(|mount| mount.point == path);
-    topmost.is_some_and(|mount| mount.fs_type == FS_TYPE)
-}
-
 fn invalidate(link: &Link, kernel: &Notifier) {
     for invalidation in std::iter::from_fn(|| link.next_invalidations()).flatten() {
         let _not_cached = match invalidation {
@@ -147,6 +219,10 @@ fn invalidate(link: &Link, kernel: &Notifier) {
             Invalidation::AwaitLookups(dir) => kernel.inval_entry(INodeNo(dir), "/".as_ref()),
             Invalidation::Attributes(id) => kernel.inval_inode(INodeNo(id), -1, 0),
             Invalidation::Data(id) => kernel.inval_inode(INodeNo(id), 0, 0),
+            Invalidation::CatchUp(token) => {
+                let _ended = link.send(&[Request::CaughtUp(token)], Recipient::Nobody);
+                continue;
+            }
         };
     }
 }

@@ -2,18 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Instant;
 
 use fuser::Errno;
 
-use crate::protocol::{Attributes, Cause, Change, FileId, Handle, Place, ROOT, Target};
+use super::events::{Events, Removed};
+use crate::protocol::{Attributes, Cause, Change, FileId, Handle, LockOwner, Place, ROOT, Target};
+
+/// Directories can form a cycle between two messages.
+const DEPTH_MAX: usize = 256;
 
 pub(super) struct Inode {
     pub(super) attributes: Attributes,
     /// Tells the kernel that an id has passed to another file.
     pub(super) generation: u64,
     pub(super) names: Vec<Place>,
-    /// None unless it is a directory that has been listed.
+    /// None unless it is a directory whose changes the server reports.
     pub(super) entries: Option<BTreeMap<OsString, FileId>>,
+    /// `entries` has all names. Otherwise it has those that were looked up or have changed.
+    pub(super) is_listed: bool,
+    /// The names that were requested one by one.
+    pub(super) lookups: u32,
     pub(super) opens: BTreeMap<Handle, Open>,
     pub(super) contents: Contents,
     /// The kernel may have cached it.
@@ -34,6 +44,11 @@ pub(super) struct Open {
     pub(super) has_written: bool,
     /// That of a write to the file which had already been acknowledged.
     pub(super) error: Option<Errno>,
+    /// Those who have asked for a byte-range lock through it.
+    pub(super) lock_owners: BTreeSet<LockOwner>,
+    pub(super) has_locked: bool,
+    /// When one of its descriptors was closed. The kernel reports that only for writers.
+    pub(super) last_close: Option<Instant>,
 }
 
 /// The data of a small file.
@@ -57,11 +72,14 @@ pub(super) enum Invalidation {
     AwaitLookups(FileId),
     Attributes(FileId),
     Data(FileId),
+    /// The server awaits this token, after all of the above.
+    CatchUp(u8),
 }
 
 pub(super) struct Replica {
     inodes: HashMap<FileId, Box<Inode>>,
     pub(super) invalidations: BTreeSet<Invalidation>,
+    pub(super) events: Events,
     /// The directory whose listing is arriving, and its names so far.
     listing: (FileId, BTreeMap<OsString, Attributes>),
     /// The files that have lost a name. The same message may give them another.
@@ -75,6 +93,7 @@ impl Replica {
         Replica {
             inodes: HashMap::from([(ROOT, Box::new(root))]),
             invalidations: BTreeSet::new(),
+            events: Events::default(),
             listing: (ROOT, BTreeMap::new()),
             unlinked: Vec::new(),
             last_generation: 0,
@@ -93,14 +112,39 @@ impl Replica {
         self.inodes.get(&place.dir)?.entries.as_ref()?.get(&place.name).copied()
     }
 
-    pub(super) fn has_writers(&self) -> bool {
-        self.inodes.values().flat_map(|inode| inode.opens.values()).any(|open| open.writes)
+    /// The path from the root.
+    pub(super) fn path(&self, place: &Place) -> Option<PathBuf> {
+        let mut names = vec![&place.name];
+        let mut dir = place.dir;
+        while dir != ROOT {
+            if names.len() > DEPTH_MAX {
+                return None;
+            }
+            let parent = self.inodes.get(&dir)?.names.last()?;
+            names.push(&parent.name);
+            dir = parent.dir;
+        }
+        Some(names.into_iter().rev().collect())
+    }
+
+    pub(super) fn open_for_writing(&self) -> Vec<FileId> {
+        self.inodes.iter().filter(|(_, inode)| inode.has_writers()).map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn new_generation(&mut self) -> u64 {
+        self.last_generation += 1;
+        self.last_generation
     }
 
     pub(super) fn apply(&mut self, changes: Vec<(Change, Cause)>) {
         for (change, cause) in changes {
             match change {
-                Change::Entry(place, attributes) => self.set_entry(place, attributes, cause),
+                Change::Entry(place, attributes) => {
+                    if cause != Cause::Guest {
+                        self.record_event(&place, attributes.as_ref());
+                    }
+                    self.set_entry(place, attributes, cause);
+                }
                 Change::File(attributes) => self.set_attributes(attributes, cause),
             }
         }
@@ -117,21 +161,30 @@ impl Replica {
         }
         let listed = std::mem::take(&mut self.listing.1);
         let Some(inode) = self.inodes.get_mut(&dir) else { return };
-        let is_first = inode.entries.is_none();
+        let was_listed = std::mem::replace(&mut inode.is_listed, true);
         let old = inode.entries.get_or_insert_default();
         let gone = Vec::from_iter(old.keys().filter(|name| !listed.contains_key(*name)).cloned());
         for name in gone {
-            self.set_entry(Place { dir, name }, None, Cause::Host);
+            let place = Place { dir, name };
+            self.record_event(&place, None);
+            self.set_entry(place, None, Cause::Host);
         }
         for (name, attributes) in listed {
-            let is_new_to_kernel = is_first && !self.inodes.contains_key(&attributes.id);
-            self.set_entry(
-                Place { dir, name },
-                Some(attributes),
-                if is_new_to_kernel { Cause::Guest } else { Cause::Host },
-            );
+            let place = Place { dir, name };
+            if was_listed {
+                self.record_event(&place, Some(&attributes));
+                self.set_entry(place, Some(attributes), Cause::Host);
+            } else {
+                self.discover(place, attributes);
+            }
         }
         self.remove_unlinked();
+    }
+
+    /// Adds an entry that was there before the guest asked. The kernel caches no miss in a directory that is not listed.
+    pub(super) fn discover(&mut self, place: Place, attributes: Attributes) {
+        let is_new_to_kernel = self.find(&place).is_none() && !self.inodes.contains_key(&attributes.id);
+        self.set_entry(place, Some(attributes), if is_new_to_kernel { Cause::Guest } else { Cause::Host });
     }
 
     pub(super) fn close(&mut self, id: FileId, handle: Handle) -> Option<Open> {
@@ -147,6 +200,25 @@ impl Replica {
         self.unlinked.push(id);
         self.remove_unlinked();
         open
+    }
+
+    /// Records that somebody else is about to give this name to another file, or to none.
+    fn record_event(&mut self, place: &Place, new: Option<&Attributes>) {
+        let Some(dir) = self.inodes.get(&place.dir) else { return };
+        if !dir.is_known || place.name.is_empty() {
+            // Nobody can be watching it, or the change is one of the directory itself.
+            return;
+        }
+        let old = self.find(place).and_then(|id| self.inodes.get(&id));
+        match (old, new) {
+            (Some(old), Some(new)) if old.attributes.id == new.id => return,
+            (Some(old), _) => self.events.removed(place, Removed::Known(old.attributes.clone(), old.generation)),
+            (None, None) if !dir.is_listed => self.events.removed(place, Removed::Unknown),
+            (None, _) => {}
+        }
+        if new.is_some() {
+            self.events.created(place);
+        }
     }
 
     fn set_entry(&mut self, place: Place, attributes: Option<Attributes>, cause: Cause) {
@@ -166,9 +238,9 @@ impl Replica {
         }
         let Some(attributes) = attributes else { return };
         if old != new {
-            self.last_generation += 1;
+            let generation = self.new_generation();
             let entry = self.inodes.entry(attributes.id);
-            let inode = entry.or_insert_with(|| Box::new(Inode::new(attributes.clone(), self.last_generation)));
+            let inode = entry.or_insert_with(|| Box::new(Inode::new(attributes.clone(), generation)));
             inode.names.reserve_exact(1);
             inode.names.push(place);
             // An editor renames a file before it deletes it. Its readers could then not fetch it again.
@@ -196,6 +268,15 @@ impl Replica {
 
     fn set_attributes(&mut self, new: Attributes, cause: Cause) {
         let id = new.id;
+        if cause != Cause::Guest
+            && let Some(old) = self.inodes.get(&id)
+        {
+            for place in &old.names {
+                if self.inodes.get(&place.dir).is_some_and(|dir| dir.is_known) {
+                    self.events.compare(place, &old.attributes, &new);
+                }
+            }
+        }
         let Some(inode) = self.inodes.get_mut(&id) else { return };
         // A read changes only the time of access.
         inode.attributes.accessed = new.accessed;
@@ -236,6 +317,8 @@ impl Inode {
             generation,
             names: Vec::new(),
             entries: None,
+            is_listed: false,
+            lookups: 0,
             opens: BTreeMap::new(),
             contents: Contents::Unfetched,
             is_known: false,
@@ -243,6 +326,10 @@ impl Inode {
             needs_stat: false,
             last_write: 0,
         }
+    }
+
+    pub(super) fn has_writers(&self) -> bool {
+        self.opens.values().any(|open| open.writes)
     }
 
     /// How a request refers to it, if possible through this open file.

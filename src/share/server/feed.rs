@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufWriter};
 use std::os::unix::net::UnixStream;
 
-use super::scope::{Directory, Scope, hashed_id};
+use super::scope::{Directory, Scope, check_name, hashed_id};
 use super::watch::Watches;
 use crate::protocol::{self, BATCH_MAX, Cause, Change, FileId, Message, Place};
 
@@ -41,8 +41,26 @@ impl Feed {
         }
     }
 
-    pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
-        protocol::send(&mut self.output, message)
+    pub(super) fn send(&mut self, message: Message) -> io::Result<()> {
+        protocol::send_message(&mut self.output, message)
+    }
+
+    /// Reports a directory's changes from now on. False if it has no events.
+    pub(super) fn watch(&mut self, id: FileId) -> io::Result<bool> {
+        Ok(self.watches.add(id, &self.scope.directory(id)?.file))
+    }
+
+    /// Sends one entry of a directory that is too large to be listed for it.
+    pub(super) fn look_up(&mut self, place: Place) -> io::Result<()> {
+        check_name(&place.name)?;
+        if !self.watch(place.dir)? {
+            // A scan can only tell that the whole listing has changed.
+            return self.list_ahead(place.dir);
+        }
+        let dir = self.scope.directory(place.dir)?;
+        let Some(found) = self.scope.entry(&dir, &place.name) else { return Ok(()) };
+        self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+        self.send(Message::Found(place, found))
     }
 
     /// Lists a directory, and some of those below it.
@@ -80,10 +98,10 @@ impl Feed {
             count += 1;
             entries.push((place.name, found));
             if entries.len() == BATCH_MAX {
-                self.send(&Message::Listing { dir: id, entries: std::mem::take(&mut entries), is_last: false })?;
+                self.send(Message::Listing { dir: id, entries: std::mem::take(&mut entries), is_last: false })?;
             }
         }
-        self.send(&Message::Listing { dir: id, entries, is_last: true })?;
+        self.send(Message::Listing { dir: id, entries, is_last: true })?;
         self.outdated.remove(&id);
         self.report_file(&dir.file, Cause::Host)?;
         Ok(count)
@@ -94,7 +112,7 @@ impl Feed {
         if cause == Cause::Guest {
             self.own.push(attributes.id);
         }
-        self.send(&Message::Changes(vec![(Change::File(attributes), cause)]))
+        self.send(Message::Changes(vec![(Change::File(attributes), cause)]))
     }
 
     /// Sends what these names and their directories are now.
@@ -120,10 +138,10 @@ impl Feed {
             changes.extend(self.scope.attributes(&dir.file).map(|dir| (Change::File(dir), cause.min(Cause::Host))));
             changes.push((Change::Entry(place, found), cause));
             if changes.len() >= BATCH_MAX {
-                self.send(&Message::Changes(std::mem::take(&mut changes)))?;
+                self.send(Message::Changes(std::mem::take(&mut changes)))?;
             }
         }
-        if changes.is_empty() { Ok(()) } else { self.send(&Message::Changes(changes)) }
+        if changes.is_empty() { Ok(()) } else { self.send(Message::Changes(changes)) }
     }
 
     pub(super) fn report_events(&mut self) -> io::Result<()> {
@@ -166,6 +184,16 @@ impl Feed {
                 self.may_catch_up = true;
             }
         }
+    }
+
+    /// Has the guest drop all that it has cached of a directory without events, such as a database's journal.
+    pub(super) fn refresh_if_scanned(&mut self, id: FileId) -> io::Result<()> {
+        if !self.scanned.contains_key(&id) {
+            return Ok(());
+        }
+        self.list(id, &mut VecDeque::new())?;
+        let names = self.scope.names(&self.scope.directory(id)?)?;
+        self.report(names.flatten().map(|name| (Place { dir: id, name }, Cause::HostWrite)))
     }
 
     fn digest(&self, dir: &Directory) -> io::Result<u64> {

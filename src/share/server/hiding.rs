@@ -5,6 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use glob::MatchOptions;
+use serde::{Deserialize, Serialize};
 
 /// On some file systems another case reaches the same file.
 const IGNORE_CASE: MatchOptions =
@@ -17,7 +18,8 @@ enum Component {
     Name(glob::Pattern),
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
 pub struct Pattern(Vec<Component>);
 
 #[derive(Debug, thiserror::Error)]
@@ -49,21 +51,55 @@ impl FromStr for Pattern {
         if components.is_empty() {
             return Err(PatternError::NotInside);
         }
-        if !text.trim_end_matches('/').contains('/') {
+        if Pattern::matches_at_any_depth(text) {
             components.insert(0, Component::AnyDepth);
         }
         Ok(Pattern(components))
     }
 }
 
+impl TryFrom<String> for Pattern {
+    type Error = PatternError;
+
+    fn try_from(text: String) -> Result<Pattern, PatternError> {
+        text.parse()
+    }
+}
+
+impl From<Pattern> for String {
+    fn from(pattern: Pattern) -> String {
+        let names = pattern.0.iter().map(|component| match component {
+            Component::AnyDepth => "**",
+            Component::Name(name) => name.as_str(),
+        });
+        names.flat_map(|name| ["/", name]).collect()
+    }
+}
+
 impl Pattern {
+    pub fn matches_at_any_depth(text: &str) -> bool {
+        !text.trim_end_matches('/').contains('/')
+    }
+
+    /// Reads a pattern with a slash from this subdirectory. One without still matches in the whole share.
+    pub fn relative_to(mut base: &Path, mut text: &str) -> Result<Pattern, PatternError> {
+        if Pattern::matches_at_any_depth(text) || text.starts_with('!') {
+            return text.parse();
+        }
+        while let Some(rest) = text.strip_prefix("../") {
+            base = base.parent().ok_or(PatternError::NotInside)?;
+            text = rest;
+        }
+        format!("/{}/{text}", glob::Pattern::escape(&base.to_string_lossy())).parse()
+    }
+
     /// Matches only this path in the shared directory.
     pub fn literal(path: &Path) -> Result<Pattern, PatternError> {
         format!("/{}", glob::Pattern::escape(&path.to_string_lossy())).parse()
     }
 
     /// True for a path that matches, and for all below it.
-    pub(super) fn hides(&self, path: &Path) -> bool {
+    pub fn hides(&self, path: &Path) -> bool {
         self.positions_after(path).contains(&self.0.len())
     }
 
@@ -103,6 +139,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_pattern_with_a_slash_starts_from_the_current_directory() {
+        let read = |text| Pattern::relative_to("[a]/b".as_ref(), text).map(String::from).ok();
+        assert_eq!(read("*.key").unwrap(), "/**/*.key");
+        assert_eq!(read("c/*.key").unwrap(), "/[[]a[]]/b/c/*.key");
+        assert_eq!(read("../../top").unwrap(), "/top");
+        assert_eq!([read("../../../out"), read("!c/d")], [None, None]);
+    }
+
+    #[test]
     fn patterns_match_as_in_gitignore() {
         let cases = [
             (".env", "a/b/.env", "a/.envrc"),
@@ -113,7 +158,7 @@ mod tests {
             ("a/**/z", "a/z", "a/b"),
         ];
         for (text, hidden, shown) in cases {
-            let pattern: Pattern = text.parse().unwrap();
+            let pattern = Pattern::try_from(String::from(text.parse::<Pattern>().unwrap())).unwrap();
             assert!(pattern.hides(hidden.as_ref()) && !pattern.hides(shown.as_ref()), "{text}");
         }
         for text in ["", ".", "../x", "[", "!x"] {

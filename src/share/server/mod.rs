@@ -1,12 +1,15 @@
 //! The user's side of a share. One thread handles a request at a time, so a guest can queue nothing here.
 
+mod descriptor;
 mod feed;
 mod hiding;
+mod locks;
 mod requests;
 mod scope;
 mod watch;
+mod writers;
 
-use std::io::{self, BufReader, BufWriter, PipeReader, Write};
+use std::io::{self, BufReader, BufWriter, PipeReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,8 +20,10 @@ use rustix::io::Errno;
 use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Request, Target};
 use feed::Feed;
 pub use hiding::{Pattern, PatternError};
+use locks::Locks;
 use scope::Scope;
 use watch::Watches;
+pub use writers::Writer;
 
 /// The pause between scans of the directories that have no events.
 const SCAN_INTERVAL: Duration = Duration::from_millis(400);
@@ -35,6 +40,14 @@ pub struct Options {
     pub watches_max: Option<usize>,
 }
 
+/// What the guest reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    Mounted(Result<(), String>),
+    /// Its programs see all changes from before this token was sent.
+    CaughtUp(u8),
+}
+
 pub struct Server {
     scope: Scope,
     watches: Watches,
@@ -47,21 +60,28 @@ impl Server {
         Ok(Server { scope, watches: Watches::new(options.watches_max), mount: options.mount })
     }
 
-    /// Serves until the guest closes the stream. It asks the guest to do so when the other end of `stop` is closed.
-    pub fn run(
-        self,
-        stream: UnixStream,
-        stop: PipeReader,
-        on_mounted: impl FnOnce(Result<(), String>),
-    ) -> io::Result<()> {
+    /// The canonical path of the directory that was opened.
+    pub fn directory(&self) -> io::Result<PathBuf> {
+        std::fs::read_link(descriptor::path_of(&self.scope.find(&Target::Root)?))
+    }
+
+    /// `path` starts from the directory.
+    pub fn hides(&self, path: &Path) -> bool {
+        self.scope.is_hidden(path)
+    }
+
+    /// Serves until the guest closes the stream. The end of `control` asks the guest to do so. Each byte from `control`
+    /// is a token for an [`Event::CaughtUp`], which needs a guest of version 2.
+    pub fn run(self, stream: UnixStream, control: PipeReader, on_event: impl FnMut(Event)) -> io::Result<()> {
         let output = BufWriter::with_capacity(DATA_BYTES_MAX as usize, stream.try_clone()?);
         let mut connection = Connection {
             feed: Feed::new(self.scope, self.watches, output),
             input: BufReader::with_capacity(DATA_BYTES_MAX as usize, stream),
-            stop: Some(stop),
+            locks: Locks::new(self.mount.is_read_only),
+            control: Some(control),
             next_scan: Instant::now(),
         };
-        match connection.serve(&self.mount, on_mounted) {
+        match connection.serve(&self.mount, on_event) {
             Err(error) if is_closed(&error) => Ok(()),
             ended => ended,
         }
@@ -75,35 +95,35 @@ fn is_closed(error: &io::Error) -> bool {
 struct Connection {
     feed: Feed,
     input: BufReader<UnixStream>,
-    stop: Option<PipeReader>,
+    locks: Locks,
+    control: Option<PipeReader>,
     next_scan: Instant,
 }
 
 impl Connection {
-    fn serve(&mut self, mount: &MountSpec, on_mounted: impl FnOnce(Result<(), String>)) -> io::Result<()> {
+    fn serve(&mut self, mount: &MountSpec, mut on_event: impl FnMut(Event)) -> io::Result<()> {
         let root = self.feed.scope.attributes(&self.feed.scope.find(&Target::Root)?)?;
-        self.feed.send(&Message::Start(mount.clone(), root))?;
-        let mut on_mounted = Some(on_mounted);
+        self.feed.send(Message::Start(mount.clone(), root))?;
         loop {
             let request = self.next_request()?;
-            if let Request::Mounted(outcome) = &request
-                && let Some(report) = on_mounted.take()
-            {
-                report(outcome.clone());
+            match &request {
+                Request::Mounted(outcome) => on_event(Event::Mounted(outcome.clone())),
+                Request::CaughtUp(token) => on_event(Event::CaughtUp(*token)),
+                _ => {}
             }
             // Earlier events must not be taken for this request's echo.
             self.feed.report_events()?;
             let outcome = if mount.is_read_only && requests::is_write(&request) {
                 Err(Errno::ROFS.into())
             } else {
-                requests::handle(&mut self.feed, &request)
+                requests::handle(&mut self.feed, &mut self.locks, &request)
             };
             if outcome.is_err() {
                 requests::correct_replica(&mut self.feed, request)?;
             }
             self.feed.report_events()?;
             let reply = outcome.map_err(|error| error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error()));
-            self.feed.send(&Message::Reply(reply))?;
+            self.feed.send(Message::Reply(reply))?;
         }
     }
 
@@ -128,15 +148,27 @@ impl Connection {
         self.feed.output.flush()?;
         let mut sources = vec![PollFd::new(self.input.get_ref(), PollFlags::IN)];
         sources.extend(self.feed.watches.inotify.iter().map(|inotify| PollFd::new(inotify, PollFlags::IN)));
-        sources.extend(self.stop.iter().map(|stop| PollFd::new(stop, PollFlags::IN)));
+        sources.extend(self.control.iter().map(|control| PollFd::new(control, PollFlags::IN)));
         let until_scan = Timespec::try_from(self.next_scan.saturating_duration_since(Instant::now())).ok();
         let timeout = until_scan.filter(|_| self.feed.needs_scans());
         rustix::io::retry_on_intr(|| poll(&mut sources, timeout.as_ref()))?;
-        let [has_input, is_stopped] =
+        let [has_input, has_control] =
             [sources.first(), sources.last()].map(|source| source.is_some_and(|source| !source.revents().is_empty()));
-        if is_stopped && self.stop.take().is_some() {
-            self.feed.send(&Message::End)?;
+        if has_control {
+            self.read_control()?;
         }
         Ok(has_input)
+    }
+
+    fn read_control(&mut self) -> io::Result<()> {
+        let Some(control) = &mut self.control else { return Ok(()) };
+        let mut token = [0];
+        if control.read(&mut token)? == 0 {
+            self.control = None;
+            return self.feed.send(Message::End);
+        }
+        self.feed.scan();
+        self.feed.report_events()?;
+        self.feed.send(Message::CatchUp(token[0]))
     }
 }

@@ -1,5 +1,6 @@
 //! Carries out a guest's requests.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -7,16 +8,21 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::descriptor::{path_of, with_owner_access};
 use super::feed::Feed;
-use super::scope::path_of;
+use super::locks::{Locks, OpenFile, set_flock};
+use super::scope::Scope;
 use crate::protocol::{
-    ByteBuf, Cause, DATA_BYTES_MAX, Message, NewFile, NewTime, Place, ROOT, Reply, Request, SMALL_FILE_BYTES, Target,
+    ByteBuf, Cause, DATA_BYTES_MAX, FileId, Handle, LockKind, LockMode, Message, NewFile, NewTime, Place, ROOT, Reply,
+    Request, SMALL_FILE_BYTES, Target,
 };
 
 /// There is no wildcard arm, so that a new request cannot pass `--read-only` by mistake.
 pub(super) fn is_write(request: &Request) -> bool {
     match request {
         Request::Open { writes, .. } => *writes,
+        // As on a read-only file system, where flock(2) needs no right to write.
+        Request::Lock { kind, mode, .. } => matches!((kind, mode), (LockKind::Bytes(..), LockMode::Exclusive)),
         Request::Write { .. }
         | Request::Set { .. }
         | Request::Create(..)
@@ -29,13 +35,18 @@ pub(super) fn is_write(request: &Request) -> bool {
         | Request::Close(_)
         | Request::Read { .. }
         | Request::Sync(_)
-        | Request::Space => false,
+        | Request::Space
+        | Request::Watch(_)
+        | Request::Lookup(..)
+        | Request::TestLock { .. }
+        | Request::ReleaseLocks(..)
+        | Request::CaughtUp(_) => false,
     }
 }
 
-pub(super) fn handle(feed: &mut Feed, request: &Request) -> io::Result<Reply> {
+pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> io::Result<Reply> {
     match request {
-        Request::Mounted(_) => {}
+        Request::Mounted(_) | Request::CaughtUp(_) => {}
         Request::List(target) => list(feed, target)?,
         Request::Stat(target) => feed.report_file(&feed.scope.find(target)?, Cause::Host)?,
         Request::Fetch(target) => fetch(feed, target)?,
@@ -45,7 +56,10 @@ pub(super) fn handle(feed: &mut Feed, request: &Request) -> io::Result<Reply> {
             feed.report_file(&file, Cause::Host)?;
             feed.scope.hold(*handle, file);
         }
-        Request::Close(handle) => feed.scope.close(*handle),
+        Request::Close(handle) => {
+            locks.close(*handle);
+            feed.scope.close(*handle);
+        }
         Request::Read { count, .. } if *count > DATA_BYTES_MAX => return Err(Errno::INVAL.into()),
         Request::Read { target, offset, count } => {
             return read(&feed.scope.open(target, false)?, *offset, (*count).into()).map(Reply::Data);
@@ -75,6 +89,19 @@ pub(super) fn handle(feed: &mut Feed, request: &Request) -> io::Result<Reply> {
         Request::Remove { place, is_directory } => remove(feed, place, *is_directory)?,
         Request::Rename { from, to, flags } => rename(feed, from, to, RenameFlags::from_bits_retain(*flags))?,
         Request::Space => return space(&feed.scope.find(&Target::Root)?),
+        Request::Watch(target) => {
+            let dir = enter(feed, target)?;
+            feed.watch(dir)?;
+        }
+        Request::Lookup(target, name) => {
+            let dir = enter(feed, target)?;
+            feed.look_up(Place { dir, name: name.clone() })?;
+        }
+        Request::Lock { handle, kind, mode, dir } => lock(feed, locks, *handle, *kind, *mode, *dir)?,
+        Request::TestLock { handle, owner, range, mode } => {
+            return locks.find_conflict(&open_file(feed, *handle)?, *owner, *range, *mode).map(Reply::Conflict);
+        }
+        Request::ReleaseLocks(id, owner) => locks.release(*id, *owner),
     }
     Ok(Reply::Done)
 }
@@ -95,14 +122,47 @@ pub(super) fn correct_replica(feed: &mut Feed, failed: Request) -> io::Result<()
 }
 
 fn list(feed: &mut Feed, target: &Target) -> io::Result<()> {
+    let dir = enter(feed, target)?;
+    feed.list_ahead(dir)
+}
+
+/// Lets later requests name the files in this directory.
+fn enter(feed: &mut Feed, target: &Target) -> io::Result<FileId> {
     match target {
-        Target::Root => feed.list_ahead(ROOT),
+        Target::Root => Ok(ROOT),
         Target::Named(place, id) if feed.scope.find(target)?.metadata()?.is_dir() => {
             feed.scope.add_directory(*id, place.clone())?;
-            feed.list_ahead(*id)
+            Ok(*id)
         }
         _ => Err(Errno::NOTDIR.into()),
     }
+}
+
+fn lock(
+    feed: &mut Feed,
+    locks: &mut Locks,
+    handle: Handle,
+    kind: LockKind,
+    mode: LockMode,
+    dir: FileId,
+) -> io::Result<()> {
+    let open = open_file(feed, handle)?;
+    let had_sole_use = locks.is_claimed(open.id);
+    match kind {
+        LockKind::File => set_flock(&open.file, mode)?,
+        LockKind::Bytes(owner, range) => locks.set(&open, owner, range, mode)?,
+    }
+    if mode == LockMode::Unlocked || had_sole_use {
+        return Ok(());
+    }
+    let _directory_is_gone = feed.refresh_if_scanned(dir);
+    // The lock's last holder may have written through a mapping, which causes no event.
+    feed.report_file(&open.file, Cause::HostWrite)
+}
+
+fn open_file(feed: &Feed, handle: Handle) -> io::Result<OpenFile> {
+    let file = feed.scope.find(&Target::Open(handle))?;
+    Ok(OpenFile { id: feed.scope.attributes(&file)?.id, file, handle })
 }
 
 fn fetch(feed: &mut Feed, target: &Target) -> io::Result<()> {
@@ -111,7 +171,7 @@ fn fetch(feed: &mut Feed, target: &Target) -> io::Result<()> {
     if data.len() as u64 > SMALL_FILE_BYTES {
         return Err(Errno::FBIG.into());
     }
-    feed.send(&Message::Contents(feed.scope.attributes(&file)?.id, data))
+    feed.send(Message::Contents(feed.scope.attributes(&file)?.id, data))
 }
 
 fn read(mut file: &File, offset: u64, count: u64) -> io::Result<ByteBuf> {
@@ -150,27 +210,11 @@ fn timespec(time: NewTime) -> Timespec {
 
 fn create(feed: &mut Feed, place: &Place, new: &NewFile) -> io::Result<()> {
     let dir = feed.scope.parent(place)?.file;
-    let name = &place.name;
-    match new {
-        NewFile::Open { handle, .. } => {
-            feed.scope.check_room_for_file()?;
-            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            feed.scope.hold(*handle, rustix::fs::openat(&dir, name, flags, Mode::RUSR | Mode::WUSR)?.into());
-        }
-        NewFile::Directory { .. } => rustix::fs::mkdirat(&dir, name, Mode::RWXU)?,
-        NewFile::Node { mode } => match FileType::from_raw_mode(*mode) {
-            kind @ (FileType::RegularFile | FileType::Fifo | FileType::Socket) => {
-                rustix::fs::mknodat(&dir, name, kind, Mode::RUSR | Mode::WUSR, 0)?;
-            }
-            _ => return Err(Errno::PERM.into()),
-        },
-        NewFile::SymbolicLink(target) => rustix::fs::symlinkat(target, &dir, name)?,
-        NewFile::HardLink(target) => {
-            let source = feed.scope.find(target)?;
-            rustix::fs::linkat(CWD, path_of(&source), &dir, name, AtFlags::SYMLINK_FOLLOW)?;
-        }
+    let opened = with_owner_access(&[&dir], || add_entry(&feed.scope, &dir, &place.name, new))?;
+    if let Some((handle, file)) = opened {
+        feed.scope.hold(handle, file);
     }
-    let file = feed.scope.step(&dir, name)?;
+    let file = feed.scope.step(&dir, &place.name)?;
     if let NewFile::Open { mode, .. } | NewFile::Directory { mode } | NewFile::Node { mode } = new {
         // The guest has applied its own umask. Some file systems have no modes.
         let inherited = file.metadata()?.mode() & Mode::SGID.bits();
@@ -183,10 +227,35 @@ fn create(feed: &mut Feed, place: &Place, new: &NewFile) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the file if it is to stay open.
+fn add_entry(scope: &Scope, dir: &File, name: &OsStr, new: &NewFile) -> io::Result<Option<(Handle, File)>> {
+    match new {
+        NewFile::Open { handle, .. } => {
+            scope.check_room_for_file()?;
+            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+            return Ok(Some((*handle, rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?.into())));
+        }
+        NewFile::Directory { .. } => rustix::fs::mkdirat(dir, name, Mode::RWXU)?,
+        NewFile::Node { mode } => match FileType::from_raw_mode(*mode) {
+            kind @ (FileType::RegularFile | FileType::Fifo | FileType::Socket) => {
+                rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, 0)?;
+            }
+            _ => return Err(Errno::PERM.into()),
+        },
+        NewFile::SymbolicLink(target) => rustix::fs::symlinkat(target, dir, name)?,
+        NewFile::HardLink(target) => {
+            let source = scope.find(target)?;
+            rustix::fs::linkat(CWD, path_of(&source), dir, name, AtFlags::SYMLINK_FOLLOW)?;
+        }
+    }
+    Ok(None)
+}
+
 fn remove(feed: &mut Feed, place: &Place, is_directory: bool) -> io::Result<()> {
     let dir = feed.scope.parent(place)?;
     let removed = feed.scope.entry(&dir, &place.name).ok_or(Errno::NOENT)?;
-    rustix::fs::unlinkat(&dir.file, &place.name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?;
+    let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+    with_owner_access(&[&dir.file], || Ok(rustix::fs::unlinkat(&dir.file, &place.name, flags)?))?;
     feed.forget(removed.id);
     feed.report([(place.clone(), Cause::Guest)])
 }
@@ -197,7 +266,11 @@ fn rename(feed: &mut Feed, from: &Place, to: &Place, flags: RenameFlags) -> io::
         return Err(Errno::INVAL.into());
     }
     let [source, target] = feed.scope.parents(from, to)?;
-    rustix::fs::renameat_with(&source.file, &from.name, &target.file, &to.name, flags)?;
+    // A directory must be writable to get another parent.
+    let moved = feed.scope.step(&source.file, &from.name)?;
+    with_owner_access(&[&source.file, &target.file, &moved], || {
+        Ok(rustix::fs::renameat_with(&source.file, &from.name, &target.file, &to.name, flags)?)
+    })?;
     feed.report([(from.clone(), Cause::Guest), (to.clone(), Cause::Guest)])
 }
 

@@ -8,7 +8,6 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::hash::{Hash, Hasher};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -16,14 +15,14 @@ use rustix::fs::{FileType, FsWord, Mode, OFlags};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::descriptor::{descriptor_limit, path_of, with_owner_access};
 use super::hiding::Pattern;
-use crate::protocol::{Attributes, FileId, Handle, Place, ROOT, Target, Time};
+use crate::protocol::{Attributes, FileId, Handle, NAME_BYTES_MAX, Place, ROOT, Target, Time};
 
 /// With the longest names, this many listed directories take about 80 MiB.
 const DIRECTORIES_MAX: usize = 200_000;
 const OPEN_FILES_MAX: usize = 4_096;
 const DEPTH_MAX: usize = 256;
-const NAME_BYTES_MAX: usize = 255;
 
 pub(super) const FUSE: FsWord = 0x6573_5546;
 pub(super) const NINEP: FsWord = 0x0102_1997;
@@ -49,11 +48,6 @@ pub(super) struct Scope {
 pub(super) struct Directory {
     pub(super) file: File,
     pub(super) path: PathBuf,
-}
-
-/// A path that leads to exactly this file, even if it is a symbolic link or has no name.
-pub(super) fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 impl Scope {
@@ -111,13 +105,7 @@ impl Scope {
 
     /// The directory of a name that the guest may use, whether or not that exists.
     pub(super) fn parent(&self, place: &Place) -> io::Result<Directory> {
-        let name = place.name.as_encoded_bytes();
-        if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
-            return Err(Errno::INVAL.into());
-        }
-        if name.len() > NAME_BYTES_MAX {
-            return Err(Errno::NAMETOOLONG.into());
-        }
+        check_name(&place.name)?;
         let dir = self.directory(place.dir)?;
         if self.is_hidden(&dir.path.join(&place.name)) {
             return Err(Errno::ACCESS.into());
@@ -175,7 +163,8 @@ impl Scope {
         if !metadata.is_file() && !metadata.is_dir() {
             return Err(Errno::INVAL.into());
         }
-        let file = File::options().read(true).write(writes).open(path_of(&found))?;
+        let open = || File::options().read(true).write(writes).open(path_of(&found));
+        let file = if writes { with_owner_access(&[&found], open)? } else { open()? };
         // The kernel does not clear these bits when root writes.
         if writes && Mode::from_raw_mode(metadata.mode()).intersects(Mode::SUID | Mode::SGID) {
             rustix::fs::fchmod(&file, Mode::from_raw_mode(metadata.mode() & 0o777))?;
@@ -221,8 +210,11 @@ impl Scope {
         if metadata.is_symlink() {
             link_target = rustix::fs::readlinkat(file, "", link_target)?.into_bytes();
         }
+        let id = self.id(&metadata);
         Ok(Attributes {
-            id: self.id(&metadata),
+            id,
+            // The guest sees one device, on which the numbers of a second file system would collide.
+            inode: if metadata.dev() == self.root_inode.0 { metadata.ino() } else { id },
             mode: metadata.mode(),
             links: metadata.nlink().try_into().unwrap_or(u32::MAX),
             size: metadata.len(),
@@ -256,15 +248,15 @@ impl Scope {
 
     /// It leaves half of this process's descriptors for listings, which would otherwise lack entries.
     pub(super) fn check_room_for_file(&self) -> io::Result<()> {
-        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-        if self.open_files.len() >= OPEN_FILES_MAX || self.open_files.len() as u64 >= descriptors / 2 {
+        if self.open_files.len() >= OPEN_FILES_MAX.min(descriptor_limit() / 2) {
             return Err(Errno::NFILE.into());
         }
         Ok(())
     }
 
+    /// Two of the guest's threads may ask for one handle. The first file stays, because it may have a lock.
     pub(super) fn hold(&mut self, handle: Handle, file: File) {
-        self.open_files.insert(handle, file);
+        self.open_files.entry(handle).or_insert(file);
     }
 
     pub(super) fn close(&mut self, handle: Handle) {
@@ -283,6 +275,17 @@ impl Scope {
         let birth = metadata.created().ok().filter(|_| self.has_stable_births);
         hashed_id((inode(metadata), birth, FileType::from_raw_mode(metadata.mode()).as_raw_mode()))
     }
+}
+
+pub(super) fn check_name(name: &OsStr) -> io::Result<()> {
+    let name = name.as_encoded_bytes();
+    if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
+        return Err(Errno::INVAL.into());
+    }
+    if name.len() > NAME_BYTES_MAX {
+        return Err(Errno::NAMETOOLONG.into());
+    }
+    Ok(())
 }
 
 fn inode(metadata: &Metadata) -> (u64, u64) {
@@ -304,6 +307,8 @@ fn time(seconds: i64, nanoseconds: i64) -> Time {
 fn mount_point(path: &Path) -> Attributes {
     Attributes {
         id: hashed_id(path),
+        // Only readdir shows it, also to 32-bit programs.
+        inode: u32::MAX.into(),
         mode: FileType::Directory.as_raw_mode() | 0o755,
         links: 2,
         size: 0,

@@ -10,7 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use rustix::fs::FsWord;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-use super::scope::{FUSE, NINEP, path_of};
+use super::descriptor::path_of;
+use super::scope::{FUSE, NINEP};
 use crate::protocol::{Cause, FileId, Place};
 
 /// The kernel's default for the length of the queue. A flood of events must not starve the guest's requests.

@@ -1,6 +1,7 @@
 //! A client that plays a hostile guest.
 
-use super::{contents, serve};
+use super::contents;
+use super::fixture::serve;
 use crate::support::random::Random;
 use blixard::share::protocol::*;
 use blixard::share::server::Options;
@@ -34,6 +35,10 @@ fn chmod(target: Target, mode: u32) -> Request {
     Request::Set { target, mode: Some(mode), size: None, accessed: NewTime::Now, modified: NewTime::Now }
 }
 
+fn lock(handle: Handle, owner: LockOwner, mode: LockMode) -> Request {
+    Request::Lock { handle, kind: LockKind::Bytes(owner, Range::WHOLE), mode, dir: ROOT }
+}
+
 impl Hostile {
     fn new(is_read_only: bool) -> Hostile {
         let dir = tempfile::tempdir().unwrap();
@@ -51,7 +56,7 @@ impl Hostile {
             private: vec![shared.join("identity.pem")],
             watches_max: None,
         };
-        let (stream, _keep, server) = serve(&shared, options);
+        let (stream, _keep, server) = serve(&shared, options, 0, drop);
         let mut guest = Hostile { dir, stream, known: BTreeMap::new(), server, _keep };
         guest.call(Request::List(Target::Root)).unwrap();
         guest
@@ -77,6 +82,7 @@ impl Hostile {
                 Message::Listing { dir, entries, .. } => {
                     self.known.extend(entries.into_iter().map(|(name, found)| (Place { dir, name }, found.id)));
                 }
+                Message::Found(place, found) => drop(self.known.insert(place, found.id)),
                 Message::Changes(changes) => {
                     for change in changes {
                         if let (Change::Entry(place, Some(found)), _) = change {
@@ -123,7 +129,10 @@ impl Hostile {
         let offset = [0, 1, 1 << 63, u64::MAX][random.index(4)];
         let mode = random.u32();
         let time = NewTime::At(Time { seconds: random.u64() as i64, nanoseconds: random.u32() });
-        match random.below(16) {
+        let range = Range { first: offset, last: [0, Range::WHOLE.last, u64::MAX][random.index(3)] };
+        let lock_mode = [LockMode::Unlocked, LockMode::Shared, LockMode::Exclusive][random.index(3)];
+        let owner = random.below(3);
+        match random.below(23) {
             0 => Request::List(target),
             1 => Request::Fetch(target),
             2 => Request::Open { target, handle, writes: mode & 1 == 0 },
@@ -147,6 +156,13 @@ impl Hostile {
             11 => Request::Create(to, NewFile::HardLink(target)),
             12 => Request::Remove { place: from, is_directory: mode & 1 == 0 },
             13 => Request::Stat(target),
+            14 => Request::Watch(target),
+            15 => Request::Lookup(if mode & 1 == 0 { Target::Root } else { target }, to.name),
+            16 => Request::Lock { handle, kind: LockKind::Bytes(owner, range), mode: lock_mode, dir: id },
+            17 => Request::Lock { handle, kind: LockKind::File, mode: lock_mode, dir: id },
+            18 => Request::TestLock { handle, owner, range, mode: lock_mode },
+            19 => Request::ReleaseLocks(id, owner),
+            20 => Request::Close(handle),
             _ => Request::Rename { from, to, flags: mode % 5 },
         }
     }
@@ -156,6 +172,10 @@ impl Hostile {
 fn names_and_links_do_not_lead_out() {
     let mut guest = Hostile::new(false);
     let before = guest.forbidden();
+    for name in ["..", "../outside/file", "door/file", ".env", "identity.pem", "alias"] {
+        let _finds_nothing = guest.call(Request::Lookup(Target::Root, name.into()));
+    }
+    assert!(guest.call(Request::Lookup(guest.target(ROOT, "door"), "file".into())).is_err());
     let names = Vec::from_iter(guest.known.keys().map(|place| place.name.to_str().unwrap()));
     assert_eq!(names, ["config", "door", "link", "sub", "file"]);
     for name in ["..", "../outside/file", "door/file", "door", "link", ".env", "identity.pem", "alias"] {
@@ -189,6 +209,7 @@ fn a_directory_that_is_moved_out_is_out_of_reach() {
     let requests = [
         Request::Fetch(guest.target(sub, "file")),
         Request::Fetch(Target::Open(1)),
+        lock(1, 1, LockMode::Shared),
         Request::Write { handle: 1, offset: 0, appends: false, data: vec![1].into() },
         Request::Create(place(sub, "new"), NewFile::Directory { mode: 0o755 }),
         Request::Create(place(ROOT, "back"), NewFile::HardLink(Target::Open(1))),
@@ -238,6 +259,23 @@ fn counts_handles_and_modes_are_bounded() {
     guest.call(Request::Fetch(target)).unwrap();
     guest.stream.write_all(&u32::MAX.to_le_bytes()).unwrap();
     assert_eq!(guest.server.join().unwrap().unwrap_err().kind(), io::ErrorKind::InvalidData);
+}
+
+#[test]
+fn locks_are_bounded_and_need_the_right_to_the_file() {
+    let mut guest = Hostile::new(true);
+    let target = guest.target(guest.known[&place(ROOT, "sub")], "file");
+    assert_eq!(guest.call(lock(1, 1, LockMode::Shared)), Err(Errno::BADF));
+    guest.call(Request::Open { target: target.clone(), handle: 1, writes: false }).unwrap();
+    assert_eq!(guest.call(lock(1, 1, LockMode::Exclusive)), Err(Errno::ROFS));
+    assert_eq!((0..5_000).find_map(|owner| guest.call(lock(1, owner, LockMode::Shared)).err()), Some(Errno::NOLCK));
+    guest.call(Request::Fetch(target)).unwrap();
+
+    let file = fs::File::options().write(true).open(guest.path("shared/sub/file")).unwrap();
+    let lock_here = || rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
+    assert_eq!(lock_here(), Err(Errno::AGAIN));
+    guest.call(Request::Close(1)).unwrap();
+    assert_eq!(lock_here(), Ok(()));
 }
 
 /// Well-formed requests with hostile values, and then damaged ones until the server gives up.

@@ -1,24 +1,17 @@
 //! Both halves of a share on this host, without a guest.
 
+mod events;
+mod fixture;
 mod hostile;
+mod locks;
+mod mount_points;
 mod mounted;
 
-use blixard::share::server::{Options, Server};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, PipeWriter};
+use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
-
-/// Returns the guest's end, what keeps the server from asking for the end, and its thread.
-fn serve(dir: &Path, options: Options) -> (UnixStream, PipeWriter, JoinHandle<io::Result<()>>) {
-    let server = Server::new(dir, options).unwrap();
-    let (near, far) = UnixStream::pair().unwrap();
-    let (stop, keep) = io::pipe().unwrap();
-    (near, keep, std::thread::spawn(move || server.run(far, stop, |_| ())))
-}
 
 /// The mode, the number of links and the contents of everything below a directory.
 fn contents(root: &Path) -> io::Result<BTreeMap<PathBuf, String>> {

@@ -1,63 +1,15 @@
 //! A real mount, compared with a local directory.
 
-use super::{contents, serve};
+use super::contents;
+use super::fixture::{Mounted, NOBODY, Setup, shell};
 use crate::support::random::Random;
-use crate::support::wait::wait_for;
-use blixard::share::mount::Share;
-use blixard::share::protocol::MountSpec;
-use blixard::share::server::Options;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, PipeWriter, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
-use std::os::unix::net::UnixStream;
+use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant, UNIX_EPOCH};
-
-struct Mounted {
-    host: PathBuf,
-    guest: PathBuf,
-    stream: UnixStream,
-    thread: Option<JoinHandle<()>>,
-    _kept: (PipeWriter, tempfile::TempDir),
-}
-
-impl Mounted {
-    fn new(watches_max: Option<usize>) -> Mounted {
-        let dir = tempfile::tempdir().unwrap();
-        let [host, guest] = ["host", "guest"].map(|name| dir.path().join(name));
-        fs::create_dir(&host).unwrap();
-        let mount = MountSpec { path: guest.clone().into(), ..MountSpec::default() };
-        let (stream, keep, _) = serve(&host, Options { mount, watches_max, ..Options::default() });
-        let end = || File::from(OwnedFd::from(stream.try_clone().unwrap()));
-        let mut share = Share::accept(end(), end()).unwrap();
-        share.mount((0, 0)).unwrap();
-        Mounted { host, guest, stream, thread: Some(std::thread::spawn(|| share.serve(Ok(())))), _kept: (keep, dir) }
-    }
-
-    fn cut(&mut self) {
-        let _ = self.stream.shutdown(std::net::Shutdown::Both);
-        self.thread.take().map(JoinHandle::join);
-    }
-
-    /// Changes arrive in order, and the kernel forgets data after names. So this is the last to become visible.
-    fn await_changes(&self) {
-        for _ in 0..2 {
-            let text = format!("{:?}", Instant::now());
-            fs::write(self.host.join("mark"), &text).unwrap();
-            wait_for("the mark", || fs::read_to_string(self.guest.join("mark")).is_ok_and(|read| read == text));
-        }
-    }
-}
-
-impl Drop for Mounted {
-    fn drop(&mut self) {
-        self.cut();
-    }
-}
+use std::time::{Duration, UNIX_EPOCH};
 
 fn random_path(random: &mut Random) -> PathBuf {
     let names: [&[u8]; 4] = [b"a", b"b", b"c", b"\xff\n"];
@@ -89,7 +41,7 @@ fn operate(root: &Path, seed: u64) -> io::Result<()> {
 }
 
 fn compare_with_local(watches_max: Option<usize>, rounds: usize) {
-    let share = Mounted::new(watches_max);
+    let share = Setup::new().watches_max(watches_max).mount("guest");
     let oracle = share.host.with_file_name("oracle");
     let [host, guest] = [&share.host, &share.guest].map(|root| root.join("work"));
     fs::create_dir(&oracle).unwrap();
@@ -123,10 +75,11 @@ fn they_also_match_when_watches_run_out() {
 
 #[test]
 fn open_files_outlast_their_names_and_see_appends() {
-    let share = Mounted::new(None);
+    let share = Mounted::new();
     for (name, bytes) in [("small", 10), ("large", 1 << 20), ("log", 0)] {
         fs::write(share.host.join(name), "x".repeat(bytes)).unwrap();
     }
+    share.await_changes();
     let [small, large] = ["small", "large"].map(|name| File::open(share.guest.join(name)).unwrap());
     fs::remove_file(share.guest.join("small")).unwrap();
     fs::remove_file(share.host.join("large")).unwrap();
@@ -142,16 +95,15 @@ fn open_files_outlast_their_names_and_see_appends() {
     assert_eq!(logs[0].metadata().unwrap().modified().unwrap(), old);
     share.await_changes();
     assert_eq!(fs::read_to_string(share.guest.join("log")).unwrap(), "line\n".repeat(200));
-    logs[1].lock().unwrap();
-    assert!(File::open(share.guest.join("log")).unwrap().try_lock().is_err());
 }
 
 #[test]
 fn a_reader_keeps_the_file_that_an_editor_replaces() {
-    let share = Mounted::new(None);
+    let share = Mounted::new();
     let [file, backup] = ["script", "script~"].map(|name| share.host.join(name));
     let text = "line\n".repeat(20_000);
     fs::write(&file, &text).unwrap();
+    share.await_changes();
     File::open(share.guest.join("script")).unwrap().read_exact_at(&mut [0], 0).unwrap();
     let reader = File::open(share.guest.join("script")).unwrap();
     fs::rename(&file, &backup).unwrap();
@@ -164,10 +116,50 @@ fn a_reader_keeps_the_file_that_an_editor_replaces() {
 }
 
 #[test]
-fn a_lost_link_fails_requests_and_leaves_no_mount() {
-    let mut share = Mounted::new(None);
-    let mut file = File::create(share.guest.join("file")).unwrap();
-    share.cut();
-    assert_eq!(file.write(b"x").unwrap_err().kind(), ErrorKind::NotConnected);
-    assert!(contents(&share.guest).unwrap().is_empty());
+fn inode_numbers_and_the_longest_name_are_those_of_the_host() {
+    let share = Mounted::new();
+    for round in 0..20 {
+        // The file system gives the old numbers to the new files.
+        shell(&share.host, &format!("rm -rf ./*; mkdir d{round}; echo {round} >f{round}"));
+        let created = File::create(share.guest.join(format!("g{round}"))).unwrap().metadata().unwrap();
+        assert_eq!(created.ino(), share.host.join(format!("g{round}")).metadata().unwrap().ino());
+        share.await_changes();
+        for entry in fs::read_dir(&share.guest).unwrap().map(Result::unwrap) {
+            let expected = share.host.join(entry.file_name()).metadata().unwrap().ino();
+            assert_eq!([entry.ino(), entry.metadata().unwrap().ino()], [expected; 2]);
+        }
+        assert_eq!(contents(&share.guest).unwrap(), contents(&share.host).unwrap());
+    }
+    let errors = [255, 256].map(|bytes| share.guest.join("n".repeat(bytes)).metadata().unwrap_err().kind());
+    assert_eq!(errors, [ErrorKind::NotFound, ErrorKind::InvalidFilename]);
+}
+
+#[test]
+fn a_large_directory_stays_current_before_and_after_its_listing() {
+    let setup = Setup::new();
+    shell(
+        &setup.host(),
+        "mkdir large; cd large; seq -f a-rather-long-name-%g 8000 | xargs touch; echo 1 >a; echo 2 >b",
+    );
+    let share = setup.mount("guest");
+    assert_eq!(shell(&share.guest, "cd large; cat a b; test ! -e c; echo 3 >d; mv d e"), "1 2");
+    shell(&share.host, "cd large; echo 4 >a; mv b c");
+    share.await_changes();
+    assert_eq!(shell(&share.guest, "cd large; test ! -e b; cat a c e; ls | wc -l"), "4 2 3 8003");
+}
+
+#[test]
+fn the_guests_root_passes_the_modes_of_the_users_own_files() {
+    let setup = Setup::new().served_by(NOBODY);
+    shell(
+        &setup.host(),
+        "mkdir -m 555 foreign; mkdir -p ../tree/a/b; echo one >../tree/a/b/file; chmod -R a-w ../tree",
+    );
+    chown(setup.host(), Some(NOBODY), None).unwrap();
+    let share = setup.mount("guest");
+    let copy = "tar -C .. -c tree | tar -x; tar -C .. -c tree | tar -x; echo two >>tree/a/b/file; rsync -a ../tree .";
+    shell(&share.guest, copy);
+    assert_eq!(contents(&share.host.join("tree")).unwrap(), contents(&share.host.join("../tree")).unwrap());
+    assert_eq!(shell(&share.guest, "mv tree/a/b tree; stat -c %a tree/b; rm -rf tree; ls"), "555 foreign");
+    assert_eq!(File::create(share.guest.join("foreign/file")).unwrap_err().kind(), ErrorKind::PermissionDenied);
 }

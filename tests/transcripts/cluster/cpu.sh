@@ -29,7 +29,7 @@ blixard: ...put -- before the command...
 # A running command sees a saved file, and nobody else sees the mount.
 $ has_no_share() { guest $1 '! grep -qs "fuse.blixard-share" /proc/[0-9]*/mounts'; }
 $ cpu 'cat file; touch waiting; until grep two file; do sleep 0.2; done' dev -n >$SCRATCH/seen & eventually test -e "$app/waiting"
-$ guest dev "ls '$app'"; sed -i s/one/two/ "$app/file"; wait $!; xargs <$SCRATCH/seen; has_no_share dev
+$ guest dev "test ! -e '$app/file'"; sed -i s/one/two/ "$app/file"; wait $!; xargs <$SCRATCH/seen; has_no_share dev
 one two
 
 # busybox's cat keeps the session's pipe locked while it waits for the file.
@@ -57,6 +57,14 @@ $ share; ctl dev suspend; ! wait $!; ctl dev resume; ended dev
 $ share; ctl dev migrate; ! wait $!; ended dev; tail -1 $SCRATCH/share
 blixard: ...the VM has stopped, rebooted or migrated...
 
+# With --keep it returns, and each line of a log arrives or fails meanwhile.
+$ blixard share "$app" dev:/site --keep >$SCRATCH/share 2>&1 & eventually guest dev 'cat /site/file'
+$ guest dev 'setsid sh -c "n=0; while sleep 0.1; do echo \$((n += 1)) >>/site/log && echo \$n >>/written; done" >/dev/null 2>&1 &'
+$ is_back() { rm -f "$app/back"; eventually guest dev 'touch /site/back'; test -e "$app/back"; }
+$ lab kill alpha; lab start alpha; is_back; ctl dev migrate; is_back; kill $!; wait $!; grep -c ^ready $SCRATCH/share
+3
+$ guest dev 'ls /site; cat /written' >$SCRATCH/written; test -s $SCRATCH/written; ! grep -vxFf "$app/log" $SCRATCH/written
+
 # A temporary VM, also of an image whose own command would exit.
 $ $REPOSITORY/tests/fixtures/make-container '' '"Cmd": ["ls"]' | blixard image import box - >/dev/null
 $ cpu 'cat file; id -un; ps -o pid,comm | grep -c " 1 sleep"' -n --image box memory=128M pid1=yes -u app; cpu 'cat file' -n --fork dev/warm; blixard list | wc -l
@@ -67,7 +75,9 @@ three
 2
 
 # The agent itself enters a container's working directory.
-$ blixard launch box site memory=128M 'cmd=sleep 1d' workdir=/site/target >/dev/null; blixard share "$app" site:/site >$SCRATCH/site & eventually grep ready $SCRATCH/site
-$ guest site 'cat file'; kill $!; wait $!
+$ blixard launch box site memory=128M 'cmd=sleep 1d' workdir=/site/target >/dev/null; blixard share "$app" site:/site --keep >$SCRATCH/site 2>&1 & eventually grep ready $SCRATCH/site
+$ guest site 'cat file'; blixard delete -f site; wait $!; tail -n 1 $SCRATCH/site
 mine
+blixard: VM ... was deleted...
+[exit 1 0]
 $ clean_up

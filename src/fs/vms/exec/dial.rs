@@ -4,6 +4,7 @@ use super::request::{ExecRequest, InputMode, LINGER_DEFAULT, parse_input_mode, p
 use crate::core::verbs::Attributes;
 use blixard_engine_state::Vm;
 use blixard_engine_state::vm::session::Session;
+use blixard_guest::Feature;
 use blixard_guest::session::SHARE_SERVICE;
 use blixard_guest::session::{EXPORTFS_SERVICE, SessionSpec, dial_argv};
 use blixard_text::{Refusal, attrs};
@@ -15,7 +16,8 @@ pub(crate) const USAGE: &str = "\
 # Send through exec/N/in, and receive from exec/N/out. The end of either is a half-close.
 port=NUMBER       # a TCP port on the guest's loopback or on its own address; or:
 dir=DIRECTORY     # a 9P2000.L server for this directory of the guest; or:
-share=1           # the guest mounts a directory that you serve, with this version of `blixard share`
+share=2           # the guest mounts a directory that you serve, with version 1 or 2 of `blixard share`'s protocol
+within=N          # with share=2: mount it in the namespace of your share N
 in=open           # open: sending ends when N/in is closed; held: when `eof` is written to N/ctl
 linger=1m         # disconnect when none of the session's files has been open this long
 ";
@@ -23,19 +25,30 @@ linger=1m         # disconnect when none of the session's files has been open th
 pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
     let words = parse_line(data)?;
     attrs::check_no_duplicates(&words)?;
-    let attributes = Attributes::new(&words, &["port", "dir", "share", "in", "linger"], "dial")?;
+    let attributes = Attributes::new(&words, &["port", "dir", "share", "within", "in", "linger"], "dial")?;
     let parse_port =
         |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
     let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir"), attributes.text("share"))
     {
         (Some(port), None, None) => (Session::Dial { port: port.get() }, dial_argv(port.get(), vm.ip)),
         (None, Some(dir), None) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
-        (None, None, Some("1")) => (Session::Share, vec![SHARE_SERVICE.to_owned()]),
-        _ => return Err(Refusal::invalid("invalid dial: give either port= or dir= or share=1")),
+        (None, None, Some("1" | "2")) => (Session::Share, vec![SHARE_SERVICE.to_owned()]),
+        _ => return Err(Refusal::invalid("invalid dial: give either port= or dir= or share=2")),
     };
+    let needs = match attributes.text("share") {
+        Some("1") => Some(Feature::Mounts),
+        Some(_) => Some(Feature::ShareLocks),
+        None => None,
+    };
+    let parse_session = |text: &str| match text.parse::<u64>() {
+        Ok(number) if needs == Some(Feature::ShareLocks) => Ok(number),
+        _ => Err(Refusal::invalid("invalid within=: it takes the number of a session, and needs share=2")),
+    };
+    let share = attributes.parsed("within", parse_session)?;
     Ok(ExecRequest {
         kind,
-        spec: SessionSpec { argv, is_service: true, ..SessionSpec::default() },
+        needs,
+        spec: SessionSpec { argv, share, is_service: true, ..SessionSpec::default() },
         input: attributes.text("in").map_or(Ok(InputMode::Open), parse_input_mode)?,
         linger: attributes.text("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,
     })

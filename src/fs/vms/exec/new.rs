@@ -11,7 +11,6 @@ use crate::core::table::RequestContext;
 use crate::forward;
 use crate::vms::session_log;
 use blixard_engine::local::Awake;
-use blixard_engine_state::vm::session::Session;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_guest::Feature;
@@ -127,7 +126,9 @@ async fn start_local(
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
     let guest = open.server.host().guest(vm).await?;
-    if request.kind == Session::Share && !guest.has(Feature::Mounts).await.map_err(|error| guest_failure(&error))? {
+    if let Some(feature) = request.needs
+        && !guest.has(feature).await.map_err(|error| guest_failure(&error))?
+    {
         return Err(agent_too_old(vm));
     }
     if let Some(number) = &mut spec.share {
@@ -168,9 +169,6 @@ async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Star
 }
 
 fn agent_too_old(vm: VmId) -> Refusal {
-    let message = format!(
-        "the guest agent in VM {vm} is too old for this; restart the VM (for a kernel or container image, rebuild \
-         the image with 'blixard image import tiny' first)"
-    );
+    let message = format!("the guest agent in VM {vm} is too old for this; restart the VM");
     Refusal::new(Code::Unsupported, message)
 }

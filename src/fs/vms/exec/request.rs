@@ -1,6 +1,7 @@
 //! The line that `vms/ID/exec/new` accepts.
 
 use blixard_engine_state::vm::session::Session;
+use blixard_guest::Feature;
 use blixard_guest::session::SessionSpec;
 use blixard_text::attrs::{self, shown};
 use blixard_text::{Attr, Code, Refusal, duration, nearest};
@@ -9,7 +10,7 @@ use std::time::Duration;
 pub(super) const LINGER_DEFAULT: Duration = Duration::from_secs(60);
 const LINGER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "user", "share", "tty", "in", "linger"];
+const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "user", "share", "umask", "tty", "in", "linger"];
 const REPEATABLE: &[&str] = &["arg", "env"];
 
 /// The text that a read of `new` returns before the first write.
@@ -21,6 +22,7 @@ env=NAME=VALUE    # an environment variable (repeatable)
 cwd=DIRECTORY     # default: the user's home directory
 user=USER[:GROUP] # by name or number; default: root
 share=N           # run in the mount namespace of your session N, which is a share from `dial`
+umask=022         # the permissions that new files do not get
 tty=COLUMNSxROWS  # run on a pseudo-terminal; all output then arrives in N/out
 in=none           # none: no input; open: until N/in is closed; held: until `eof` is written to N/ctl
 linger=1m         # hang up and remove the session when none of its files has been open this long (at most 1d)
@@ -44,6 +46,8 @@ pub(super) struct ExecRequest {
     pub(super) input: InputMode,
     pub(super) linger: Duration,
     pub(super) kind: Session,
+    /// What the guest's agent must have.
+    pub(super) needs: Option<Feature>,
 }
 
 impl ExecRequest {
@@ -64,6 +68,7 @@ impl ExecRequest {
         let spec = SessionSpec::from_attrs(shell.chain(rest))?;
         Ok(ExecRequest {
             kind: Session::exec(spec.argv.first().map_or("", String::as_str)),
+            needs: spec.umask.map(|_| Feature::ShareLocks),
             spec,
             input: value("in").map_or(Ok(InputMode::None), parse_input_mode)?,
             linger: value("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,

@@ -4,6 +4,7 @@
 
 mod directory;
 mod exportfs;
+mod leftovers;
 mod share;
 
 use blixard_guest::session::EXPORTFS_SERVICE;
@@ -19,9 +20,8 @@ pub(super) fn run_if_requested() -> Option<ExitCode> {
     let args = Vec::from_iter(std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()));
     let served = match args.as_slice() {
         [name, path] if name == EXPORTFS_SERVICE => block_on(export(path)),
-        [name] if name == SHARE_SERVICE => {
-            started().and_then(|(input, output)| share::run(input.into(), output.into()))
-        }
+        [name, namespace @ ..] if name == SHARE_SERVICE => started()
+            .and_then(|(input, output)| share::run(input.into(), output.into(), namespace.first().map(String::as_str))),
         _ => return None,
     };
     // The exit status reports the failure even if this write fails.

@@ -1,44 +1,56 @@
 //! Mounts a user's directory for as long as the session lasts.
 
+use super::leftovers;
 use crate::account::Account;
 use crate::container::pid1;
 use crate::fuse_driver;
-use blixard_share::mount::Share;
+use blixard_share::mount::{LocalFiles, Share};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigSet, Signal};
-use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
+use rustix::mount::{MountPropagationFlags, mount_change};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// It has the directories of `--local` under their whole paths, so they outlast a command.
 const LOCAL_DIR: &str = "/var/cache/blixard";
 
-pub(super) fn run(input: File, output: File) -> io::Result<()> {
+/// `namespace` is that of another share, which this one joins.
+pub(super) fn run(input: File, output: File, namespace: Option<&str>) -> io::Result<()> {
     let mut share = Share::accept(input, output)?;
-    let mounted = mount(&mut share).map_err(|error| error.to_string());
-    share.serve(mounted);
+    // A container's namespace has another /proc.
+    let proc = Arc::new(File::open("/proc")?);
+    let mounted = mount(&mut share, namespace, proc.clone()).map_err(|error| error.to_string());
+    let has_own_namespace = share.spec.is_private && namespace.is_none();
+    share.serve(mounted, || {
+        if has_own_namespace {
+            leftovers::terminate(&proc);
+        }
+    });
     Ok(())
 }
 
-fn mount(share: &mut Share) -> io::Result<()> {
+fn mount(share: &mut Share, namespace: Option<&str>, proc: Arc<File>) -> io::Result<()> {
     let owner = Account::of(&share.spec.user)?;
     fuse_driver::load()?;
-    if share.spec.is_private {
+    if let Some(path) = namespace {
+        setns(File::open(path)?, CloneFlags::CLONE_NEWNS)?;
+    } else if share.spec.is_private {
         if let Some(container) = pid1::namespace("mnt") {
             setns(container, CloneFlags::CLONE_NEWNS)?;
         }
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     }
-    // They are opened first, because the share may cover them.
-    let mut local = Vec::new();
+    std::env::set_current_dir("/")?;
+    let mut directories = Vec::new();
     for dir in &share.spec.local {
         let path = Path::new(&share.spec.path).join(dir);
         let source = PathBuf::from_iter(Path::new(LOCAL_DIR).iter().chain(path.iter().skip(1)));
         fs::create_dir_all(&source)?;
         std::os::unix::fs::chown(&source, Some(owner.uid), Some(owner.gid))?;
-        local.push((File::open(source)?, path));
+        directories.push(File::open(source)?);
     }
     // A signal must not end this process before it has unmounted the share.
     let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM]);
@@ -46,10 +58,5 @@ fn mount(share: &mut Share) -> io::Result<()> {
     share.end_after(move || {
         let _any = signals.wait();
     })?;
-    share.mount((owner.uid, owner.gid))?;
-    for (source, path) in local {
-        rustix::process::fchdir(source)?;
-        mount_bind(".", &path).map_err(|errno| io::Error::other(format!("--local {}: {errno}", path.display())))?;
-    }
-    std::env::set_current_dir("/")
+    share.mount((owner.uid, owner.gid), LocalFiles { proc, directories })
 }

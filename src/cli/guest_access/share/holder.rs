@@ -1,0 +1,183 @@
+//! The holder: a process that serves the mounts of `blixard cpu` until the last command that uses them has ended.
+//!
+//! It has a session of its own, so a closed terminal or a killed command still gets an orderly end. Each command is a
+//! member, with a connection that carries lines of JSON. The first member's is the holder's standard input.
+
+use super::export::Export;
+use super::mount::Mount;
+use crate::guest_access::catch_all_signals;
+use blixard_client::failure::{Failure, explained};
+use blixard_ninep::client::Client;
+use blixard_share::protocol::Version;
+use futures::FutureExt;
+use futures::future::select_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::AsFd;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::{UnixListener, UnixStream};
+
+/// The first member's only message. A member leaves by ending its half of the connection.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Order {
+    pub(super) vm: String,
+    /// The first makes the namespace.
+    pub(super) exports: Vec<Export>,
+    /// The abstract socket at which other commands may join.
+    pub(super) address: Option<String>,
+}
+
+/// A command whose connection closes before its first answer tries again.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Answer {
+    Joined {
+        session: String,
+        version: Version,
+        warning: Option<String>,
+    },
+    /// The member's writes are on this machine.
+    Left,
+    Failed(String),
+}
+
+pub(super) struct Connection(Lines<BufReader<UnixStream>>);
+
+impl Connection {
+    /// Anybody can bind an abstract socket, or connect to one.
+    pub(super) fn with_same_user(stream: UnixStream) -> io::Result<Connection> {
+        if stream.peer_cred()?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(Connection(BufReader::new(stream).lines()))
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        self.0.get_mut().write_all((serde_json::to_string(message)? + "\n").as_bytes()).await
+    }
+
+    /// None at the end. It is cancel-safe.
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
+        serde_json::from_str(&self.0.next_line().await.ok()??).ok()
+    }
+
+    pub(super) async fn end_output(&mut self) -> io::Result<()> {
+        self.0.get_mut().shutdown().await
+    }
+}
+
+struct Holder {
+    listener: Option<UnixListener>,
+    /// Never empty: the last member waits for the end of the mounts.
+    members: Vec<Connection>,
+    mounts: Vec<Mount>,
+}
+
+pub(crate) async fn run(connect: impl Future<Output = Result<Client, Failure>>) -> io::Result<()> {
+    rustix::process::setsid()?;
+    // A signal to all of a user's processes ends the members, which need their directory until then.
+    let _ignored = catch_all_signals();
+    let input = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    input.set_nonblocking(true)?;
+    let mut first = Connection::with_same_user(UnixStream::from_std(input)?)?;
+    let order: Order = first.receive().await.ok_or(io::ErrorKind::InvalidInput)?;
+    // If another holder was faster, this one exits, and the command joins that one.
+    let listener = order.address.as_ref().map(UnixListener::bind).transpose()?;
+
+    let mut holder = Holder { listener, members: vec![first], mounts: Vec::new() };
+    let outcome = match connect.await {
+        Ok(client) => explained(&client, holder.hold(&client, &order)).await,
+        Err(failure) => Err(failure),
+    };
+    holder.listener = None;
+    let answer = farewell(outcome);
+    for member in &mut holder.members {
+        let _gone = member.send(&answer).await;
+    }
+    Ok(())
+}
+
+impl Holder {
+    async fn hold(&mut self, client: &Client, order: &Order) -> Result<(), Failure> {
+        for export in &order.exports {
+            self.mounts.push(Mount::start(client, &order.vm, export, self.mounts.first()).await?);
+        }
+        if self.mounts.iter().any(|mount| mount.version == Version::One) {
+            // It cannot catch up, so a later command might not see what was saved before its start.
+            self.listener = None;
+        }
+        let welcome = self.welcome()?;
+        for member in &mut self.members {
+            let _leaves_at_once = member.send(&welcome).await;
+        }
+        self.serve_members().await?;
+        self.listener = None;
+        // The first ends what is left of the commands, which may need all directories.
+        for mount in self.mounts.drain(..) {
+            mount.end().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns when the last one wants to leave.
+    async fn serve_members(&mut self) -> Result<(), Failure> {
+        loop {
+            let failures = select_all(self.mounts.iter_mut().map(|mount| mount.failure().boxed_local()));
+            let departures = select_all(self.members.iter_mut().map(|member| member.receive::<()>().boxed_local()));
+            tokio::select! {
+                biased;
+                failure = failures.map(|(failure, ..)| failure) => return Err(failure),
+                index = departures.map(|(_, index, _)| index) => {
+                    if self.members.len() == 1 {
+                        return Ok(());
+                    }
+                    let answer = farewell(self.catch_up().await);
+                    let _gone = self.members.swap_remove(index).send(&answer).await;
+                }
+                accepted = accept(self.listener.as_ref()) => match accepted {
+                    Ok(stream) => self.admit(stream).await?,
+                    // Later commands get a holder of their own.
+                    Err(_) => self.listener = None,
+                },
+            }
+        }
+    }
+
+    async fn admit(&mut self, stream: UnixStream) -> Result<(), Failure> {
+        let Ok(mut member) = Connection::with_same_user(stream) else { return Ok(()) };
+        if self.catch_up().await.is_err() {
+            // The connection may be dead without a sign. The command tries again with a new one.
+            self.listener = None;
+            return Ok(());
+        }
+        let _leaves_at_once = member.send(&self.welcome()?).await;
+        self.members.push(member);
+        Ok(())
+    }
+
+    fn welcome(&self) -> Result<Answer, Failure> {
+        let first = self.mounts.first().ok_or(Failure::InvalidArguments("there is no directory to share"))?;
+        Ok(Answer::Joined { session: first.session.clone(), version: first.version, warning: first.warning() })
+    }
+
+    async fn catch_up(&mut self) -> Result<(), Failure> {
+        for mount in &mut self.mounts {
+            mount.catch_up().await?;
+        }
+        Ok(())
+    }
+}
+
+async fn accept(listener: Option<&UnixListener>) -> io::Result<UnixStream> {
+    match listener {
+        Some(listener) => Ok(listener.accept().await?.0),
+        None => std::future::pending().await,
+    }
+}
+
+fn farewell(outcome: Result<(), Failure>) -> Answer {
+    match outcome {
+        Ok(()) => Answer::Left,
+        Err(failure) => Answer::Failed(failure.to_string()),
+    }
+}

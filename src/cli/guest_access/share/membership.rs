@@ -1,0 +1,115 @@
+//! A command's use of the mounts of a [holder](super::holder), which it finds or starts.
+
+use super::export::Export;
+use super::holder::{Answer, Connection, Order};
+use blixard_client::failure::Failure;
+use blixard_client::json::Object;
+use blixard_client::output::warn;
+use blixard_ninep::client::Client;
+use blixard_share::protocol::Version;
+use sha2::{Digest, Sha256};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// An attempt fails if a holder is just starting or ending. After these, the command takes a mount of its own.
+const JOIN_ATTEMPTS: usize = 5;
+/// The holder has shorter deadlines of its own, except for waking the VM.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+pub(crate) struct Membership {
+    holder: Connection,
+    /// The number of the session whose namespace has the mounts.
+    pub(crate) session: String,
+    pub(crate) version: Version,
+}
+
+impl Membership {
+    /// `program` is the command line of this program for the same cluster.
+    pub(crate) async fn join(
+        client: &Client,
+        program: &[String],
+        vm: &Object,
+        exports: &[Export],
+    ) -> Result<Membership, Failure> {
+        let me = Object::read_lines(client, "me").await?;
+        let address = address(me.get("user"), vm, exports).map_err(Failure::Runtime)?;
+        let mut order = Order { vm: vm.id(), exports: exports.to_vec(), address: Some(address) };
+        for attempt in 0..=JOIN_ATTEMPTS {
+            // A running holder would wait for a paused guest, where a new one gets the node's refusal.
+            if attempt == JOIN_ATTEMPTS || vm.get("state") == "paused" {
+                order.address = None;
+            }
+            let not_started = |error| Failure::GuestAccess(format!("cannot start the process for the share: {error}"));
+            let mut holder = find_or_start_holder(program, &order).await.map_err(not_started)?;
+            match timeout(ANSWER_TIMEOUT, holder.receive()).await {
+                Ok(Some(Answer::Joined { session, version, warning })) => {
+                    warning.into_iter().for_each(warn);
+                    return Ok(Membership { holder, session, version });
+                }
+                Ok(None) => {}
+                other => return Err(failure_of(other.unwrap_or(None))),
+            }
+        }
+        Err(failure_of(None))
+    }
+
+    /// Leaves when `work` has ended, also with a failure.
+    pub(crate) async fn keep_during<T>(mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let outcome = tokio::select! {
+            biased;
+            outcome = work => outcome,
+            answer = self.holder.receive() => return Err(failure_of(answer)),
+        };
+        let _has_answered_already = self.holder.end_output().await;
+        match timeout(ANSWER_TIMEOUT, self.holder.receive()).await.unwrap_or(None) {
+            Some(Answer::Left) => outcome,
+            other => outcome.and(Err(failure_of(other))),
+        }
+    }
+}
+
+/// The name of an abstract socket, which goes with its process.
+fn address(user: &str, vm: &Object, exports: &[Export]) -> io::Result<String> {
+    let mut inodes = Vec::new();
+    for export in exports {
+        let metadata = export.dir.metadata()?;
+        inodes.push((metadata.dev(), metadata.ino()));
+    }
+    // The time of its creation tells a VM from one with the same number in another cluster.
+    let key = (rustix::process::geteuid().as_raw(), user, vm.id(), vm.get("created"), exports, inodes);
+    Ok(format!("\0blixard-share-1-{}", blixard_text::hex(&Sha256::digest(serde_json::to_vec(&key)?))))
+}
+
+async fn find_or_start_holder(program: &[String], order: &Order) -> io::Result<Connection> {
+    if let Some(address) = &order.address
+        && let Ok(holder) = UnixStream::connect(address).await.and_then(Connection::with_same_user)
+    {
+        return Ok(holder);
+    }
+    let (path, options) = program.split_first().ok_or(io::ErrorKind::NotFound)?;
+    let (near, far) = UnixStream::pair()?;
+    // It must not keep a pipe open whose reader waits for this command's end.
+    Command::new(path)
+        .arg("hold-share")
+        .args(options)
+        .stdin(OwnedFd::from(far.into_std()?))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let mut holder = Connection::with_same_user(near)?;
+    holder.send(order).await?;
+    Ok(holder)
+}
+
+fn failure_of(answer: Option<Answer>) -> Failure {
+    Failure::GuestAccess(match answer {
+        Some(Answer::Failed(reason)) => reason,
+        _ => "the share has failed: its process, 'blixard hold-share', was killed or does not answer".to_owned(),
+    })
+}

@@ -1,0 +1,152 @@
+//! One directory that is mounted in a guest: its session, and the server on this machine.
+
+use super::export::Export;
+use crate::guest_access::session::Session;
+use crate::guest_access::{code_of, dial};
+use blixard_client::failure::Failure;
+use blixard_ninep::client::Client;
+use blixard_share::protocol::Version;
+use blixard_share::server::{Event, Writer};
+use blixard_text::Code;
+use blixard_util::task::{Task, TaskKind};
+use std::io::{self, PipeWriter, Write};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+static RELAY: TaskKind = TaskKind::new("share-relay");
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the guest may take to end what is left of its commands, and for its last writes.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+const REASON_CHARS_MAX: usize = 500;
+
+/// Dropping it cuts the connection.
+pub(super) struct Mount {
+    /// The number of its session.
+    pub(super) session: String,
+    pub(super) version: Version,
+    control: PipeWriter,
+    last_event: watch::Receiver<Option<Event>>,
+    last_token: u8,
+    relay: Task<Result<(), Failure>>,
+    writer: Option<Writer>,
+}
+
+impl Mount {
+    /// With `within`, it is mounted in that share's namespace.
+    pub(super) async fn start(
+        client: &Client,
+        vm: &str,
+        export: &Export,
+        within: Option<&Mount>,
+    ) -> Result<Mount, Failure> {
+        let server = export.server()?;
+        let (session, version) = dial(client, vm, export, within).await?;
+        let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
+        let (events, last_event) = watch::channel(None);
+        let run = move |stream| server.run(stream, requests, |event| drop(events.send(Some(event))));
+        let mut mount = Mount {
+            session: session.number.clone(),
+            version,
+            control,
+            last_event,
+            last_token: 0,
+            relay: RELAY.spawn(serve(session, run)),
+            writer: if export.mount.is_read_only { None } else { Writer::register(&export.dir, version).ok() },
+        };
+        match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
+            Some(Event::Mounted(Err(reason))) => {
+                let reason = String::from_iter(blixard_text::one_line(&reason).chars().take(REASON_CHARS_MAX));
+                Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {reason}")))
+            }
+            Some(_) => Ok(mount),
+            None => Err(mount.failure().await),
+        }
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        const TEXT: &str = "this directory has another writable share, and locks do not hold between the two, because a \
+            guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
+        self.writer.as_ref()?.is_at_risk.then(|| TEXT.to_owned())
+    }
+
+    /// Waits until each side has all changes that the other has made so far.
+    pub(super) async fn catch_up(&mut self) -> Result<(), Failure> {
+        self.last_token = self.last_token.wrapping_add(1);
+        let token = self.last_token;
+        self.control.write_all(&[token]).map_err(|_| has_ended())?;
+        match self.wait_for(|event| *event == Event::CaughtUp(token)).await? {
+            Some(_) => Ok(()),
+            None => Err(has_ended()),
+        }
+    }
+
+    /// Resolves if the share ends by itself. Nothing else may be called afterwards.
+    pub(super) async fn failure(&mut self) -> Failure {
+        match (&mut self.relay).await {
+            Ok(Ok(())) => has_ended(),
+            Ok(Err(failure)) => failure,
+            Err(panic) => has_failed(panic),
+        }
+    }
+
+    pub(super) async fn end(self) -> Result<(), Failure> {
+        drop(self.control);
+        let unconfirmed =
+            |_| Failure::GuestAccess("the guest did not end the share; its open files may lack data".to_owned());
+        timeout(UNMOUNT_TIMEOUT, self.relay).await.map_err(unconfirmed)?.map_err(has_failed)?
+    }
+
+    /// None if the server has ended.
+    async fn wait_for(&mut self, is_awaited: impl Fn(&Event) -> bool) -> Result<Option<Event>, Failure> {
+        let arrival = self.last_event.wait_for(|event| event.as_ref().is_some_and(&is_awaited));
+        match timeout(ANSWER_TIMEOUT, arrival).await {
+            Ok(event) => Ok(event.ok().and_then(|event| event.clone())),
+            Err(_) => Err(Failure::GuestAccess("timed out: the guest's side of the share did not answer".to_owned())),
+        }
+    }
+}
+
+async fn dial(
+    client: &Client,
+    vm: &str,
+    export: &Export,
+    within: Option<&Mount>,
+) -> Result<(Session, Version), Failure> {
+    let namespace = within.map(|first| format!(" within={}", first.session)).unwrap_or_default();
+    match Session::dial(client, vm, &format!("share=2{namespace}")).await {
+        // An older node does not know the value, and a newer one refuses it for an older agent.
+        Err(Failure::At { error, .. }) if matches!(code_of(&error), Some(Code::Invalid | Code::Unsupported)) => {}
+        dialled => return Ok((dialled?, Version::Two)),
+    }
+    if within.is_some() || export.mount.local.iter().any(|path| path.is_absolute()) {
+        return Err(Failure::GuestAccess(format!(
+            "the agent in VM {vm} is too old for a git directory or a --local outside the shared directory; restart the \
+             VM on an upgraded node"
+        )));
+    }
+    Ok((Session::dial(client, vm, "share=1").await?, Version::One))
+}
+
+/// Connects a server, which gets a thread, to the session.
+async fn serve(
+    session: Session,
+    server: impl FnOnce(UnixStream) -> io::Result<()> + Send + 'static,
+) -> Result<(), Failure> {
+    let (near, far) = UnixStream::pair().map_err(Failure::Runtime)?;
+    near.set_nonblocking(true).map_err(Failure::Runtime)?;
+    let (input, output) = tokio::net::UnixStream::from_std(near).map_err(Failure::Runtime)?.into_split();
+    let served =
+        async { tokio::task::spawn_blocking(move || server(far)).await.map_err(has_failed)?.map_err(has_failed) };
+    tokio::try_join!(served, dial::relay(&session, input, output)).map(drop)
+}
+
+fn has_ended() -> Failure {
+    Failure::GuestAccess("the guest has ended the share".to_owned())
+}
+
+fn has_failed(reason: impl std::fmt::Display) -> Failure {
+    Failure::GuestAccess(format!("the share has failed: {reason}"))
+}

@@ -1,0 +1,131 @@
+//! Mount points that take no writes.
+//!
+//! A program would take what it writes beside a share, or in its place after its end, for saved on the user's machine.
+//! So a guard covers each mount point, and each parent that was invented for a command: an empty, read-only tmpfs.
+
+use std::ffi::CString;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use blixard_util::mountinfo;
+use rustix::fs::{FsWord, StatVfsMountFlags};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
+
+use crate::protocol::MountSpec;
+
+pub(super) const FS_TYPE: &str = "fuse.blixard-share";
+const TMPFS: FsWord = 0x0102_1994;
+/// The sticky bit means nothing in this mode, so it marks an invented directory, also after a reboot.
+const INVENTED: u32 = 0o1755;
+/// The mode of a guard that covers a directory of the guest's own.
+const COVERS_OWN: u32 = 0o1555;
+
+pub(super) struct MountPoint {
+    pub(super) path: PathBuf,
+    is_private: bool,
+}
+
+impl MountPoint {
+    pub(super) fn prepare(spec: &MountSpec) -> io::Result<MountPoint> {
+        let path = Path::new(&spec.path);
+        if matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN)) {
+            // Its process was killed.
+            unmount(path, UnmountFlags::DETACH)?;
+        }
+        create(path, spec.is_private)?;
+        let path = path.canonicalize()?;
+        if path.parent().is_none() {
+            return Err(io::Error::other("a share cannot replace the guest's root directory"));
+        }
+        if !spec.is_private && has_share(&path) {
+            return Err(io::Error::other("another share is mounted there"));
+        }
+        if is_guarded(&path) {
+            // An earlier share has left the guard, or a parent has one.
+        } else if is_invented(&path) {
+            add_guard(&path, INVENTED)?;
+        } else if !spec.is_read_only {
+            add_guard(&path, COVERS_OWN)?;
+        }
+        Ok(MountPoint { path, is_private: spec.is_private })
+    }
+
+    /// After a lost connection the guard stays, because the programs that write there expect the share to return.
+    pub(super) fn unmount(&self, is_clean_end: bool) {
+        // If root has unmounted the share, the path may lead to another mount.
+        if self.is_private || has_share(&self.path) {
+            let _gone_already = unmount(&self.path, UnmountFlags::FORCE | UnmountFlags::DETACH);
+        }
+        if is_clean_end && !self.is_private && is_guarded(&self.path) && mode(&self.path) == Some(COVERS_OWN) {
+            let _gone_already = unmount(&self.path, UnmountFlags::DETACH);
+        }
+    }
+}
+
+/// Creates a directory and its parents. In a mount namespace of its own, those that are invented get a guard.
+pub(super) fn create(path: &Path, is_private: bool) -> io::Result<()> {
+    let mut dir = PathBuf::new();
+    for name in path {
+        dir.push(name);
+        if !dir.is_dir() {
+            invent(&dir)?;
+        }
+        if is_private && !is_guarded(&dir) && is_invented(&dir) {
+            add_guard(&dir, INVENTED)?;
+        }
+    }
+    Ok(())
+}
+
+/// True also if another mount covers the share.
+pub(super) fn is_mounted(path: &Path) -> bool {
+    mountinfo::read().unwrap_or_default().iter().any(|mount| mount.point == path && mount.fs_type == FS_TYPE)
+}
+
+fn has_share(path: &Path) -> bool {
+    let topmost = mountinfo::read().unwrap_or_default().into_iter().rfind(|mount| mount.point == path);
+    topmost.is_some_and(|mount| mount.fs_type == FS_TYPE)
+}
+
+fn invent(dir: &Path) -> io::Result<()> {
+    let guard = dir.ancestors().skip(1).take_while(|parent| is_guarded(parent)).last();
+    if let Some(guard) = guard {
+        mount_remount(guard, MountFlags::empty(), "")?;
+    }
+    // `recursive` accepts a directory that another share has just created.
+    let created = DirBuilder::new().recursive(true).mode(INVENTED).create(dir);
+    if created.is_ok() {
+        let _has_no_modes = fs::set_permissions(dir, Permissions::from_mode(INVENTED));
+    }
+    if let Some(guard) = guard {
+        mount_remount(guard, MountFlags::RDONLY, "")?;
+    }
+    created
+}
+
+/// A directory becomes the guest's own when somebody puts anything into it.
+fn is_invented(dir: &Path) -> bool {
+    if mode(dir) != Some(INVENTED) {
+        return false;
+    }
+    let Ok(mut entries) = fs::read_dir(dir) else { return false };
+    entries.all(|entry| entry.is_ok_and(|entry| is_invented(&entry.path())))
+}
+
+fn is_guarded(dir: &Path) -> bool {
+    matches!(mode(dir), Some(INVENTED | COVERS_OWN))
+        && rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS)
+        && rustix::fs::statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+fn add_guard(dir: &Path, mode: u32) -> io::Result<()> {
+    let options = CString::new(format!("mode={mode:o},size=4k"))?;
+    Ok(mount("blixard-guard", dir, "tmpfs", MountFlags::RDONLY, options.as_c_str())?)
+}
+
+fn mode(path: &Path) -> Option<u32> {
+    Some(path.symlink_metadata().ok()?.mode() & 0o7777)
+}

@@ -1,0 +1,183 @@
+//! The FUSE requests on names. Most go to the replica or the server; a replay and `--local` have their own answers.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::sync::Arc;
+
+use fuser::{Errno, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, Request as Caller};
+use parking_lot::Mutex;
+
+use super::files::Files;
+use super::local::LocalDirectory;
+use super::own_mount::OwnMount;
+use super::replay::{Before, Replay};
+use super::replies::{Body, Entry, Replies};
+use crate::protocol::{FileId, Handle, NewFile, Place, Request};
+
+pub(super) struct Names {
+    pub(super) files: Arc<Files>,
+    pub(super) replies: Arc<Replies>,
+    pub(super) own_mount: Arc<OwnMount>,
+    pub(super) replay: Arc<Replay>,
+    pub(super) local: Vec<Arc<LocalDirectory>>,
+    pub(super) caches_misses: bool,
+    /// The names that each open directory had at its first read. Offsets refer to them.
+    pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
+}
+
+impl Names {
+    pub(super) fn entry(&self, id: FileId) -> Result<Entry, Errno> {
+        let inode = self.files.stat(id)?;
+        // The lookup that follows a readdir starts the watch.
+        let is_cacheable = !self.files.needs_watch(&inode);
+        Ok(Entry { attributes: inode.attributes.clone(), generation: inode.generation, is_cacheable })
+    }
+
+    pub(super) fn look_up(&self, caller: &Caller, place: &Place, reply: ReplyEntry) {
+        let request = caller.request_id();
+        match self.replay.look_up(caller.pid()) {
+            Some(Before::Nothing) => return reply.error(Errno::ENOENT),
+            Some(Before::File(attributes, generation)) => {
+                return self.replies.entry(request, &Entry { attributes, generation, is_cacheable: false });
+            }
+            None => {}
+        }
+        if let Some(local) = self.local_at(place) {
+            return match self.local_entry(place) {
+                Ok(entry) if local.look_up(caller.pid()) => self.replies.entry(request, &entry),
+                Ok(_) => reply.error(Errno::ENOENT),
+                Err(errno) => reply.error(errno),
+            };
+        }
+        let is_listed = self.files.enter(place.dir) == Ok(true);
+        match self.files.find(place).transpose() {
+            Some(found) => self.reply_entry(caller, found, reply),
+            None if self.caches_misses && is_listed => self.replies.miss(request),
+            None => reply.error(Errno::ENOENT),
+        }
+    }
+
+    pub(super) fn create(&self, caller: &Caller, place: Place, new: NewFile, reply: ReplyEntry) {
+        if self.own_mount.is_caller(caller.pid()) {
+            return self.reply_entry(caller, self.existing(&place), reply);
+        }
+        if let (Some(local), NewFile::Directory { .. }) = (self.local_at(&place), &new) {
+            return match self.local_entry(&place) {
+                // If the mount fails, each use of the directory fails.
+                Ok(entry) => drop(local.create(|| self.replies.entry(caller.request_id(), &entry))),
+                Err(errno) => reply.error(errno),
+            };
+        }
+        self.reply_entry(caller, self.files.create(place, new), reply);
+    }
+
+    pub(super) fn remove(&self, caller: &Caller, place: &Place, is_directory: bool) -> Result<(), Errno> {
+        if self.own_mount.is_caller(caller.pid()) {
+            return if self.replay.may_remove() { Ok(()) } else { Err(Errno::ENOENT) };
+        }
+        if let Some(local) = self.local_at(place) {
+            local.remove()?;
+            // The kernel mounts nothing on an inode that it has removed.
+            let generation = self.files.link.state().replica.new_generation();
+            self.files.inode(self.existing(place)?)?.generation = generation;
+            return Ok(());
+        }
+        self.files.unlink(place, Request::Remove { place: place.clone(), is_directory })
+    }
+
+    pub(super) fn rename(&self, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {
+        if let Some(local) = self.local_at(to) {
+            // Cargo renames a new directory to `target`, and accepts a failure if that exists afterwards. mv copies.
+            return drop(local.create(|| reply.error(Errno::EXDEV)));
+        }
+        match self.files.unlink(to, Request::Rename { from, to: to.clone(), flags }) {
+            Ok(()) => reply.ok(),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    pub(super) fn read(&self, caller: &Caller, dir: FileId, handle: Handle, offset: u64, reply: ReplyDirectoryPlus) {
+        match self.fill(dir, handle, offset, reply.remaining_capacity()) {
+            Ok(body) => self.replies.send(caller.request_id(), &body),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn fill(&self, dir: FileId, handle: Handle, offset: u64, bytes_max: usize) -> Result<Body, Errno> {
+        let mut body = self.replies.body();
+        for (index, name) in self.listing(dir, handle, offset)?.iter().enumerate().skip(offset as usize) {
+            let found = match index {
+                0 => self.entry(dir),
+                1 => {
+                    let parent = self.files.inode(dir)?.names.last().map_or(dir, |name| name.dir);
+                    self.entry(parent)
+                }
+                _ => self.listed_entry(&Place { dir, name: name.clone() }),
+            };
+            let entry = match found {
+                // It has been removed since.
+                Err(Errno::ENOENT | Errno::ESTALE) => continue,
+                found => found?,
+            };
+            if !body.add_name(name, &entry, index as u64 + 1, bytes_max) {
+                break;
+            }
+        }
+        Ok(body)
+    }
+
+    fn listing(&self, dir: FileId, handle: Handle, offset: u64) -> Result<Arc<[OsString]>, Errno> {
+        if offset > 0
+            && let Some(names) = self.listings.lock().get(&handle)
+        {
+            return Ok(names.clone());
+        }
+        self.files.list(dir)?;
+        let mut names = vec![OsString::from("."), OsString::from("..")];
+        names.extend(self.files.inode(dir)?.entries.iter().flat_map(|entries| entries.keys().cloned()));
+        let names = Arc::<[OsString]>::from(names);
+        self.listings.lock().insert(handle, names.clone());
+        Ok(names)
+    }
+
+    fn listed_entry(&self, place: &Place) -> Result<Entry, Errno> {
+        match self.local_at(place) {
+            Some(local) if local.exists() => self.local_entry(place),
+            Some(_) => Err(Errno::ENOENT),
+            None => self.entry(self.existing(place)?),
+        }
+    }
+
+    fn reply_entry(&self, caller: &Caller, found: Result<FileId, Errno>, reply: ReplyEntry) {
+        let entry = found.and_then(|id| {
+            self.files.watch(id)?;
+            self.entry(id)
+        });
+        match entry {
+            Ok(entry) => self.replies.entry(caller.request_id(), &entry),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn existing(&self, place: &Place) -> Result<FileId, Errno> {
+        self.files.find(place)?.ok_or(Errno::ENOENT)
+    }
+
+    fn local_entry(&self, place: &Place) -> Result<Entry, Errno> {
+        Ok(Entry { is_cacheable: false, ..self.entry(self.existing(place)?)? })
+    }
+
+    pub(super) fn local_on(&self, mount_point: FileId) -> Option<&Arc<LocalDirectory>> {
+        if self.local.is_empty() {
+            return None;
+        }
+        let place = self.files.inode(mount_point).ok()?.names.last()?.clone();
+        self.local_at(&place)
+    }
+
+    fn local_at(&self, place: &Place) -> Option<&Arc<LocalDirectory>> {
+        // The name is cheaper to compare than the path.
+        let mut candidates = self.local.iter().filter(|local| local.path.file_name() == Some(&place.name));
+        candidates.find(|local| self.files.link.state().replica.path(place).as_ref() == Some(&local.path))
+    }
+}

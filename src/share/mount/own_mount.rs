@@ -1,0 +1,88 @@
+//! This process's own use of its mount. Some of the kernel's work can only be caused by a system call.
+//!
+//! The frontend recognises these calls by their thread, and passes no change of theirs to the server.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+
+use super::link::Link;
+use crate::protocol::{FileId, Place};
+
+const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+pub(super) struct OwnMount {
+    link: Arc<Link>,
+    /// A detached copy of the mount: it is writable, has no submounts, and does not make the original busy.
+    root: RwLock<Option<OwnedFd>>,
+    /// The threads that are making a call.
+    callers: Mutex<Vec<u32>>,
+}
+
+impl OwnMount {
+    pub(super) fn new(link: Arc<Link>) -> OwnMount {
+        OwnMount { link, root: RwLock::default(), callers: Mutex::default() }
+    }
+
+    pub(super) fn attach(&self, mount_point: &Path) -> io::Result<()> {
+        mount_bind(mount_point, mount_point)?;
+        let root = rustix::fs::open(mount_point, DIRECTORY, Mode::empty());
+        unmount(mount_point, UnmountFlags::DETACH)?;
+        *self.root.write() = Some(root?);
+        Ok(())
+    }
+
+    /// Waits for the calls under way. A thread that waits for this process's answer would keep it from exiting.
+    pub(super) fn detach(&self) {
+        *self.root.write() = None;
+    }
+
+    pub(super) fn is_caller(&self, thread: u32) -> bool {
+        self.callers.lock().contains(&thread)
+    }
+
+    /// Makes calls on a name in its directory.
+    pub(super) fn call(&self, place: &Place, calls: impl FnOnce(&OwnedFd) -> Result<(), Errno>) -> io::Result<()> {
+        let path = self.link.state().replica.path(place).ok_or(Errno::STALE)?;
+        let root = self.root.read();
+        let dir = open_below(root.as_ref().ok_or(Errno::NOTCONN)?, path.parent().ok_or(Errno::INVAL)?)?;
+        let thread = current_thread();
+        self.callers.lock().push(thread);
+        let outcome = calls(&dir);
+        self.callers.lock().retain(|caller| *caller != thread);
+        Ok(outcome?)
+    }
+
+    /// Sends what programs have written through mappings of this file. The kernel does that at every close.
+    pub(super) fn write_back(&self, id: FileId) {
+        let name = self.link.state().replica.get(id).ok().and_then(|inode| inode.names.last().cloned());
+        if let Some(place) = name {
+            let _deleted = self.call(&place, |dir| open_and_close(dir, &place.name, OFlags::RDONLY));
+        }
+    }
+}
+
+pub(super) fn open_and_close(dir: &OwnedFd, name: &OsStr, access: OFlags) -> Result<(), Errno> {
+    openat(dir, name, access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).map(drop)
+}
+
+/// Opens a directory without following links, which would lead to the guest's own files.
+pub(super) fn open_below(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+    let mut dir = root.try_clone()?;
+    for name in path {
+        dir = openat(&dir, name, DIRECTORY, Mode::empty())?;
+    }
+    Ok(dir)
+}
+
+/// As FUSE names the caller of a request.
+pub(super) fn current_thread() -> u32 {
+    rustix::thread::gettid().as_raw_pid().cast_unsigned()
+}

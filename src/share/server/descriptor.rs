@@ -1,0 +1,45 @@
+//! Operations on descriptors, including those opened with O_PATH.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use rustix::fs::{Mode, chmod};
+use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
+
+/// A path that leads to exactly this file, even if it is a symbolic link or has no name.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+pub(super) fn descriptor_limit() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
+}
+
+/// Makes a change. If the modes of these files forbid it, they permit it to their owner for that moment.
+///
+/// The guest's kernel has checked the modes already, and lets only its root pass them. This grants nothing new: a guest
+/// that may write could change the modes of the user's own files itself.
+pub(super) fn with_owner_access<T>(files: &[&File], change: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match change() {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::ACCESS) => {}
+        outcome => return outcome,
+    }
+    let needed = Mode::RUSR | Mode::WUSR;
+    let mut widened = Vec::new();
+    for file in files {
+        let Ok(metadata) = file.metadata() else { continue };
+        let mode = Mode::from_raw_mode(metadata.mode());
+        if !mode.contains(needed) && chmod(path_of(file), mode | needed).is_ok() {
+            widened.push((file, mode));
+        }
+    }
+    let outcome = change();
+    for (file, mode) in widened {
+        chmod(path_of(file), mode)?;
+    }
+    outcome
+}

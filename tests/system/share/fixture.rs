@@ -1,0 +1,152 @@
+//! A server and a real mount in this process.
+
+use blixard::share::mount::{LocalFiles, Share};
+use blixard::share::server::{Event, Options, Server};
+use rustix::mount::{UnmountFlags, unmount};
+use std::fs::{self, File};
+use std::io::{self, PipeWriter, Write};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+pub(super) const NOBODY: u32 = 65_534;
+
+/// Returns the guest's end, the server's control pipe, and its thread.
+pub(super) fn serve(
+    dir: &Path,
+    options: Options,
+    uid: u32,
+    on_event: impl FnMut(Event) + Send + 'static,
+) -> (UnixStream, PipeWriter, JoinHandle<io::Result<()>>) {
+    let server = Server::new(dir, options).unwrap();
+    let (near, far) = UnixStream::pair().unwrap();
+    let (requests, control) = io::pipe().unwrap();
+    let thread = std::thread::spawn(move || {
+        if uid != 0 {
+            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(uid)).unwrap();
+        }
+        server.run(far, requests, on_event)
+    });
+    (near, control, thread)
+}
+
+/// Runs a script that must succeed, and returns the words of its output.
+#[track_caller]
+pub(super) fn shell(dir: &Path, script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+    Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ")
+}
+
+/// A temporary directory that may have the guards of ended shares.
+struct Scratch(tempfile::TempDir);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        for entry in fs::read_dir(&self.0).unwrap().flatten() {
+            while unmount(entry.path(), UnmountFlags::DETACH).is_ok() {}
+        }
+    }
+}
+
+/// A directory, which can be mounted any number of times beside itself.
+pub(super) struct Setup {
+    scratch: Arc<Scratch>,
+    pub(super) options: Options,
+    uid: u32,
+}
+
+impl Setup {
+    pub(super) fn new() -> Setup {
+        let scratch = Arc::new(Scratch(tempfile::tempdir().unwrap()));
+        let setup = Setup { scratch, options: Options::default(), uid: 0 };
+        fs::create_dir(setup.host()).unwrap();
+        setup
+    }
+
+    pub(super) fn watches_max(mut self, limit: Option<usize>) -> Setup {
+        self.options.watches_max = limit;
+        self
+    }
+
+    pub(super) fn served_by(self, uid: u32) -> Setup {
+        Setup { uid, ..self }
+    }
+
+    pub(super) fn host(&self) -> PathBuf {
+        self.scratch.0.path().join("host")
+    }
+
+    /// The directories of `--local` are below `local`, beside the mount.
+    pub(super) fn mount(&self, name: &str) -> Mounted {
+        let host = self.host();
+        let guest = host.with_file_name(name);
+        let mut options = self.options.clone();
+        options.mount.path = guest.clone().into();
+        let mut local = LocalFiles { proc: File::open("/proc").unwrap().into(), directories: Vec::new() };
+        for path in &options.mount.local {
+            let source = host.with_file_name("local").join(path);
+            fs::create_dir_all(&source).unwrap();
+            local.directories.push(File::open(source).unwrap());
+        }
+        let (report, events) = mpsc::channel();
+        let (stream, control, server) = serve(&host, options, self.uid, move |event| drop(report.send(event)));
+        let end = || File::from(OwnedFd::from(stream.try_clone().unwrap()));
+        let mut share = Share::accept(end(), end()).unwrap();
+        share.mount((0, 0), local).unwrap();
+        let threads = Some((std::thread::spawn(|| share.serve(Ok(()), || ())), server));
+        assert_eq!(events.recv(), Ok(Event::Mounted(Ok(()))));
+        Mounted { host, guest, stream, control: Some(control), events, threads, _scratch: self.scratch.clone() }
+    }
+}
+
+pub(super) struct Mounted {
+    pub(super) host: PathBuf,
+    pub(super) guest: PathBuf,
+    stream: UnixStream,
+    control: Option<PipeWriter>,
+    events: mpsc::Receiver<Event>,
+    /// The guest's and the server's.
+    threads: Option<(JoinHandle<()>, JoinHandle<io::Result<()>>)>,
+    _scratch: Arc<Scratch>,
+}
+
+impl Mounted {
+    pub(super) fn new() -> Mounted {
+        Setup::new().mount("guest")
+    }
+
+    pub(super) fn await_changes(&self) {
+        self.control.as_ref().unwrap().write_all(&[0]).unwrap();
+        assert_eq!(self.events.recv(), Ok(Event::CaughtUp(0)));
+    }
+
+    /// As when the user interrupts `blixard share`.
+    pub(super) fn end(&mut self) {
+        self.control = None;
+        self.await_end();
+    }
+
+    /// As when the connection is lost.
+    pub(super) fn cut(&mut self) {
+        let _ = self.stream.shutdown(Shutdown::Both);
+        self.await_end();
+    }
+
+    pub(super) fn await_end(&mut self) {
+        let Some((guest, server)) = self.threads.take() else { return };
+        guest.join().unwrap();
+        let _ = self.stream.shutdown(Shutdown::Both);
+        server.join().unwrap().unwrap();
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        self.cut();
+    }
+}

@@ -1,0 +1,71 @@
+//! What happens at a mount point: after the share's end, and with `--local`.
+
+use super::fixture::{Mounted, Setup, shell};
+use crate::support::wait::wait_for;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+
+#[test]
+fn an_append_during_the_end_arrives_or_fails() {
+    let setup = Setup::new();
+    for round in 0..20 {
+        let mut share = setup.mount("guest");
+        let [here, there] = [&share.host, &share.guest].map(|dir| dir.join(round.to_string()));
+        let appender = std::thread::spawn(move || {
+            let open = || File::options().create(true).append(true).open(&there);
+            let mut kept = open().unwrap();
+            let mut append = || if round % 2 == 0 { kept.write_all(b"x") } else { open()?.write_all(b"x") };
+            (0..10_000_000).take_while(|_| append().is_ok()).count() as u64
+        });
+        wait_for("the first lines", || here.metadata().is_ok_and(|file| file.size() > 10));
+        share.end();
+        assert!(appender.join().unwrap() <= here.metadata().unwrap().size());
+        assert_eq!(fs::write(share.guest.join("late"), "").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+    }
+}
+
+#[test]
+fn the_guests_own_directory_returns_only_after_a_clean_end() {
+    let setup = Setup::new();
+    shell(&setup.host(), "mkdir ../guest; touch ../guest/own");
+    let mut share = setup.mount("guest");
+    let mut file = File::create(share.guest.join("file")).unwrap();
+    share.cut();
+    assert_eq!(file.write(b"x").unwrap_err().kind(), ErrorKind::NotConnected);
+    assert_eq!(fs::write(share.guest.join("late"), "").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+    setup.mount("guest").end();
+    assert_eq!(shell(&share.guest, "touch new; ls"), "new own");
+}
+
+#[test]
+fn the_guest_can_end_a_share() {
+    let mut share = Mounted::new();
+    shell(&share.host, "echo x >../guest/file; umount ../guest");
+    share.await_end();
+    assert_eq!(shell(&share.host, "ls ../guest; cat file"), "x");
+}
+
+#[test]
+fn a_local_directory_can_be_removed_and_created_again() {
+    let mut setup = Setup::new();
+    shell(&setup.host(), "mkdir -p app/target app/src; touch app/target/mine app/src/lib.rs");
+    fs::write(setup.host().join("app/Cargo.toml"), "package.name = 'app'").unwrap();
+    setup.options.mount.local = vec!["app/target".into()];
+    let share = setup.mount("guest");
+    let app = share.guest.join("app");
+    for _ in 0..10 {
+        assert_eq!(shell(&app, "rm -rf target; ls; mkdir target; cd target; touch x; ls"), "Cargo.toml src x");
+        let in_parallel = "rm -r target; seq 8 | xargs -P 8 -I N mkdir -p target/N; ls target";
+        assert_eq!(shell(&app, in_parallel), "1 2 3 4 5 6 7 8");
+    }
+    let cargo = format!("env -u CARGO_TARGET_DIR {}", env!("CARGO"));
+    shell(
+        &app,
+        &format!("rm -r target; {cargo} check --offline; {cargo} clean; ! ls target && {cargo} check --offline"),
+    );
+    assert_eq!(
+        shell(&share.host, "test -d ../local/app/target/debug; ls app/target; ls app"),
+        "mine Cargo.lock Cargo.toml src target"
+    );
+}
