@@ -4,7 +4,7 @@
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
 use blixard_engine_state::job::schedule::JobSchedule;
-use blixard_engine_state::{Command, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
+use blixard_engine_state::{Command, Guest, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, time, yes_no};
 
@@ -22,7 +22,10 @@ pub(crate) fn usage(_state: &State) -> String {
 
 /// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], mode: OpenMode) -> Result<Command, Refusal> {
-    let job_request = parse_job_request(request, attrs, mode, "jobs/new")?;
+    let mut job_request = parse_job_request(request, attrs, mode, "jobs/new")?;
+    if let Some(parent) = Guest::named(&request.caller.user) {
+        parent.shrink_job_defaults(request.state, &mut job_request)?;
+    }
     let key = attrs.iter().find(|attr| attr.key == "id").and_then(|attr| attr.value.clone());
     Ok(Command::JobNew { request: Box::new(job_request), key })
 }

@@ -41,6 +41,9 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     if request.state.images.named(image).is_some_and(|image| image.disk.is_some()) {
         spec.memory_bytes = DISK_IMAGE_MEMORY_BYTES;
     }
+    if let Some(parent) = Guest::named(&request.caller.user) {
+        parent.shrink_vm_defaults(request.state, &mut spec)?;
+    }
     VmSpec::ATTRIBUTES.parse(&mut spec, attrs)?;
     spec.check()?;
     Ok(Command::VmNew { name, spec, key: attributes.text("id").map(str::to_owned) })

@@ -74,6 +74,33 @@ async fn a_guest_sees_only_itself_and_its_children() {
     assert_eq!(child.find("self/wait"), agent.find("self/wait"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn defaults_shrink_to_the_parents_size() {
+    let (cluster, _) = family().await;
+    cluster.create_vm("name=small image=tiny tree=children cpus=2 memory=192M").await;
+    let small = Inside::of(&cluster, "vms/4");
+    for (path, line) in [("vms/new", "image=tiny"), ("jobs/new", "image=tiny cmd=true")] {
+        small.write(path, line).await.unwrap();
+        small.write(path, &format!("{line} memory=128M")).await.unwrap();
+        assert_eq!(small.write(path, &format!("{line} memory=256M")).await.unwrap_err().code, Denied);
+    }
+    for defaults in ["default-cpus=4 default-memory=1G default-disk=1G", "default-memory=100M"] {
+        cluster.write("jobs/routes", &format!("user=root -> {defaults}\n")).await.unwrap();
+        small.write("jobs/new", "image=tiny cmd=true").await.unwrap();
+    }
+    for (child, size) in [
+        ("vms/5", "cpus=1 memory=192M"),
+        ("vms/6", "cpus=1 memory=128M"),
+        ("jobs/1", "cpus=1 memory=192M"),
+        ("jobs/2", "cpus=1 memory=128M"),
+        ("jobs/3", "cpus=2 memory=192M disk=64M"),
+        ("jobs/4", "cpus=1 memory=100M"),
+    ] {
+        let spec = small.read(&format!("{child}/spec")).await;
+        assert!(size.split(' ').all(|word| spec.contains(word)), "{child}: {spec}");
+    }
+}
+
 /// The guest, the file, the text, and the refusal.
 const FORBIDDEN: &[(&str, &str, &str, Code)] = &[
     ("vms/1", "ctl", "set private=no", NotFound),

@@ -2,7 +2,7 @@
 
 use super::{Guest, TreeAccess};
 use crate::network::EgressRule;
-use crate::{Constraints, Isolation, JobSpec, SnapshotId, State, Vm, VmId, VmSpec};
+use crate::{Constraints, Isolation, JobRequest, JobSpec, SnapshotId, State, Vm, VmId, VmSpec};
 use blixard_text::{Refusal, size};
 
 /// What the guest has, as the spec of a VM.
@@ -32,6 +32,41 @@ fn limits(state: &State, guest: Guest) -> Result<VmSpec, Refusal> {
         constraints: Constraints { node, labels: job.need.as_slice().into(), ..Constraints::default() },
         ..inherited.unwrap_or_default()
     })
+}
+
+/// These prepare a guest's command, and are not part of `apply`: `VmNew` does not record which values were given.
+impl Guest {
+    /// Lowers the defaults of a new VM to this guest's size.
+    pub fn shrink_vm_defaults(self, state: &State, defaults: &mut VmSpec) -> Result<(), Refusal> {
+        let own = limits(state, self)?;
+        defaults.cpus = defaults.cpus.min(own.cpus);
+        defaults.memory_bytes = defaults.memory_bytes.min(own.memory_bytes);
+        Ok(())
+    }
+
+    /// Asks for this guest's size wherever the job's default, built in or from its route, would exceed it. The other
+    /// values stay open, because routes match on what a request gives.
+    pub fn shrink_job_defaults(self, state: &State, request: &mut JobRequest) -> Result<(), Refusal> {
+        let own = limits(state, self)?;
+        let query = request.route_query(state.account_of(&self.to_string()));
+        let Ok(route) = state.routes.route(&query).into_result() else {
+            // `apply` refuses the job, after it has checked the guest's rights.
+            return Ok(());
+        };
+        let routed = request.routed(&route);
+        if request.cpus.is_none() && routed.cpus > own.cpus {
+            request.cpus = Some(own.cpus);
+        }
+        if request.memory_bytes.is_none() && routed.memory_bytes > own.memory_bytes {
+            request.memory_bytes = Some(own.memory_bytes);
+        }
+        // Even a guest without a disk may give its jobs the built-in default.
+        let disk_bytes_max = own.disk_bytes.unwrap_or(0).max(JobSpec::default().disk_bytes);
+        if request.disk_bytes.is_none() && routed.disk_bytes > disk_bytes_max {
+            request.disk_bytes = Some(disk_bytes_max);
+        }
+        Ok(())
+    }
 }
 
 pub(crate) fn child_name(state: &State, parent: Guest, given: Option<&str>) -> Result<String, Refusal> {
