@@ -151,7 +151,7 @@ pub struct Config {
     pub hypervisor: Hypervisor,
     /// The image directory, absolute.
     pub images: PathBuf,
-    /// The `blixard-guest` executable for cloud-init seeds, absolute. None: it is searched for.
+    /// The `blixard-guest` executable for cloud-init seeds and `tiny`, absolute. None: it is searched for.
     pub guest_agent: Option<PathBuf>,
     pub trace: LogConfig,
     pub limits: LimitsConfig,

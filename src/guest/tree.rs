@@ -14,9 +14,11 @@ pub const UNMOUNT_VERB: &str = "unmount-tree";
 pub async fn mount(guest: &GuestClient) -> Result<(), ClientError> {
     let reason = match guest.write_ctl(MOUNT_VERB).await {
         Err(ClientError::Refused { .. }) if guest.has(Feature::Mounts).await? => {
-            "its kernel may lack FUSE; see its console"
+            "its kernel may lack FUSE, as an old 'tiny' does until it is imported again; see its console"
         }
-        Err(ClientError::Refused { .. }) => "its agent is too old; run 'blixard image import tiny', and start it again",
+        Err(ClientError::Refused { .. }) => {
+            "its agent is too old; restart the VM, and if that does not help, see its node's status"
+        }
         other => return other,
     };
     let message = format!("the guest cannot mount /n/blixard: {reason}");

@@ -65,7 +65,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         missing_firmware: qemu::missing_firmware(false),
         missing_programs: missing_programs().await,
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
-            .map(|agent| GuestAgent { is_dynamic: has_interpreter(&agent.bytes), path: agent.path }),
+            .map(|agent| GuestAgent { is_dynamic: agent.is_dynamic(), path: agent.path }),
         fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
         ports: ports(config, member.as_ref()),
         clock: clock(&status).await,
@@ -100,19 +100,6 @@ async fn missing_programs() -> Vec<Program> {
         }
     }
     missing
-}
-
-/// Whether this is a 64-bit ELF file that asks for a dynamic linker (elf(5)).
-fn has_interpreter(file: &[u8]) -> bool {
-    const PROGRAM_HEADER_BYTES: usize = 56;
-    const PT_INTERP: [u8; 4] = 3_u32.to_le_bytes();
-    let search = || {
-        let offset = u64::from_le_bytes(*file.get(32..)?.first_chunk()?);
-        let count = u16::from_le_bytes(*file.get(56..)?.first_chunk()?);
-        let headers = file.get(usize::try_from(offset).ok()?..)?.chunks(PROGRAM_HEADER_BYTES);
-        Some(headers.take(count.into()).any(|header| header.starts_with(&PT_INTERP)))
-    };
-    file.starts_with(b"\x7fELF\x02") && search() == Some(true)
 }
 
 fn ports(config: &Config, member: Option<&Member>) -> Vec<Port> {

@@ -34,6 +34,7 @@ mod decommission;
 mod error;
 mod follow;
 mod gateway;
+mod guest_agent;
 mod guest_port;
 mod guest_trees;
 mod health;
@@ -70,6 +71,7 @@ pub use decommission::decommission;
 pub use error::AgentError;
 pub use follow::{for_each_key, until};
 pub use gateway::authority::derive_key_pair;
+pub use guest_agent::find_guest_agent;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
@@ -83,7 +85,6 @@ pub use report::report;
 pub use retention::prune_history;
 pub use secrets::{FetchKeys, KeyStore, StateKey, envelope, open_setting};
 pub use vm::resources::{Leftovers, Resource};
-pub use vm::seed::find_guest_agent;
 use volumes::named::work::Worker;
 
 use blixard_engine::Engine;
@@ -92,6 +93,7 @@ use blixard_engine_hypervisor::{Capabilities, Hypervisor};
 use blixard_engine_state::node::NO_HYPERVISOR;
 use blixard_engine_state::{Command, Principal, SnapshotId, State, VmId};
 use blixard_text::{Refusal, hex};
+use guest_agent::GuestAgent;
 use images::{KernelImages, Registration, scan_images};
 use instances::Instances;
 use jobs::JobRunner;
@@ -110,7 +112,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use vm::reconciler::ActorSlot;
-use vm::seed::GuestAgent;
 use volumes::Volumes;
 
 use self::gateway::Gateway;
@@ -143,7 +144,7 @@ struct AgentShared {
     capabilities: Mutex<Capabilities>,
     images: KernelImages,
     image_faults: Mutex<Vec<String>>,
-    guest_agent: GuestAgent,
+    guest_agent: Arc<GuestAgent>,
     records: VmRecords,
     leftovers: Arc<Leftovers>,
     lease: Arc<LeaseHolder>,
@@ -210,7 +211,8 @@ impl Agent {
             Leftovers::open(&options.data_dir).map(Arc::new).map_err(io(&options.data_dir.join("leftovers")))?;
         let host_boot = host.processes.boot_id()?;
         let capabilities = hypervisor.probe(host.guest_ids(0)).await;
-        let images = KernelImages::new(&options.images_dir);
+        let guest_agent = Arc::new(GuestAgent::new(&options.guest_agent));
+        let images = KernelImages::new(&options.images_dir, &options.data_dir, guest_agent.clone());
         let volumes = Volumes::open(&engine, &options, &host, leftovers.clone(), lease.clone()).await;
         let volumes = Arc::new(volumes.map_err(io(options.shared_dir.as_ref().unwrap_or(&options.data_dir)))?);
         let up = Command::NodeUp {
@@ -272,7 +274,7 @@ impl Agent {
             capabilities: Mutex::new(capabilities),
             images,
             image_faults: Mutex::new(image_faults),
-            guest_agent: GuestAgent::new(&options.guest_agent),
+            guest_agent,
             records,
             leftovers,
             lease,
@@ -334,7 +336,12 @@ impl Agent {
             images,
             options,
             faults: image_faults,
-            after_scan: &|| Box::pin(guest_agent.check()),
+            after_scan: &|| {
+                Box::pin(async move {
+                    guest_agent.check().await;
+                    images.check_tiny().await;
+                })
+            },
         };
         stop.run_until_cancelled(registration.run()).await;
         Ok(())

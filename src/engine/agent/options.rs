@@ -24,7 +24,7 @@ pub struct AgentOptions {
     /// The directory for disks that all nodes share.
     pub shared_dir: Option<PathBuf>,
     pub volume_driver: Arc<dyn VolumeDriver>,
-    /// The places of the `blixard-guest` executable for cloud-init seeds. The first that exists is used.
+    /// The places of the `blixard-guest` executable for seeds and `tiny`. The first that exists is used.
     pub guest_agent: Vec<PathBuf>,
     /// Total memory available to guests. `None` uses the amount that the hypervisor detects.
     pub memory_bytes: Option<u64>,

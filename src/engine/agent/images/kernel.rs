@@ -1,6 +1,8 @@
 //! Kernel images: a directory each, with an `image.toml`.
 
+use super::tiny::TinyInitrd;
 use super::watch::ImagesWatch;
+use crate::guest_agent::GuestAgent;
 use blixard_engine_adapters::JobBootImage;
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::CONTAINER_KERNEL;
@@ -50,22 +52,41 @@ pub(super) struct ScannedImage {
 /// The usable images, and a message for each unusable one.
 type ScanResult = (Vec<ScannedImage>, Vec<String>);
 
+/// What a container asks of `tiny`, which an older release may have built. Each level includes those before it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ContainerNeeds {
+    /// The modules for its file systems.
+    Image,
+    /// An agent and scripts that apply settings, such as `user=`.
+    Settings,
+    /// The module `loop`, for `set image=`.
+    ImageChange,
+}
+
 /// The directory of kernel images. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct KernelImages {
     dir: Arc<Path>,
     readers: Arc<Semaphore>,
     warnings: Arc<Mutex<Vec<String>>>,
+    tiny: Arc<TinyInitrd>,
 }
 
 impl KernelImages {
-    pub(crate) fn new(dir: &Path) -> KernelImages {
-        KernelImages { dir: dir.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
+    pub(crate) fn new(dir: &Path, data_dir: &Path, agent: Arc<GuestAgent>) -> KernelImages {
+        KernelImages {
+            dir: dir.into(),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            warnings: Arc::default(),
+            tiny: Arc::new(TinyInitrd::new(data_dir, agent)),
+        }
     }
 
-    /// The files that the last scan ignored.
+    /// The files that the last scan ignored, and why `tiny` lacks the current agent.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.warnings.lock().clone()
+        let mut warnings = self.warnings.lock().clone();
+        warnings.extend(self.tiny.warning());
+        warnings
     }
 
     fn note_ignored_files(&self) {
@@ -77,25 +98,50 @@ impl KernelImages {
 
     /// Reads an image's boot parameters. Read errors are transient, because the file may appear shortly.
     pub(crate) async fn read(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
+        let mut boot = self.read_manifest(image).await?;
+        if image == CONTAINER_KERNEL
+            && let Some(initrd) = self.tiny.current(&boot.initrd).await
+        {
+            boot.initrd = initrd;
+        }
+        Ok(boot)
+    }
+
+    /// Updates the initrd of `tiny` and its warning before a guest needs them.
+    pub(crate) async fn check_tiny(&self) {
+        if self.read(CONTAINER_KERNEL).await.is_err() {
+            // The image is gone, or the scan reports its fault.
+            self.tiny.clear_warning();
+        }
+    }
+
+    async fn read_manifest(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
         let (dir, name) = (self.dir.clone(), image.to_owned());
         let read = self.run_blocking(READ_TIMEOUT, move || read(&dir, &name)).await;
         let (file, dir) = read.map_err(HypervisorError::Transient)??;
         Ok(JobBootImage { kernel: dir.join(file.kernel), initrd: dir.join(file.initrd), cmdline: file.cmdline })
     }
 
-    /// The kernel for a container image, which must be the guest's first disk. `has_settings` means that the guest must
-    /// follow more than the image.
-    pub(crate) async fn for_container(&self, has_settings: bool) -> Result<JobBootImage, HypervisorError> {
-        let image = self.read(CONTAINER_KERNEL).await?;
-        let (marker, purpose) =
-            if has_settings { ("runs-services", "these settings") } else { ("boots-containers", "container images") };
+    /// The kernel for a container image, which must be the guest's first disk.
+    pub(crate) async fn for_container(&self, needs: ContainerNeeds) -> Result<JobBootImage, HypervisorError> {
+        let image = self.read_manifest(CONTAINER_KERNEL).await?;
+        let current_initrd = self.tiny.current(&image.initrd).await;
+        let (marker, purpose) = match needs {
+            ContainerNeeds::ImageChange => ("runs-services", "a change of image"),
+            ContainerNeeds::Settings if current_initrd.is_none() => ("runs-services", "these settings"),
+            ContainerNeeds::Settings | ContainerNeeds::Image => ("boots-containers", "container images"),
+        };
         let marker = self.dir.join(CONTAINER_KERNEL).join(marker);
         if !self.run_blocking(READ_TIMEOUT, move || marker.exists()).await.map_err(HypervisorError::Transient)? {
             return Err(HypervisorError::Transient(format!(
                 "this node's '{CONTAINER_KERNEL}' is too old for {purpose}; import it again"
             )));
         }
-        Ok(JobBootImage { cmdline: format!("{} blixard.container", image.cmdline), ..image })
+        Ok(JobBootImage {
+            kernel: image.kernel,
+            initrd: current_initrd.unwrap_or(image.initrd),
+            cmdline: format!("{} blixard.container", image.cmdline),
+        })
     }
 
     /// Scans all images, using the hash cache in `data_dir`. Fails if the directory stops responding.
@@ -293,7 +339,7 @@ mod tests {
         std::fs::create_dir(&dead).unwrap();
         let pipe = dead.join("image.toml");
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        let images = KernelImages::new(dir.path());
+        let images = KernelImages::new(dir.path(), dir.path(), Arc::new(GuestAgent::new(&[])));
         let timeout = Duration::from_millis(20);
         let blocked = Arc::new(AtomicUsize::new(0));
         for _ in 0..2 * READERS_MAX {

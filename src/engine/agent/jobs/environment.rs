@@ -12,6 +12,7 @@ use blixard_util::blocking;
 use super::JobsShared;
 use crate::container::overrides;
 use crate::follow::until;
+use crate::images::ContainerNeeds;
 
 /// A script whose name is the directory, and whose arguments are the command.
 const RUN_IN_DIR: &str = r#"[ -d "$0" ] || mkdir -p "$0"; cd "$0" && exec "$@""#;
@@ -58,7 +59,8 @@ pub(super) async fn await_container(
 
 pub(super) async fn container_kernel(shared: &JobsShared, spec: &JobSpec) -> Result<JobBootImage, HypervisorError> {
     let user = &spec.extras.process.user;
-    let mut kernel = shared.images.for_container(!user.is_empty()).await?;
+    let needs = if user.is_empty() { ContainerNeeds::Image } else { ContainerNeeds::Settings };
+    let mut kernel = shared.images.for_container(needs).await?;
     if !user.is_empty() {
         kernel.cmdline += &format!(" blixard.user={user}");
     }

@@ -1,6 +1,7 @@
 //! How a VM boots on this host: its kernel or firmware, its CPU, and its pinned machine type.
 
 use crate::AgentShared;
+use crate::images::ContainerNeeds;
 use crate::volumes::Volumes;
 use blixard_engine_adapters::JobBootImage;
 use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, VarStore};
@@ -31,7 +32,14 @@ pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, Hyper
 }
 
 async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage, HypervisorError> {
-    let mut kernel = shared.images.for_container(vm.needs_supervisor()).await?;
+    let needs = if vm.first_image.is_some() {
+        ContainerNeeds::ImageChange
+    } else if vm.needs_supervisor() {
+        ContainerNeeds::Settings
+    } else {
+        ContainerNeeds::Image
+    };
+    let mut kernel = shared.images.for_container(needs).await?;
     if let Some(name) = &vm.name {
         kernel.cmdline += &format!(" blixard.host={name}");
     }

@@ -35,8 +35,8 @@ impl Class {
             Class::Command => "exec sessions; wait for one to end",
             Class::Connection => "connections; close one",
             Class::OldConnection => {
-                "connections, because its guest agent is old; restart the VM (for a kernel or container image, run \
-                 'blixard image import tiny' first)"
+                "connections, because its guest agent is old; restart the VM, and if that does not help, see its \
+                 node's status"
             }
         };
         Refusal::no_space(format!("no capacity: VM {vm} has reached the limit of {} {rest}", self.limit()))

@@ -3,6 +3,7 @@
 use super::shared_storage::{self, with_ingress, with_outside};
 use super::shell::Shell;
 use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
+use crate::support::images::images;
 use crate::transcript::{check_output, load_steps, to_script};
 
 /// `name` may list several transcripts, which share one shell.
@@ -16,6 +17,22 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
 
 fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
     cluster_with_hypervisor("qemu", lab, hosts)
+}
+
+/// Each node has a copy of `tiny`, in `$SCRATCH/NODE/images`.
+fn with_own_images(lab: &Lab, hosts: usize) -> Vec<Node> {
+    let mut nodes = local(lab, hosts);
+    for node in &mut nodes {
+        let own = node.data().with_file_name("images");
+        std::fs::create_dir_all(own.join("tiny")).unwrap();
+        for file in std::fs::read_dir(images().join("tiny")).unwrap().map(Result::unwrap) {
+            std::fs::copy(file.path(), own.join("tiny").join(file.file_name())).unwrap();
+        }
+        node.kill();
+        node.images = Some(own);
+        node.start(&[]);
+    }
+    nodes
 }
 
 fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
@@ -155,6 +172,11 @@ fn a_guest_forks_itself_and_controls_its_children() {
 #[test]
 fn jobs_start_from_a_template() {
     run(local, 1, "job-templates");
+}
+
+#[test]
+fn a_boot_gets_the_nodes_agent_and_saved_memory_keeps_its_own() {
+    run(with_own_images, 2, "services agent-upgrade");
 }
 
 mod soak {

@@ -3,10 +3,8 @@
 //! It holds the user data, so only the VM's uid can read it, and it is removed when the QEMU process has ended.
 
 mod documents;
-mod guest_agent;
 
-pub use guest_agent::{GuestAgent, find_guest_agent};
-
+use crate::guest_agent::GuestAgent;
 use crate::record::VmRecords;
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::LaunchSpec;
