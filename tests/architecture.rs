@@ -48,7 +48,16 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("croner", &["engine::state::job::cron"]),
     ("hiqlite", &["engine::storage::archive::sqlite"]),
-    ("nix", &["engine::adapters::process", "engine::host::net::job_network", "guest::agent", "share"]),
+    (
+        "nix",
+        &[
+            "cli::guest_access::share::holder",
+            "engine::adapters::process",
+            "engine::host::net::job_network",
+            "guest::agent",
+            "share",
+        ],
+    ),
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),

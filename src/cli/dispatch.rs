@@ -3,6 +3,7 @@
 
 use super::args::{Command, CommandLine, Internal, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
+use super::guest_access::holder;
 use super::{context, mount, mount_helper, proxy, top, users};
 use blixard_client::failure::explained;
 use blixard_client::output::print_error;
@@ -89,9 +90,12 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
 pub(super) fn run_internal(command: Internal) -> ExitCode {
     match command {
         Internal::Fence(arguments) => fence::run(&arguments.into()),
-        Internal::HoldShare(at) => exit_code(client::block_on(async {
-            super::guest_access::hold_share(at.connect(false)).await.map_err(|error| error.to_string())
-        })),
+        Internal::HoldShare(at) => {
+            holder::close_inherited_descriptors();
+            exit_code(client::block_on(async {
+                holder::run(at.connect(false)).await.map_err(|error| error.to_string())
+            }))
+        }
         Internal::Shim => shim::run(),
         Internal::Gateway { uid, roots } => {
             exit_code(blixard_gateway::process::main(uid, &roots).map_err(|error| error.to_string()))

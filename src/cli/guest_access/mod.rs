@@ -27,7 +27,7 @@ pub(super) use exec::{Exec, exec};
 pub(super) use exportfs::{Exportfs, is_export};
 pub(super) use inventory::Inventory;
 pub(super) use share::Share;
-pub(super) use share::holder::run as hold_share;
+pub(super) use share::holder;
 pub(super) use ssh::Ssh;
 
 use blixard_client::failure::{Failure, at};

@@ -22,7 +22,7 @@ pub(super) struct Event {
 /// The file that a name has lost.
 #[derive(Clone)]
 pub(super) enum Removed {
-    /// With its generation.
+    /// The file's last attributes, and the generation of its node.
     Known(Attributes, u64),
     /// Its directory was not listed.
     Unknown,

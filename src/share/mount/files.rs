@@ -149,7 +149,7 @@ impl Files {
     pub(super) fn create_and_open(&self, place: Place, mode: u32) -> Result<(FileId, Handle), Errno> {
         let handle = self.new_handle();
         let created = self.create(place, NewFile::Open { mode, handle }).and_then(|id| self.inode(id));
-        let mut inode = created.inspect_err(|_| self.let_go(handle))?;
+        let mut inode = created.inspect_err(|_| self.close_on_server(handle))?;
         inode.opens.insert(handle, Open { is_held: true, writes: true, ..Open::default() });
         inode.keeps_pages = true;
         Ok((inode.attributes.id, handle))
@@ -166,7 +166,7 @@ impl Files {
         let handle = self.new_handle();
         self.inode(id)?.opens.insert(handle, Open { writes, ..Open::default() });
         if writes || !self.fetch(id).unwrap_or(false) {
-            self.hold(id, handle, writes).inspect_err(|_| self.close(id, handle))?;
+            self.open_on_server(id, handle, writes).inspect_err(|_| self.close(id, handle))?;
         } else {
             self.unheld.lock().insert(handle, id);
             let _awake_already = self.on_unheld.try_send(());
@@ -216,23 +216,23 @@ impl Files {
         let readers = self.unheld.lock().clone();
         for (handle, id) in readers {
             if is_due(handle, id) {
-                let _reported_to_its_reader = self.hold(id, handle, false);
+                let _reported_to_its_reader = self.open_on_server(id, handle, false);
                 self.unheld.lock().remove(&handle);
             }
         }
     }
 
     /// Has the server open the file of a reader who has done without that so far.
-    pub(super) fn ensure_held(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
+    pub(super) fn ensure_open_on_server(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
         let is_held = self.inode(id)?.opens.get(&handle).ok_or(Errno::EBADF)?.is_held;
         if !is_held {
-            self.hold(id, handle, false)?;
+            self.open_on_server(id, handle, false)?;
             self.unheld.lock().remove(&handle);
         }
         Ok(())
     }
 
-    fn hold(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
+    fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
         self.link.call(Request::Open { target: self.target(id, None)?, handle, writes })?;
         if let Ok(mut inode) = self.inode(id)
             && let Some(open) = inode.opens.get_mut(&handle)
@@ -241,7 +241,7 @@ impl Files {
             return Ok(());
         }
         // It was closed meanwhile.
-        self.let_go(handle);
+        self.close_on_server(handle);
         Ok(())
     }
 
@@ -249,11 +249,11 @@ impl Files {
         self.unheld.lock().remove(&handle);
         let open = self.link.state().replica.close(id, handle);
         if open.is_some_and(|open| open.is_held) {
-            self.let_go(handle);
+            self.close_on_server(handle);
         }
     }
 
-    pub(super) fn let_go(&self, handle: Handle) {
+    pub(super) fn close_on_server(&self, handle: Handle) {
         let _closed_with_the_link = self.link.send(&[Request::Close(handle)], Recipient::Nobody);
     }
 

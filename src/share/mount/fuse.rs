@@ -17,13 +17,11 @@ use super::files::Files;
 use super::locks::{LockRequest, Locks};
 use super::names::Names;
 use super::own_mount::OwnMount;
-use super::replies::{Entry, Replies};
+use super::replies::Replies;
 use crate::protocol::{
     DATA_BYTES_MAX, LockKind, LockMode, NAME_BYTES_MAX, NewFile, NewTime, Place, Range, Reply, Request, Time, Version,
 };
 
-/// That of Linux 6.16. Some later kernels ignore the invalidation of a cached miss.
-const LAST_ABI_TO_CACHE_MISSES: fuser::Version = fuser::Version(7, 44);
 /// The handle of a file that this process has opened itself. No other file has it.
 const OWN_HANDLE: FileHandle = FileHandle(0);
 
@@ -37,6 +35,15 @@ pub(super) struct Frontend {
     pub(super) kernel: Arc<OnceLock<Notifier>>,
 }
 
+impl Frontend {
+    fn reply_uncached(&self, caller: &Caller, id: INodeNo, reply: ReplyAttr) {
+        match self.names.uncached_entry(id.0) {
+            Ok(entry) => self.replies.attributes(caller.request_id(), &entry),
+            Err(errno) => reply.error(errno),
+        }
+    }
+}
+
 impl Filesystem for Frontend {
     fn init(&mut self, _: &Caller, config: &mut KernelConfig) -> io::Result<()> {
         let mut wanted = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_PARALLEL_DIROPS;
@@ -45,7 +52,6 @@ impl Filesystem for Frontend {
         if config.add_capabilities(wanted).is_err() || config.set_max_write(DATA_BYTES_MAX).is_err() {
             return Err(io::Error::other("the kernel's FUSE is too old"));
         }
-        self.names.caches_misses = config.kernel_abi() <= LAST_ABI_TO_CACHE_MISSES;
         Ok(())
     }
 
@@ -88,13 +94,13 @@ impl Filesystem for Frontend {
         reply: ReplyAttr,
     ) {
         if self.own_mount.is_caller(caller.pid()) {
-            return self.getattr(caller, id, handle, reply);
+            // The kernel may apply this answer after a later change.
+            return self.reply_uncached(caller, id, reply);
         }
         if let Some(local) = self.names.local_on(id.0) {
-            let changed = mode.map_or(Ok(()), |mode| local.set_mode(mode)).map_err(Errno::from);
-            return match changed.and_then(|()| self.names.entry(id.0)) {
-                Ok(entry) => self.replies.attributes(caller.request_id(), &Entry { is_cacheable: false, ..entry }),
-                Err(errno) => reply.error(errno),
+            return match mode.map_or(Ok(()), |mode| local.set_mode(mode)) {
+                Ok(()) => self.reply_uncached(caller, id, reply),
+                Err(error) => reply.error(error.into()),
             };
         }
         let set = self.files.target(id.0, handle.map(|handle| handle.0)).and_then(|target| {

@@ -50,7 +50,7 @@ pub(super) struct State {
 }
 
 pub(super) struct Link {
-    /// The server's.
+    /// The version of the protocol that the server speaks.
     pub(super) version: Version,
     /// Locked before `state`.
     output: Mutex<BufWriter<File>>,

@@ -9,7 +9,7 @@
 
 use std::fs::{File, Permissions};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use fuser::{Errno, ReplyAttr};
 use nix::sched::{CloneFlags, unshare};
 use parking_lot::Mutex;
-use rustix::fs::{Dir, Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, StatxFlags, statx};
 
 use super::THREAD;
 use super::own_mount::open_below;
@@ -59,7 +59,7 @@ impl LocalDirectory {
     }
 
     /// True if the lookup finds the directory.
-    pub(super) fn look_up(&self, caller: u32) -> bool {
+    pub(super) fn answer_lookup(&self, caller: u32) -> bool {
         let mut state = self.state.lock();
         match &*state {
             State::Mounted if self.is_empty() && is_removing_directory(&self.proc, caller, &self.path) => {
@@ -76,10 +76,17 @@ impl LocalDirectory {
     }
 
     /// Answers a request for the attributes of the bare mount point.
-    pub(super) fn redirect(&self, reply: ReplyAttr) {
-        match &mut *self.state.lock() {
+    pub(super) fn redirect(self: &Arc<Self>, reply: ReplyAttr) {
+        let mut state = self.state.lock();
+        match &mut *state {
             State::Mounting(waiting) => waiting.push(reply),
-            _ => reply.error(Errno::ESTALE),
+            State::Detached(_) | State::Removed => reply.error(Errno::ESTALE),
+            State::Mounted => {
+                // The kernel detaches the mount when the user replaces a parent, as a change of branch may.
+                *state = State::Mounting(vec![reply]);
+                drop(state);
+                let _reported_as_stale = self.finish_mounting();
+            }
         }
     }
 
@@ -101,6 +108,10 @@ impl LocalDirectory {
     pub(super) fn create(self: &Arc<Self>, reply: impl FnOnce()) -> io::Result<()> {
         *self.state.lock() = State::Mounting(Vec::new());
         reply();
+        self.finish_mounting()
+    }
+
+    fn finish_mounting(self: &Arc<Self>) -> io::Result<()> {
         let local = self.clone();
         let outcome = THREAD.thread(move || local.mount()).and_then(|thread| match thread.join() {
             Ok(Ok(outcome)) => outcome,
@@ -117,6 +128,9 @@ impl LocalDirectory {
     fn mount(&self) -> io::Result<()> {
         let base: OwnedFd = rustix::fs::open(&self.base, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let target = open_below(&base, &self.path)?;
+        if identity(&target)? == identity(&self.source)? {
+            return Ok(());
+        }
         // A container's /proc does not have this process, so this thread alone enters the right one.
         unshare(CloneFlags::CLONE_FS)?;
         rustix::process::fchdir(&self.proc)?;
@@ -132,4 +146,10 @@ impl LocalDirectory {
         // The first two entries are `.` and `..`.
         Dir::read_from(&self.source).is_ok_and(|mut entries| entries.nth(2).is_none())
     }
+}
+
+/// The device and the inode, from the kernel's cache: a request for the bare mount point would wait for this thread.
+fn identity(file: impl AsFd) -> io::Result<(u32, u32, u64)> {
+    let found = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+    Ok((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
 }

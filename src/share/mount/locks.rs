@@ -68,14 +68,14 @@ impl Locks {
         range: Range,
         mode: LockMode,
     ) -> Result<Option<(Range, LockMode)>, Errno> {
-        self.files.ensure_held(file, handle)?;
+        self.files.ensure_open_on_server(file, handle)?;
         match self.files.link.call(Request::TestLock { handle, owner, range, mode })? {
             Reply::Conflict(conflict) => Ok(conflict),
             _ => Err(Errno::EIO),
         }
     }
 
-    /// A process loses its byte-range locks when it closes any descriptor of the file.
+    /// A process loses its byte-range locks when it closes the file. The kernel reports only writable descriptors.
     pub(super) fn on_close(&self, file: FileId, handle: Handle, owner: LockOwner) -> Result<(), Errno> {
         let mut has_locks = false;
         for (number, open) in &mut self.files.inode(file)?.opens {
@@ -94,7 +94,7 @@ impl Locks {
     /// Releases the locks of an open file, while the replica still shows that it may have some.
     pub(super) fn on_last_close(&self, file: FileId, handle: Handle) {
         if self.files.inode(file).is_ok_and(|inode| inode.opens.get(&handle).is_some_and(|open| open.has_locked)) {
-            self.files.let_go(handle);
+            self.files.close_on_server(handle);
             let _retried_later = self.queue.try_send(Work::Retry);
         }
     }
@@ -139,18 +139,25 @@ impl Worker {
     /// Other writes need nothing: the server gets them before the request.
     fn write_back(&self, request: &LockRequest) {
         let Ok(inode) = self.files.inode(request.file) else { return };
-        // A shared lock may replace an exclusive one.
-        let may_release = request.mode != LockMode::Exclusive && inode.opens.values().any(|open| open.has_locked);
-        let has_sole_use = matches!(request.kind, LockKind::Bytes(..))
-            && inode.names.iter().any(|place| is_shared_memory(&place.name));
-        if may_release && inode.has_writers() && !has_sole_use {
-            drop(inode);
-            self.mount.write_back(request.file);
+        if request.mode == LockMode::Exclusive || !inode.opens.values().any(|open| open.has_locked) {
+            // The request releases nothing. A shared lock could, by replacing an exclusive one.
+            return;
         }
+        if !inode.has_writers() {
+            // A writable mapping keeps its file open.
+            return;
+        }
+        if matches!(request.kind, LockKind::Bytes(..)) && inode.names.iter().any(|at| is_shared_memory(&at.name)) {
+            // The server has claimed the file for this mount until its last close.
+            return;
+        }
+        drop(inode);
+        self.mount.write_back(request.file);
     }
 
     fn attempt(&mut self, request: LockRequest, arrival: Instant) {
-        let waits = request.waits || (arrival.elapsed() < LAST_CLOSE_DELAY_MAX && self.may_overtake_close(&request));
+        let is_refusal_premature = arrival.elapsed() < LAST_CLOSE_DELAY_MAX && self.may_overtake_close(&request);
+        let waits = request.waits || is_refusal_premature;
         match self.ask_server(&request) {
             Ok(()) => request.reply.ok(),
             Err(Errno::EAGAIN) if waits && self.blocked.len() < REQUESTS_MAX => self.blocked.push((request, arrival)),
@@ -163,13 +170,14 @@ impl Worker {
         let Ok(inode) = self.files.inode(request.file) else { return false };
         inode.opens.iter().any(|(handle, open)| {
             let was_just_closed = open.last_close.is_some_and(|time| time.elapsed() < LAST_CLOSE_DELAY_MAX);
-            *handle != request.handle && open.has_locked && (was_just_closed || !open.writes)
+            let may_be_closed = was_just_closed || !open.writes;
+            *handle != request.handle && open.has_locked && may_be_closed
         })
     }
 
     fn ask_server(&self, request: &LockRequest) -> Result<(), Errno> {
         let &LockRequest { file, handle, kind, mode, .. } = request;
-        self.files.ensure_held(file, handle)?;
+        self.files.ensure_open_on_server(file, handle)?;
         let mut inode = self.files.inode(file)?;
         let dir = inode.names.last().map_or(ROOT, |place| place.dir);
         let open = inode.opens.get_mut(&handle).ok_or(Errno::EBADF)?;

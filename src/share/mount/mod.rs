@@ -135,7 +135,6 @@ impl Share {
             own_mount: own_mount.clone(),
             replay: replay.clone(),
             local,
-            caches_misses: false,
             listings: Mutex::default(),
         };
         let kernel = Arc::new(OnceLock::new());

@@ -1,6 +1,6 @@
 //! Mount points that take no writes.
 //!
-//! A program would take what it writes beside a share, or in its place after its end, for saved on the user's machine.
+//! What a program writes beside a share, or in its place after its end, would never reach the user's machine.
 //! So a guard covers each mount point, and each parent that was invented for a command: an empty, read-only tmpfs.
 
 use std::ffi::CString;
@@ -43,12 +43,13 @@ impl MountPoint {
         if !spec.is_private && has_share(&path) {
             return Err(io::Error::other("another share is mounted there"));
         }
-        if is_guarded(&path) {
-            // An earlier share has left the guard, or a parent has one.
-        } else if is_invented(&path) {
-            add_guard(&path, INVENTED)?;
-        } else if !spec.is_read_only {
-            add_guard(&path, COVERS_OWN)?;
+        // An earlier share may have left a guard, or a parent may have one.
+        if !is_guarded(&path) {
+            if is_invented(&path) {
+                add_guard(&path, INVENTED)?;
+            } else if !spec.is_read_only {
+                add_guard(&path, COVERS_OWN)?;
+            }
         }
         Ok(MountPoint { path, is_private: spec.is_private })
     }

@@ -20,7 +20,6 @@ pub(super) struct Names {
     pub(super) own_mount: Arc<OwnMount>,
     pub(super) replay: Arc<Replay>,
     pub(super) local: Vec<Arc<LocalDirectory>>,
-    pub(super) caches_misses: bool,
     /// The names that each open directory had at its first read. Offsets refer to them.
     pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
 }
@@ -33,6 +32,10 @@ impl Names {
         Ok(Entry { attributes: inode.attributes.clone(), generation: inode.generation, is_cacheable })
     }
 
+    pub(super) fn uncached_entry(&self, id: FileId) -> Result<Entry, Errno> {
+        Ok(Entry { is_cacheable: false, ..self.entry(id)? })
+    }
+
     pub(super) fn look_up(&self, caller: &Caller, place: &Place, reply: ReplyEntry) {
         let request = caller.request_id();
         match self.replay.look_up(caller.pid()) {
@@ -43,26 +46,25 @@ impl Names {
             None => {}
         }
         if let Some(local) = self.local_at(place) {
-            return match self.local_entry(place) {
-                Ok(entry) if local.look_up(caller.pid()) => self.replies.entry(request, &entry),
+            return match self.uncached_entry_at(place) {
+                Ok(entry) if local.answer_lookup(caller.pid()) => self.replies.entry(request, &entry),
                 Ok(_) => reply.error(Errno::ENOENT),
                 Err(errno) => reply.error(errno),
             };
         }
-        let is_listed = self.files.enter(place.dir) == Ok(true);
-        match self.files.find(place).transpose() {
-            Some(found) => self.reply_entry(caller, found, reply),
-            None if self.caches_misses && is_listed => self.replies.miss(request),
-            None => reply.error(Errno::ENOENT),
-        }
+        // A miss is not cached. Its invalidation could lose the race with a lock file, and some kernels ignore it.
+        self.reply_entry(caller, self.existing(place), reply);
     }
 
     pub(super) fn create(&self, caller: &Caller, place: Place, new: NewFile, reply: ReplyEntry) {
         if self.own_mount.is_caller(caller.pid()) {
-            return self.reply_entry(caller, self.existing(&place), reply);
+            return match self.uncached_entry_at(&place) {
+                Ok(entry) => self.replies.entry(caller.request_id(), &entry),
+                Err(errno) => reply.error(errno),
+            };
         }
         if let (Some(local), NewFile::Directory { .. }) = (self.local_at(&place), &new) {
-            return match self.local_entry(&place) {
+            return match self.uncached_entry_at(&place) {
                 // If the mount fails, each use of the directory fails.
                 Ok(entry) => drop(local.create(|| self.replies.entry(caller.request_id(), &entry))),
                 Err(errno) => reply.error(errno),
@@ -142,7 +144,7 @@ impl Names {
 
     fn listed_entry(&self, place: &Place) -> Result<Entry, Errno> {
         match self.local_at(place) {
-            Some(local) if local.exists() => self.local_entry(place),
+            Some(local) if local.exists() => self.uncached_entry_at(place),
             Some(_) => Err(Errno::ENOENT),
             None => self.entry(self.existing(place)?),
         }
@@ -163,8 +165,8 @@ impl Names {
         self.files.find(place)?.ok_or(Errno::ENOENT)
     }
 
-    fn local_entry(&self, place: &Place) -> Result<Entry, Errno> {
-        Ok(Entry { is_cacheable: false, ..self.entry(self.existing(place)?)? })
+    fn uncached_entry_at(&self, place: &Place) -> Result<Entry, Errno> {
+        self.uncached_entry(self.existing(place)?)
     }
 
     pub(super) fn local_on(&self, mount_point: FileId) -> Option<&Arc<LocalDirectory>> {

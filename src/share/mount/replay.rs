@@ -37,7 +37,7 @@ struct Step {
 #[derive(Clone)]
 pub(super) enum Before {
     Nothing,
-    /// With its generation.
+    /// The file's attributes, and the generation of its node.
     File(Attributes, u64),
 }
 
@@ -109,17 +109,21 @@ impl Replay {
     /// The file itself if it is gone, so that its own watchers learn of that. Otherwise a stand-in.
     fn file_to_remove(&self, removed: Removed) -> Result<(Attributes, u64), Errno> {
         let replica = &mut self.files.link.state().replica;
-        let mut kind = FileType::RegularFile;
-        if let Removed::Known(last_seen, generation) = removed {
-            kind = last_seen.kind();
-            match replica.get(last_seen.id) {
-                // It may only have moved, and the kernel creates nothing in a directory that it has removed.
-                _ if kind.is_dir() => {}
-                Err(_) => return Ok((Attributes { links: 1, ..last_seen }, generation)),
-                Ok(open) if open.names.is_empty() && !open.has_writers() => {
-                    return Ok((Attributes { links: 1, ..open.attributes.clone() }, open.generation));
-                }
-                Ok(_) => {}
+        let kind = match &removed {
+            Removed::Known(last_seen, _) => last_seen.kind(),
+            Removed::Unknown => FileType::RegularFile,
+        };
+        // A directory may only have moved, and the kernel creates nothing in one that it has removed.
+        if let Removed::Known(last_seen, generation) = removed
+            && !kind.is_dir()
+        {
+            let Ok(inode) = replica.get(last_seen.id) else {
+                return Ok((Attributes { links: 1, ..last_seen }, generation));
+            };
+            // A writer could change the size before the kernel gets these attributes.
+            let has_only_readers = inode.names.is_empty() && !inode.has_writers();
+            if has_only_readers {
+                return Ok((Attributes { links: 1, ..inode.attributes.clone() }, inode.generation));
             }
         }
         let id = FIRST_STAND_IN + replica.new_generation();

@@ -181,7 +181,7 @@ impl Replica {
         self.remove_unlinked();
     }
 
-    /// Adds an entry that was there before the guest asked. The kernel caches no miss in a directory that is not listed.
+    /// Adds an entry that was there before the guest asked.
     pub(super) fn discover(&mut self, place: Place, attributes: Attributes) {
         let is_new_to_kernel = self.find(&place).is_none() && !self.inodes.contains_key(&attributes.id);
         self.set_entry(place, Some(attributes), if is_new_to_kernel { Cause::Guest } else { Cause::Host });
@@ -228,7 +228,7 @@ impl Replica {
             Some(id) => entries.insert(place.name.clone(), id),
             None => entries.remove(&place.name),
         };
-        if old != new && *is_known && cause != Cause::Guest {
+        if old.is_some() && old != new && *is_known && cause != Cause::Guest {
             self.invalidations.insert(Invalidation::Name(place.clone()));
         }
         if old != new

@@ -63,14 +63,6 @@ impl Replies {
         self.send(request, &body);
     }
 
-    /// Unlike ENOENT, this lets the kernel cache that a name does not exist.
-    pub(super) fn miss(&self, request: RequestId) {
-        let mut body = self.body();
-        body.add_u64s([0, 0, TTL_SECONDS]);
-        body.add_u64s([0; 13]);
-        self.send(request, &body);
-    }
-
     pub(super) fn created(&self, request: RequestId, entry: &Entry, handle: Handle) {
         let mut body = self.body();
         body.add_entry(entry.attributes.id, entry);

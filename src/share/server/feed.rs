@@ -23,7 +23,7 @@ pub(super) struct Feed {
     /// The directories that have missed an event, most often because they had just been moved.
     outdated: BTreeSet<FileId>,
     /// An outdated directory may have become reachable.
-    may_catch_up: bool,
+    may_relist: bool,
     /// The files that the current request has changed. Their events are most likely its echo.
     own: Vec<FileId>,
 }
@@ -36,7 +36,7 @@ impl Feed {
             output,
             scanned: BTreeMap::new(),
             outdated: BTreeSet::new(),
-            may_catch_up: false,
+            may_relist: false,
             own: Vec::new(),
         }
     }
@@ -59,7 +59,7 @@ impl Feed {
         }
         let dir = self.scope.directory(place.dir)?;
         let Some(found) = self.scope.entry(&dir, &place.name) else { return Ok(()) };
-        self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+        self.may_relist |= self.scope.follow_directory(found.id, &place);
         self.send(Message::Found(place, found))
     }
 
@@ -90,7 +90,7 @@ impl Feed {
         for name in self.scope.names(&dir)? {
             let place = Place { dir: id, name: name? };
             let Some(found) = self.scope.entry(&dir, &place.name) else { continue };
-            self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+            self.may_relist |= self.scope.follow_directory(found.id, &place);
             let is_small_directory = found.kind().is_dir() && found.size <= LIST_AHEAD_DIRECTORY_BYTES;
             if is_small_directory && count < LIST_AHEAD_ENTRIES && !self.scope.has_directory(found.id) {
                 unlisted.push_back((found.id, place.clone()));
@@ -128,7 +128,7 @@ impl Feed {
             }
             let found = self.scope.entry(&dir, &place.name);
             if let Some(found) = &found {
-                self.may_catch_up |= self.scope.follow_directory(found.id, &place);
+                self.may_relist |= self.scope.follow_directory(found.id, &place);
                 if cause == Cause::Guest {
                     self.own.push(found.id);
                 } else if self.own.contains(&found.id) {
@@ -146,7 +146,7 @@ impl Feed {
 
     pub(super) fn report_events(&mut self) -> io::Result<()> {
         let events = self.watches.take_events();
-        self.may_catch_up |= !events.overflowed.is_empty();
+        self.may_relist |= !events.overflowed.is_empty();
         self.outdated.extend(events.overflowed);
         self.report(events.places)?;
         self.own.clear();
@@ -156,12 +156,12 @@ impl Feed {
                 self.forget(id);
             }
         }
-        while std::mem::take(&mut self.may_catch_up) {
+        while std::mem::take(&mut self.may_relist) {
             let outdated = self.outdated.clone();
             for id in &outdated {
                 let _still_unreachable = self.list(*id, &mut VecDeque::new());
             }
-            self.may_catch_up &= self.outdated != outdated;
+            self.may_relist &= self.outdated != outdated;
         }
         Ok(())
     }
@@ -181,7 +181,7 @@ impl Feed {
         for (id, known) in self.scanned.clone() {
             if self.scope.directory(id).and_then(|dir| self.digest(&dir)).ok() != Some(known) {
                 self.outdated.insert(id);
-                self.may_catch_up = true;
+                self.may_relist = true;
             }
         }
     }

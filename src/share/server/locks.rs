@@ -7,6 +7,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -17,6 +18,8 @@ use super::descriptor::{descriptor_limit, path_of, with_owner_access};
 use crate::protocol::{FileId, Handle, LockMode, LockOwner, Range, is_shared_memory};
 
 const DESCRIPTORS_MAX: usize = 4_096;
+/// The start of a valid lock file of LMDB.
+const LMDB_MAGIC: [u8; 4] = 0xbeef_c0de_u32.to_le_bytes();
 
 pub(super) struct Locks {
     is_read_only: bool,
@@ -46,9 +49,9 @@ struct Owner {
 /// The sole use of a file that serves as shared memory, which two page caches cannot keep coherent.
 struct Claim {
     /// Has an exclusive lock on the whole file.
-    _description: File,
+    description: File,
     /// An empty file on which the guest's own processes take their locks instead.
-    stand_in: File,
+    lock_table: File,
 }
 
 impl Locks {
@@ -80,7 +83,7 @@ impl Locks {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
                 let description = match &locked.claim {
-                    Some(claim) => reopen_for_writing(&claim.stand_in)?,
+                    Some(claim) => reopen_for_writing(&claim.lock_table)?,
                     None if self.is_read_only => File::open(path_of(&open.file))?,
                     // A reader may take an exclusive lock later, through another handle.
                     None => reopen_for_writing(&open.file).or_else(|_| File::open(path_of(&open.file)))?,
@@ -104,7 +107,7 @@ impl Locks {
             return test_range(description, range, mode);
         }
         if let Some(LockedFile { claim: Some(claim), .. }) = self.files.get(&open.id) {
-            return test_range(&claim.stand_in, range, mode);
+            return test_range(&claim.lock_table, range, mode);
         }
         if needs_claim(&open.file)? {
             // Any lock prevents the claim. SQLite would take a shared one as proof that the contents are valid.
@@ -149,12 +152,29 @@ impl Locks {
     }
 }
 
+impl Drop for Locks {
+    fn drop(&mut self) {
+        if !self.is_read_only {
+            self.files.values().filter_map(|locked| locked.claim.as_ref()).for_each(Claim::abandon);
+        }
+    }
+}
+
 impl Claim {
+    /// The file lacks the guest's last changes. SQLite rebuilds it anyway, but an LMDB that has waited for its lock
+    /// would trust it and overwrite the last commit. This makes that open fail, and the next one rebuild the file.
+    fn abandon(&self) {
+        let mut start = [0; LMDB_MAGIC.len()];
+        if self.description.read_exact_at(&mut start, 0).is_ok() && start == LMDB_MAGIC {
+            let _nobody_to_tell = self.description.write_all_at(&[0; LMDB_MAGIC.len()], 0);
+        }
+    }
+
     fn take(file: &File) -> io::Result<Claim> {
         let description = reopen_for_writing(file).map_err(|_| Errno::NOLCK)?;
         set_range(&description, Range::WHOLE, LockMode::Exclusive)?;
-        let stand_in = rustix::fs::memfd_create("locks", MemfdFlags::CLOEXEC)?.into();
-        Ok(Claim { _description: description, stand_in })
+        let lock_table = rustix::fs::memfd_create("locks", MemfdFlags::CLOEXEC)?.into();
+        Ok(Claim { description, lock_table })
     }
 }
 

@@ -9,6 +9,7 @@ mod scope;
 mod watch;
 mod writers;
 
+use std::ffi::OsString;
 use std::io::{self, BufReader, BufWriter, PipeReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,8 @@ pub struct Options {
     pub hidden: Vec<Pattern>,
     /// Files and directories that are hidden under every name.
     pub private: Vec<PathBuf>,
+    /// A name in the directory that the guest can neither remove nor move away.
+    pub pinned: Option<OsString>,
     /// Replaces the default limit of inotify watches.
     pub watches_max: Option<usize>,
 }
@@ -56,7 +59,7 @@ pub struct Server {
 
 impl Server {
     pub fn new(dir: &Path, options: Options) -> io::Result<Server> {
-        let scope = Scope::new(dir, options.hidden, &options.private, &options.mount.local)?;
+        let scope = Scope::new(dir, options.hidden, &options.private, &options.mount.local, options.pinned)?;
         Ok(Server { scope, watches: Watches::new(options.watches_max), mount: options.mount })
     }
 
@@ -152,8 +155,9 @@ impl Connection {
         let until_scan = Timespec::try_from(self.next_scan.saturating_duration_since(Instant::now())).ok();
         let timeout = until_scan.filter(|_| self.feed.needs_scans());
         rustix::io::retry_on_intr(|| poll(&mut sources, timeout.as_ref()))?;
-        let [has_input, has_control] =
-            [sources.first(), sources.last()].map(|source| source.is_some_and(|source| !source.revents().is_empty()));
+        let is_ready = |source: &PollFd<'_>| !source.revents().is_empty();
+        let has_input = sources.first().is_some_and(is_ready);
+        let has_control = self.control.is_some() && sources.last().is_some_and(is_ready);
         if has_control {
             self.read_control()?;
         }

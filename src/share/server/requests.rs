@@ -147,12 +147,12 @@ fn lock(
     dir: FileId,
 ) -> io::Result<()> {
     let open = open_file(feed, handle)?;
-    let had_sole_use = locks.is_claimed(open.id);
+    let was_claimed = locks.is_claimed(open.id);
     match kind {
         LockKind::File => set_flock(&open.file, mode)?,
         LockKind::Bytes(owner, range) => locks.set(&open, owner, range, mode)?,
     }
-    if mode == LockMode::Unlocked || had_sole_use {
+    if mode == LockMode::Unlocked || was_claimed {
         return Ok(());
     }
     let _directory_is_gone = feed.refresh_if_scanned(dir);
@@ -252,7 +252,7 @@ fn add_entry(scope: &Scope, dir: &File, name: &OsStr, new: &NewFile) -> io::Resu
 }
 
 fn remove(feed: &mut Feed, place: &Place, is_directory: bool) -> io::Result<()> {
-    let dir = feed.scope.parent(place)?;
+    let dir = feed.scope.parent_to_leave(place)?;
     let removed = feed.scope.entry(&dir, &place.name).ok_or(Errno::NOENT)?;
     let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
     with_owner_access(&[&dir.file], || Ok(rustix::fs::unlinkat(&dir.file, &place.name, flags)?))?;

@@ -40,6 +40,7 @@ pub(super) struct Scope {
     /// Devices and inodes that are hidden under every name.
     private: Vec<(u64, u64)>,
     local: Vec<PathBuf>,
+    pinned: Option<OsString>,
     directories: HashMap<FileId, Place>,
     open_files: HashMap<Handle, File>,
 }
@@ -56,6 +57,7 @@ impl Scope {
         mut hidden: Vec<Pattern>,
         private: &[PathBuf],
         local: &[PathBuf],
+        pinned: Option<OsString>,
     ) -> io::Result<Scope> {
         let path = root.canonicalize()?;
         let root = File::from(rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?);
@@ -76,6 +78,7 @@ impl Scope {
             hidden,
             private: private.iter().flat_map(fs::metadata).map(|found| inode(&found)).collect(),
             local: local.to_vec(),
+            pinned,
             directories: HashMap::new(),
             open_files: HashMap::new(),
         })
@@ -116,13 +119,22 @@ impl Scope {
         }
     }
 
+    /// The directory of a name that is to be removed or moved away.
+    pub(super) fn parent_to_leave(&self, place: &Place) -> io::Result<Directory> {
+        if place.dir == ROOT && self.pinned.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&place.name)) {
+            return Err(Errno::BUSY.into());
+        }
+        self.parent(place)
+    }
+
     /// The directories of both names of a rename.
     pub(super) fn parents(&self, from: &Place, to: &Place) -> io::Result<[Directory; 2]> {
-        let source = self.parent(from)?;
+        let source = self.parent_to_leave(from)?;
         let target = self.parent(to)?;
         let old = source.path.join(&from.name);
         let new = target.path.join(&to.name);
-        let is_alike = self.hidden.iter().all(|pattern| pattern.treats_alike(&old, &new));
+        let has_local = self.local.iter().any(|path| path.starts_with(&old) || path.starts_with(&new));
+        let is_alike = !has_local && self.hidden.iter().all(|pattern| pattern.treats_alike(&old, &new));
         let kinds = [self.entry(&source, &from.name), self.entry(&target, &to.name)];
         if !is_alike && kinds.iter().flatten().any(|found| found.kind().is_dir()) {
             // mv(1) then copies what it can see.

@@ -54,7 +54,7 @@ impl Hostile {
             mount: MountSpec { is_read_only, ..MountSpec::default() },
             hidden: [".env", "config/key"].map(|text| text.parse().unwrap()).into(),
             private: vec![shared.join("identity.pem")],
-            watches_max: None,
+            ..Options::default()
         };
         let (stream, _keep, server) = serve(&shared, options, 0, drop);
         let mut guest = Hostile { dir, stream, known: BTreeMap::new(), server, _keep };

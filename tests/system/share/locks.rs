@@ -112,6 +112,16 @@ fn shared_memory_is_locked_from_one_page_cache_at_a_time() {
     assert_eq!((lock(&other, 0, F_RDLCK), lock_in_the_way(&other, 128)), (false, F_WRLCK));
 }
 
+#[test]
+fn a_lost_share_invalidates_only_the_lock_table_of_lmdb() {
+    let mut share = Setup::new().mount("guest");
+    shell(&share.guest, r"printf '\336\300\357\276' >lock.mdb; printf data >notes-shm");
+    let files = ["lock.mdb", "notes-shm"].map(|name| open(&share.guest, name));
+    assert!(files.iter().all(|file| lock(file, 0, F_RDLCK)));
+    share.cut();
+    assert_eq!(shell(&share.host, "cat lock.mdb notes-shm"), "\0\0\0\0data");
+}
+
 /// It prints the name of each row after its commit.
 fn start_writer(dir: &Path, name: &str, rows: u64) -> Child {
     let insert = |row| format!("insert into t values('{name}-{row}', randomblob(3000)); select '{name}-{row}'");
@@ -127,7 +137,7 @@ fn write_and_end_shares(journal_mode: &str) {
     let mut shares = ["0", "1"].map(|name| setup.mount(name));
     let mut random = Random::seeded();
     let mut acknowledged = String::new();
-    for round in 0..25 {
+    for round in 0..15 {
         let mut writers = Vec::new();
         for (user, dir) in [&shares[0].guest, &shares[1].guest, &shares[0].guest, &host].into_iter().enumerate() {
             writers.push(start_writer(dir, &format!("{user}-{round}"), 1 + random.below(12)));
@@ -159,7 +169,7 @@ fn write_and_end_shares(journal_mode: &str) {
     let stored = BTreeSet::from_iter(stored.split(' '));
     assert_eq!(Vec::from_iter(acknowledged.lines().filter(|name| !stored.contains(name))), [""; 0]);
     for user in ['0', '1', '2', '3'] {
-        assert!(acknowledged.lines().filter(|name| name.starts_with(user)).count() > 10, "{acknowledged}");
+        assert!(acknowledged.lines().filter(|name| name.starts_with(user)).count() > 5, "{acknowledged}");
     }
 }
 

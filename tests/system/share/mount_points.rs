@@ -69,3 +69,17 @@ fn a_local_directory_can_be_removed_and_created_again() {
         "mine Cargo.lock Cargo.toml src target"
     );
 }
+
+#[test]
+fn a_local_directory_outlasts_its_parent_and_never_reveals_the_users() {
+    let mut setup = Setup::new();
+    shell(&setup.host(), "mkdir web");
+    setup.options.mount.local = vec!["web/modules".into()];
+    let share = setup.mount("guest");
+    shell(&share.guest, "touch web/modules/installed");
+    shell(&share.host, "mv web old; mkdir -p web/modules; touch web/modules/mine");
+    share.await_changes();
+    assert_eq!(shell(&share.guest, "ls web/modules"), "installed");
+    let moved = fs::rename(share.guest.join("web"), share.guest.join("other"));
+    assert_eq!(moved.unwrap_err().kind(), ErrorKind::CrossesDevices);
+}

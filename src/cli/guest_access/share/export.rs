@@ -91,7 +91,11 @@ impl Export {
         let files = getrlimit(Resource::Nofile);
         let _fewer_files = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
         let private = self.identities.iter().cloned().collect();
-        let options = Options { mount: self.mount.clone(), hidden: self.hidden.clone(), private, watches_max: None };
+        // Without its `.git`, the next `--repo` would share the surrounding repository.
+        let is_nested = self.dir.ancestors().skip(1).any(|dir| dir.join(".git").exists() && !contains_home(dir));
+        let pinned = (is_nested && self.dir.join(".git").symlink_metadata().is_ok()).then(|| ".git".into());
+        let options =
+            Options { mount: self.mount.clone(), hidden: self.hidden.clone(), private, pinned, watches_max: None };
         let server = Server::new(&self.dir, options).map_err(|error| refusal(&self.dir, error))?;
         // A guest that has a share of a parent could have put a link there.
         if server.directory().ok().as_ref() != Some(&self.dir) {
@@ -108,6 +112,14 @@ fn patterns(text: &str, dir: &Path, current: &Path) -> Result<Vec<Pattern>, Patt
         all.push(Pattern::relative_to(base, text)?);
     } else if Pattern::matches_at_any_depth(text) {
         all.push(text.parse()?);
+    }
+    // In a linked worktree or a submodule, what the user knows as `.git/config` is in the git directory.
+    let is_git_directory = !current.starts_with(dir) || dir.join("HEAD").is_file();
+    if is_git_directory
+        && let Some((_, inside)) = format!("/{text}").split_once("/.git/")
+        && !inside.is_empty()
+    {
+        all.push(format!("/{inside}").parse()?);
     }
     // The shell may have made an absolute path of it, or the name may contain `[`.
     if let Some(path) = resolve_parent(&current.join(text))

@@ -14,7 +14,7 @@ use futures::future::select_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, RawFd};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -22,7 +22,7 @@ use tokio::net::{UnixListener, UnixStream};
 #[derive(Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) vm: String,
-    /// The first makes the namespace.
+    /// The first export makes the namespace.
     pub(super) exports: Vec<Export>,
     /// The abstract socket at which other commands may join.
     pub(super) address: Option<String>,
@@ -73,6 +73,15 @@ struct Holder {
     mounts: Vec<Mount>,
 }
 
+/// The holder may outlive its first command, so it must not keep that command's locks and pipes open.
+pub(crate) fn close_inherited_descriptors() {
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    for number in numbers.into_iter().filter(|number| *number > nix::libc::STDERR_FILENO) {
+        let _was_the_listing = nix::unistd::close(number);
+    }
+}
+
 pub(crate) async fn run(connect: impl Future<Output = Result<Client, Failure>>) -> io::Result<()> {
     rustix::process::setsid()?;
     // A signal to all of a user's processes ends the members, which need their directory until then.
@@ -103,7 +112,7 @@ impl Holder {
             self.mounts.push(Mount::start(client, &order.vm, export, self.mounts.first()).await?);
         }
         if self.mounts.iter().any(|mount| mount.version == Version::One) {
-            // It cannot catch up, so a later command might not see what was saved before its start.
+            // An old agent cannot catch up, so a later command might not see what was saved before its start.
             self.listener = None;
         }
         let welcome = self.welcome()?;

@@ -2,7 +2,7 @@
 
 pub(super) mod export;
 pub(super) mod git;
-pub(super) mod holder;
+pub(crate) mod holder;
 pub(super) mod membership;
 mod mount;
 

@@ -19,6 +19,8 @@ const LOCAL_DIR: &str = "/var/cache/blixard";
 /// `namespace` is that of another share, which this one joins.
 pub(super) fn run(input: File, output: File, namespace: Option<&str>) -> io::Result<()> {
     let mut share = Share::accept(input, output)?;
+    // If this process were killed during a call on its own mount, the share's users would hang.
+    let _only_a_preference = fs::write("/proc/self/oom_score_adj", "-1000");
     // A container's namespace has another /proc.
     let proc = Arc::new(File::open("/proc")?);
     let mounted = mount(&mut share, namespace, proc.clone()).map_err(|error| error.to_string());

@@ -1,4 +1,4 @@
-//! Warnings of what git in the guest will take for deleted, because the guest cannot see it.
+//! Warnings of what git in the guest will treat as deleted, because the guest cannot see it.
 
 use super::index::visit_tracked_files;
 use super::repository::{Repository, worktree_entry};
@@ -21,14 +21,14 @@ pub(crate) fn warn_of_deletions(current: &Path, exports: &[Export]) -> Result<()
     let files = hidden_files(&repository, &view);
     if files.count > 0 {
         warn(format!(
-            "git in the guest will take these tracked files for deleted, and 'git commit -a' would record that: \
+            "git in the guest will treat these tracked files as deleted, and 'git commit -a' would record that: \
              {files}; 'git update-index --skip-worktree FILE' prevents it"
         ));
     }
     let worktrees = hidden_worktrees(&repository, &view);
     if worktrees.count > 0 {
         warn(format!(
-            "git in the guest will take these worktrees for deleted, and 'git worktree prune' would break them: \
+            "git in the guest will treat these worktrees as deleted, and 'git worktree prune' would break them: \
              {worktrees}; 'git worktree lock DIR' prevents it"
         ));
     }

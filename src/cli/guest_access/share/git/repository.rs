@@ -22,14 +22,14 @@ pub(crate) enum RepositoryError {
     #[error("it is not in a git repository; --root DIR shares any parent")]
     NotFound,
     #[error(
-        "{} does not lead to a git directory that points back to it; if you have moved a worktree, run 'git worktree \
-         repair'; otherwise check that file, or use --root",
+        "{} does not lead to a git directory that points back to it and is named *.git or .bare; if you have moved a \
+         worktree, run 'git worktree repair'; otherwise check that file, or use --root",
         .0.display()
     )]
     NoWayBack(PathBuf),
 }
 
-/// The first contains `current`.
+/// The first of the directories contains `current`.
 pub(crate) fn directories_to_share(current: &Path) -> Result<Vec<PathBuf>, RepositoryError> {
     let Repository { root, common_dir, .. } = Repository::around(current)?;
     if common_dir.starts_with(&root) {
@@ -58,19 +58,29 @@ impl Repository {
             return Err(RepositoryError::NoWayBack(entry));
         };
         let is_submodule = setting(&git_dir, "core", "worktree").is_some_and(|path| join(&git_dir, &path) == root);
-        if git_dir.starts_with(&root) || is_submodule {
+        if git_dir.starts_with(&root) || (is_submodule && is_git_directory(&git_dir, &root)) {
             return Ok(Repository { root, common_dir: git_dir.clone(), git_dir });
         }
         // A guest could point the file `commondir` at any repository, so the layout decides.
         let worktrees = git_dir.parent().filter(|parent| parent.ends_with("worktrees"));
         if let Some(common_dir) = worktrees.and_then(Path::parent)
-            && common_dir.join("HEAD").is_file()
+            && is_git_directory(common_dir, &root)
             && worktree_entry(&git_dir).as_ref() == Some(&entry)
         {
             return Ok(Repository { root, common_dir: common_dir.to_owned(), git_dir });
         }
         Err(RepositoryError::NoWayBack(entry))
     }
+}
+
+/// A guest can give any directory that it once had the contents of a git directory, but it cannot rename its share.
+fn is_git_directory(dir: &Path, root: &Path) -> bool {
+    let has_git_name = |path: &Path| path.ends_with(".bare") || path.as_os_str().as_encoded_bytes().ends_with(b".git");
+    let is_below =
+        |name: &str| dir.ancestors().any(|path| path.ends_with(name) && path.parent().is_some_and(has_git_name));
+    let is_named_so = has_git_name(dir) || is_below("modules") || is_below("worktrees");
+    let owner = |path: &Path| path.metadata().map(|found| found.uid()).ok();
+    is_named_so && owner(dir) == owner(root) && dir.join("HEAD").is_file()
 }
 
 /// Anybody can create /tmp/.git, so the entry must belong to this user or to the directory's owner.
@@ -137,7 +147,7 @@ mod tests {
             ("", "linked/src", "linked main/.git"),
             ("echo ../../../../linked/.git >.git/worktrees/linked/gitdir", "linked", "linked main/.git"),
             (submodule, "main/lib/src", "main/lib main/.git/modules/lib"),
-            ("git clone -q --bare . ../bare; git -C ../bare worktree add -q inner", "bare/inner", "bare"),
+            ("git clone -q --bare . ../a.git; git -C ../a.git worktree add -q inner", "a.git/inner", "a.git"),
         ] {
             assert_eq!(shared(script, current).as_deref(), Some(expected), "{script}");
         }
@@ -155,6 +165,10 @@ mod tests {
             ("rm .git; ln -s ../other/.git .git", None),
             ("git -C ../other worktree add -q ../foreign; cp ../foreign/.git .", None),
             (aliased, None),
+            (
+                "touch ../other/HEAD; git config -f ../other/config core.worktree $PWD; echo gitdir: ../other >.git",
+                None,
+            ),
             ("rm .git; mkfifo .git", Some("linked")),
             (forged, Some("linked")),
             ("echo $PWD/../other/.git >../main/.git/worktrees/linked/commondir", Some("linked main/.git")),
