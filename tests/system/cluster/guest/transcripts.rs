@@ -140,6 +140,11 @@ fn a_command_runs_in_the_clients_directory() {
 }
 
 #[test]
+fn a_shared_directory_serves_two_terminals_and_a_repository() {
+    run(local, 1, "cpu-work");
+}
+
+#[test]
 fn a_job_reaches_only_its_names_with_a_key_that_it_cannot_read() {
     run(with_outside, 1, "egress-jobs");
 }
@@ -271,7 +276,12 @@ mod soak {
 
         #[test]
         fn git_gcc_and_sqlite_work_in_a_shared_directory() {
-            run(local, 1, "cpu-tools");
+            run(local, 2, "cpu-tools");
+        }
+
+        #[test]
+        fn sqlite_keeps_its_rows_while_shares_end() {
+            run(local, 2, "cpu-sqlite");
         }
 
         #[test]

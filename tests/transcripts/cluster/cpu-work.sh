@@ -1,0 +1,75 @@
+# A developer's only copy: beside the share, in two terminals, and in a repository.
+$ launch dev; app=$SCRATCH/src/app; mkdir -p $app/lib; cd $app; echo mine >notes; echo secret >dev.key
+$ cpu() { blixard cpu -n dev "${@:2}" -- sh -ec "$1"; }; start() { blixard cpu -n dev "${@:2}" -- sh -ec "$1" & }
+
+# The directories that are invented in the guest take no writes, also at their second use.
+$ cpu 'mv notes ..'; cpu 'mv notes ../..'; cat notes
+...Read-only file system
+...Read-only file system
+mine
+[exit 1 1 0]
+$ cpu 'cp notes ../build' --local ../build; cpu 'cat ../build/notes' --local ../build; ls ..; cpu true --local ../app
+mine
+app
+blixard: cannot share ...must not contain the shared directory
+[exit 125]
+$ cpu 'touch target/a; rm -r target; test ! -e target; mkdir target; touch target/b' --local target; cpu 'ls target' --local target
+b
+$ for mask in 077 002; do (umask $mask; cpu 'touch file; mkdir dir' -u 1000); stat -c %a file dir; rm -r file dir; done | xargs
+600 700 664 775
+
+# What is left of a command can clean up, however the command ends.
+$ hold='trap "trap \"\" HUP TERM; sleep 0.5; rm lock; exit" HUP TERM; touch lock; while :; do sleep 0.2 || :; done 2>/dev/null'
+$ start "$hold"; eventually test -e lock; kill -HUP $!; wait $!; test ! -e lock
+[exit 129 0]
+$ start "$hold"; eventually test -e lock; { kill -KILL $!; wait $! || true; } 2>/dev/null; eventually test ! -e lock
+$ cpu "setsid sh -c '$hold' & until test -e lock; do sleep 0.1; done"; test ! -e lock
+$ cpu "setsid sh -c '$hold' & until test -e lock; do sleep 0.1; done; yes" | head -n 1; test ! -e lock
+y
+
+# Two commands use one mount, which outlives the first.
+$ wait_in() { start "stat -c %d . >$1; until test -e $1-end; do sleep 0.2; done; echo $1 >>ended" "${@:2}"; eventually test -s $1; }
+$ { flock 7; wait_in first; } 7>$SCRATCH/lock; first=$!; wait_in second; second=$!; cmp first second
+$ { kill -KILL $first; wait $first || true; } 2>/dev/null; flock -n $SCRATCH/lock true; for n in 1 2 3; do echo $n >notes; cpu 'cat notes'; done | xargs
+1 2 3
+
+# A command with other options, or of another user, never gets that mount.
+$ cpu 'cat dev.key' --hide '*.key'; cpu 'mount -o remount,bind,rw $PWD; rm notes' --read-only
+...No such file or directory
+...Read-only file system
+[exit 1 1]
+$ as ann cpu -n dev -- true; blixard set dev users=ann; as ann cpu -n dev -- stat -c %d . >third; ! cmp -s second third
+blixard: ...no permission...
+[exit 125 0]
+$ touch second-end; wait $second; cat ended; rm first second* third ended
+second
+$ for n in 1 2 3 4; do start "stat -c %d . >>devices; until test \$(wc -l <devices) = 4; do sleep 0.2; done"; done; wait; uniq devices | wc -l
+1
+
+# A repository is shared only on request.
+$ echo secret >lib/key; git init -q; git add .; git -c user.name=a -c user.email=a@example.org commit -qm one; cd lib
+$ cpu 'ls -A ..'; cpu 'ls ../.git/HEAD' --repo; cpu 'ls ../..' --root ../..; cpu true --root /usr; HOME=$app cpu true --repo
+blixard: note: ...--repo...
+lib
+../.git/HEAD
+app
+blixard: cannot share /usr: --root must be ...
+blixard: cannot share ...--allow-home
+[exit 125 125]
+$ cpu 'ls . .. | xargs' --repo --hide ./key --hide '*.key' --local out
+blixard: warning: ...tracked files as deleted...: dev.key, lib/key; ...
+.: out ..: devices lib notes
+$ git worktree add -q ../../linked; cpu true --repo
+blixard: warning: ...worktrees as deleted...src/linked; ...
+$ cd ../../linked/lib; cpu "ls -A $app; touch $app/.git/made; touch $app/lost" --repo; rm $app/.git/made
+.git
+...Read-only file system
+[exit 1 0]
+$ cpu "cat $app/.git/config" --repo --hide ../.git/config; git init -q nested; (cd nested; cpu 'mv .git away')
+...No such file or directory
+...busy
+[exit 1 1]
+$ git init -q $SCRATCH/other; cpu "echo gitdir: $SCRATCH/other/.git >../.git" --repo; cpu true --repo
+blixard: cannot share ...does not lead to a git directory that points back to it...
+[exit 125]
+$ cd $SCRATCH/alpha/n; clean_up
